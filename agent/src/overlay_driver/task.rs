@@ -235,7 +235,7 @@ impl OverlayTask {
             tokio::select! {
                 () = stop.cancelled() => return self.executor.rest_shortcut(),
                 request = self.requests.recv() => {
-                    let Some(first) = request else { return };
+                    let Some(first) = request else { return self.executor.rest_shortcut() };
                     self.round(first).await;
                 }
                 () = tokio::time::sleep_until(reconcile_at.into()), if restored => {

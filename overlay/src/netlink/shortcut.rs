@@ -199,8 +199,8 @@ impl Shortcut {
     }
 
     /// Finds the hosts that the uplink leads to. Those beyond another link, such as a VPN's, are
-    /// reached the plain way. So are those to which full packets do not pass over IPv6, where no
-    /// router cuts them: the plain way tells their senders.
+    /// reached the plain way. So are those to which full packets do not pass: the plain way
+    /// cuts them, or tells their senders.
     async fn beyond_uplink(
         &self,
         host: &mut Connection,
@@ -209,8 +209,7 @@ impl Shortcut {
         let mut found = BTreeSet::new();
         let full = self.mtu.saturating_add(mtu::overhead(self.own.address, false));
         for member in members {
-            let size = if member.is_ipv6() { full } else { 0 };
-            if self.uplink.is_some() && route::link_to(host, member, size).await? == self.uplink {
+            if self.uplink.is_some() && route::link_to(host, member, full).await? == self.uplink {
                 found.insert(member);
             }
         }
@@ -266,6 +265,7 @@ impl Shortcut {
             }
         };
         self.maps.set_segment(number, &passage)?;
+        self.maps.set_passage(number, host.namespace, passage.outer)?;
         let segment = self.segments.entry(vxlan.name.clone()).or_insert_with(|| Segment {
             number,
             namespace: name.to_owned(),

@@ -78,16 +78,22 @@ async fn packets_of_both_families_take_it_each_way() {
     }
 }
 
-/// No router cuts packets there, and only the plain way tells their senders.
+/// Only the plain way cuts packets, or tells their senders.
 #[tokio::test]
-async fn a_narrow_way_over_ipv6_is_left_to_the_plain_way() {
-    let (mut bed, endpoints) = scene(Underlay::V6).await;
+async fn a_narrow_way_is_left_to_the_plain_way() {
+    for underlay in [Underlay::V4, Underlay::V6] {
+        narrow_way(underlay).await;
+    }
+}
+
+async fn narrow_way(underlay: Underlay) {
+    let (mut bed, endpoints) = scene(underlay).await;
     let (a, b) = (&endpoints[0], &endpoints[1]);
     let there = bed.hosts[1].vtep;
     assert!(pings(&a.sandbox, b.v4));
     let host = &mut bed.hosts[0];
     for (way, to_hosts) in [("replace", 0), ("del", 1)] {
-        sh(&host.namespace, &format!("ip -6 route {way} {there}/128 dev uplink mtu 1400"));
+        sh(&host.namespace, &format!("ip route {way} {there} dev uplink mtu 1400"));
         host.executor.observe().await.unwrap();
         let (packets, _) = counted(host, || {
             udp_round_trip(&a.sandbox, &b.sandbox, b.v4, 64).unwrap();
@@ -333,4 +339,37 @@ async fn endpoints_of_an_earlier_release_lose_nothing_and_stay_on_the_plain_way(
     host.apply(vec![KernelOp::RemoveNamespace { name: NETWORK.to_owned() }]).await;
     host.executor.observe().await.unwrap();
     sh(&host.namespace, "tc filter show dev uplink ingress | grep -q weft_from_host");
+}
+
+/// Release 0.1.0 deletes it, when it follows an agent that was killed.
+#[tokio::test]
+async fn without_an_agent_packets_take_the_passage_until_it_is_deleted_and_then_the_plain_way() {
+    let (mut bed, endpoints) = scene(Underlay::V4).await;
+    let (a, b) = (&endpoints[0], &endpoints[1]);
+    assert!(pings(&a.sandbox, b.v4));
+    let (host, network) = (bed.hosts[0].namespace.try_clone().unwrap(), bed.hosts[0].network());
+    drop(bed.hosts.remove(0));
+    let shut = "add table ip f { chain c { type filter hook input priority 0; drop; }; }";
+    sh(&host, &format!("nft '{shut}'"));
+    assert!(pings(&a.sandbox, b.v4), "the plain way is shut");
+    sh(&host, "nft delete table ip f");
+    sh(&network, "ip link del wt7777");
+    assert!(pings(&a.sandbox, b.v4) && pings(&b.sandbox, a.v4));
+}
+
+#[tokio::test]
+async fn a_host_that_sends_tunnels_to_another_address_goes_on_doing_so() {
+    let (mut bed, endpoints) = scene(Underlay::V4).await;
+    let (a, b) = (&endpoints[0], &endpoints[1]);
+    let (private, public) = (bed.hosts[1].vtep, "198.18.9.9");
+    sh(&bed.hosts[1].namespace, &format!("ip addr add {public} dev uplink"));
+    let host = &mut bed.hosts[0];
+    sh(&host.namespace, &format!("ip route add {public} dev uplink"));
+    sh(&host.namespace, &format!("ip neigh replace {private} lladdr 02:00:00:00:00:99 dev uplink"));
+    sh(
+        &host.namespace,
+        &format!("iptables-nft -t nat -A OUTPUT -d {private} -j DNAT --to {public}"),
+    );
+    host.executor.observe().await.unwrap();
+    assert!(pings(&a.sandbox, b.v4));
 }

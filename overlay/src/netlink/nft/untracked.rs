@@ -10,7 +10,8 @@
 //! }
 //! ```
 //! A firewall that lets packets in or out by the state of their connection might drop them then.
-//! Where there is such a one, or rules cannot be read, connections are kept.
+//! Where there is such a one, or one that may translate them, or rules cannot be read, connections
+//! are kept.
 
 use std::fs;
 
@@ -32,6 +33,8 @@ const INPUT_HOOK: u32 = 1;
 const EXPRESSIONS: u16 = 4;
 /// Expressions and matches that know the state of a connection, as the kernel names them.
 const STATES: [&[u8]; 3] = [b"ct\0", b"conntrack\0", b"state\0"];
+/// Those that give a packet another destination.
+const TRANSLATIONS: [&[u8]; 2] = [b"\0nat\0", b"\0DNAT\0"];
 
 fn comment(port: u16) -> String {
     format!("weft tunnels {port}")
@@ -48,7 +51,8 @@ impl Firewall {
         host: &Namespace,
         port: u16,
     ) -> Result<(), NetlinkError> {
-        if has_older_rules(host)? || self.minds_state().await? {
+        if has_older_rules(host)? || self.minds_state().await? || self.watches_tunnels(port).await?
+        {
             return self.track().await;
         }
         if self.passes_by(port).await? {
@@ -87,12 +91,18 @@ impl Firewall {
 
     /// Tells whether the host's firewall has a rule for what tunnels of this port send.
     pub(crate) async fn watches_tunnels(&mut self, port: u16) -> Result<bool, NetlinkError> {
-        self.any_rule(&[OUTPUT_HOOK, POSTROUTING_HOOK], |rule| names(rule, port)).await
+        // Engines translate for published ports in chains that are called; who sends all for
+        // another host to its public address does so in the first.
+        let is_such = |chain: &Chain, rule: &[u8]| {
+            names(rule, port)
+                || chain.hook == Some(OUTPUT_HOOK) && TRANSLATIONS.iter().any(|one| has(rule, one))
+        };
+        self.any_rule(&[OUTPUT_HOOK, POSTROUTING_HOOK], is_such).await
     }
 
     /// Tells whether the host's firewall lets anything in or out by the state of connections.
     async fn minds_state(&mut self) -> Result<bool, NetlinkError> {
-        let minds = |rule: &[u8]| STATES.iter().any(|state| has(rule, state));
+        let minds = |_: &Chain, rule: &[u8]| STATES.iter().any(|state| has(rule, state));
         self.any_rule(&[INPUT_HOOK, OUTPUT_HOOK], minds).await
     }
 
@@ -101,7 +111,7 @@ impl Firewall {
     async fn any_rule(
         &mut self,
         hooks: &[u32],
-        is_such: impl Fn(&[u8]) -> bool,
+        is_such: impl Fn(&Chain, &[u8]) -> bool,
     ) -> Result<bool, NetlinkError> {
         let of_ip = [Family::Ip, Family::Ip6, Family::Inet];
         let mut others = self.chains().await?;
@@ -111,7 +121,7 @@ impl Firewall {
         called.retain(|chain| chain.hook.is_none());
         while let Some(chain) = met.pop() {
             for rule in self.expressions(&chain.id).await? {
-                if is_such(&rule) {
+                if is_such(&chain, &rule) {
                     return Ok(true);
                 }
                 let (table, family) = (&chain.id.table, chain.id.family);

@@ -7,7 +7,9 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
 
-use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray, PerCpuHashMap, PerCpuValues};
+use aya::maps::{
+    Array, DevMap, HashMap, Map, MapData, MapError, PerCpuArray, PerCpuHashMap, PerCpuValues,
+};
 use aya::programs::SchedClassifier;
 use aya::util::nr_cpus;
 use aya::{Ebpf, EbpfLoader, Pod};
@@ -16,6 +18,7 @@ use nix::sys::utsname::uname;
 use weft_api::Mac;
 
 use crate::netlink::error::NetlinkError;
+use crate::netlink::namespace::{Namespace, run_in};
 use crate::netlink::roster::Station;
 use crate::netlink::traffic::Flow;
 
@@ -101,6 +104,7 @@ pub(super) struct Programs {
 pub(super) struct Maps {
     stations: HashMap<MapData, StationKey, StationValue>,
     segments: Array<MapData, [u32; 4]>,
+    passages: DevMap<MapData>,
     numbers: HashMap<MapData, u32, u32>,
     members: PerCpuHashMap<MapData, [u8; 16], [u64; 2]>,
     host: Array<MapData, [u8; 24]>,
@@ -133,6 +137,7 @@ pub(super) fn load() -> Result<(Programs, Maps), NetlinkError> {
     let maps = Maps {
         stations: take(&mut loaded, "stations")?,
         segments: take(&mut loaded, "segments")?,
+        passages: take(&mut loaded, "passages")?,
         numbers: take(&mut loaded, "numbers")?,
         members: take(&mut loaded, "members")?,
         host: take(&mut loaded, "host")?,
@@ -190,6 +195,20 @@ impl Maps {
         let set = self.segments.set(number.into(), value, 0);
         let set = set.and_then(|()| self.numbers.insert(to.vni, u32::from(number), 0));
         set.map_err(|error| failed("tell the shortcut of a segment", error))
+    }
+
+    /// Names the host's end of a segment's passage. The kernel forgets it when the link goes.
+    pub(super) fn set_passage(
+        &mut self,
+        number: u16,
+        host: &Namespace,
+        link: u32,
+    ) -> Result<(), NetlinkError> {
+        if self.passages.get(number.into(), 0).is_ok_and(|known| known.if_index == link) {
+            return Ok(());
+        }
+        let set = run_in(host, || self.passages.set(number.into(), link, None, 0))?;
+        set.map_err(|error| failed("tell the shortcut of a passage", error))
     }
 
     pub(super) fn remove_segment(&mut self, vni: u32) -> Result<(), NetlinkError> {

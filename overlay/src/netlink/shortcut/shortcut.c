@@ -44,6 +44,8 @@ static long (*const make_room)(struct __sk_buff *, __s32 bytes, __u32 mode,
 static long (*const route)(struct __sk_buff *, struct bpf_fib_lookup *, int length,
                            __u32 flags) = (void *)BPF_FUNC_fib_lookup;
 static long (*const lead_across)(__u32 link, __u64 flags) = (void *)BPF_FUNC_redirect_peer;
+static long (*const send)(__u32 link, __u64 flags) = (void *)BPF_FUNC_redirect;
+static __u64 (*const tick)(void) = (void *)BPF_FUNC_jiffies64;
 static long (*const send_by)(__u32 link, struct bpf_redir_neigh *, int length,
                              __u64 flags) = (void *)BPF_FUNC_redirect_neigh;
 
@@ -99,6 +101,16 @@ struct settings {
   __u8 has_rules;  // for routing, that others than Weft made
 };
 
+// Whom the uplink sends a flow's packets to, as the kernel said in one tick of its clock.
+struct hop {
+  __u64 tick;
+  struct address to;
+  __u32 source_port;
+  __u8 macs[2][ETH_ALEN]; // as in a frame
+};
+
+#define HOPS 64
+
 // For which packets the shortcut is.
 enum use { NOTHING, WITHIN_HOST_ALONE, ALL_BUT_TO_HOSTS, ALL };
 
@@ -116,9 +128,11 @@ enum counter { WITHIN_HOST, TO_HOST, FROM_HOST, COUNTERS };
 
 MAP(stations, BPF_MAP_TYPE_HASH, struct station_key, struct station, 65536, BPF_F_NO_PREALLOC);
 MAP(segments, BPF_MAP_TYPE_ARRAY, __u32, struct segment, 4096, 0);
+MAP(passages, BPF_MAP_TYPE_DEVMAP, __u32, __u32, 4096, 0);
 MAP(numbers, BPF_MAP_TYPE_HASH, __u32, __u32, 4096, BPF_F_NO_PREALLOC); // of segments, by VNI
 MAP(members, BPF_MAP_TYPE_PERCPU_HASH, struct address, struct flow, 8192, BPF_F_NO_PREALLOC);
 MAP(host, BPF_MAP_TYPE_ARRAY, __u32, struct settings, 1, 0);
+MAP(hops, BPF_MAP_TYPE_PERCPU_ARRAY, __u32, struct hop, HOPS, 0);
 MAP(counters, BPF_MAP_TYPE_PERCPU_ARRAY, __u32, __u64, COUNTERS, 0);
 
 // What stands between the outer IP header and the inner one.
@@ -181,6 +195,12 @@ INLINE struct station *station(__u32 segment, const __u8 *mac) {
   struct station_key key = {.segment = segment};
   __builtin_memcpy(key.mac, mac, ETH_ALEN);
   return lookup(&stations, &key);
+}
+
+// The kernel takes a passage that is deleted out of its map. So with no agent to mend it, or one of a
+// release that takes it for a stray, all packets of its segment take the plain way.
+INLINE struct segment *standing(__u32 number) {
+  return lookup(&passages, &number) ? lookup(&segments, &number) : 0;
 }
 
 // What does not fit takes the plain way, which tells its sender. Many segments of TCP, or
@@ -368,7 +388,7 @@ SECTION("classifier") int from_endpoint(struct __sk_buff *skb) {
   struct station *to = station(number, eth->h_dest);
   if (!to) return PLAIN_WAY;
   if (skb->protocol == BIG16(ETH_P_IPV6) && is_discovery(skb, ETH_HLEN)) return PLAIN_WAY;
-  struct segment *segment = lookup(&segments, &number);
+  struct segment *segment = standing(number);
   if (!segment || !fits(skb, segment->mtu)) return PLAIN_WAY;
   if (!to->port) return to_another_host(skb, own, to, segment);
   if (retype(skb, FOR_THIS_HOST)) return PLAIN_WAY;
@@ -400,6 +420,15 @@ SECTION("classifier") int to_host(struct __sk_buff *skb) {
   }
   way.sport = udp->source;
   way.dport = udp->dest;
+  // Route and neighbour are asked for once in a tick, 10 ms at most. That packet goes by the
+  // neighbour's entry, so that the kernel knows it to be in use.
+  struct hop now = {.tick = tick(), .source_port = way.sport};
+  __builtin_memcpy(&now.to, way.ipv6_dst, sizeof now.to);
+  __u32 place = BIG16(way.sport) % HOPS;
+  struct hop *hop = lookup(&hops, &place);
+  if (!hop) return TC_ACT_SHOT;
+  if (hop->tick == now.tick && hop->source_port == now.source_port && same(&hop->to, &now.to))
+    return store(skb, 0, hop->macs, sizeof hop->macs, 0) ? TC_ACT_SHOT : send(own->uplink, 0);
   // Weft's own rules are about other addresses, and would cost time.
   long found = route(skb, &way, sizeof way, own->has_rules ? 0 : BPF_FIB_LOOKUP_DIRECT);
   // The kernel does not tell where forwarding is off, and looks itself.
@@ -408,6 +437,11 @@ SECTION("classifier") int to_host(struct __sk_buff *skb) {
   if (found != BPF_FIB_LKUP_RET_SUCCESS && found != BPF_FIB_LKUP_RET_NO_NEIGH &&
       found != BPF_FIB_LKUP_RET_FRAG_NEEDED)
     return TC_ACT_SHOT;
+  if (found == BPF_FIB_LKUP_RET_SUCCESS && way.ifindex == own->uplink) {
+    __builtin_memcpy(now.macs[0], way.dmac, ETH_ALEN);
+    __builtin_memcpy(now.macs[1], way.smac, ETH_ALEN);
+    *hop = now;
+  }
   struct bpf_redir_neigh next = {.nh_family = way.family};
   if (way.family == FAMILY_IPV6) {
     __builtin_memcpy(next.ipv6_nh, way.ipv6_dst, sizeof next.ipv6_nh);
@@ -428,7 +462,7 @@ INLINE int to_segment(struct __sk_buff *skb, struct settings *own, struct addres
   struct station *to = station(*number, inner.h_dest);
   struct flow *flow = lookup(&members, from);
   if (!to || !to->port || !flow) return PLAIN_WAY;
-  struct segment *segment = lookup(&segments, number);
+  struct segment *segment = standing(*number);
   if (!segment || !segment->outer) return PLAIN_WAY;
   if (inner.h_proto == BIG16(ETH_P_IPV6) && is_discovery(skb, ETH_HLEN + added)) return PLAIN_WAY;
   __u64 how = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET;
