@@ -10,12 +10,12 @@ use weft_tests::testbed::{Container, Cut, Docker, IMAGE, eventually};
 const NETWORK: &str = "blue";
 const SERVICE: &str = "web";
 
-fn create(docker: &Docker) {
+fn create(docker: &Docker, more: &[&str]) {
     let network = ["network", "create", "--driver", "weft:latest", "--ipam-driver", "weft:latest"];
     docker.engines[0].docker(&[&network[..], &["--attachable", NETWORK]].concat()).line();
     let service = ["service", "create", "--quiet", "--no-resolve-image", "--name", SERVICE];
     let tasks = ["--network", NETWORK, "--replicas", "4", IMAGE, "sh", "-c", SERVER];
-    docker.engines[0].docker(&[&service[..], &tasks].concat()).done();
+    docker.engines[0].docker(&[&service[..], more, &tasks].concat()).done();
 }
 
 /// The address that the service has, as its containers look it up.
@@ -37,7 +37,7 @@ fn own_address(container: &Container) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_virtual_address_leads_to_all_tasks_and_scaling_loses_no_connection() {
     let docker = Docker::swarm(2).await;
-    create(&docker);
+    create(&docker, &[]);
     let guests: Vec<Container> =
         docker.engines.iter().map(|engine| engine.run(&["--network", NETWORK])).collect();
     let address = virtual_address(&guests[0]);
@@ -65,9 +65,12 @@ async fn a_virtual_address_leads_to_all_tasks_and_scaling_loses_no_connection() 
     scale("web=1").done();
     eventually("one task is left", async || (docker.tasks(SERVICE).len() == 1).then_some(())).await;
     scale("web=3").done();
+    docker.engines[0].docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
     for calls in calls {
         calls.all_succeeded();
     }
+    let counters = docker.testbed.hosts[0].client.status().await.expect("a status").counters;
+    assert!(counters["shortcut_to_hosts"] > 0 && counters["shortcut_from_hosts"] > 0);
     for guest in guests {
         guest.remove();
     }
@@ -76,7 +79,7 @@ async fn a_virtual_address_leads_to_all_tasks_and_scaling_loses_no_connection() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_virtual_address_goes_on_without_an_agent_and_leads_to_no_dead_host() {
     let docker = Docker::swarm(2).await;
-    create(&docker);
+    create(&docker, &[]);
     let guest = docker.engines[0].run(&["--network", NETWORK]);
     let address = virtual_address(&guest);
     let tasks = docker.tasks(SERVICE);
@@ -111,4 +114,19 @@ async fn a_virtual_address_goes_on_without_an_agent_and_leads_to_no_dead_host() 
     docker.testbed.cut(&[]);
     docker.agents_know(2).await;
     answers(&[0, 1]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_that_gets_a_virtual_address_later_is_reached_at_all_its_tasks() {
+    let docker = Docker::swarm(2).await;
+    create(&docker, &["--endpoint-mode", "dnsrr"]);
+    let update = ["service", "update", "--quiet", "--endpoint-mode", "vip", "--force", SERVICE];
+    docker.engines[0].docker(&update).done();
+    let guest = docker.engines[0].run(&["--network", NETWORK]);
+    let format = "{{(index .Endpoint.VirtualIPs 0).Addr}}";
+    let told = docker.engines[0].docker(&["service", "inspect", "--format", format, SERVICE]);
+    let address = told.line().parse::<ipnetwork::IpNetwork>().expect("an address").ip();
+    let caller = Caller::inside(guest.sandbox().namespace());
+    let all_answer = async || (caller.calls(address, 40).ok()?.0.len() == 4).then_some(());
+    eventually("all tasks answer", all_answer).await;
 }

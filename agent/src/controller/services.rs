@@ -65,6 +65,27 @@ impl Controller {
         })
     }
 
+    /// Makes the service that the label of an engine's container asks for, where that is in a
+    /// network of ours. Nobody waits for an answer, so a refusal is an event.
+    pub(crate) async fn create_labelled_service(&self, engine_endpoint: &str, label: &str) {
+        let Ok(Some(endpoint)) = self.engine_endpoint(engine_endpoint).await else { return };
+        let made = async {
+            let label = label.trim();
+            let (name, port) = label.split_once(':').map_or((label, None), |(n, p)| (n, Some(p)));
+            let port = port.map(|port| port.trim().parse()).transpose();
+            let port = port.map_err(|_| ControlError::invalid("write `NAME` or `NAME:PORT`"))?;
+            if !endpoint.hostnames().iter().any(|its| its.eq_ignore_ascii_case(name)) {
+                return Err(ControlError::invalid("give a name or an alias that it has there"));
+            }
+            let network = endpoint.network.to_string();
+            self.create_service(ServiceCreate { name: name.to_owned(), network, port }).await
+        };
+        if let Err(error) = made.await {
+            tracing::warn!(endpoint = %endpoint.id, label, %error, "its label makes no service");
+            self.note_endpoint(&endpoint, &format!("gets no service `{label}`: {error}"));
+        }
+    }
+
     /// Gives the addresses of a service back.
     pub(super) async fn delete_service(&self, network: &NetworkRef, name: &str) -> Answer<()> {
         let definition = self.definition(network).await?;

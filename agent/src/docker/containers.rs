@@ -21,6 +21,8 @@ pub(crate) struct Place {
     pub(crate) links: Vec<String>,
     /// The service of a Swarm that it is a task of.
     pub(crate) service: Option<String>,
+    /// The service of ours that its label asks for: `NAME` or `NAME:PORT`.
+    pub(crate) label: Option<String>,
 }
 
 /// All containers of the engine that run.
@@ -125,6 +127,7 @@ mod tests {
             names: texts(names),
             links: texts(links),
             service: None,
+            label: None,
         }
     }
 

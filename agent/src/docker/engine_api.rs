@@ -25,6 +25,8 @@ const EVENTS: &str =
     r#"{"type":["container","network"],"event":["start","die","rename","connect","disconnect"]}"#;
 /// The label of a container that a Swarm runs for a service.
 const SERVICE: &str = "com.docker.swarm.service.name";
+/// The label by which a container asks for a service of ours.
+const LABEL: &str = "weft.service";
 
 /// Why the engine tells nothing.
 #[derive(Debug, thiserror::Error)]
@@ -214,7 +216,10 @@ impl EngineApi {
 fn places_of(container: Container) -> Vec<Place> {
     let name = container.name.trim_start_matches('/').to_owned();
     let short: String = container.id.chars().take(ID_SHOWN).collect();
-    let service = container.config.labels.and_then(|mut labels| labels.remove(SERVICE));
+    let mut labels = container.config.labels.unwrap_or_default();
+    let service = labels.remove(SERVICE);
+    // A task's service is its Swarm's.
+    let label = labels.remove(LABEL).filter(|_| service.is_none());
     let of_service = service.clone().map(|service| [format!("{TASKS}{service}"), service]);
     let of_service: Vec<String> = of_service.into_iter().flatten().collect();
     let places = container.network_settings.networks.unwrap_or_default().into_iter();
@@ -230,6 +235,7 @@ fn places_of(container: Container) -> Vec<Place> {
             names: names.chain(of_service.clone()).collect(),
             links: links.into_iter().filter_map(alias).collect(),
             service: service.clone(),
+            label: label.clone(),
         }
     });
     places.filter(|place| !place.endpoint.is_empty()).collect()

@@ -134,9 +134,14 @@ impl Plugin {
                 tracing::warn!(container = id, %error, "its names were not taken");
             }
         }
+        let labelled: Vec<_> = places.iter().filter(|one| one.label.is_some()).cloned().collect();
         let names = self.controller.names();
         if names.containers_mut().put(id, places) {
             names.moved.notify_one();
+        }
+        for place in labelled {
+            let label = place.label.unwrap_or_default();
+            self.controller.create_labelled_service(&place.endpoint, &label).await;
         }
         true
     }

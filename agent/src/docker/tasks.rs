@@ -10,7 +10,8 @@ use std::convert::Infallible;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep_until, timeout};
 use weft_names::TASKS;
 
@@ -19,8 +20,13 @@ use super::engine_api::EngineApi;
 use crate::node::endpoints::{Endpoint, Sandbox};
 use crate::resolver;
 
-/// How often it is asked while a task does not take connections yet.
+/// How often it is asked while a task does not take connections yet, and for how long after a
+/// change: the engine passes the question on to other servers while no task does.
 const SOON: Duration = Duration::from_millis(100);
+const SOON_FOR: Duration = Duration::from_secs(3);
+/// Least and most time between two readings of a service's address.
+const READ_AGAIN_MIN: Duration = Duration::from_secs(2);
+const READ_AGAIN_MAX: Duration = Duration::from_secs(300);
 /// How often otherwise: well within the time that the engine gives before it stops a task.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
@@ -30,9 +36,35 @@ const ANSWER_MAX: Duration = Duration::from_secs(1);
 /// The tasks of one service in one network, by the engine's ids of their endpoints.
 type Tasks = BTreeMap<Service, Vec<String>>;
 
-/// The virtual address that each endpoint's service had when it began to take connections; none
-/// where it had none (`--endpoint-mode dnsrr`).
-type Virtuals = BTreeMap<String, Option<IpAddr>>;
+/// What is known of a service.
+///
+/// The engine tells the address that any one of the tasks has of it, and while `--endpoint-mode`
+/// changes they differ. So it is read again after each change of tasks, less and less often.
+struct Known {
+    /// None where it has none (`--endpoint-mode dnsrr`).
+    address: Option<IpAddr>,
+    /// This host's tasks that took connections when it was read.
+    read_for: BTreeSet<String>,
+    read_again_at: Instant,
+    /// This host's tasks, and those of all hosts that take connections.
+    tasks: (BTreeSet<String>, BTreeSet<IpAddr>),
+    changed_at: Instant,
+}
+
+impl Known {
+    fn new() -> Self {
+        let (now, read_for, tasks) = (Instant::now(), BTreeSet::new(), Default::default());
+        Self { address: None, read_for, read_again_at: now, tasks, changed_at: now }
+    }
+
+    fn note(&mut self, told: &Taking) {
+        let tasks = (told.here.keys().cloned().collect(), told.taking.iter().copied().collect());
+        if tasks != self.tasks {
+            (self.tasks, self.changed_at) = (tasks, Instant::now());
+            self.read_again_at = self.read_again_at.min(self.changed_at + READ_AGAIN_MIN);
+        }
+    }
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Service {
@@ -52,31 +84,35 @@ struct Taking {
 impl Plugin {
     /// Follows which tasks of this engine take connections.
     pub(super) async fn follow_tasks(&self, engine: &EngineApi) -> Infallible {
-        let mut virtuals = Virtuals::new();
+        let mut services = BTreeMap::new();
         let (mut waited_for, mut next) = (BTreeSet::new(), Instant::now());
         loop {
             let tasks = self.tasks();
-            virtuals.retain(|endpoint, _| tasks.values().flatten().any(|one| one == endpoint));
+            services.retain(|service, _| tasks.contains_key(service));
             let is_time = next <= Instant::now();
             if is_time {
                 next = Instant::now() + LOOK_EVERY;
             }
             let due = tasks.into_iter().filter(|(one, _)| is_time || waited_for.contains(one));
             // Together, so that none waits for another one that is starting.
-            let asked = join_all(due.map(async |(service, endpoints)| {
+            let asked = due.map(async |(service, endpoints)| {
                 let told = self.ask(&service, endpoints).await;
                 (service, told)
-            }));
+            });
+            let mut asked: FuturesUnordered<_> = asked.collect();
             let mut waiting = BTreeSet::new();
-            for (service, told) in asked.await {
+            while let Some((service, told)) = asked.next().await {
+                let known = services.entry(service.clone()).or_insert_with(Known::new);
                 let looked = match told {
-                    Ok(Some(told)) => self.look_at(engine, &service, told, &mut virtuals).await,
+                    Ok(Some(told)) => self.look_at(engine, &service, told, known).await,
                     Ok(None) => Ok(true),
                     Err(error) => Err(error),
                 };
                 match looked {
-                    Ok(true) => {}
-                    Ok(false) => drop(waiting.insert(service)),
+                    Ok(false) if known.changed_at.elapsed() < SOON_FOR => {
+                        waiting.insert(service);
+                    }
+                    Ok(_) => {}
                     Err(error) => {
                         tracing::debug!(service = service.name, %error, "its tasks stay as told");
                     }
@@ -121,32 +157,30 @@ impl Plugin {
         &self,
         engine: &EngineApi,
         service: &Service,
-        Taking { here, taking }: Taking,
-        virtuals: &mut Virtuals,
+        told: Taking,
+        known: &mut Known,
     ) -> anyhow::Result<bool> {
-        let takes = |endpoint: &Endpoint| {
-            endpoint.addresses().any(|address| taking.contains(&address.ip()))
-        };
-        let is_new = |(id, (endpoint, _)): (&String, &(Endpoint, Sandbox))| {
-            takes(endpoint) && !virtuals.contains_key(id)
-        };
-        if here.iter().any(is_new) {
+        known.note(&told);
+        let takers = told.here.iter().filter(|(_, (endpoint, _))| {
+            endpoint.addresses().any(|address| told.taking.contains(&address.ip()))
+        });
+        let takers: BTreeSet<String> = takers.map(|(id, _)| id.clone()).collect();
+        if !takers.is_subset(&known.read_for) || known.read_again_at <= Instant::now() {
+            let pause = known.changed_at.elapsed().clamp(READ_AGAIN_MIN, READ_AGAIN_MAX);
+            known.read_again_at = Instant::now() + pause;
             // One that is not listed yet is asked for again.
-            let its = engine.virtual_addresses(&service.network).await?.remove(&service.name);
-            let new = here.iter().filter(|one| is_new(*one)).map(|(id, _)| id.clone());
-            let new: Vec<_> = new.filter_map(|id| Some((id, its?))).collect();
-            virtuals.extend(new);
+            let listed = engine.virtual_addresses(&service.network).await?.remove(&service.name);
+            if let Some(address) = listed {
+                (known.address, known.read_for) = (address, takers.clone());
+            }
         }
-        let mut all_take = true;
-        for (id, (endpoint, sandbox)) in &here {
-            let takes = takes(endpoint);
-            all_take &= takes;
-            let its = virtuals.get(id).copied().flatten().filter(|_| takes);
-            let serves: Vec<IpAddr> = its.into_iter().collect();
+        for (id, (endpoint, sandbox)) in &told.here {
+            let takes = takers.contains(id) && known.read_for.contains(id);
+            let serves: Vec<IpAddr> = known.address.filter(|_| takes).into_iter().collect();
             if sandbox.serves != serves {
                 self.controller.serve(endpoint.id, serves).await?;
             }
         }
-        Ok(all_take)
+        Ok(takers.len() == told.here.len())
     }
 }

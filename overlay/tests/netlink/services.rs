@@ -7,7 +7,7 @@ use std::thread;
 use weft_overlay::netlink::namespace::run_in;
 use weft_overlay::netlink::nft::services::{Behind, Services};
 
-use crate::bed::{Endpoint, Underlay, three_hosts, v4, v6};
+use crate::bed::{Endpoint, Underlay, sh, three_hosts, v4, v6};
 use crate::way_out::listed;
 use crate::wire::PATIENCE;
 
@@ -143,4 +143,20 @@ async fn datagrams_of_one_socket_do_not_go_on_to_who_is_gone() {
     services.serve(&behind(&[(virtual4, &[one.v4])])).await.unwrap();
     services.end_waiting().await.unwrap();
     assert_eq!(asks(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_is_behind_a_container_that_routes_reaches_virtual_addresses_too() {
+    let (_bed, endpoints) = three_hosts(Underlay::V4).await;
+    let [client, router, server] = &endpoints[..] else { panic!("three endpoints") };
+    serve(server, 2);
+    let address = v4(9, 9);
+    sh(&client.sandbox, &format!("ip route add {address} via {}", router.v4));
+    sh(&router.sandbox, "sysctl -qw net.ipv4.ip_forward=1");
+    let hides =
+        "add table ip vpn { chain c { type nat hook postrouting priority 0; masquerade; }; }";
+    listed(&router.sandbox, hides);
+    let mut services = Services::open(&router.sandbox).await.unwrap();
+    services.serve(&behind(&[(address, &[server.v4])])).await.unwrap();
+    assert_eq!(connects(client, address, 1).0, ["2".to_owned()].into());
 }

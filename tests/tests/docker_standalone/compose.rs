@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use weft_tests::testbed::caller::{self, Caller};
 use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::{Container, Docker, IMAGE, PATIENCE, Shared, eventually};
 
@@ -123,4 +124,44 @@ async fn the_documented_application_runs_on_two_engines_with_addresses_as_asked(
         down(&docker, number, directory);
     }
     docker.nothing_is_left_of(&network).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_label_makes_a_service_which_goes_with_its_network() {
+    let docker = Shared::docker().await;
+    let labelled = |label: &str| {
+        let command = ["sh", "-c", &caller::SERVER.replace('$', "$$")];
+        let labels = serde_json::json!({ "weft.service": label });
+        serde_json::json!({ "image": IMAGE, "command": command, "labels": labels })
+    };
+    let text = serde_json::json!({
+        "version": "3.7",
+        "services": { "shop": labelled("shop:80"), "odd": labelled("odd:http") },
+        "networks": { "default": { "external": true, "name": "labelled" } },
+    });
+    let projects = [0, 1].map(|engine| {
+        docker.engines[engine].create_network("labelled", &[]);
+        let directory = project(&docker, engine, "labelled", &text.to_string());
+        up(&docker, engine, &directory);
+        directory
+    });
+    let host = &docker.testbed.hosts[0];
+    let asks = container(&docker, 0, &projects[0], "odd");
+    let client = Client::inside(asks.sandbox().namespace(), SERVER, None).expect("a socket");
+    let caller = Caller::inside(asks.sandbox().namespace());
+    eventually("one address leads to both", async || {
+        let answer = client.ask("shop", PATIENCE).expect("a query")?;
+        (caller.calls(*answer.addresses.first()?, 40).ok()?.0.len() == 2).then_some(())
+    })
+    .await;
+    let told = host.weft(&["events", "--network", "labelled"]).stdout;
+    assert!(told.contains("gets no service `odd:http`: write `NAME` or `NAME:PORT`"), "{told}");
+    drop((client, caller));
+    for (engine, directory) in projects.iter().enumerate() {
+        down(&docker, engine, directory);
+        docker.engines[engine].remove_network("labelled");
+    }
+    let is_gone =
+        async || (!host.weft(&["service", "ls"]).stdout.contains("labelled")).then_some(());
+    eventually("the service is gone", is_gone).await;
 }

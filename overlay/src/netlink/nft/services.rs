@@ -8,6 +8,7 @@
 //!     type nat hook output priority -110; policy accept;
 //!     ip daddr vmap @services
 //!   }
+//!   chain forwarded { the same, at the hook prerouting }
 //! }                                        # the same in a table ip6
 //! ```
 //! The kernel needs nobody for it, so a table stays as it is when its writer ends. The next writer
@@ -20,7 +21,7 @@ use super::connections::Connections;
 use super::expression::Expressions;
 use super::message::Family;
 use super::rule::{self, ChainId, Change, Hook, Place};
-use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK, maps};
+use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK, PREROUTING_HOOK, maps};
 
 /// Our table in each family.
 const TABLE: &str = "weft-services";
@@ -28,6 +29,8 @@ const TABLE: &str = "weft-services";
 const SERVICES: &str = "services";
 /// The chain that new connections come to.
 const OUTPUT: &str = "output";
+/// And those that the sandbox passes on for others, as the end of a VPN does.
+const FORWARDED: &str = "forwarded";
 /// Before the rules that engines have for their own server of names.
 const BEFORE_ENGINES: i32 = -110;
 /// Who may stand behind one virtual address. Those beyond get no connections by it.
@@ -184,13 +187,13 @@ fn changes(family: Family, before: Option<&Behind>, now: &Behind) -> Vec<Change>
 /// such chains the kernel stops to track connections, and those that were led would hang.
 fn replace(family: Family, behind: &Behind) -> Vec<Change> {
     let output = chain(family, OUTPUT);
-    let hook = Hook { kind: "nat", number: OUTPUT_HOOK, priority: BEFORE_ENGINES };
+    let hook = |number| Hook { kind: "nat", number, priority: BEFORE_ENGINES };
     let mut changes = vec![
         // There may be none to delete.
         rule::add_table(family, TABLE),
         rule::delete_table(family, TABLE),
         rule::add_table(family, TABLE),
-        rule::add_chain(&output, hook),
+        rule::add_chain(&output, hook(OUTPUT_HOOK)),
     ];
     if behind.is_empty() {
         return changes;
@@ -204,8 +207,12 @@ fn replace(family: Family, behind: &Behind) -> Vec<Change> {
         behind.keys().map(|address| (*address, name(*address))).collect();
     let names = names.iter().map(|(address, name)| (*address, name.as_str()));
     changes.extend(maps::lead_to_chains(family, TABLE, SERVICES, names));
-    let lead = Expressions::default().lead_destination(family, SERVICES);
-    changes.push(rule::add_rule(&output, Place::Tail, "weft services", lead));
+    let forwarded = chain(family, FORWARDED);
+    changes.push(rule::add_chain(&forwarded, hook(PREROUTING_HOOK)));
+    for chain in [output, forwarded] {
+        let lead = Expressions::default().lead_destination(family, SERVICES);
+        changes.push(rule::add_rule(&chain, Place::Tail, "weft services", lead));
+    }
     changes
 }
 

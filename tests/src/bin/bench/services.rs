@@ -91,14 +91,15 @@ async fn connections(bed: &Bed) -> anyhow::Result<Vec<Row>> {
     let behind = |count: usize| addresses.iter().take(count).copied().collect();
     let all: Behind = BTreeMap::from([(virtuals[0], behind(FEW)), (virtuals[1], behind(MANY))]);
     Services::open(&client).await?.serve(&all).await?;
-    let measure = move || -> anyhow::Result<[Vec<f64>; 3]> {
-        let mut costs = [Vec::new(), Vec::new(), Vec::new()];
+    let measure = move || -> anyhow::Result<[Vec<f64>; 4]> {
+        let mut costs = [const { Vec::new() }; 4];
         for round in 0..=ROUNDS {
             for turn in 0..costs.len() {
                 let kind = (turn + round) % costs.len();
                 let to = |number: usize| match kind {
-                    0 => addresses[number % MANY],
-                    kind => virtuals[kind - 1],
+                    0 => addresses[number % FEW],
+                    1 => addresses[number % MANY],
+                    kind => virtuals[kind - 2],
                 };
                 let before = Duration::from(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID)?);
                 for number in 0..CONNECTIONS {
@@ -115,14 +116,14 @@ async fn connections(bed: &Bed) -> anyhow::Result<Vec<Row>> {
         Ok(costs)
     };
     let costs = tokio::task::spawn_blocking(move || run_in(&client, measure)).await???;
-    let [plain, few, many] = costs.map(median);
-    let row = |count: usize, cost: f64| {
+    let [plain_few, plain_many, few, many] = costs.map(median);
+    let row = |count: usize, cost: f64, plain: f64| {
         let more = (cost / plain - 1.0) * 100.0;
         let metric = format!("a connection by a virtual address, {count} behind it: processor");
         Row::judged(&metric, "<= 5 % more", format!("{more:.1} % more"), more <= 5.0)
             .against(format!("{} us, without {} us", short(cost), short(plain)))
     };
-    Ok(vec![row(FEW, few), row(MANY, many)])
+    Ok(vec![row(FEW, few, plain_few), row(MANY, many, plain_many)])
 }
 
 /// Ends at once: what is left of connections would fill the tables.
