@@ -396,7 +396,11 @@ impl Client {
 
 fn events_target(path: &str, query: &EventQuery) -> Target {
     let since = query.since_ms.to_string();
-    of_network(Target::new(path).query("since_ms", &since), query.network.as_deref())
+    let mut target = Target::new(path).query("since_ms", &since);
+    if let Some(until) = query.until_ms {
+        target = target.query("until_ms", &until.to_string());
+    }
+    of_network(target, query.network.as_deref())
 }
 
 fn endpoint_target(network: &str, endpoint: &str, rest: &str) -> Target {

@@ -173,7 +173,8 @@ impl Files {
     }
 }
 
-fn now_ms() -> u64 {
+/// The time of events: milliseconds since 1970, UTC.
+pub(crate) fn now_ms() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }

@@ -27,6 +27,9 @@ pub struct Side {
     pub host_answers: Option<bool>,
     /// No probe of the tunnel was answered, and nobody said why.
     pub is_silent: bool,
+    /// This host's port of encrypted tunnels, where nothing came to it from the other host.
+    #[serde(default)]
+    pub deaf_at: Option<u16>,
 }
 
 /// Packets to one address.

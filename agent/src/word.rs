@@ -102,18 +102,45 @@ pub struct EventsAsked {
     #[serde(default)]
     since_ms: u64,
     #[serde(default)]
+    until_ms: Option<u64>,
+    #[serde(default)]
     network: Option<String>,
 }
 
 impl From<EventQuery> for EventsAsked {
-    fn from(EventQuery { since_ms, network }: EventQuery) -> Self {
-        Self { since_ms, network }
+    fn from(EventQuery { since_ms, until_ms, network }: EventQuery) -> Self {
+        Self { since_ms, until_ms, network }
     }
 }
 
 impl From<EventsAsked> for EventQuery {
-    fn from(EventsAsked { since_ms, network }: EventsAsked) -> Self {
-        Self { since_ms, network }
+    fn from(EventsAsked { since_ms, until_ms, network }: EventsAsked) -> Self {
+        Self { since_ms, until_ms, network }
+    }
+}
+
+/// The newest of the events that were asked for: as many as one answer has room for.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct EventsTold {
+    /// In the order in which they happened.
+    pub events: Vec<EventResource>,
+    /// When the newest of those happened that had no room.
+    pub more_until_ms: Option<u64>,
+}
+
+impl EventsTold {
+    /// Takes them from the end of all.
+    pub fn newest_of(mut all: Vec<EventResource>) -> Self {
+        fn length(of: &impl Serialize) -> usize {
+            serde_json::to_string(of).expect("names and numbers are JSON").len()
+        }
+        let mut used = length(&Self { events: Vec::new(), more_until_ms: Some(u64::MAX) });
+        let fitting = all.iter().rev().take_while(|event| {
+            used += length(event) + 1;
+            used <= ANSWER_MAX
+        });
+        let events = all.split_off(all.len() - fitting.count());
+        Self { events, more_until_ms: all.last().map(|event| event.at_ms) }
     }
 }
 
@@ -132,7 +159,7 @@ const PART: usize = 600;
 const PARTS_MAX: usize = 64;
 
 /// Characters of an answer that is passed on.
-pub const ANSWER_MAX: usize = PART * PARTS_MAX;
+const ANSWER_MAX: usize = PART * PARTS_MAX;
 
 /// Tells what was seen, in small words.
 pub fn tell(number: u64, answer: &impl Serialize) -> Vec<Word> {
@@ -226,7 +253,7 @@ mod tests {
     #[test]
     fn a_question_of_a_later_release_is_understood() {
         let text = br#"{"events":{"number":7,"query":{"since_ms":5,"kind":"member"}}}"#;
-        let query = EventsAsked { since_ms: 5, network: None };
+        let query = EventsAsked { since_ms: 5, until_ms: None, network: None };
         assert_eq!(Word::decode(text), Some(Word::Events { number: 7, query }));
     }
 
@@ -254,6 +281,23 @@ mod tests {
             assert_eq!(whole, (number == last).then(|| side.clone()));
         }
         assert_eq!(Pieces::default().take::<Side>(9, 3, String::new()), None);
+    }
+
+    #[test]
+    fn events_of_any_length_fill_an_answer_and_never_burst_it() {
+        for length in 0..60 {
+            let event = |at_ms| EventResource {
+                at_ms,
+                host: "h1".to_owned(),
+                kind: weft_api::control::EventKind::Agent,
+                network: None,
+                subject: String::new(),
+                text: "x".repeat(length),
+            };
+            let told = EventsTold::newest_of((1000..2000).map(event).collect());
+            assert_eq!(tell(7, &told).len(), PARTS_MAX);
+            assert_eq!(told.more_until_ms, Some(told.events[0].at_ms - 1));
+        }
     }
 
     proptest! {

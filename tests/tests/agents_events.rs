@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weft_api::control::{EventKind, EventQuery};
+use weft_api::control::{EventKind, EventQuery, EventResource};
 use weft_tests::testbed::{Testbed, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,15 +27,64 @@ async fn who_asks_later_why_something_was_not_reached_is_told() {
     testbed.hosts[1].kill();
     eventually("its end is noticed", async || {
         let events = testbed.hosts[0].client.events(&EventQuery::default()).await.ok()?;
-        let is_end = |event: &&weft_api::control::EventResource| {
+        let is_end = |event: &&EventResource| {
             event.kind == EventKind::Member && event.text == "does not answer"
         };
         events.iter().find(is_end).map(|event| event.subject.clone())
     })
     .await;
+    let told = testbed.hosts[0].weft(&["events"]).stdout;
+    assert!(told.contains("h2 did not tell its events"), "{told}");
     testbed.hosts[1].start(&[]);
     testbed.hosts[1].answers().await;
     let told = testbed.hosts[1].weft(&["events", "--network", "blue"]).stdout;
     assert!(told.contains("db joined at 10.") && told.contains("db left"), "{told}");
     assert!(!told.contains("the agent"), "{told}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_of_a_busy_night_at_another_host_is_told() {
+    let testbed = Testbed::cluster(2).await;
+    let event = |number: u64| EventResource {
+        at_ms: 1_000 + number / 7,
+        host: "h2".to_owned(),
+        kind: EventKind::Endpoint,
+        network: Some("blue".to_owned()),
+        subject: format!("job-{number:04}"),
+        text: "left".to_owned(),
+    };
+    let night: Vec<_> = (0..1_000).map(event).collect();
+    let lines = night.iter().map(|event| serde_json::to_string(event).expect("JSON") + "\n");
+    let file = testbed.hosts[1].data_dir().join("events.older.jsonl");
+    std::fs::write(file, lines.collect::<String>()).expect("a file");
+    let client = &testbed.hosts[0].client;
+    let query = EventQuery { network: Some("blue".to_owned()), ..EventQuery::default() };
+    let is_whole = async || (client.events(&query).await.ok()? == night).then_some(());
+    eventually("the whole night is told", is_whole).await;
+    let early = EventQuery { until_ms: Some(1_001), ..query.clone() };
+    assert_eq!(client.events(&early).await.expect("events"), night[..14]);
+    // Who follows gets the newest, and hears that there are more.
+    let mut following = client.follow_events(&query).await.expect("events");
+    let mut kinds = Vec::new();
+    for _ in 0..8 {
+        kinds.extend(following.next().await.expect("an event").map(|event| event.kind));
+    }
+    assert!(kinds.contains(&EventKind::Gap), "{kinds:?}");
+    testbed.hosts[0].weft(&["events", "--until", "2h"]).fails(2, "before `--since`");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_and_a_container_that_dies_are_told_with_their_network_on_another_host() {
+    let testbed = Testbed::cluster(2).await;
+    testbed.hosts[0].weft(&["network", "create", "blue"]).line();
+    let (db, _) = testbed.attach(1, "blue", "db").await;
+    let tells = async |words: &str| {
+        let told = || testbed.hosts[0].weft(&["events", "--network", "blue"]).stdout;
+        eventually(words, async || told().contains(words).then_some(())).await;
+    };
+    let inside = format!("--net={}", db.text());
+    testbed.hosts[1].run("nsenter", &[&inside, "ip", "link", "set", "eth0", "down"]);
+    tells("was repaired").await;
+    db.vanish();
+    tells("db lost its container").await;
 }

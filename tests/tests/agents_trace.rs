@@ -295,7 +295,8 @@ async fn the_way_out_is_followed_and_a_firewall_in_it_is_named() {
         let (code, report) = trace(&testbed.hosts[0], "near", ip);
         assert_eq!((code, &report.fault), (0, &None), "{report:#?}");
         let (code, report) = trace(&testbed.hosts[0], ip, "near");
-        assert_eq!((code, &report.fault), (0, &None), "{report:#?}");
+        assert_eq!((code, &report.fault, report.passes), (0, &None, None), "{report:#?}");
+        assert!(report.verdict.ends_with("begins was not tried"), "{report:#?}");
     }
     let nft = |rules: &str| testbed.hosts[0].run("nft", &[rules]);
     nft("add table inet wall");
@@ -323,4 +324,59 @@ async fn who_is_not_there_or_in_another_network_is_said() {
     host.weft(&["trace", "192.0.2.1", "192.0.2.2"]).fails(1, "neither");
     let (code, report) = trace(host, "web", "db");
     assert_eq!((code, &*report.fault.expect("two networks").hop), (1, "network"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_that_nobody_has_is_not_taken_for_the_beginning_of_an_id() {
+    let testbed = Testbed::cluster(1).await;
+    let host = &testbed.hosts[0];
+    host.client.create_network(&dual_stack("blue")).await.expect("blue");
+    let (_web, _) = testbed.attach(0, "blue", "web").await;
+    let (_other, other) = testbed.attach(0, "blue", "other").await;
+    let id = other.id.short();
+    host.weft(&["trace", "web", &id[..2]]).fails(1, "nothing is called");
+    assert_eq!(trace(host, "web", &id).1.to.name, "other");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_internal_network_is_named_as_what_keeps_packets_in() {
+    let testbed = Testbed::cluster(1).await;
+    let host = &testbed.hosts[0];
+    let internal = NetworkCreate { internal: true, ..dual_stack("inner") };
+    host.client.create_network(&internal).await.expect("inner");
+    let (_web, _) = testbed.attach(0, "inner", "web").await;
+    let (_, report) = trace(host, "web", &host.address().to_string());
+    assert_eq!(report.fault.expect("no way out").hop, "way out");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_firewall_that_lets_in_answers_alone_ends_one_direction() {
+    let ground = Ground::lay(Testbed::cluster(2).await).await;
+    ground.is_mended().await;
+    let wall = "table ip wall { chain in { type filter hook input priority 0; policy drop; \
+                iif lo accept; ct state established accept; }; }";
+    inside_words(ground.far.namespace(), &["nft", "add", wall]);
+    for host in &ground.testbed.hosts {
+        let (_, report) = trace(host, "near", "far");
+        let fault = report.fault.as_ref().expect("a firewall");
+        let found = (&*fault.host, &*fault.hop, report.passes);
+        assert_eq!(found, ("h2", "firewall", Some(false)), "{report:#?}");
+        assert_eq!(trace(host, "far", "near").1.fault, None);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_that_is_not_answered_and_a_container_that_is_gone_are_named() {
+    let ground = Ground::lay(Testbed::cluster(2).await).await;
+    ground.is_mended().await;
+    let wall = "table ip wall { chain in { type filter hook input priority 0; iif lo drop; }; }";
+    inside_words(ground.near.namespace(), &["nft", "add", wall]);
+    for host in &ground.testbed.hosts {
+        let (_, report) = trace(host, "near", "far");
+        let fault = report.fault.as_ref().expect("no lookup");
+        assert_eq!((&*fault.host, &*fault.hop, report.passes), ("h1", "name", Some(true)));
+    }
+    ground.far.vanish();
+    let (_, report) = trace(&ground.testbed.hosts[1], "far", "near");
+    assert_eq!(report.fault.expect("no namespace").hop, "container");
 }

@@ -7,14 +7,21 @@ use weft_api::control::{EventQuery, EventResource};
 use crate::cli::EventsArgs;
 use crate::client::Client;
 use crate::commands::output::{self, or_dash, printable};
+use crate::commands::progress::patiently;
 use crate::failure::Failure;
 
 /// Shows what happened, and goes on where it is asked to.
 pub(crate) async fn exec(args: EventsArgs) -> Result<(), Failure> {
-    let query = EventQuery { since_ms: args.since, network: args.network };
+    // Times are shown in seconds, so all of the one that is named counts.
+    let until_ms = args.until.map(|until| until.saturating_add(999));
+    if until_ms.is_some_and(|until| until < args.since) {
+        return Err(Failure::usage("`--until` is before `--since`")
+            .with_hint("give an earlier `--since`: without one it is an hour ago"));
+    }
+    let query = EventQuery { since_ms: args.since, until_ms, network: args.network };
     let client = Client::new(args.connection.socket);
     if !args.follow {
-        let events = client.events(&query).await?;
+        let events = patiently("asking all hosts", client.events(&query)).await?;
         return output::list(&args.output, &events, &["TIME", "HOST", "NETWORK", "WHAT"], row);
     }
     let mut events = client.follow_events(&query).await?;

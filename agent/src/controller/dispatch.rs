@@ -13,6 +13,7 @@ use weft_networkdb::{Cause, MemberEvent, TableEvent};
 use super::Controller;
 use crate::control::Answer;
 use crate::core::News;
+use crate::node::endpoints::Endpoint;
 use crate::overlay_driver::Vanished;
 
 /// Which driver hears of which table, and which keys it was told.
@@ -219,11 +220,16 @@ impl Dispatcher {
     }
 
     async fn vanished(&self, Vanished { endpoint, sandbox_key, .. }: Vanished) {
-        let vanished = self
-            .controller
-            .node(move |node, now| node.sandbox_vanished(endpoint, sandbox_key, now));
-        if let Err(error) = vanished.await {
-            tracing::debug!(%error, "a sandbox vanished with its cluster");
+        let vanished = self.controller.node(move |node, now| {
+            let was_there = |one: &&Endpoint| one.sandbox.iter().any(|its| its.key == sandbox_key);
+            let lost = node.endpoints().get(endpoint).filter(was_there).cloned();
+            node.sandbox_vanished(endpoint, sandbox_key, now);
+            lost
+        });
+        match vanished.await {
+            Ok(Some(lost)) => self.controller.note_endpoint(&lost, "lost its container"),
+            Ok(None) => {}
+            Err(error) => tracing::debug!(%error, "a sandbox vanished with its cluster"),
         }
         self.controller.names.moved.notify_one();
         self.controller.engines.notify_one();

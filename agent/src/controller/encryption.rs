@@ -157,10 +157,14 @@ impl Controller {
     }
 
     /// Tells whether keys are agreed on with a member, and at which port it takes packets.
-    pub(super) async fn agrees_with(&self, member: NodeId) -> (bool, Option<u16>) {
+    pub(super) async fn agrees_with(
+        &self,
+        member: NodeId,
+        patience: Duration,
+    ) -> (bool, Option<u16>) {
         let end = self.node(move |node, _| ends::encrypted_ends(node).get(&member).copied()).await;
         let Ok(Some(EncryptedEnd { key, port, .. })) = end else { return (false, None) };
-        let deadline = Instant::now() + AGREEING_MAX;
+        let deadline = Instant::now() + patience;
         loop {
             let tunnels = self.greet_tunnels(BTreeSet::from([PublicKey::from_bytes(key)])).await;
             if tunnels.get(&member).is_some_and(is_agreed) {

@@ -13,6 +13,7 @@ use weft_networkdb::{MemberEvent, MemberState};
 
 use super::Controller;
 use crate::control::Answer;
+use crate::journal::now_ms;
 use crate::node::endpoints::Endpoint;
 use crate::word::Word;
 
@@ -20,6 +21,8 @@ use crate::word::Word;
 const LINES_QUEUED_MAX: usize = 256;
 /// Members that are asked at once what happened.
 const ASKED_AT_ONCE: usize = 16;
+/// How long members are asked for older events than their first answer had room for.
+const OLDER_ASKED_FOR: Duration = Duration::from_secs(5);
 /// Events that may be read and heard of as well.
 const TWICE_MAX: usize = 1024;
 /// How often other members are asked to go on telling what happens at their hosts.
@@ -50,14 +53,59 @@ impl Controller {
         self.settings.journal.note(EventKind::Member, None, &name, text);
     }
 
-    /// Reads what happened here, and at the hosts whose agents answer.
+    /// Reads what happened at all hosts, and says of which something is missing.
     pub(super) async fn list_events(&self, query: EventQuery) -> Vec<EventResource> {
-        let others = self.others().await;
-        let asked = others.into_iter().map(|host| self.ask_events(host, query.clone()));
+        self.gather_events(query, Instant::now() + OLDER_ASKED_FOR).await
+    }
+
+    /// Each member is asked for its newest events, and for older ones until the deadline.
+    async fn gather_events(&self, query: EventQuery, deadline: Instant) -> Vec<EventResource> {
+        let others = self.node(|node, _| {
+            let others = node.db().members().filter(|member| member.id != node.id());
+            others.map(|member| (member.id, member.name.clone(), member.state)).collect::<Vec<_>>()
+        });
+        let others = others.await.unwrap_or_default();
+        let asked = others.into_iter().map(|other| self.events_of(other, query.clone(), deadline));
         // Their answers share a socket with gossip.
         let asked = stream::iter(asked).buffer_unordered(ASKED_AT_ONCE).collect::<Vec<_>>();
         let (own, others) = tokio::join!(self.settings.journal.read(query.clone()), asked);
         in_order(own.into_iter().chain(others.into_iter().flatten()).collect())
+    }
+
+    async fn events_of(
+        &self,
+        (id, name, state): (NodeId, String, MemberState),
+        mut query: EventQuery,
+        deadline: Instant,
+    ) -> Vec<EventResource> {
+        let mut events = Vec::new();
+        let text = loop {
+            let told = match state {
+                MemberState::Alive | MemberState::Suspect => {
+                    self.ask_events(id, query.clone()).await
+                }
+                MemberState::Failed => None,
+                MemberState::Left | MemberState::Forgotten => return events,
+            };
+            let Some(told) = told else {
+                break "did not tell its events up to here: it is away, or of an earlier release";
+            };
+            events.extend(told.events);
+            let Some(until_ms) = told.more_until_ms else { return events };
+            let is_stuck = query.until_ms.replace(until_ms) == Some(until_ms);
+            if is_stuck || Instant::now() >= deadline {
+                break "has more events up to here: `weft events --until` this time shows them";
+            }
+        };
+        events.push(EventResource {
+            at_ms: query.until_ms.unwrap_or_else(now_ms),
+            host: name.clone(),
+            kind: EventKind::Gap,
+            network: None,
+            subject: name,
+            text: text.to_owned(),
+        });
+        events
     }
 
     async fn follow_others(&self) {
@@ -76,7 +124,7 @@ impl Controller {
         others.await.unwrap_or_default()
     }
 
-    /// First what a query names, then each event as it happens.
+    /// First the newest of what a query names, then each event as it happens.
     pub(super) async fn watch_events(
         self: Arc<Self>,
         query: EventQuery,
@@ -88,7 +136,7 @@ impl Controller {
             .follow()
             .ok_or_else(|| ControlError::unavailable("this agent keeps no events"))?;
         self.follow_others().await;
-        let before = self.list_events(query.clone()).await;
+        let before = self.gather_events(query.clone(), Instant::now()).await;
         let (sender, lines) = mpsc::channel(LINES_QUEUED_MAX);
         let controller = self.clone();
         tokio::spawn(async move {

@@ -10,13 +10,13 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use weft_api::NodeId;
-use weft_api::control::{EventKind, EventQuery, EventResource};
+use weft_api::control::{EventKind, EventQuery};
 use weft_networkdb::MemberState;
 
 use crate::controller::Controller;
 use crate::trace::report::Part;
 use crate::tunnels::{Peer, ends};
-use crate::word::{ANSWER_MAX as ANSWER_CHARACTERS_MAX, Pieces, Question, Word, tell};
+use crate::word::{EventsTold, Pieces, Question, Word, tell};
 
 /// Questions of others that are worked on at once; those beyond are passed over.
 const AT_ONCE: usize = 4;
@@ -25,7 +25,7 @@ const REPLIES_QUEUED_MAX: usize = 128;
 /// How often a question is repeated until it is heard.
 const AGAIN: Duration = Duration::from_millis(300);
 /// How long an agent may take to hear it that the cluster holds alive, and one that it does not.
-const HEARD_MAX: Duration = Duration::from_millis(2200);
+const HEARD_MAX: Duration = Duration::from_millis(1800);
 const HEARD_MAX_FAILED: Duration = Duration::from_millis(900);
 /// How long a member may take to tell what happened. One of an earlier release never does.
 const EVENTS_TOLD_MAX: Duration = Duration::from_millis(1500);
@@ -149,9 +149,9 @@ impl Controller {
     }
 
     /// Learns what happened at another member's host; nothing where it does not say.
-    pub(super) async fn ask_events(&self, host: NodeId, query: EventQuery) -> Vec<EventResource> {
+    pub(super) async fn ask_events(&self, host: NodeId, query: EventQuery) -> Option<EventsTold> {
         let events = |number| Word::Events { number, query: query.clone().into() };
-        self.ask_agent(host, EVENTS_TOLD_MAX, events).await.unwrap_or_default()
+        self.ask_agent(host, EVENTS_TOLD_MAX, events).await
     }
 
     /// Asks another member until all of its answer is there; nothing where that takes too long.
@@ -198,19 +198,7 @@ impl Controller {
 
     /// The newest, as many as an answer has room for.
     async fn answer_events(self: Arc<Self>, from: NodeId, number: u64, query: EventQuery) {
-        let mut events = self.settings.journal.read(query).await;
-        // Members notice by themselves what becomes of others: of that there is room for the rest.
-        events.sort_by_key(|event| (event.kind != EventKind::Member, event.at_ms));
-        let mut room = ANSWER_CHARACTERS_MAX;
-        let length =
-            |event: &EventResource| serde_json::to_string(event).map_or(0, |text| text.len() + 1);
-        let fits = |event: &&EventResource| {
-            let left = room.checked_sub(length(event));
-            room = left.unwrap_or_default();
-            left.is_some()
-        };
-        let kept = events.iter().rev().take_while(fits).count();
-        let newest = events.split_off(events.len() - kept);
+        let newest = EventsTold::newest_of(self.settings.journal.read(query).await);
         for word in tell(number, &newest) {
             self.say(from, word).await;
         }

@@ -8,18 +8,22 @@ mod part;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_api::Definition;
 use weft_api::control::{
     ContainerQuery, ContainerResource, ControlError, TraceEnd, TraceReport, TraceRequest,
 };
+use weft_api::{Definition, EndpointId};
 
 use weft_api::definition::Subnet;
 
 use super::Controller;
 use crate::control::{Answer, EndpointRef, ErrorKind};
 use crate::node::Node;
+use crate::node::endpoints::Endpoint;
 use crate::trace::report::{Part, apart, is_hasty, report};
 use crate::word::{FarEnd, Question};
+
+/// Characters of an id that stand for it, as lists show them. Fewer may be a name, such as `db`.
+const SHORT_ID: usize = 8;
 
 /// What a text means.
 enum Found {
@@ -150,12 +154,23 @@ impl Controller {
         if !called.is_empty() {
             return Ok(Found::Containers(called));
         }
-        let begins = |one: &&ContainerResource| one.endpoint.to_string().starts_with(text);
-        let begun: Vec<_> = all.iter().filter(begins).cloned().collect();
+        let begins = |id: EndpointId| text.len() >= SHORT_ID && id.to_string().starts_with(text);
+        let begun: Vec<_> = all.iter().filter(|one| begins(one.endpoint)).cloned().collect();
         if !begun.is_empty() {
             return Ok(Found::Containers(begun));
         }
         // One that is in no container stands in no table.
+        let unknown = || {
+            let error = format!("nothing is called `{text}`, here or on other hosts");
+            ControlError::not_found(error).with_hint(KNOWN)
+        };
+        if text.len() < SHORT_ID && text.chars().all(|c| c.is_ascii_hexdigit()) {
+            let name = text.to_owned();
+            let is_called = move |one: &Endpoint| one.name == name || one.called() == name;
+            if !self.endpoints(move |all| all.all().any(is_called)).await? {
+                return Err(unknown());
+            }
+        }
         match self.find_endpoint(None, &EndpointRef::new(text)).await {
             Ok(endpoint) => {
                 let (id, host) =
@@ -173,10 +188,7 @@ impl Controller {
                     serves: Vec::new(),
                 }]))
             }
-            Err(error) if error.kind == ErrorKind::NotFound => {
-                let error = format!("nothing is called `{text}`, here or on other hosts");
-                Err(ControlError::not_found(error).with_hint(KNOWN))
-            }
+            Err(error) if error.kind == ErrorKind::NotFound => Err(unknown()),
             Err(error) => Err(error),
         }
     }
@@ -191,8 +203,8 @@ fn unused_in(node: &Node, ip: IpAddr) -> Option<String> {
 }
 
 /// Where to find what can be named.
-const KNOWN: &str = "`weft ps` lists the containers of the networks that this node takes part in; \
-                     what is outside goes by its address";
+const KNOWN: &str = "`weft ps` lists the containers of the networks that this node takes part in, \
+                     `weft events` those that ended; what is outside goes by its address";
 
 /// Finds the one container that a text means.
 fn single<'c>(

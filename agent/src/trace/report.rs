@@ -10,6 +10,7 @@ const PACKETS: &str = "packets";
 const NAME: &str = "name";
 const FIREWALL: &str = "firewall";
 const OUTSIDE: &str = "outside";
+const ENCRYPTION: &str = "encryption";
 /// The hop of a host whose agent says nothing.
 const AGENT: &str = "agent";
 /// Hops of the other host in the order in which an arriving packet meets them, and then its
@@ -26,7 +27,7 @@ const ARRIVAL: [&str; 14] = [
     "neighbour",
     "tunnel neighbour",
     "tunnel fdb",
-    "encryption",
+    ENCRYPTION,
     "underlay",
     AGENT,
 ];
@@ -98,6 +99,15 @@ pub fn report(from: TraceEnd, to: TraceEnd, mut near: Part, mut far: Part) -> Tr
         round_trip_us = side.pings.iter().filter_map(|ping| ping.time_us).min();
     }
     let fault = first(&hops).cloned();
+    if near == Part::None {
+        // Nobody sends for us from outside: the other direction is all that was tried.
+        let detail = format!("what {} begins was not tried", from.name);
+        let hint = "only published ports lead in: connect to one from there";
+        let verdict = format!("{}; {detail}", verdict(&to, &from, fault.as_ref(), passes));
+        let host = to.host.as_deref().unwrap_or_default();
+        hops.insert(0, Hops { host }.unknown("way in", detail, hint));
+        return TraceReport { from, to, hops, passes: None, round_trip_us, fault, verdict };
+    }
     let verdict = verdict(&from, &to, fault.as_ref(), passes);
     TraceReport { from, to, hops, passes, round_trip_us, fault, verdict }
 }
@@ -120,12 +130,12 @@ pub fn apart(from: TraceEnd, to: TraceEnd) -> TraceReport {
     TraceReport { from, to, hops, passes: None, round_trip_us: None, fault, verdict }
 }
 
-/// Packets that one end sent and had answered have gone both ways.
+/// Packets that were answered have gone both ways. Those of the far end count only where the near
+/// one sent none: a firewall may let in answers and nothing else.
 fn passes(near: &Part, far: &Part) -> Option<bool> {
-    let sides = || [near, far].into_iter().filter_map(Part::side).map(|side| &side.pings);
-    let sent = sides().any(|pings| !pings.is_empty());
-    let is_well = |pings: &Vec<Ping>| !pings.is_empty() && pings.iter().all(Ping::is_well);
-    sent.then(|| sides().any(is_well))
+    let mut sides = [near, far].into_iter().filter_map(Part::side);
+    let sender = sides.find(|side| !side.pings.is_empty())?;
+    Some(sender.pings.iter().all(Ping::is_well))
 }
 
 fn part_of(
@@ -147,6 +157,10 @@ fn part_of(
             if side.is_silent && others.side().is_some_and(knows_why) {
                 let silent = its.iter_mut().filter(|hop| is_between(hop));
                 silent.for_each(|hop| hop.state = HopState::Unknown);
+            }
+            if let Some(fault) = others.side().and_then(|others| deaf(hops, other, side, others)) {
+                let well = its.iter_mut().filter(|hop| hop.hop == ENCRYPTION && !is_fault(hop));
+                well.for_each(|hop| hop.clone_from(&fault));
             }
             if side.answers_here == Some(false)
                 && passes != Some(true)
@@ -181,6 +195,21 @@ fn part_of(
         }
         Part::None => Vec::new(),
     }
+}
+
+/// Keys last for minutes after the way has closed. That shows where both containers send, nothing
+/// keeps their packets from the tunnel, and none comes out of it.
+fn deaf(hops: Hops<'_>, other: &TraceEnd, side: &Side, others: &Side) -> Option<TraceHop> {
+    let sends_in_vain = |side: &Side| {
+        !side.pings.is_empty()
+            && side.pings.iter().all(|ping| ping.time_us.is_none())
+            && side.answers_here != Some(false)
+            && !side.hops.iter().any(|hop| is_fault(hop) && distance(hop) == 0)
+    };
+    let port = side.deaf_at.filter(|_| sends_in_vain(side) && sends_in_vain(others))?;
+    let host = other.host.as_deref()?;
+    let detail = format!("keys were agreed on with `{host}`, and now nothing comes from there");
+    Some(hops.fault(ENCRYPTION, detail, format!("let UDP port {port} through to this host")))
 }
 
 /// Says what is known of the way to a host whose agent cannot answer probes.
@@ -227,7 +256,7 @@ fn packets(hops: Hops<'_>, own: &TraceEnd, other: &TraceEnd, pings: &[Ping]) -> 
 
 /// Tells whether a hop is what is between the hosts.
 fn is_between(hop: &TraceHop) -> bool {
-    hop.hop == "underlay" || hop.hop == "encryption"
+    hop.hop == "underlay" || hop.hop == ENCRYPTION
 }
 
 /// Tells whether a host was told why nothing passes, where the other one heard nothing.
@@ -242,7 +271,7 @@ fn distance(hop: &TraceHop) -> u8 {
         NAME => 4,
         PACKETS => 3,
         AGENT => 2,
-        "underlay" | "encryption" | FIREWALL | OUTSIDE => 1,
+        "underlay" | ENCRYPTION | FIREWALL | OUTSIDE => 1,
         _ => 0,
     }
 }

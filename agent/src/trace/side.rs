@@ -242,7 +242,10 @@ impl Seen {
             return judged;
         }
         judged.push(hops.ok("address", format!("`{link}` has {}", listed(&self.addresses))));
-        judged.push(self.route(hops, interface));
+        // An internal network gives no route outside, and its way out says so.
+        if !self.is_shut_in() {
+            judged.push(self.route(hops, interface));
+        }
         judged.extend(self.memory(hops, interface));
         judged
     }
@@ -270,6 +273,13 @@ impl Seen {
 
     const fn is_outside(&self) -> bool {
         matches!(self.far, Far::Outside(_))
+    }
+
+    /// Tells whether the container has no other way outside than by an internal network.
+    fn is_shut_in(&self) -> bool {
+        let has_none = |interface: &Interface| interface.ways.values().all(Option::is_none);
+        matches!(&self.far, Far::Outside(outside) if outside.is_internal)
+            && matches!(&self.inside, Inside::Interface(interface) if has_none(interface))
     }
 
     /// Whom nobody answers for is asked for in vain; what is to answer comes later on the way.
@@ -398,7 +408,7 @@ impl Seen {
         };
         let mut judged = Vec::new();
         // An address that floats is in no table either, and answers from inside.
-        if leaves_here && outside.is_internal && !is_answered {
+        if self.is_shut_in() || leaves_here && outside.is_internal && !is_answered {
             let hint = "attach the container to another network as well: this one was made so";
             let detail = "the network is internal: nothing leaves it";
             return vec![hops.fault("way out", detail, hint)];

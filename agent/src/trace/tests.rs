@@ -240,3 +240,14 @@ fn the_host_that_knows_why_nothing_passes_is_named_from_both_ends() {
     let report = reported(Part::Told(silent()), Part::Told(knows()));
     assert_eq!(named(&report), Some(("h2", "underlay")));
 }
+
+#[test]
+fn keys_that_are_still_good_do_not_hide_a_way_that_has_closed() {
+    let keys = [("encryption", HopState::Ok)];
+    let deaf = || Part::Told(Side { deaf_at: Some(51820), ..side("h2", &keys, None) });
+    let report = reported(Part::Told(side("h1", &keys, None)), deaf());
+    assert_eq!(named(&report), Some(("h2", "encryption")));
+    // Where nothing is sent, that nothing comes is no fault of the tunnel.
+    let report = reported(Part::Told(side("h1", &[("port", HopState::Fault)], None)), deaf());
+    assert!(report.hops.iter().any(|hop| hop.hop == "encryption" && hop.state == HopState::Ok));
+}

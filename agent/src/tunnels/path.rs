@@ -2,6 +2,7 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
@@ -80,13 +81,27 @@ impl Fault {
 impl Tunnels {
     /// Finds out what passes to a peer and back, up to packets of `size` octets.
     pub async fn explore(&self, peer: Peer, size: usize) -> Path {
+        let mut full = pin!(self.insist(peer, size));
+        let mut less = pin!(self.explore_below(peer, size));
+        // What passes in place of a full packet is looked for while that is still waited for.
+        tokio::select! {
+            answer = &mut full => match answer {
+                Ok(time) => Path::Whole(time),
+                Err(_) => less.await,
+            },
+            path = &mut less => full.await.map_or(path, Path::Whole),
+        }
+    }
+
+    /// Finds out what passes where packets of `size` octets do not.
+    async fn explore_below(&self, peer: Peer, size: usize) -> Path {
         let small = size.min(SIZE_MIN * 2);
-        let (full, least) = tokio::join!(self.insist(peer, size), self.insist(peer, small));
-        let round_trip = match (full, least) {
-            (Ok(time), _) => return Path::Whole(time),
-            (Err(_), Err(fault)) => return Path::Blocked(fault),
-            (Err(_), Ok(round_trip)) => round_trip,
+        let round_trip = match self.insist(peer, small).await {
+            Ok(time) => time,
+            Err(fault) => return Path::Blocked(fault),
         };
+        // On a way that is whole the full packet is back by then, and nothing more is sent.
+        tokio::time::sleep(TRY_EVERY * 2).await;
         let (passes, cut) = tokio::join!(
             self.largest(peer, small..size, round_trip),
             self.ask_often(peer, size, Cutting::Allowed)

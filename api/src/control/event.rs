@@ -36,6 +36,8 @@ pub enum EventKind {
     Repair,
     /// An address or a MAC that several endpoints claim.
     Conflict,
+    /// Not an event: those of this host up to this time are missing from the list.
+    Gap,
     /// One that a later release tells of.
     #[serde(other)]
     Other,
@@ -48,7 +50,10 @@ pub struct EventQuery {
     /// Only what happened from then on: milliseconds since 1970, UTC.
     #[serde(default)]
     pub since_ms: u64,
-    /// Only what is about this network, by name.
+    /// Only what happened up to then.
+    #[serde(default)]
+    pub until_ms: Option<u64>,
+    /// Only what is about this network, by name, and repairs and conflicts, which may be.
     #[serde(default)]
     pub network: Option<String>,
 }
@@ -56,7 +61,8 @@ pub struct EventQuery {
 impl EventQuery {
     /// Tells whether an event is asked for.
     pub fn wants(&self, event: &EventResource) -> bool {
-        event.at_ms >= self.since_ms
-            && self.network.as_ref().is_none_or(|network| event.network.as_ref() == Some(network))
+        let is_of_all = matches!(event.kind, EventKind::Repair | EventKind::Conflict);
+        (self.since_ms..=self.until_ms.unwrap_or(u64::MAX)).contains(&event.at_ms)
+            && (is_of_all || self.network.is_none() || self.network == event.network)
     }
 }

@@ -14,8 +14,8 @@ use weft_overlay::netlink::namespace::run_in;
 /// Where containers ask.
 const SERVER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
 /// How often it is asked, and how long an answer may take. News of a name may be on their way.
-const TRIES: u16 = 4;
-const ANSWER_MAX: Duration = Duration::from_millis(250);
+const TRIES: u16 = 3;
+const ANSWER_MAX: Duration = Duration::from_millis(200);
 
 /// Checks that a name has one of these addresses in a container.
 ///
@@ -62,7 +62,8 @@ async fn ask(socket: &UdpSocket, name: &str, kind: TYPE, number: u16) -> io::Res
     let mut answer = [0; 4096];
     loop {
         let length = socket.recv(&mut answer).await?;
-        if answer[..2] != number.to_be_bytes() {
+        // An answer to an earlier try does as well.
+        if !(1..=number).contains(&u16::from_be_bytes([answer[0], answer[1]])) {
             continue;
         }
         let packet = Packet::parse(&answer[..length]).map_err(io::Error::other)?;

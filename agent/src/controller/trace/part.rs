@@ -26,11 +26,13 @@ use crate::tunnels::{Peer, ends};
 use crate::word::{FarEnd, Question};
 
 /// How packets are sent at first, and again where none was answered and nothing explains it.
-const QUICK: Pace = Pace { every: Duration::from_millis(100), give_up: Duration::from_millis(700) };
+const QUICK: Pace = Pace { every: Duration::from_millis(100), give_up: Duration::from_millis(600) };
 const PATIENT: Pace =
-    Pace { every: Duration::from_millis(100), give_up: Duration::from_millis(1300) };
+    Pace { every: Duration::from_millis(100), give_up: Duration::from_millis(1200) };
 /// How long the probes of a tunnel may take.
 const PROBING_MAX: Duration = Duration::from_secs(5);
+/// How long it may take to agree on keys.
+const AGREEING_MAX: Duration = Duration::from_millis(1500);
 /// How long news of an endpoint may be on their way from the table to the kernel.
 const NEWS_MAX: Duration = Duration::from_millis(400);
 
@@ -147,7 +149,10 @@ impl Controller {
         let sent = self.send(&plan, opened.as_ref().ok(), &before, pace);
         let lookup =
             async { self.look_up(&plan, opened.as_ref().ok()?, question.name.as_deref()?).await };
+        let deciphered = self.deciphered(&plan).await;
         let (sent, far, lookup) = tokio::join!(sent, self.explore(&plan), lookup);
+        let is_deaf = deciphered.is_some() && deciphered == self.deciphered(&plan).await;
+        let deaf_at = is_deaf.then_some(self.settings.wireguard_port);
         let mut seen = Seen {
             host: plan.host.clone(),
             name: plan.endpoint.called(),
@@ -177,7 +182,16 @@ impl Controller {
             Inside::Interface(interface) => Some(interface.mtu),
             Inside::Nowhere | Inside::Gone | Inside::Hidden(_) | Inside::Bare => None,
         };
-        Ok(Side { hops, pings, mtu, answers_here, host_answers, is_silent })
+        Ok(Side { hops, pings, mtu, answers_here, host_answers, is_silent, deaf_at })
+    }
+
+    /// Bytes that have come by the encrypted tunnel from the other end's host, where there is one.
+    async fn deciphered(&self, plan: &Plan) -> Option<u64> {
+        let Known::Elsewhere(far) = &plan.far else { return None };
+        if !plan.definition.is_encrypted() {
+            return None;
+        }
+        self.encrypted_tunnels().await.get(&far.node).map(|tunnel| tunnel.received_bytes)
     }
 
     async fn plan(&self, question: Question) -> Answer<(Plan, Result<Kernel, DriverError>)> {
@@ -282,7 +296,7 @@ impl Controller {
 
     async fn underlay(&self, plan: &Plan, far: &Peering) -> Underlay {
         if plan.definition.is_encrypted() {
-            let (agreed, port) = self.agrees_with(far.node).await;
+            let (agreed, port) = self.agrees_with(far.node, AGREEING_MAX).await;
             return Underlay::Encrypted { agreed, port };
         }
         if let Some(why) = self.tunnels.broken() {

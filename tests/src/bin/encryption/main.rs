@@ -194,12 +194,12 @@ async fn the_way_is_followed(testbed: &Testbed) {
         assert_eq!((report.passes, &report.fault), (Some(true), &None), "{report:#?}");
         assert!(report.hops.iter().any(|hop| hop.hop == "encryption"), "{report:#?}");
     }
-    // Who comes while the port is closed agrees on no keys.
+    // Who comes while the port is closed agrees on no keys; the others have some, in vain.
     testbed.cut(&[Cut::Port(WIREGUARD_PORT)]);
     let (_late, _) = testbed.attach(2, SECRET, "late").await;
-    for host in [0, 2] {
-        let report = trace(host, "late").await;
-        let fault = report.fault.as_ref().expect("no keys");
+    for (host, to) in [(0, "late"), (2, "late"), (0, "secret-far")] {
+        let report = trace(host, to).await;
+        let fault = report.fault.as_ref().expect("a closed port");
         assert_eq!(fault.hop, "encryption", "{report:#?}");
     }
     testbed.cut(&[]);
