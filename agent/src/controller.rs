@@ -47,6 +47,7 @@ mod networks;
 mod questions;
 mod refusals;
 mod refused_claims;
+mod releases;
 mod restore;
 mod sandboxes;
 mod services;

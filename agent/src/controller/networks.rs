@@ -77,6 +77,7 @@ impl Controller {
         let request = self.settle_encryption(request).await?;
         validate(&request)?;
         self.check_mtu(&request)?;
+        self.check_releases(&request).await?;
         let driver = self.registry.network(&request.driver).await;
         let scope = driver.map_err(|error| foreign::no_driver(&error, self))?.capability.data_scope;
         let ipam = self.ipam_driver(&request.ipam).await;

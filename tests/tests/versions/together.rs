@@ -99,7 +99,12 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
         // Each pings the next, by IPv4 and IPv6 in turns.
         let ping = |from: usize| ends[from].0.stream_to(ends[(from + 1) % HOSTS].1[from % 2]);
         let pings: Vec<_> = (0..HOSTS).map(ping).collect();
-        testbed.hosts[host].stop();
+        // An agent that crashed is a common reason to take another version.
+        if host == 1 {
+            testbed.hosts[host].kill();
+        } else {
+            testbed.hosts[host].stop();
+        }
         testbed.hosts[host].install(weft);
         testbed.hosts[host].start(&[]);
         settled(testbed).await;
@@ -185,5 +190,12 @@ async fn a_release_that_cannot_encrypt_never_builds_an_encrypted_network() {
     assert_eq!(network["type"], "overlay");
     if other.is_some() {
         testbed.hosts[0].finds("network plain", "is not encrypted").await;
+        for option in ["--multicast", "--floating"] {
+            testbed.hosts[0]
+                .weft(&["network", "create", "wire", option])
+                .refuses(&["`h2` runs 0.1.0"]);
+        }
+        let told = testbed.hosts[0].weft(&["events"]).stdout;
+        assert!(told.contains("h2 did not tell its events"), "{told}");
     }
 }
