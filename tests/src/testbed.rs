@@ -5,6 +5,7 @@
 //! namespace of their own, and the networks they pin would end with them.
 
 mod agent;
+mod browser;
 pub mod caller;
 mod clock;
 mod container;
@@ -19,6 +20,7 @@ mod kernel;
 mod leftovers;
 pub mod lookup;
 mod managed;
+mod page;
 mod process;
 mod program;
 mod runtime;
@@ -42,6 +44,7 @@ use weft_api::control::{
 };
 
 pub use agent::Host;
+pub use browser::Browser;
 pub use clock::Clock;
 pub use container::Container;
 pub use containerd::{Containerd, Containerds};
@@ -51,6 +54,7 @@ pub use engine::{Cli, Engine, IMAGE};
 pub use fault::{Cut, SmallDisk};
 pub use ground::{GOSSIP_PORT, Underlay};
 pub use kernel::Kernel;
+pub use page::Page;
 pub use program::{Ran, built, weft_binary};
 pub use runtime::{Runtime, of, pod};
 pub use sandbox::{Sandbox, SteadyPing, addresses};

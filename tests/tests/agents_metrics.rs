@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use weft_agent::metrics::families::{ALL, Kind};
 use weft_api::control::{IpamPool, NetworkCreate};
@@ -283,4 +283,62 @@ fn rules_and_dashboard_ask_for_metrics_that_there_are() {
     assert!(board["panels"].as_array().is_some_and(|panels| panels.len() > 5));
     promtool(&["check", "rules", "alerts.yml"], &directory, "");
     promtool(&["test", "rules", "alerts-test.yml"], &directory, "");
+}
+
+/// A Prometheus on a host, while it runs.
+struct Prometheus(Child);
+
+impl Drop for Prometheus {
+    fn drop(&mut self) {
+        // A drop has nobody to tell.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// What the Prometheus of a host answers; nothing where it refuses.
+fn query(host: &Host, expression: &str) -> Option<String> {
+    let mut command = Command::new("promtool");
+    command.args(["query", "instant", "http://127.0.0.1:9090", expression]);
+    let ran = run_in(&host.namespace, || command.output()).expect("the namespace").ok()?;
+    ran.status.success().then(|| String::from_utf8_lossy(&ran.stdout).trim().to_owned())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_real_prometheus_fills_the_dashboard_and_notices_an_agent_that_dies() {
+    let mut testbed = Testbed::configured(2, &format!("metrics = \"{AT}\"\n")).await;
+    testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
+    let _ends = [testbed.attach(0, "blue", "web").await, testbed.attach(1, "blue", "db").await];
+    testbed.hosts[0].client.attachment_status(None).await.expect("a call of a runtime");
+    let ours = Path::new(env!("CARGO_MANIFEST_DIR")).join("../dist/prometheus");
+    let configuration = serde_json::json!({
+        "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
+        "rule_files": [ours.join("alerts.yml")],
+        "scrape_configs": [{ "job_name": "weft", "static_configs": [{ "targets": [AT] }] }],
+    });
+    std::fs::write(testbed.path("prometheus.yml"), configuration.to_string()).expect("a file");
+    let mut command = Command::new("prometheus");
+    command.arg("--config.file").arg(testbed.path("prometheus.yml"));
+    command.arg("--storage.tsdb.path").arg(testbed.path("samples"));
+    command.arg("--web.listen-address=127.0.0.1:9090").stderr(Stdio::null());
+    let started = run_in(&testbed.hosts[0].namespace, || command.spawn().map(Prometheus));
+    let _prometheus = started.expect("the namespace").expect("`scripts/setup engine` installs it");
+
+    let board = std::fs::read_to_string(ours.join("dashboard.json")).expect("a file of ours");
+    let board = board.replace("$job", "weft").replace("$instance", ".*");
+    let board: serde_json::Value =
+        serde_json::from_str(&board.replace("$__rate_interval", "1m")).expect("JSON");
+    for panel in board["panels"].as_array().expect("panels") {
+        let targets = panel["targets"].as_array().expect("queries");
+        eventually(&format!("{} shows something", panel["title"]), async || {
+            let answers = targets.iter().map(|one| query(&testbed.hosts[0], one["expr"].as_str()?));
+            answers.collect::<Option<String>>().filter(|all| !all.is_empty())
+        })
+        .await;
+    }
+    let down = r#"ALERTS{alertname="WeftAgentDown"}"#;
+    assert_eq!(query(&testbed.hosts[0], down).as_deref(), Some(""));
+    testbed.hosts[0].kill();
+    let is_raised = async || query(&testbed.hosts[0], down).filter(|all| !all.is_empty());
+    eventually("the alert is raised", is_raised).await;
 }

@@ -1,73 +1,29 @@
 //! The page of `weft ui`, in a real browser.
 
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
-use weft_api::control::TrafficReport;
-use weft_tests::testbed::{Testbed, addresses, weft_binary};
+use serde_json::json;
+use weft_api::control::{
+    AttachmentAdd, AttachmentKey, NamedAttachmentAdd, NetworkCreate, TrafficReport,
+};
+use weft_tests::testbed::{Browser, Page, Sandbox, Testbed, addresses};
 
-/// `weft ui`, while it runs.
-struct Page {
-    program: Child,
-    /// `127.0.0.1:PORT`
-    at: String,
-    token: String,
-}
-
-impl Page {
-    fn of(socket: &std::path::Path) -> Self {
-        let mut program = Command::new(weft_binary())
-            .arg("ui")
-            .env("WEFT_SOCKET", socket)
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("weft ui starts");
-        let mut line = String::new();
-        let printed = program.stdout.take().expect("its output");
-        BufReader::new(printed).read_line(&mut line).expect("an address");
-        let (at, token) = line.trim().split_once("/#token=").expect("an address and a token");
-        let at = at.strip_prefix("http://").expect("an address").to_owned();
-        Self { program, at, token: token.to_owned() }
-    }
-
-    /// What a program gets that asks by this name and with this token.
-    fn asked(&self, path: &str, host: &str, token: &str) -> String {
-        let mut stream = TcpStream::connect(&self.at).expect("it listens");
-        let request = format!(
-            "GET {path} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\
-             Connection: close\r\n\r\n"
-        );
-        stream.write_all(request.as_bytes()).expect("asked");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("answered");
-        answer
-    }
-
-    /// The page as a browser has it after some seconds.
-    fn shown(&self, rest: &str) -> String {
-        let profile = tempfile::tempdir().expect("a directory");
-        let url = format!("http://{}/#token={}{rest}", self.at, self.token);
-        let browser = Command::new("chromium")
-            .args(["--headless=new", "--no-sandbox", "--disable-gpu", "--virtual-time-budget=8000"])
-            .arg(format!("--user-data-dir={}", profile.path().display()))
-            .args(["--dump-dom", &url])
-            .stderr(Stdio::null())
-            .output()
-            .expect("chromium, which `scripts/setup engine` installs");
-        String::from_utf8_lossy(&browser.stdout).into_owned()
-    }
-}
-
-impl Drop for Page {
-    fn drop(&mut self) {
-        // A drop has nobody to tell.
-        let _ = self.program.kill();
-        let _ = self.program.wait();
-    }
+/// A container in `blue` whose name others may have as well.
+async fn pod(testbed: &Testbed, host: usize, name: &str) -> Sandbox {
+    let container_id = format!("pod-{host}");
+    let sandbox = testbed.sandbox(&container_id);
+    let attachment = AttachmentAdd {
+        network: NetworkCreate::named("blue"),
+        key: AttachmentKey { container_id, ifname: "eth0".to_owned() },
+        configuration: "test".to_owned(),
+        netns: sandbox.text().to_owned(),
+        addresses: Default::default(),
+        mac: None,
+        bandwidth: None,
+    };
+    let request = NamedAttachmentAdd { attachment, names: vec![name.to_owned()] };
+    testbed.hosts[host].client.add_named_attachment(&request).await.expect("a pod");
+    sandbox
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -83,7 +39,7 @@ async fn a_browser_shows_the_cluster_and_names_stay_text() {
     assert_eq!(pairs.collect::<BTreeSet<_>>(), [("h1", "h2"), ("h2", "h1")].into());
     assert!(report.flows.iter().all(|flow| flow.bytes_per_second > 100), "{report:?}");
     assert!(report.untold.is_empty(), "{report:?}");
-    let page = Page::of(testbed.hosts[0].client.socket());
+    let page = Page::of(&testbed.hosts[0]);
 
     let own = page.at.clone();
     assert!(page.asked("/api/status", &own, &page.token).starts_with("HTTP/1.1 200"));
@@ -92,19 +48,77 @@ async fn a_browser_shows_the_cluster_and_names_stay_text() {
     let policy = "content-security-policy: default-src 'none'";
     assert!(page.asked("/", &own, "").contains(policy));
 
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    let ways = ["&from=web&to=db", "&from=web&to=%3Cu%3Edb"];
-    let shown = tokio::task::spawn_blocking(move || ways.map(|way| page.shown(way)));
-    let [shown, unknown] = shown.await.expect("a browser");
-    for (what, text) in [
-        ("hosts and networks", "2 hosts, 1 network, 2 containers"),
-        ("a container of the other host", "<option value=\"db\">"),
-        ("the way of a packet", "id=\"verdict\" role=\"status\" class=\"good\""),
-        ("who talks to whom", "<strong>h1 → h2</strong>"),
-        ("what happened on the other host", "joined at 10."),
+    let marked = json!({
+        "at_ms": u64::from(u32::MAX) * 1000, "host": "h2", "kind": "endpoint",
+        "subject": "<u>job</u>", "text": "left",
+    });
+    let kept = testbed.hosts[1].data_dir().join("events.older.jsonl");
+    std::fs::write(kept, marked.to_string()).expect("a file");
+    let mut browser = Browser::start();
+    browser.open(&format!("{}&from=web&to=%3Cu%3Edb", page.address()));
+    for words in [
+        "2 hosts, 1 network, 2 containers",
+        "h1 → h2",
+        "db joined at 10.",
+        "nothing is called `<u>db`",
+        "<u>job</u> left",
     ] {
-        assert!(shown.contains(text), "{what} is not in {shown}");
+        browser.shows(words);
     }
     drop(talk);
-    assert!(unknown.contains("&lt;u&gt;db") && !unknown.contains("<u>db"), "{unknown}");
+    assert_eq!(browser.value("document.querySelectorAll('u').length"), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keyboard_alone_follows_a_packet_between_replicas_on_a_small_dark_screen() {
+    let testbed = Testbed::cluster(2).await;
+    testbed.hosts[0].weft(&["network", "create", "blue"]).line();
+    let _pods = [pod(&testbed, 0, "web").await, pod(&testbed, 1, "web").await];
+    let page = Page::of(&testbed.hosts[0]);
+    let mut browser = Browser::start();
+    let phone = json!({ "width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": true });
+    browser.call("Emulation.setDeviceMetricsOverride", phone);
+    let dark = json!({ "features": [{ "name": "prefers-color-scheme", "value": "dark" }] });
+    browser.call("Emulation.setEmulatedMedia", dark);
+    browser.open(&format!("http://{}/", page.at));
+    browser.until("document.activeElement.id == 'token'");
+    browser.types(&format!("{}\r", page.token));
+    browser.shows("2 containers");
+    let tab_to = |browser: &mut Browser, selector: &str| {
+        let is_there = format!("document.activeElement.matches({})", json!(selector));
+        let is_reached = (0..30).any(|_| {
+            browser.types("\t");
+            browser.value(&is_there) == true
+        });
+        assert!(is_reached, "the key Tab does not lead to {selector}");
+    };
+    tab_to(&mut browser, "#filter");
+    browser.types("web");
+    tab_to(&mut browser, "#containers li:first-child button");
+    // The page is drawn anew under the finger.
+    let _third = testbed.attach(1, "blue", "third").await;
+    browser.shows("3 containers");
+    browser.types("\r");
+    tab_to(&mut browser, "#containers li:last-child button");
+    browser.types("\r\r");
+    browser.shows("packets pass from web to web and back");
+    assert_eq!(browser.value("document.documentElement.scrollWidth"), 360);
+    assert_eq!(browser.value("getComputedStyle(document.body).backgroundColor"), "rgb(20, 24, 26)");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_page_tells_what_happens_and_what_is_wrong_also_with_its_own_agent() {
+    let mut testbed = Testbed::cluster(2).await;
+    testbed.hosts[0].weft(&["network", "create", "blue"]).line();
+    let page = Page::of(&testbed.hosts[0]);
+    let mut browser = Browser::start();
+    browser.open(&page.address());
+    browser.shows("h2 is there");
+    let _db = testbed.attach(1, "blue", "db").await;
+    browser.shows("db joined at 10.");
+    testbed.hosts[1].kill();
+    browser.shows("h2 does not answer");
+    browser.shows("peer h2");
+    testbed.hosts[0].kill();
+    browser.shows("agent is not reached");
 }

@@ -29,6 +29,14 @@ function make(tag, attributes = {}, ...children) {
   return element;
 }
 
+// Who is at a button by the keyboard stays there.
+function redraw(id, ...children) {
+  const focused = document.activeElement?.dataset?.at;
+  by(id).replaceChildren(...children);
+  const buttons = focused ? [...by(id).querySelectorAll("button")] : [];
+  buttons.find((button) => button.dataset.at === focused)?.focus({ preventScroll: true });
+}
+
 // What stands between backticks is to be typed.
 const words = (text) =>
   text.split("`").map((part, index) => (index % 2 ? make("code", {}, part) : part));
@@ -65,10 +73,19 @@ async function look() {
     examine();
   } catch (error) {
     if (error instanceof Refused) ask("This token is not the one of the running `weft ui`.");
-    else by("cluster").textContent = `not reached: ${error.message}`;
+    else lose(error);
   } finally {
     looking = false;
   }
+}
+
+// What was seen last stays, and must not be taken for how things are.
+function lose(error) {
+  by("cluster").textContent = `not reached: ${error.message}`;
+  const detail = "is not reached: all below is what it said last";
+  seen.checks = [{ check: "agent", status: "fail", detail, hint: error.message }];
+  examined = 0;
+  showWrong();
 }
 
 // The doctor sends packets to all members and looks into each container: not as often as the rest.
@@ -207,7 +224,6 @@ function showMap() {
     button.style.setProperty("--share", number / most);
     return make("td", {}, button);
   };
-  const focused = document.activeElement?.dataset?.at;
   // Who is in a network is known on the hosts that have containers in it.
   const known = new Set(seen.containers.map((one) => one.network));
   const column = (name) => make("th", { scope: "col", title: name },
@@ -220,10 +236,9 @@ function showMap() {
       make("th", { scope: "row", class: away ? "bad" : "", title: String(host.address) }, name),
       ...networks.map((network) => cell(host.name, network)));
   });
-  by("map").replaceChildren(make("thead", {}, make("tr", {}, ...head)), make("tbody", {}, ...rows));
+  redraw("map", make("thead", {}, make("tr", {}, ...head)), make("tbody", {}, ...rows));
   const left = hosts.length - HOSTS_SHOWN;
   by("more").textContent = left > 0 ? `and ${count(left, "more host", "more hosts")}: filter by name` : "";
-  if (focused) [...by("map").querySelectorAll("button")].find((b) => b.dataset.at === focused)?.focus();
 }
 
 function showContainers() {
@@ -235,9 +250,9 @@ function showContainers() {
   const rows = listed.slice(0, CONTAINERS_SHOWN).map((one) => make("li", {},
     make("strong", {}, one.name), ` ${one.addresses.join(", ")} `,
     make("span", { class: "faint" }, `${one.network}, ${one.host} `),
-    make("button", { on: () => fill(one.name) }, "Follow a packet")));
+    make("button", { on: () => fill(one), "data-at": one.endpoint }, "Follow a packet")));
   const left = listed.length - CONTAINERS_SHOWN;
-  by("containers").replaceChildren(
+  redraw("containers",
     make("h3", {}, `${title}: ${count(listed.length, "container")}`),
     make("ul", {}, ...rows),
     ...(left > 0 ? [make("p", {}, `and ${left} more: filter by name or address`)] : []),
@@ -246,10 +261,12 @@ function showContainers() {
 
 // --- the way of a packet ---
 
-function fill(name) {
+function fill(one) {
   const { from, to } = by("trace").elements;
   const field = from.value && !to.value ? to : from;
-  field.value = name;
+  // Replicas share a name.
+  const isShared = seen.containers.some((other) => other.name === one.name && other.host !== one.host);
+  field.value = isShared ? one.endpoint : one.name;
   (field === from ? to : from).focus();
 }
 
@@ -305,7 +322,7 @@ async function listen() {
       for (let part = await lines.read(); !part.done; part = await lines.read()) {
         const whole = (rest + part.value).split("\n");
         rest = whole.pop();
-        for (const line of whole) {
+        for (const line of whole.slice(-EVENTS_SHOWN)) {
           const event = JSON.parse(line);
           if (!event.at_ms) continue;
           tell(event, event.at_ms > begun);
@@ -317,6 +334,7 @@ async function listen() {
     } catch (error) {
       if (error instanceof Refused) return;
     }
+    lookSoon();
     await new Promise((done) => setTimeout(done, AGAIN_MS));
   }
 }

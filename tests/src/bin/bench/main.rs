@@ -14,12 +14,14 @@ mod joining;
 mod kernel_watch;
 mod metrics;
 mod names;
+mod page;
 mod peers;
 mod process;
 mod race;
 mod services;
 mod strangers;
 mod table;
+mod trace;
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -34,7 +36,8 @@ use table::{Row, Table};
 const PART_MAX: Duration = Duration::from_secs(150);
 
 const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...
-parts: entries attach peers addresses race idle metrics strangers docker names services cni";
+parts: entries attach peers addresses race idle metrics trace page
+       strangers docker names services cni";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
@@ -45,6 +48,8 @@ enum Part {
     Race,
     Idle,
     Metrics,
+    Trace,
+    Page,
     Strangers,
     Docker,
     Names,
@@ -53,7 +58,7 @@ enum Part {
 }
 
 /// In the order of the table.
-const PARTS: [(&str, Part); 12] = [
+const PARTS: [(&str, Part); 14] = [
     ("entries", Part::Entries),
     ("attach", Part::Attach),
     ("peers", Part::Peers),
@@ -61,6 +66,8 @@ const PARTS: [(&str, Part); 12] = [
     ("race", Part::Race),
     ("idle", Part::Idle),
     ("metrics", Part::Metrics),
+    ("trace", Part::Trace),
+    ("page", Part::Page),
     ("strangers", Part::Strangers),
     ("docker", Part::Docker),
     ("names", Part::Names),
@@ -175,6 +182,8 @@ async fn one(part: Part, beds: Beds) -> anyhow::Result<Vec<Row>> {
         Part::Race => race::measure().await,
         Part::Idle => idle::measure(&beds).await,
         Part::Metrics => metrics::measure().await,
+        Part::Trace => trace::measure().await,
+        Part::Page => page::measure().await,
         Part::Strangers => strangers::measure(&beds).await,
         Part::Docker => docker::measure().await,
         Part::Names => names::measure().await,
