@@ -4,6 +4,7 @@
 //! it saw; judged are the notes of all seeds together. `cargo run --release -p weft-tests --bin
 //! targets` runs the whole sweep, `tests/targets.rs` a short one with the targets as assertions.
 
+mod bounds;
 mod burst;
 mod churn;
 mod cut;
@@ -37,7 +38,7 @@ pub struct Scenario {
 }
 
 /// All scenarios, in the order of the table.
-pub const SCENARIOS: [Scenario; 12] = [
+pub const SCENARIOS: [Scenario; 13] = [
     Scenario::new("quiet", 100, quiet::run, quiet::judge),
     Scenario::new("churn", 20, churn::run, churn::judge).or_brief(churn::brief),
     Scenario::new("join", 100, join::run, join::judge),
@@ -50,6 +51,7 @@ pub const SCENARIOS: [Scenario; 12] = [
     Scenario::new("wide-area", 2, wide_area::run, wide_area::judge).or_brief(wide_area::brief),
     Scenario::new("scale-250", 1, scale::run::<250>, scale::judge),
     Scenario::new("scale-500", 1, scale::run::<500>, scale::judge),
+    Scenario::new("bounds", 1, bounds::run, bounds::judge),
 ];
 
 impl Scenario {

@@ -10,7 +10,11 @@ impl Cluster {
     /// Makes a cluster of `n` hosts that start all at once and know each other from their disks, as
     /// after a power cut. Disks keep nothing from then on, so that many hosts fit into memory.
     pub fn restored(seed: u64, n: usize) -> Self {
-        let mut cluster = Self::new(seed);
+        Self::restored_in_part(Self::new(seed), n, n)
+    }
+
+    /// The same of a cluster without hosts, where only the first `running` of `n` start.
+    pub fn restored_in_part(mut cluster: Self, n: usize, running: usize) -> Self {
         let mut lines = Vec::new();
         for _ in 0..n {
             let host = cluster.add();
@@ -23,7 +27,7 @@ impl Cluster {
             cluster.crash(host);
         }
         cluster.forgets = true;
-        for host in 0..n {
+        for host in 0..running {
             lines.iter().for_each(|line| cluster.hosts[host].disk.apply(line.clone()));
             cluster.start(host);
             cluster.hosts[host].disk = Disk::default();
