@@ -383,7 +383,7 @@ impl NetworkDb {
                 self.counters.dropped += lost as u64;
                 if let Some(change) = self.membership.set_unreachable(node) {
                     self.on_member(change, now);
-                } else if self.membership.alive().any(|member| member.id == node) {
+                } else if self.membership.roster().answers(node) {
                     // Only its messages were to go this way; it is tried again with the next one.
                     self.dialer.drop_target(target);
                 }

@@ -4,7 +4,7 @@
 //! A target is tried until it answers, for ever, with a growing pause that stays bounded: two
 //! halves of a split find back without an operator.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -43,12 +43,28 @@ struct Attempt {
     failures: u32,
 }
 
+/// The attempts of one kind in the order of their turns, so that no dial looks at all who are away.
+#[derive(Debug)]
+struct Queue {
+    waiting: BTreeSet<(Instant, Option<u64>, Target)>,
+    /// How many more may be dialled now.
+    room: usize,
+}
+
+impl Queue {
+    fn next(&self) -> Option<(Instant, Target)> {
+        self.waiting.first().filter(|_| self.room > 0).map(|(at, _, target)| (*at, *target))
+    }
+}
+
 /// The targets not reached yet.
 #[derive(Debug)]
 pub(crate) struct Dialer {
     /// Gives this node an order of its own.
     seed: u64,
     attempts: BTreeMap<Target, Attempt>,
+    /// Of those who are waited for, and of the forgotten.
+    queues: [Queue; 2],
     first: Duration,
     longest: Duration,
 }
@@ -56,28 +72,32 @@ pub(crate) struct Dialer {
 impl Dialer {
     pub(crate) fn new(own: NodeId, first: Duration, longest: Duration) -> Self {
         let seed = xxh3_64_with_seed(own.as_bytes(), 0);
-        Self { seed, attempts: BTreeMap::new(), first, longest }
+        let queues =
+            [AT_ONCE, FORGOTTEN_AT_ONCE].map(|room| Queue { waiting: BTreeSet::new(), room });
+        Self { seed, attempts: BTreeMap::new(), queues, first, longest }
     }
 
     /// Wants a target greeted, from now on.
     pub(crate) fn want(&mut self, target: Target, now: Instant) {
-        let first = self.first;
-        self.attempts.entry(target).or_insert(Attempt { at: Some(now), pause: first, failures: 0 });
+        if !self.attempts.contains_key(&target) {
+            self.put(target, Attempt { at: Some(now), pause: self.first, failures: 0 });
+        }
     }
 
     /// The target answered, or is not wanted any more.
     pub(crate) fn drop_target(&mut self, target: Target) {
-        self.attempts.remove(&target);
+        self.take(target);
     }
 
     /// The try failed; the next one comes after a pause.
     pub(crate) fn failed(&mut self, target: Target, jitter: Duration, now: Instant) {
         let factor = if target.is_forgotten() { FORGOTTEN_PAUSE } else { 1 };
         let longest = self.longest * factor;
-        if let Some(attempt) = self.attempts.get_mut(&target) {
+        if let Some(mut attempt) = self.take(target) {
             attempt.failures = attempt.failures.saturating_add(1);
             attempt.at = Some(now + attempt.pause + jitter.min(attempt.pause / 4));
             attempt.pause = (attempt.pause * 2).min(longest);
+            self.put(target, attempt);
         }
     }
 
@@ -96,61 +116,68 @@ impl Dialer {
             }
             attempt.pause = first;
         }
+        let waiting = &mut self.queues[0].waiting;
+        while let Some((at, place, target)) = waiting.last().copied()
+            && at > now
+        {
+            waiting.pop_last();
+            waiting.insert((now, place, target));
+        }
     }
 
     /// Takes the targets that are due; each must be answered by `failed` or `drop_target`.
     pub(crate) fn due(&mut self, now: Instant) -> Vec<Target> {
         let mut all = Vec::new();
-        for forgotten in [false, true] {
-            let waiting = self.kind(forgotten);
-            let mut due: Vec<(Instant, Target)> = waiting
-                .filter_map(|(target, attempt)| Some((attempt.at.filter(|at| *at <= now)?, target)))
-                .collect();
-            due.sort_by_cached_key(|(at, target)| (*at, self.turn(*target)));
-            due.truncate(self.room(forgotten));
-            all.extend(due.into_iter().map(|(_, target)| target));
-        }
-        for target in &all {
-            if let Some(attempt) = self.attempts.get_mut(target) {
-                attempt.at = None;
+        for kind in 0..self.queues.len() {
+            while let Some((_, target)) = self.queues[kind].next().filter(|(at, _)| *at <= now) {
+                let attempt = self.take(target).expect("who waits has an attempt");
+                self.put(target, Attempt { at: None, ..attempt });
+                all.push(target);
             }
         }
         all
     }
 
+    fn put(&mut self, target: Target, attempt: Attempt) {
+        let place = self.turn(target);
+        let queue = &mut self.queues[usize::from(target.is_forgotten())];
+        match attempt.at {
+            Some(at) => drop(queue.waiting.insert((at, place, target))),
+            None => queue.room -= 1,
+        }
+        self.attempts.insert(target, attempt);
+    }
+
+    fn take(&mut self, target: Target) -> Option<Attempt> {
+        let (attempt, place) = (self.attempts.remove(&target)?, self.turn(target));
+        let queue = &mut self.queues[usize::from(target.is_forgotten())];
+        match attempt.at {
+            Some(at) => drop(queue.waiting.remove(&(at, place, target))),
+            None => queue.room += 1,
+        }
+        Some(attempt)
+    }
+
     /// When a target's turn comes among those due at one instant. Each node has another order:
     /// when all start at once, they would else all dial the same few, who answer each with all
     /// members.
-    fn turn(&self, target: Target) -> (Option<u64>, Target) {
-        let place = match target {
+    fn turn(&self, target: Target) -> Option<u64> {
+        match target {
             Target::Seed(_) => None,
             Target::Node(node) | Target::Forgotten(node) => {
                 Some(xxh3_64_with_seed(node.as_bytes(), self.seed))
             }
-        };
-        (place, target)
+        }
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let kinds = [false, true].into_iter().filter(|forgotten| self.room(*forgotten) > 0);
-        kinds.flat_map(|kind| self.kind(kind)).filter_map(|(_, attempt)| attempt.at).min()
-    }
-
-    fn kind(&self, forgotten: bool) -> impl Iterator<Item = (Target, &Attempt)> {
-        let all = self.attempts.iter().map(|(target, attempt)| (*target, attempt));
-        all.filter(move |(target, _)| target.is_forgotten() == forgotten)
-    }
-
-    /// How many more of a kind may be dialled now.
-    fn room(&self, forgotten: bool) -> usize {
-        let under_way = self.kind(forgotten).filter(|(_, attempt)| attempt.at.is_none()).count();
-        let most = if forgotten { FORGOTTEN_AT_ONCE } else { AT_ONCE };
-        most.saturating_sub(under_way)
+        self.queues.iter().filter_map(Queue::next).map(|(at, _)| at).min()
     }
 
     /// The seeds, and how often each failed.
     pub(crate) fn seeds(&self) -> impl Iterator<Item = (SocketAddr, u32)> {
-        self.attempts.iter().filter_map(|(target, attempt)| match target {
+        // They are the first in the order of targets.
+        self.attempts.iter().map_while(|(target, attempt)| match target {
             Target::Seed(addr) => Some((*addr, attempt.failures)),
             Target::Node(_) | Target::Forgotten(_) => None,
         })

@@ -160,6 +160,12 @@ impl Roster {
         self.gone.contains_key(&node)
     }
 
+    /// Tells whether a member is alive, or no more than suspected.
+    pub(crate) fn answers(&self, node: NodeId) -> bool {
+        let state = self.get(node).map(|member| member.state);
+        matches!(state, Some(MemberState::Alive | MemberState::Suspect))
+    }
+
     /// Tells whether anything is known of a NodeId.
     pub(crate) fn knows(&self, node: NodeId) -> bool {
         self.members.contains_key(&node) || self.is_gone(node)

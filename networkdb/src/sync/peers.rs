@@ -1,6 +1,6 @@
 //! What this node knows of the others: who is there, who is hidden, who is gone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use crdts::GSet;
@@ -25,6 +25,8 @@ pub(crate) struct Peers {
     known: BTreeMap<NodeId, Peer>,
     /// Failed members that are to be hidden, and when.
     to_hide: BTreeMap<NodeId, Instant>,
+    /// The same by time: the next is asked for after every input.
+    by_time: BTreeSet<(Instant, NodeId)>,
     /// Members that left or were forgotten. Only grows, and grows the same everywhere.
     ///
     /// `crdts::VClock` is not used for coverage: it holds neither ranges above a head nor the
@@ -38,6 +40,7 @@ impl Peers {
         Self {
             known: BTreeMap::new(),
             to_hide: BTreeMap::new(),
+            by_time: BTreeSet::new(),
             gone: GSet::new(),
             rng: ChaCha8Rng::from_seed(seed),
         }
@@ -63,7 +66,7 @@ impl Peers {
     /// A member is gone for good. Tells whether that is news.
     pub(crate) fn remove(&mut self, node: NodeId) -> bool {
         self.known.remove(&node);
-        self.to_hide.remove(&node);
+        self.hide_never(node);
         let news = !self.gone.contains(&node);
         self.gone.insert(node);
         news
@@ -91,23 +94,25 @@ impl Peers {
 
     /// When the next failed member is to be hidden.
     pub(crate) fn next_hide(&self) -> Option<Instant> {
-        self.to_hide.values().min().copied()
+        self.by_time.first().map(|(at, _)| *at)
     }
 
     /// A member failed; it is hidden at a time, unless it is already or will be earlier.
     pub(crate) fn hide_later(&mut self, node: NodeId, at: Instant) {
         if !self.is_hidden(node) {
-            self.to_hide.entry(node).or_insert(at);
+            self.by_time.insert((*self.to_hide.entry(node).or_insert(at), node));
         }
     }
 
     /// A member returned, or is hidden now.
     pub(crate) fn hide_never(&mut self, node: NodeId) {
-        self.to_hide.remove(&node);
+        if let Some(at) = self.to_hide.remove(&node) {
+            self.by_time.remove(&(at, node));
+        }
     }
 
     pub(crate) fn due_to_hide(&self, now: Instant) -> Vec<NodeId> {
-        self.to_hide.iter().filter(|(_, at)| **at <= now).map(|(node, _)| *node).collect()
+        self.by_time.iter().take_while(|(at, _)| *at <= now).map(|(_, node)| *node).collect()
     }
 
     pub(crate) fn random(&mut self, below: u64) -> u64 {
