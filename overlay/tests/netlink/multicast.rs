@@ -153,3 +153,20 @@ async fn an_ipv6_address_stays_its_holders_though_another_one_answers_for_it() {
         sh(&from.sandbox, &format!("ip neigh show {address} dev eth0 | grep -q {mac}"));
     }
 }
+
+#[tokio::test]
+async fn an_address_of_ipv6_follows_who_advertises_it() {
+    for floods in [Flooded::Everything, Flooded::Addresses] {
+        let (_bed, endpoints) = joined_hosts(3, Underlay::V4, floods).await;
+        let moving: IpAddr = "fd77::9:9".parse().unwrap();
+        for taker in &endpoints[1..] {
+            sh(&taker.sandbox, "sysctl -qw net.ipv6.conf.eth0.ndisc_notify=1");
+            sh(&taker.sandbox, &format!("ip addr add {moving}/64 dev eth0 nodad"));
+            // The kernel advertises all addresses of a link whose MAC is set.
+            sh(&taker.sandbox, &format!("ip link set eth0 address {}", taker.mac));
+            assert!(pings(&endpoints[0].sandbox, moving), "{floods:?}");
+            tcp_round_trip(&endpoints[0].sandbox, &taker.sandbox, moving).unwrap();
+            sh(&taker.sandbox, &format!("ip addr del {moving}/64 dev eth0"));
+        }
+    }
+}

@@ -53,6 +53,8 @@ async fn containers_on_three_hosts_reach_each_other_by_both_families() {
         runtime.check(list, pod).expect("it is as it was made");
         runtime.status(list).expect("more can be attached");
     }
+    let counters = testbed.hosts[0].client.status().await.expect("a status").counters;
+    assert!(counters["shortcut_to_hosts"] > 0 && counters["shortcut_from_hosts"] > 0);
     for (host, (runtime, list, sandbox, pod, _)) in pods.iter().enumerate() {
         runtime.del(list, pod);
         runtime.del(list, pod);
@@ -283,4 +285,16 @@ async fn weft_pod_runs_what_weft_cni_install_installed() {
     installed.pod(&format!("del pods --netns {}", db.text())).done();
     assert_eq!(attached(&testbed, 0).await, 0);
     assert!(installed.pod("ls --json").json::<Vec<Value>>().is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_configuration_makes_a_network_with_multicast_or_floating_addresses() {
+    let testbed = Testbed::cluster(1).await;
+    let runtime = Runtime::on(&testbed, 0);
+    for key in ["multicast", "floating"] {
+        let list = runtime.list(key, NEWEST, json!({ "network": key, key: true }), &[]);
+        runtime.added(&list, &pod(key, &testbed.sandbox(key)));
+        let network: Value = testbed.hosts[0].weft(&["network", "inspect", key, "--json"]).json();
+        assert_eq!(network["options"][key], "true", "{network}");
+    }
 }

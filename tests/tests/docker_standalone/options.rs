@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_agent::control::Detail;
-use weft_tests::testbed::{Container, Shared};
+use weft_tests::testbed::{Container, Shared, eventually};
 
 fn address(text: &str) -> IpAddr {
     text.parse().expect("an address")
@@ -235,5 +235,23 @@ async fn networks_that_name_none_of_the_clusters_are_each_engines_own() {
     for (engine, container) in [here, there].iter().zip(containers) {
         container.remove();
         engine.remove_network("private");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_the_option_multicast_a_container_on_another_host_hears_who_calls_all() {
+    let docker = Shared::docker().await;
+    let answers = ["--network", "wire", "--sysctl", "net.ipv4.icmp_echo_ignore_broadcasts=0"];
+    let [near, far] = [0, 1].map(|engine| {
+        docker.engines[engine]
+            .create_network("wire", &["-o", "multicast", "--subnet=10.179.0.0/24"]);
+        docker.engines[engine].run(&answers)
+    });
+    let answer = format!("from {}:", far.addresses("wire")[0]);
+    let call = || near.exec(&["sh", "-c", "ping -c 2 10.179.0.255; true"]);
+    eventually("it answers", async || call().contains(&answer).then_some(())).await;
+    for (engine, container) in docker.engines.iter().zip([near, far]) {
+        container.remove();
+        engine.remove_network("wire");
     }
 }
