@@ -140,6 +140,7 @@ async fn a_multicast_network_is_one_wire_on_which_addresses_move() {
     let blue = ["--multicast", "--subnet", "10.63.0.0/24", "--ip-range", "10.63.0.0/25"];
     let created = [&["network", "create", "blue"], blue.as_slice()].concat();
     testbed.hosts[0].weft(&created).line();
+    assert!(testbed.hosts[0].weft(&["network", "ls"]).stdout.contains("multicast"));
     let places = attach_everywhere(&testbed, &["blue"]).await;
     expect_pairs(&places, 1450).await;
 

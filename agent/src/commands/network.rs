@@ -217,8 +217,11 @@ fn vnis(network: &NetworkResource) -> String {
 }
 
 fn row(network: &NetworkResource) -> Vec<String> {
+    let option = |name| (network.options.get(name).is_some_and(|value| value == "true"), name);
     let notes = [
         (network.internal, "internal"),
+        option(Definition::MULTICAST),
+        option(Definition::FLOATING),
         (network.frozen, "frozen"),
         (is_one_engines(&network.name), "one engine's alone"),
     ];

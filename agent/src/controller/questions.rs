@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use weft_api::NodeId;
-use weft_api::control::{EventKind, EventQuery};
+use weft_api::control::{EventKind, EventQuery, EventResource};
 use weft_networkdb::MemberState;
 
 use crate::controller::Controller;
@@ -29,6 +29,9 @@ const HEARD_MAX: Duration = Duration::from_millis(1800);
 const HEARD_MAX_FAILED: Duration = Duration::from_millis(900);
 /// How long a member may take to tell what happened. One of an earlier release never does.
 const EVENTS_TOLD_MAX: Duration = Duration::from_millis(1500);
+/// With more events of members than these, none of them is told: who asks has noticed the same,
+/// and they would leave no room for what only this host knows.
+const OF_MEMBERS_MAX: usize = 64;
 /// How long its answer may take: the other host sends packets, too, and waits for theirs.
 const ANSWER_MAX: Duration = Duration::from_secs(6);
 /// How long a member hears what happens here, unless it asks again.
@@ -198,7 +201,12 @@ impl Controller {
 
     /// The newest, as many as an answer has room for.
     async fn answer_events(self: Arc<Self>, from: NodeId, number: u64, query: EventQuery) {
-        let newest = EventsTold::newest_of(self.settings.journal.read(query).await);
+        let mut events = self.settings.journal.read(query).await;
+        let is_of_member = |event: &EventResource| event.kind == EventKind::Member;
+        if events.iter().filter(|event| is_of_member(event)).count() > OF_MEMBERS_MAX {
+            events.retain(|event| !is_of_member(event));
+        }
+        let newest = EventsTold::newest_of(events);
         for word in tell(number, &newest) {
             self.say(from, word).await;
         }

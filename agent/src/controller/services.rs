@@ -58,6 +58,9 @@ impl Controller {
             }
         }
         self.names.moved.notify_one();
+        if standing.is_empty() {
+            self.note_network(&definition.name, &format!("got the service `{}`", name.name));
+        }
         let query = ServiceQuery { network: Some(definition.id.to_string()) };
         let mut made = self.list_services(query).await?.into_iter();
         made.find(|service| service.name == name.name).ok_or_else(|| {
@@ -66,9 +69,10 @@ impl Controller {
     }
 
     /// Makes the service that the label of an engine's container asks for, where that is in a
-    /// network of ours. Nobody waits for an answer, so a refusal is an event.
-    pub(crate) async fn create_labelled_service(&self, engine_endpoint: &str, label: &str) {
-        let Ok(Some(endpoint)) = self.engine_endpoint(engine_endpoint).await else { return };
+    /// network of ours. Nobody waits for an answer, so a refusal is an event. False where it is
+    /// to be tried again.
+    pub(crate) async fn create_labelled_service(&self, engine_endpoint: &str, label: &str) -> bool {
+        let Ok(Some(endpoint)) = self.engine_endpoint(engine_endpoint).await else { return true };
         let made = async {
             let label = label.trim();
             let (name, port) = label.split_once(':').map_or((label, None), |(n, p)| (n, Some(p)));
@@ -80,10 +84,13 @@ impl Controller {
             let network = endpoint.network.to_string();
             self.create_service(ServiceCreate { name: name.to_owned(), network, port }).await
         };
-        if let Err(error) = made.await {
-            tracing::warn!(endpoint = %endpoint.id, label, %error, "its label makes no service");
-            self.note_endpoint(&endpoint, &format!("gets no service `{label}`: {error}"));
+        let Err(error) = made.await else { return true };
+        if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Timeout) {
+            return false;
         }
+        tracing::warn!(endpoint = %endpoint.id, label, %error, "its label makes no service");
+        self.note_endpoint(&endpoint, &format!("gets no service `{label}`: {error}"));
+        true
     }
 
     /// Gives the addresses of a service back.
@@ -91,6 +98,7 @@ impl Controller {
         let definition = self.definition(network).await?;
         if self.release_service(&definition, &name.to_ascii_lowercase()).await? {
             self.names.moved.notify_one();
+            self.note_network(&definition.name, &format!("has the service `{name}` no more"));
             return Ok(());
         }
         let text = format!("`{}` has no service `{name}`", definition.name);

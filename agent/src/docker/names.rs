@@ -118,7 +118,7 @@ impl Plugin {
         }
     }
 
-    /// Tells the endpoints of a container what it is called. Returns whether the engine told it.
+    /// Tells the endpoints of a container what it is called. False where it is to be tried again.
     async fn read_names(&self, engine: &EngineApi, id: &str) -> bool {
         let places = match engine.places(id).await {
             Ok(places) => places,
@@ -139,10 +139,11 @@ impl Plugin {
         if names.containers_mut().put(id, places) {
             names.moved.notify_one();
         }
+        let mut is_done = true;
         for place in labelled {
             let label = place.label.unwrap_or_default();
-            self.controller.create_labelled_service(&place.endpoint, &label).await;
+            is_done &= self.controller.create_labelled_service(&place.endpoint, &label).await;
         }
-        true
+        is_done
     }
 }

@@ -36,6 +36,9 @@ const ANSWER_MAX: Duration = Duration::from_secs(1);
 /// The tasks of one service in one network, by the engine's ids of their endpoints.
 type Tasks = BTreeMap<Service, Vec<String>>;
 
+/// The addresses of services that were read in one round, by network and name.
+type Read = BTreeMap<String, BTreeMap<String, Option<IpAddr>>>;
+
 /// What is known of a service.
 ///
 /// The engine tells the address that any one of the tasks has of it, and while `--endpoint-mode`
@@ -100,11 +103,11 @@ impl Plugin {
                 (service, told)
             });
             let mut asked: FuturesUnordered<_> = asked.collect();
-            let mut waiting = BTreeSet::new();
+            let (mut waiting, mut read) = (BTreeSet::new(), Read::new());
             while let Some((service, told)) = asked.next().await {
                 let known = services.entry(service.clone()).or_insert_with(Known::new);
                 let looked = match told {
-                    Ok(Some(told)) => self.look_at(engine, &service, told, known).await,
+                    Ok(Some(told)) => self.look_at(engine, &service, told, known, &mut read).await,
                     Ok(None) => Ok(true),
                     Err(error) => Err(error),
                 };
@@ -159,24 +162,33 @@ impl Plugin {
         service: &Service,
         told: Taking,
         known: &mut Known,
+        read: &mut Read,
     ) -> anyhow::Result<bool> {
         known.note(&told);
         let takers = told.here.iter().filter(|(_, (endpoint, _))| {
             endpoint.addresses().any(|address| told.taking.contains(&address.ip()))
         });
         let takers: BTreeSet<String> = takers.map(|(id, _)| id.clone()).collect();
+        // Who is about to stop does not wait for the engine.
+        for (id, (endpoint, sandbox)) in &told.here {
+            if !takers.contains(id) && !sandbox.serves.is_empty() {
+                self.controller.serve(endpoint.id, Vec::new()).await?;
+            }
+        }
         if !takers.is_subset(&known.read_for) || known.read_again_at <= Instant::now() {
             let pause = known.changed_at.elapsed().clamp(READ_AGAIN_MIN, READ_AGAIN_MAX);
             known.read_again_at = Instant::now() + pause;
+            if !read.contains_key(&service.network) {
+                let all = engine.virtual_addresses(&service.network).await?;
+                read.insert(service.network.clone(), all);
+            }
             // One that is not listed yet is asked for again.
-            let listed = engine.virtual_addresses(&service.network).await?.remove(&service.name);
-            if let Some(address) = listed {
+            if let Some(&address) = read[&service.network].get(&service.name) {
                 (known.address, known.read_for) = (address, takers.clone());
             }
         }
-        for (id, (endpoint, sandbox)) in &told.here {
-            let takes = takers.contains(id) && known.read_for.contains(id);
-            let serves: Vec<IpAddr> = known.address.filter(|_| takes).into_iter().collect();
+        for (endpoint, sandbox) in takers.intersection(&known.read_for).map(|id| &told.here[id]) {
+            let serves: Vec<IpAddr> = known.address.into_iter().collect();
             if sandbox.serves != serves {
                 self.controller.serve(endpoint.id, serves).await?;
             }

@@ -1,6 +1,7 @@
 // Everything that people named is written as text: there is no innerHTML here.
 
 const HOSTS_SHOWN = 200;
+const NETWORKS_SHOWN = 12;
 const CONTAINERS_SHOWN = 200;
 const EVENTS_SHOWN = 200;
 const LOOK_EVERY_MS = 10_000;
@@ -151,8 +152,8 @@ function show() {
 function showWrong() {
   if (!seen.checks) return by("wrong").replaceChildren(make("li", { class: "faint" }, "looking …"));
   const wrong = seen.checks.filter((check) => check.status !== "ok");
-  const row = ({ check, detail, hint }) =>
-    make("li", {}, make("strong", { class: "bad" }, check), " ", ...words(detail),
+  const row = ({ check, status, detail, hint }) =>
+    make("li", {}, make("strong", { class: status === "fail" ? "bad" : "" }, `${status}: ${check}`), " ", ...words(detail),
       ...(hint ? [make("div", { class: "faint" }, ...words(hint))] : []));
   const well = make("li", { class: "good" }, "Nothing: all members answer, and this host is well.");
   by("wrong").replaceChildren(...(wrong.length ? wrong.map(row) : [well]));
@@ -189,24 +190,28 @@ function showTraffic({ flows, untold }) {
 }
 
 const wanted = () => by("filter").value.trim().toLowerCase();
-const matches = (...texts) => texts.some((text) => text.toLowerCase().includes(wanted()));
+const matcher = (part) => (...texts) => texts.some((text) => text.toLowerCase().includes(part));
+const inOrder = new Intl.Collator(undefined, { numeric: true }).compare;
 
 function showMap() {
-  const places = new Map();
+  const matches = matcher(wanted());
+  const [places, found] = [new Map(), new Set()];
   const key = (host, network) => JSON.stringify([host, network]);
   let most = 1;
   for (const one of seen.containers) {
     if (!matches(one.host, one.network, one.name, ...one.addresses)) continue;
     const number = (places.get(key(one.host, one.network)) ?? 0) + 1;
     places.set(key(one.host, one.network), number);
+    found.add(one.network);
     most = Math.max(most, number);
   }
-  const networks = seen.networks.map((network) => network.name)
-    .filter((name) => matches(name) || [...places.keys()].some((at) => JSON.parse(at)[1] === name))
-    .sort();
+  const all = seen.networks.map((network) => network.name)
+    .filter((name) => matches(name) || found.has(name))
+    .sort(inOrder);
+  const networks = all.slice(0, NETWORKS_SHOWN);
   const hosts = seen.members.filter((member) => member.state !== "left" && member.state !== "forgotten")
     .filter((host) => matches(host.name) || networks.some((name) => places.has(key(host.name, name))))
-    .sort((one, other) => one.name.localeCompare(other.name, undefined, { numeric: true }));
+    .sort((one, other) => inOrder(one.name, other.name));
   const cell = (host, network) => {
     const number = places.get(key(host, network));
     if (!number) return make("td", {});
@@ -237,12 +242,14 @@ function showMap() {
       ...networks.map((network) => cell(host.name, network)));
   });
   redraw("map", make("thead", {}, make("tr", {}, ...head)), make("tbody", {}, ...rows));
-  const left = hosts.length - HOSTS_SHOWN;
-  by("more").textContent = left > 0 ? `and ${count(left, "more host", "more hosts")}: filter by name` : "";
+  const left = [[hosts.length - HOSTS_SHOWN, "more host"], [all.length - NETWORKS_SHOWN, "more network"]]
+    .filter(([number]) => number > 0).map((rest) => count(...rest));
+  by("more").textContent = left.length ? `and ${left.join(", ")}: filter by name` : "";
 }
 
 function showContainers() {
   if (!chosen && !wanted()) return by("containers").replaceChildren();
+  const matches = matcher(wanted());
   const listed = seen.containers.filter((one) =>
     (!chosen || (one.host === chosen.host && one.network === chosen.network)) &&
     matches(one.host, one.network, one.name, ...one.addresses));
@@ -280,7 +287,7 @@ async function follow(from, to) {
     const answer = await call("trace", { method: "POST", body: JSON.stringify({ from, to }) });
     const report = await answer.json();
     by("verdict").className = report.fault ? "bad" : "good";
-    by("verdict").replaceChildren(...words(report.verdict));
+    by("verdict").replaceChildren(...words([report.verdict, report.fault?.hint].filter(Boolean).join(" — ")));
     let host = null;
     by("way").replaceChildren(...report.hops.map((hop) => {
       const [mark, tone, word] = MARKS[hop.state] ?? MARKS.unknown;
@@ -306,7 +313,7 @@ function tell(event, isNew) {
   const row = make("li", { class: isNew ? "new" : "" },
     make("time", { datetime: new Date(event.at_ms).toISOString() }, clock.format(event.at_ms)),
     make("strong", {}, event.subject), ` ${event.text} `,
-    make("span", { class: "faint" }, [event.network, event.host].filter(Boolean).join(", ")));
+    make("span", { class: "faint" }, `(${event.network ? `in ${event.network}, ` : ""}told by ${event.host})`));
   by("events").prepend(row);
   while (by("events").childElementCount > EVENTS_SHOWN) by("events").lastElementChild.remove();
 }

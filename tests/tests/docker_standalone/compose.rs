@@ -156,6 +156,7 @@ async fn a_label_makes_a_service_which_goes_with_its_network() {
     .await;
     let told = host.weft(&["events", "--network", "labelled"]).stdout;
     assert!(told.contains("gets no service `odd:http`: write `NAME` or `NAME:PORT`"), "{told}");
+    assert!(told.contains("labelled got the service `shop`"), "{told}");
     drop((client, caller));
     for (engine, directory) in projects.iter().enumerate() {
         down(&docker, engine, directory);

@@ -12,6 +12,9 @@ use weft_overlay::op::Origin;
 use weft_tests::testbed::{Host, Sandbox, Testbed, Underlay, eventually, weft_binary};
 
 const HOSTS: usize = 3;
+/// The host whose agent is killed where the others are stopped, and the pings that this may cost.
+const KILLED: usize = 1;
+const LOST_MAX: u64 = 10;
 
 /// All is asked by the command line of the version that runs there: its socket is its own affair.
 fn ask(host: &Host, arguments: &[&str]) -> Value {
@@ -100,7 +103,7 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
         let ping = |from: usize| ends[from].0.stream_to(ends[(from + 1) % HOSTS].1[from % 2]);
         let pings: Vec<_> = (0..HOSTS).map(ping).collect();
         // An agent that crashed is a common reason to take another version.
-        if host == 1 {
+        if host == KILLED {
             testbed.hosts[host].kill();
         } else {
             testbed.hosts[host].stop();
@@ -110,7 +113,13 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
         settled(testbed).await;
         works(testbed, host, &format!("{round}-{host}")).await;
         for ping in pings {
-            ping.lost_nothing().await;
+            if host == KILLED && round == "back" {
+                // 0.1.0 deletes the shortcut's passage under the packets.
+                let seen = ping.end().await;
+                assert!(seen.sent - seen.answered <= LOST_MAX, "{seen:?}");
+            } else {
+                ping.lost_nothing().await;
+            }
         }
     }
 }

@@ -437,7 +437,9 @@ SECTION("classifier") int to_host(struct __sk_buff *skb) {
   if (found != BPF_FIB_LKUP_RET_SUCCESS && found != BPF_FIB_LKUP_RET_NO_NEIGH &&
       found != BPF_FIB_LKUP_RET_FRAG_NEEDED)
     return TC_ACT_SHOT;
-  if (found == BPF_FIB_LKUP_RET_SUCCESS && way.ifindex == own->uplink) {
+  // Older kernels tell of a neighbour that has not answered yet, with zeros for its MAC.
+  int is_known = found == BPF_FIB_LKUP_RET_SUCCESS && sum_of(way.dmac, ETH_ALEN);
+  if (is_known && way.ifindex == own->uplink) {
     __builtin_memcpy(now.macs[0], way.dmac, ETH_ALEN);
     __builtin_memcpy(now.macs[1], way.smac, ETH_ALEN);
     *hop = now;
