@@ -101,7 +101,9 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
     for host in 0..HOSTS {
         // Each pings the next, by IPv4 and IPv6 in turns.
         let ping = |from: usize| ends[from].0.stream_to(ends[(from + 1) % HOSTS].1[from % 2]);
-        let pings: Vec<_> = (0..HOSTS).map(ping).collect();
+        let pings: Vec<_> = (0..ends.len()).map(ping).collect();
+        let mut passages = testbed.hosts[host].kernel().await.links;
+        passages.retain(|(_, name)| name.starts_with("ws"));
         // An agent that crashed is a common reason to take another version.
         if host == KILLED {
             testbed.hosts[host].kill();
@@ -111,6 +113,13 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
         testbed.hosts[host].install(weft);
         testbed.hosts[host].start(&[]);
         settled(testbed).await;
+        if host == KILLED && weft != weft_binary() {
+            let has_looked = async || {
+                let links = testbed.hosts[host].kernel().await.links;
+                links.is_disjoint(&passages).then_some(())
+            };
+            eventually("what the killed agent left of the shortcut is gone", has_looked).await;
+        }
         works(testbed, host, &format!("{round}-{host}")).await;
         for ping in pings {
             if host == KILLED && round == "back" {
@@ -154,6 +163,12 @@ async fn hosts_are_upgraded_one_by_one_and_taken_back_and_no_packet_is_lost() {
         sandbox.reaches(&all).await;
     }
     replace(&mut testbed, &today, "up", &ends).await;
+    // Only containers of today's agents take the shortcut.
+    for host in 0..HOSTS {
+        let late = attach(&testbed, host, "lasting", &format!("late-{host}"));
+        late.0.reaches(&all).await;
+        ends.push(late);
+    }
     replace(&mut testbed, &before, "back", &ends).await;
 }
 
