@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::future::{Future, poll_fn};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -252,7 +252,18 @@ where
                 Poll::Pending => Poll::Pending,
             }
         });
-        tokio::time::timeout(ANSWER_TIMEOUT, answer).await.unwrap_or(Err(Lost::Timeout))
+        within(ANSWER_TIMEOUT, answer).await.unwrap_or(Err(Lost::Timeout))
+    }
+}
+
+/// Waits for an answer in two halves. The kernel does its work while the request is sent, and that
+/// may take longer than all of the time, as for a device with a thousand peers: then the answer is
+/// there, and has yet to be read.
+async fn within<T>(time: Duration, answer: impl Future<Output = T>) -> Option<T> {
+    let mut answer = pin!(answer);
+    match tokio::time::timeout(time / 2, &mut answer).await {
+        Ok(answer) => Some(answer),
+        Err(_) => tokio::time::timeout(time / 2, answer).await.ok(),
     }
 }
 
@@ -313,6 +324,18 @@ mod tests {
         assert!(where_known(refused(Errno::ENOPROTOOPT)).is_ok());
         assert!(where_known(refused(Errno::EBADF)).is_err());
         assert!(where_known(Ok(())).is_ok());
+    }
+
+    #[tokio::test]
+    #[expect(clippy::disallowed_methods, reason = "a request holds its thread just so")]
+    async fn an_answer_counts_however_long_its_request_took_to_send() {
+        let time = Duration::from_millis(100);
+        let slow = async {
+            std::thread::sleep(time * 2);
+            tokio::time::sleep(time / 10).await;
+        };
+        assert_eq!(within(time, slow).await, Some(()));
+        assert_eq!(within(time, std::future::pending::<()>()).await, None);
     }
 
     /// Two VXLAN devices in a namespace, each with a peer and a neighbour; their indexes.
