@@ -113,7 +113,8 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
         testbed.hosts[host].install(weft);
         testbed.hosts[host].start(&[]);
         settled(testbed).await;
-        if host == KILLED && weft != weft_binary() {
+        let is_back_after_kill = host == KILLED && weft != weft_binary();
+        if is_back_after_kill {
             let has_looked = async || {
                 let links = testbed.hosts[host].kernel().await.links;
                 links.is_disjoint(&passages).then_some(())
@@ -122,7 +123,7 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
         }
         works(testbed, host, &format!("{round}-{host}")).await;
         for ping in pings {
-            if host == KILLED && round == "back" {
+            if is_back_after_kill {
                 // 0.1.0 deletes the shortcut's passage under the packets.
                 let seen = ping.end().await;
                 assert!(seen.sent - seen.answered <= LOST_MAX, "{seen:?}");
