@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use weft_api::driver::DriverError;
 use weft_api::error::Error;
 use weft_api::{Definition, EndpointId, NetworkId, Vni};
-use weft_overlay::netlink::traffic::{Flow, Tunnelled};
+use weft_overlay::netlink::traffic::{Traffic, Tunnelled};
 use weft_overlay::netlink::wireguard::PeerState;
 use weft_overlay::op::Limits;
 use weft_overlay::publish::PublishedPort;
@@ -51,6 +51,10 @@ enum Request {
     EncryptedPeers {
         greeted: BTreeSet<PublicKey>,
         answer: Answer<BTreeMap<PublicKey, PeerState>>,
+    },
+    TrafficByHost {
+        hosts: BTreeSet<IpAddr>,
+        answer: Answer<BTreeMap<IpAddr, Traffic>>,
     },
     TunnelTraffic {
         networks: Vec<(NetworkId, Vec<Vni>)>,
@@ -155,11 +159,15 @@ impl OverlayDriver {
         self.ask(|answer| Request::TunnelTraffic { networks, answer }).await
     }
 
-    /// Reads what came from each host in plain networks; nothing where nobody counts.
-    pub async fn received_by_host(&self) -> Option<BTreeMap<IpAddr, Flow>> {
-        let (answer, result) = oneshot::channel();
-        self.tell(move |task| drop(answer.send(task.received_by_host()))).await;
-        result.await.ok()?
+    /// Reads what came from each of these hosts and went there, in plain networks.
+    ///
+    /// # Errors
+    /// The agent is stopping.
+    pub async fn traffic_by_host(
+        &self,
+        hosts: BTreeSet<IpAddr>,
+    ) -> Result<BTreeMap<IpAddr, Traffic>, DriverError> {
+        self.ask(|answer| Request::TrafficByHost { hosts, answer }).await
     }
 
     /// Reads how the data path is; nothing when the agent is stopping.

@@ -21,6 +21,7 @@ tests:
       - { series: 'weft_repairs_total{job="weft", instance="b", fault="missing"}', values: 0+1x60 }
       - { series: 'weft_alarms{job="weft", instance="b"}', values: 1x60 }
       - { series: 'weft_address_conflicts{job="weft", instance="b"}', values: 0x60 }
+      - { series: 'weft_peer_dropped_packets_total{job="weft", instance="a", peer="b"}', values: 0+9x60 }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 45m
@@ -29,6 +30,7 @@ tests:
           - { labels: '{alertname="WeftNodeNotReady"}', value: 1 }
           - { labels: '{alertname="WeftMemberFailed"}', value: 1 }
           - { labels: '{alertname="WeftProbesLost"}', value: 1 }
+          - { labels: '{alertname="WeftTunnelDropped"}', value: 1 }
           - { labels: '{alertname="WeftPoolNearlyFull"}', value: 1 }
           - { labels: '{alertname="WeftKernelRefuses"}', value: 1 }
           - { labels: '{alertname="WeftRepairs"}', value: 1 }
@@ -51,6 +53,7 @@ tests:
       - { series: 'weft_repairs_total{job="weft", instance="a", fault="stray"}', values: 0+1x60 }
       - { series: 'weft_alarms{job="weft", instance="a"}', values: 0x60 }
       - { series: 'weft_address_conflicts{job="weft", instance="a"}', values: 0x60 }
+      - { series: 'weft_peer_dropped_packets_total{job="weft", instance="a", peer="b"}', values: 0x20 9x40 }
     promql_expr_test:
       - expr: sum(sum_over_time(ALERTS{alertstate="firing"}[60m]))
         eval_time: 60m

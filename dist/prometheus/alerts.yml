@@ -49,6 +49,17 @@ groups:
             More than one probe in eight was not answered. `weft doctor` there tries the way to each
             member and names what does not pass; or the machine is overloaded.
 
+      - alert: WeftTunnelDropped
+        expr: rate(weft_peer_dropped_packets_total{job="weft"}[5m]) > 0
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: The host at {{ $labels.instance }} drops packets of its tunnels with {{ $labels.peer }}
+          description: >-
+            Its firewall has to let the tunnels' port (UDP 4789, or `vxlan_port`) in and out.
+            `weft ping` tries the way to that member.
+
       - alert: WeftPoolNearlyFull
         expr: >-
           sum by (job, network, pool) (weft_pool_addresses{job="weft", network!="", state="used"})

@@ -49,3 +49,4 @@ pub use connection::Connection;
 pub use error::NetlinkError;
 pub use executor::Executor;
 pub use namespace::Namespace;
+pub use observe::observe_network;

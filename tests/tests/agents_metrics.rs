@@ -160,9 +160,6 @@ async fn a_scrape_tells_what_is_true_and_promtool_has_nothing_to_add() {
         let frames = 20.0 * f64::from(FULL + 14);
         assert!((frames..frames * 1.2).contains(&bytes), "{bytes} bytes {way}, and not {frames}");
     }
-    let of_peer = r#"weft_peer_received_bytes_total{peer="h2"}"#;
-    let bytes = value(&page, of_peer) - value(&before, of_peer);
-    assert!(bytes >= 20.0 * f64::from(FULL), "{bytes} bytes from h2");
     assert_eq!(value(&page, r#"weft_members{state="alive"}"#), 3.0);
     assert_eq!(value(&page, r#"weft_node_state{state="ready"}"#), 1.0);
     assert_eq!(value(&page, "weft_networks"), 2.0);
@@ -223,6 +220,77 @@ async fn a_scrape_tells_what_is_true_and_promtool_has_nothing_to_add() {
     assert_eq!(listening(three).len(), 1);
     assert_eq!(listening(one).len(), 2);
     testbed.ends_clean().await;
+}
+
+/// What a host has counted of `h2`.
+fn of_peer(host: &Host, what: &str) -> f64 {
+    value(&scrape(host), &format!(r#"weft_peer_{what}_total{{peer="h2"}}"#))
+}
+
+fn dropped(host: &Host, way: &str) -> f64 {
+    let metric = format!(r#"weft_peer_dropped_packets_total{{peer="h2",direction="{way}"}}"#);
+    value(&scrape(host), &metric)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_packet_is_counted_once_for_its_peer_by_either_way() {
+    for underlay in [Underlay::V4, Underlay::V6] {
+        for shortcut in [true, false] {
+            let config = format!("metrics = \"{AT}\"\nshortcut = {shortcut}\n");
+            let testbed = Testbed::configured_on(underlay, 2, &config).await;
+            let one = &testbed.hosts[0];
+            one.client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
+            let (web, _) = testbed.attach(0, "blue", "web").await;
+            let (_db, db) = testbed.attach(1, "blue", "db").await;
+            web.reaches(&addresses(&db)).await;
+            let all = ["sent_packets", "sent_bytes", "received_packets", "received_bytes"];
+            // Pings that were under way are counted as well; probes are not.
+            eventually(&format!("ten are ten: {underlay:?}, {config}"), async || {
+                let before = all.map(|what| of_peer(one, what));
+                for _ in 0..10 {
+                    web.reaches_in_full(&addresses(&db), 1000).await;
+                }
+                one.weft(&["ping", "h2"]).done();
+                let grown = all.iter().zip(before).map(|(what, was)| of_peer(one, what) - was);
+                grown.eq([10.0, 10_140.0, 10.0, 10_140.0]).then_some(())
+            })
+            .await;
+            assert_eq!((dropped(one, "sent"), dropped(one, "received")), (0.0, 0.0));
+            testbed.ends_clean().await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_firewall_drops_is_counted_for_its_peer_and_outlasts_a_flush() {
+    let config = format!("metrics = \"{AT}\"\nshortcut = false\n");
+    let mut testbed = Testbed::configured(2, &config).await;
+    let one = &testbed.hosts[0];
+    one.client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
+    let (web, _) = testbed.attach(0, "blue", "web").await;
+    let (_db, db) = testbed.attach(1, "blue", "db").await;
+    web.reaches(&addresses(&db)).await;
+    assert!(!one.kernel().await.tables.contains("weft-peers"), "nobody has asked");
+    let _pings = web.stream_to(addresses(&db)[0]);
+    for (hook, way) in [("input", "received"), ("output", "sent")] {
+        assert_eq!(dropped(one, way), 0.0);
+        let chain = format!("type filter hook {hook} priority 0; udp dport 4789 drop;");
+        one.run("nft", &[&format!("add table inet wall {{ chain shut {{ {chain} }}; }}")]);
+        eventually("drops are counted", async || (dropped(one, way) >= 5.0).then_some(())).await;
+        // People save their rules and load them again.
+        one.run("bash", &["-c", "nft list table inet weft-peers | nft --check --file -"]);
+        one.run("nft", &["flush ruleset"]);
+        assert!(dropped(one, way) >= 5.0);
+    }
+    let one = &mut testbed.hosts[0];
+    let counts = async |host: &Host| host.kernel().await.tables.contains("weft-peers");
+    one.kill();
+    assert!(counts(one).await);
+    one.start(&["--metrics", AT]);
+    eventually("what it left is taken away", async || (!counts(one).await).then_some(())).await;
+    scrape(one);
+    one.stop();
+    assert!(!counts(one).await);
 }
 
 /// The TCP ports that are open in a host's namespace (proc_net(5): state 0A).

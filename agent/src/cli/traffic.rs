@@ -6,8 +6,7 @@ use crate::cli::{Connection, Output};
 
 /// Shows who talks to whom: what containers send from host to host, counted for a second.
 ///
-/// It counts what arrives from other hosts, by encrypted tunnels or by the shortcut past bridge and
-/// VXLAN device. Hosts that cannot count are named.
+/// Each host counts what arrives from the others. Hosts that do not tell are named.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft traffic\n  watch weft traffic")]
 pub struct TrafficArgs {

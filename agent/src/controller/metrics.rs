@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use weft_api::control::{ClusterState, EncryptedTunnel, EndpointState, IpamPool, StatusResource};
 use weft_api::{Definition, NetworkId, NodeId, Vni};
 use weft_networkdb::{Probing, Times};
-use weft_overlay::netlink::traffic::{Flow, Traffic, Tunnelled};
+use weft_overlay::netlink::traffic::{Traffic, Tunnelled};
 
 use super::Controller;
 use crate::control::Answer;
@@ -110,10 +110,10 @@ impl Controller {
         if let Some(known) = known {
             tell_known(&mut page, &known);
             let traffic = self.overlay.tunnel_traffic(known.segments.clone());
-            let (pools, traffic, received, encrypted) = tokio::join!(
+            let (pools, traffic, peers, encrypted) = tokio::join!(
                 self.list_ipam(),
                 traffic,
-                self.received_by_member(),
+                self.traffic_by_member(),
                 self.encrypted_tunnels()
             );
             tell_pools(&mut page, &pools?, &known.networks);
@@ -122,7 +122,7 @@ impl Controller {
                 BTreeMap::new()
             });
             tell_traffic(&mut page, &named(&known.networks, traffic));
-            tell_received(&mut page, &named(&known.peers, received.unwrap_or_default()));
+            tell_peers(&mut page, &named(&known.peers, peers.unwrap_or_default()));
             tell_encrypted(&mut page, &named(&known.peers, encrypted));
         }
         Ok(page)
@@ -158,13 +158,20 @@ fn tell_traffic(page: &mut Page, networks: &[(String, Tunnelled)]) {
     page.each(&f::TUNNEL_DROPPED, ["network", "path", "direction"], dropped);
 }
 
-fn tell_received(page: &mut Page, peers: &[(String, Flow)]) {
-    let mut tell = |family, read: fn(&Flow) -> u64| {
-        let counts = peers.iter().map(|(name, flow)| ([name.clone()], number(read(flow))));
+fn tell_peers(page: &mut Page, peers: &[(String, Traffic)]) {
+    let mut tell = |family, read: fn(&Traffic) -> u64| {
+        let counts = peers.iter().map(|(name, traffic)| ([name.clone()], number(read(traffic))));
         page.each(family, ["peer"], counts);
     };
-    tell(&f::PEER_RECEIVED_BYTES, |flow| flow.bytes);
-    tell(&f::PEER_RECEIVED, |flow| flow.packets);
+    tell(&f::PEER_RECEIVED_BYTES, |traffic| traffic.received.bytes);
+    tell(&f::PEER_SENT_BYTES, |traffic| traffic.sent.bytes);
+    tell(&f::PEER_RECEIVED, |traffic| traffic.received.packets);
+    tell(&f::PEER_SENT, |traffic| traffic.sent.packets);
+    let dropped = peers.iter().flat_map(|(name, traffic)| {
+        [("received", traffic.received), ("sent", traffic.sent)]
+            .map(|(way, flow)| ([name.clone(), way.to_owned()], number(flow.dropped)))
+    });
+    page.each(&f::PEER_DROPPED, ["peer", "direction"], dropped);
 }
 
 fn tell_encrypted(page: &mut Page, peers: &[(String, EncryptedTunnel)]) {

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use weft_api::NodeId;
 use weft_api::control::{TrafficFlow, TrafficReport};
 use weft_networkdb::MemberState;
-use weft_overlay::netlink::traffic::Flow;
+use weft_overlay::netlink::traffic::Traffic;
 
 use super::Controller;
 use crate::control::Answer;
@@ -33,9 +33,9 @@ enum Way {
     Encrypted,
 }
 
-/// The members at each address that are there or may be back.
+/// The other members at each address that are there or may be back.
 fn by_address(node: &Node) -> BTreeMap<IpAddr, NodeId> {
-    let members = node.db().members().filter(|member| !member.state.is_gone());
+    let members = node.db().members().filter(|one| !one.state.is_gone() && one.id != node.id());
     let mut members: Vec<_> = members.collect();
     // Of two, the one that answers.
     members.sort_by_key(|member| member.state == MemberState::Alive);
@@ -44,18 +44,20 @@ fn by_address(node: &Node) -> BTreeMap<IpAddr, NodeId> {
 }
 
 impl Controller {
-    /// Reads what came from each member, in plain networks; nothing where this host cannot count.
-    pub(super) async fn received_by_member(&self) -> Option<BTreeMap<NodeId, Flow>> {
-        let counted = self.overlay.received_by_host().await?;
-        let members = self.node(|node, _| by_address(node)).await.ok()?;
-        let named = |(host, flow): (IpAddr, Flow)| Some((*members.get(&host)?, flow));
-        Some(counted.into_iter().filter_map(named).collect())
+    /// Reads what came from each member and went there, in plain networks; nothing where the agent
+    /// is stopping.
+    pub(super) async fn traffic_by_member(&self) -> Option<BTreeMap<NodeId, Traffic>> {
+        let mut members = self.node(|node, _| by_address(node)).await.ok()?;
+        members.retain(|host, _| host.is_ipv4() == self.settings.local_address.is_ipv4());
+        let counted = self.overlay.traffic_by_host(members.keys().copied().collect()).await;
+        let named = |(host, traffic)| Some((*members.get(&host)?, traffic));
+        Some(counted.ok()?.into_iter().filter_map(named).collect())
     }
 
-    /// The same in bytes, with what came through encrypted tunnels.
+    /// Reads the bytes that came, with those of encrypted tunnels.
     async fn bytes_received(&self) -> Option<BTreeMap<(NodeId, Way), u64>> {
-        let (plain, encrypted) = tokio::join!(self.received_by_member(), self.encrypted_tunnels());
-        let plain = plain?.into_iter().map(|(from, flow)| ((from, Way::Plain), flow.bytes));
+        let (plain, encrypted) = tokio::join!(self.traffic_by_member(), self.encrypted_tunnels());
+        let plain = plain?.into_iter().map(|(from, all)| ((from, Way::Plain), all.received.bytes));
         let encrypted = encrypted.into_iter();
         let encrypted = encrypted.map(|(from, peer)| ((from, Way::Encrypted), peer.received_bytes));
         Some(plain.chain(encrypted).collect())

@@ -82,9 +82,15 @@ families! {
     TUNNEL_DROPPED = Counter "weft_tunnel_dropped_packets_total",
         "Packets from and to other hosts that this host's kernel dropped. Outside of multicast networks all multicast is among them.";
     PEER_RECEIVED_BYTES = Counter "weft_peer_received_bytes_total",
-        "Bytes of packets from endpoints on a member's host, in plain networks, by the shortcut.";
+        "Bytes of packets from endpoints on a member's host, in plain networks.";
+    PEER_SENT_BYTES = Counter "weft_peer_sent_bytes_total",
+        "Bytes of packets to endpoints on a member's host, in plain networks.";
     PEER_RECEIVED = Counter "weft_peer_received_packets_total",
-        "Packets from endpoints on a member's host, in plain networks, by the shortcut.";
+        "Packets from endpoints on a member's host, in plain networks.";
+    PEER_SENT = Counter "weft_peer_sent_packets_total",
+        "Packets to endpoints on a member's host, in plain networks.";
+    PEER_DROPPED = Counter "weft_peer_dropped_packets_total",
+        "Packets of a member's plain tunnels that this host's firewall or shortcut dropped.";
     ENCRYPTED_RECEIVED_BYTES = Counter "weft_encrypted_tunnel_received_bytes_total",
         "Bytes that came from a member by its encrypted tunnel.";
     ENCRYPTED_SENT_BYTES = Counter "weft_encrypted_tunnel_sent_bytes_total",

@@ -1,10 +1,10 @@
 //! The task that owns the data path: requests in, kernel operations out, drift repaired.
 
+mod counting;
 mod look;
 mod ports;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,6 @@ use weft_api::control::EventKind;
 use weft_api::driver::{DriverError, EventType};
 use weft_api::error::Error;
 use weft_api::{EndpointId, NetworkId};
-use weft_overlay::netlink::traffic::Flow;
 use weft_overlay::netlink::{Executor, NetlinkError};
 use weft_overlay::observed::Observed;
 use weft_overlay::op::KernelOp;
@@ -128,6 +127,8 @@ pub struct OverlayTask {
     pub(super) joined: BTreeMap<EndpointId, Joined>,
     /// Vanished, and no room yet to tell; at most as many as were joined.
     untold: VecDeque<Vanished>,
+    /// Until when packets are counted by peer. At first it is over, for what a killed agent left.
+    counts_until: Option<Instant>,
     announcements: Announcements,
     status: DataPathStatus,
     journal: Journal,
@@ -208,6 +209,7 @@ impl OverlayTask {
             before: Before::Restoring(Box::default()),
             joined: BTreeMap::new(),
             untold: VecDeque::new(),
+            counts_until: Some(Instant::now()),
             announcements: Announcements::default(),
             status: DataPathStatus::default(),
             journal: Journal::default(),
@@ -233,12 +235,13 @@ impl OverlayTask {
             let announce_at = self.announcements.due();
             let restored = matches!(self.before, Before::Restored);
             tokio::select! {
-                () = stop.cancelled() => return self.executor.rest_shortcut(),
+                () = stop.cancelled() => return self.rest().await,
                 request = self.requests.recv() => {
-                    let Some(first) = request else { return self.executor.rest_shortcut() };
+                    let Some(first) = request else { return self.rest().await };
                     self.round(first).await;
                 }
                 () = tokio::time::sleep_until(reconcile_at.into()), if restored => {
+                    self.stop_counting_unasked().await;
                     let took = self.reconcile().await;
                     reconcile_at = Instant::now() + self.reconcile_every.max(took * OBSERVE_SHARE);
                 }
@@ -321,6 +324,10 @@ impl OverlayTask {
             Request::EncryptedPeers { greeted, answer } => {
                 let peers = self.executor.wireguard_peers(&greeted).await;
                 drop(answer.send(peers.map_err(|error| netlink_error(&error).into())));
+                None
+            }
+            Request::TrafficByHost { hosts, answer } => {
+                drop(answer.send(Ok(self.traffic_by_host(&hosts).await)));
                 None
             }
             Request::TunnelTraffic { networks, answer } => {
@@ -519,8 +526,10 @@ impl OverlayTask {
         }
     }
 
-    pub(super) fn received_by_host(&self) -> Option<BTreeMap<IpAddr, Flow>> {
-        self.executor.received_by_host()
+    /// Takes away what only this agent keeps up: the next one may be of another release.
+    async fn rest(&mut self) {
+        self.executor.rest_shortcut();
+        self.executor.stop_counting().await;
     }
 
     pub(super) fn describe(&self) -> DataPathStatus {

@@ -3,6 +3,7 @@
 mod announcements;
 mod claiming;
 mod connections;
+mod counting;
 mod entries;
 mod flooding;
 mod shortcuts;
@@ -52,6 +53,7 @@ pub struct Executor {
     connections: Connections,
     ports: Ports,
     floods: Floods,
+    counts: counting::Counts,
     /// This kernel has no rules for frames of bridges.
     unguarded: bool,
     /// The port of tunnels that the host keeps no connections of.
@@ -83,6 +85,7 @@ impl Executor {
             connections: Connections::new(host, pins),
             ports: Ports::default(),
             floods: Floods::default(),
+            counts: counting::Counts::default(),
             unguarded: false,
             untracked: None,
             shortcut: None,

@@ -41,6 +41,7 @@ pub mod forward_policy;
 pub mod lookups;
 mod maps;
 mod message;
+mod peers;
 mod published;
 mod rule;
 pub mod services;
@@ -68,6 +69,7 @@ const DOCKER_USER: &str = "DOCKER-USER";
 /// The number of the hook `forward`, the same in each family.
 const FORWARD_HOOK: u32 = 2;
 const PREROUTING_HOOK: u32 = 0;
+const INPUT_HOOK: u32 = 1;
 const OUTPUT_HOOK: u32 = 3;
 const POSTROUTING_HOOK: u32 = 4;
 /// Behind the lookup of connections, before changes of destinations.

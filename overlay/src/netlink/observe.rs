@@ -1,6 +1,7 @@
 //! Reads back what the kernel holds of ours.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use ipnetwork::IpNetwork;
 use netlink_packet_route::link::{InfoBridge, InfoData};
@@ -94,6 +95,21 @@ impl ObservedHost {
         let whole = self.forwards && outer.up && outer.mtu == inner.mtu && !pools.is_empty();
         whole && pools.is_subset(&self.ruled) && self.standing.serves(&outer.name, &pools)
     }
+}
+
+/// Reads one network of the host that this thread is on, by the folder of pins and its name there.
+/// Unlike an executor, this changes nothing. Of a network that is not there nothing is found.
+///
+/// # Errors
+/// Without root.
+pub async fn observe_network(pins: &Path, name: &str) -> Result<ObservedNamespace, NetlinkError> {
+    let own = Namespace::current()?;
+    let (mut connection, mut firewall) =
+        (Connection::open(&own).await?, Firewall::open(&own).await?);
+    let outside = host(&own, &mut connection, &mut firewall).await?;
+    let Ok(inside) = Namespace::open(pins.join(name)) else { return Ok(Default::default()) };
+    let wireguard = Namespace::open(pins.join(crate::wireguard::NAMESPACE)).ok();
+    network(&mut Connection::open(&inside).await?, &outside, wireguard.as_ref()).await
 }
 
 /// Reads a network's namespace. A device that is down, or not set as ours are, is left out:

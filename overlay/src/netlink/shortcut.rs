@@ -25,7 +25,7 @@ pub(crate) use self::traffic::traffic;
 use super::connection::Connection;
 use super::error::NetlinkError;
 use super::roster::{Roster, Station};
-use super::traffic::Flow;
+use super::traffic::Traffic;
 use super::way_out::Side;
 use super::{fdb, link, route, sysctl, veth};
 use crate::mtu;
@@ -97,8 +97,8 @@ pub(crate) struct Shortcut {
     /// Hosts that are reached by the uplink, and those that are yet to be looked for.
     proven: BTreeSet<IpAddr>,
     unproven: BTreeSet<IpAddr>,
-    /// What came from hosts while they had endpoints before.
-    gone: BTreeMap<IpAddr, Flow>,
+    /// What was counted of hosts while they had endpoints before.
+    gone: BTreeMap<IpAddr, Traffic>,
     /// Endpoints behind ports of this host.
     here: BTreeMap<Station, u32>,
     /// By VXLAN device.
@@ -480,7 +480,7 @@ impl Shortcut {
     fn forget_host(&mut self, host: IpAddr) -> Result<(), NetlinkError> {
         self.proven.remove(&host);
         self.unproven.remove(&host);
-        *self.gone.entry(host).or_default() += self.maps.received_from(host);
+        *self.gone.entry(host).or_default() += self.maps.traffic(host);
         self.maps.remove_member(host)
     }
 
@@ -562,16 +562,11 @@ impl Shortcut {
         Ok(())
     }
 
-    /// What came from each host since the agent's start; `None` where nobody sees it.
-    pub(crate) fn received(&self) -> Option<BTreeMap<IpAddr, Flow>> {
-        if !self.attached || matches!(host::used(self.obstacle), Use::Nothing | Use::WithinHost) {
-            return None;
-        }
-        let mut all = self.gone.clone();
-        for (host, flow) in self.maps.received() {
-            *all.entry(host).or_default() += flow;
-        }
-        Some(all)
+    /// What came from a host and went there since the agent's start.
+    pub(crate) fn traffic(&self, host: IpAddr) -> Traffic {
+        let mut all = self.maps.traffic(host);
+        all += self.gone.get(&host).copied().unwrap_or_default();
+        all
     }
 
     /// How it is.

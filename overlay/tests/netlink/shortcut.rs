@@ -53,14 +53,11 @@ async fn packets_of_both_families_take_it_each_way() {
     for underlay in [Underlay::V4, Underlay::V6] {
         let (bed, endpoints) = scene(underlay).await;
         let (a, b) = (&endpoints[0], &endpoints[1]);
-        let came = || {
-            let received = bed.hosts[0].executor.received_by_host().expect("it was started");
-            received.get(&bed.hosts[1].vtep).copied().unwrap_or_default()
-        };
+        let traffic = || bed.hosts[0].executor.shortcut_traffic(bed.hosts[1].vtep);
         for to in [b.v4, b.v6] {
             // The first datagram asks for the neighbour.
             udp_round_trip(&a.sandbox, &b.sandbox, to, 100).unwrap();
-            let before = came();
+            let before = traffic();
             let (packets, ()) = counted(&bed.hosts[0], || {
                 for length in (1..1300).step_by(99) {
                     udp_round_trip(&a.sandbox, &b.sandbox, to, length).unwrap();
@@ -71,9 +68,14 @@ async fn packets_of_both_families_take_it_each_way() {
             let to_hosts = packets.to_hosts;
             assert!(to_hosts > 18 && packets.from_hosts > 18, "{to} {underlay:?}: {packets:?}");
             assert_eq!(packets.within_host, 0);
-            let came = came();
-            assert_eq!(came.packets - before.packets, packets.from_hosts);
-            assert!(came.bytes - before.bytes > 8_000, "{came:?}");
+            let after = traffic();
+            for (before, after, packets) in [
+                (before.received, after.received, packets.from_hosts),
+                (before.sent, after.sent, to_hosts),
+            ] {
+                assert_eq!((after.packets - before.packets, after.dropped), (packets, 0));
+                assert!(after.bytes - before.bytes > 8_000, "{after:?}");
+            }
         }
     }
 }

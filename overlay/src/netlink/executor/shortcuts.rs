@@ -1,13 +1,13 @@
 //! What operations mean for the shortcut. It follows them, and no operation fails because of it:
 //! the plain way is always there.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::Executor;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::shortcut::{self, Around, Carries, Own, Shortcut, Status};
-use crate::netlink::traffic::Flow;
+use crate::netlink::traffic::Traffic;
 use crate::netlink::way_out::Side;
 use crate::netlink::{link, namespace};
 use crate::observed::Observed;
@@ -73,9 +73,9 @@ impl Executor {
         self.shortcut.as_ref().map(Shortcut::status)
     }
 
-    /// What came from each host by the shortcut; `None` where nobody counts it.
-    pub fn received_by_host(&self) -> Option<BTreeMap<IpAddr, Flow>> {
-        self.shortcut.as_ref().and_then(Shortcut::received)
+    /// What came from a host and went there by the shortcut.
+    pub fn shortcut_traffic(&self, host: IpAddr) -> Traffic {
+        self.shortcut.as_ref().map(|shortcut| shortcut.traffic(host)).unwrap_or_default()
     }
 
     /// Why there is none, though it was asked for.

@@ -42,12 +42,15 @@ impl Executor {
         if self.untracked == Some(port) { self.pass_by(port).await } else { Ok(()) }
     }
 
+    pub(super) fn has_networks(&self) -> Result<bool, NetlinkError> {
+        Ok(namespace::list_pinned(self.connections.pins())?.iter().any(|name| name != NAMESPACE))
+    }
+
     async fn track_without_networks(&mut self) -> Result<(), NetlinkError> {
-        let mut left = namespace::list_pinned(self.connections.pins())?;
-        left.retain(|name| name != NAMESPACE);
-        if !left.is_empty() {
+        if self.has_networks()? {
             return Ok(());
         }
+        self.stop_counting().await;
         self.untracked = None;
         self.connections.outside().await?.1.track().await
     }

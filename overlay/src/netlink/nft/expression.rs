@@ -156,7 +156,8 @@ impl Expressions {
         masked.compare(is, &octets)
     }
 
-    fn load_address(self, side: Side, family: Family) -> Self {
+    /// Loads an address of a packet of this family.
+    pub(super) fn load_address(self, side: Side, family: Family) -> Self {
         let (offset, length) = match (family, side) {
             (Family::Ip6, Side::Source) => (8, 16),
             (Family::Ip6, Side::Destination) => (24, 16),
@@ -194,6 +195,11 @@ impl Expressions {
     /// Some octets are these.
     pub(crate) fn field(self, field: Field, value: &[u8]) -> Self {
         self.load_field(field, REGISTER).compare(Is::Equal, value)
+    }
+
+    /// Some octets are not these.
+    pub(crate) fn other_field(self, field: Field, value: &[u8]) -> Self {
+        self.load_field(field, REGISTER).compare(Is::Other, value)
     }
 
     fn load_field(self, field: Field, register: u32) -> Self {

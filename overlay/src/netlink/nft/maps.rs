@@ -67,6 +67,21 @@ pub(super) fn members(
     keys.chunks(ELEMENTS_MAX).map(message).collect()
 }
 
+/// `nft add set inet TABLE NAME { type ipv4_addr; counter; }`, with its number in the transaction.
+pub(super) fn add_counting_set(family: Family, table: &str, name: &str, number: u32) -> Change {
+    /// What each element has one of (NFTA_SET_EXPR).
+    const EXPRESSION: u16 = 17;
+    let (kind, length) = address_type(family);
+    let attributes = Attributes::default()
+        .text(1, table)
+        .text(2, name)
+        .number(4, kind)
+        .number(5, length)
+        .number(10, number)
+        .nest(EXPRESSION, Attributes::default().text(1, "counter").nest(2, Attributes::default()));
+    (NftMessage::new(Verb::NewSet, Family::Inet, attributes), NLM_F_CREATE)
+}
+
 /// `nft add map FAMILY TABLE NAME { type ipv4_addr : verdict; }`.
 pub(super) fn add_map_to_chains(family: Family, table: &str, name: &str) -> Change {
     let (kind, length) = address_type(family);
@@ -133,7 +148,7 @@ pub(super) fn lead_to_chains<'a>(
     add_elements(family, table, map, TO_CHAINS, elements.collect())
 }
 
-fn octets(address: IpAddr) -> Vec<u8> {
+pub(super) fn octets(address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => address.octets().to_vec(),
         IpAddr::V6(address) => address.octets().to_vec(),

@@ -27,6 +27,7 @@ pub(crate) enum Verb {
     DelRule = 8,
     NewSet = 9,
     NewElement = 12,
+    GetElement = 13,
     DelElement = 14,
     GetGeneration = 16,
 }
@@ -134,16 +135,19 @@ impl NetlinkDeserializable for NftMessage {
 }
 
 /// Finds an attribute among attributes.
-pub(crate) fn find(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-    while let [l0, l1, k0, k1, ..] = *attributes {
+pub(crate) fn find(attributes: &[u8], wanted: u16) -> Option<&[u8]> {
+    each(attributes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value)
+}
+
+/// Reads attributes, each with its kind, up to the first that is damaged.
+pub(crate) fn each(mut attributes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
+        let [l0, l1, k0, k1, ..] = *attributes else { return None };
         let length = usize::from(u16::from_ne_bytes([l0, l1]));
         let value = attributes.get(4..length)?;
-        if u16::from_ne_bytes([k0, k1]) & !NESTED == wanted {
-            return Some(value);
-        }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
-    }
-    None
+        attributes = attributes.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some((u16::from_ne_bytes([k0, k1]) & !NESTED, value))
+    })
 }
 
 /// Attributes being written.

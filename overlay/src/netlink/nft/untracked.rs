@@ -20,7 +20,7 @@ use nix::errno::Errno;
 use super::expression::Expressions;
 use super::message::Family;
 use super::rule::{self, Chain, ChainId, Firewall, Hook, Place};
-use super::{OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK};
+use super::{INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK};
 use crate::netlink::error::{NetlinkError, Tolerate};
 use crate::netlink::namespace::{Namespace, run_in};
 
@@ -28,7 +28,6 @@ const TABLE: &str = "weft-tunnels";
 /// Before connections are looked up.
 const RAW: i32 = -300;
 const UDP: u8 = 17;
-const INPUT_HOOK: u32 = 1;
 /// NFTA_RULE_EXPRESSIONS (linux/netfilter/nf_tables.h).
 const EXPRESSIONS: u16 = 4;
 /// Expressions and matches that know the state of a connection, as the kernel names them.
@@ -152,7 +151,7 @@ impl Firewall {
 }
 
 fn is_ours(table: &str) -> bool {
-    table == super::TABLE || table == TABLE
+    [super::TABLE, super::peers::TABLE, TABLE].contains(&table)
 }
 
 fn has(expressions: &[u8], octets: &[u8]) -> bool {

@@ -20,7 +20,7 @@ use weft_api::Mac;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::namespace::{Namespace, run_in};
 use crate::netlink::roster::Station;
-use crate::netlink::traffic::Flow;
+use crate::netlink::traffic::{Flow, Traffic};
 
 /// What `scripts/shortcut` makes of the source beside it.
 static OBJECT: &[u8] = aya::include_bytes_aligned!("shortcut.o");
@@ -36,6 +36,8 @@ const SENDS_TO_HOSTS: Release = (6, 1);
 
 type StationKey = [u8; 8];
 type StationValue = [u8; 20];
+/// Packets, bytes and drops: received, then sent.
+type Counted = [[u64; 3]; 2];
 
 /// Where an endpoint is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,7 +108,7 @@ pub(super) struct Maps {
     segments: Array<MapData, [u32; 4]>,
     passages: DevMap<MapData>,
     numbers: HashMap<MapData, u32, u32>,
-    members: PerCpuHashMap<MapData, [u8; 16], [u64; 2]>,
+    members: PerCpuHashMap<MapData, [u8; 16], Counted>,
     host: Array<MapData, [u8; 24]>,
     counters: PerCpuArray<MapData, u64>,
 }
@@ -232,7 +234,7 @@ impl Maps {
     pub(super) fn add_member(&mut self, host: IpAddr) -> Result<(), NetlinkError> {
         let doing = "tell the shortcut of a host";
         let processors = nr_cpus().map_err(|(_, error)| failed(doing, error))?;
-        let nothing = PerCpuValues::try_from(vec![[0; 2]; processors]);
+        let nothing = PerCpuValues::try_from(vec![Counted::default(); processors]);
         let nothing = nothing.map_err(|error| failed(doing, error))?;
         let added = self.members.insert(address(host), nothing, 0);
         added.map_err(|error| failed(doing, error))
@@ -247,14 +249,9 @@ impl Maps {
         self.stations.iter().flatten().map(|(key, value)| (station(&key), place(&value))).collect()
     }
 
-    /// Reads what came from each host.
-    pub(super) fn received(&self) -> BTreeMap<IpAddr, Flow> {
-        self.members.iter().flatten().map(|(host, came)| (ip(host), sum(&came))).collect()
-    }
-
-    /// Reads what came from one host.
-    pub(super) fn received_from(&self, host: IpAddr) -> Flow {
-        self.members.get(&address(host), 0).map(|came| sum(&came)).unwrap_or_default()
+    /// Reads what came from a host and went there.
+    pub(super) fn traffic(&self, host: IpAddr) -> Traffic {
+        self.members.get(&address(host), 0).map(|counted| sum(&counted)).unwrap_or_default()
     }
 
     pub(super) fn packets(&self) -> Packets {
@@ -267,9 +264,10 @@ impl Maps {
 }
 
 /// Adds up what each processor counted.
-fn sum(came: &PerCpuValues<[u64; 2]>) -> Flow {
-    came.iter().fold(Flow::default(), |mut sum, [packets, bytes]| {
-        sum += Flow { packets: *packets, bytes: *bytes, dropped: 0 };
+fn sum(counted: &PerCpuValues<Counted>) -> Traffic {
+    let flow = |[packets, bytes, dropped]: [u64; 3]| Flow { packets, bytes, dropped };
+    counted.iter().fold(Traffic::default(), |mut sum, [received, sent]| {
+        sum += Traffic { received: flow(*received), sent: flow(*sent) };
         sum
     })
 }

@@ -80,10 +80,15 @@ struct station {
   struct address host; // then, which
 };
 
-// What came from a member, without its outer headers.
+// What came from a member or went there, without its outer headers.
 struct flow {
   __u64 packets;
   __u64 bytes;
+  __u64 dropped;
+};
+
+struct traffic {
+  struct flow received, sent;
 };
 
 struct segment {
@@ -130,7 +135,7 @@ MAP(stations, BPF_MAP_TYPE_HASH, struct station_key, struct station, 65536, BPF_
 MAP(segments, BPF_MAP_TYPE_ARRAY, __u32, struct segment, 4096, 0);
 MAP(passages, BPF_MAP_TYPE_DEVMAP, __u32, __u32, 4096, 0);
 MAP(numbers, BPF_MAP_TYPE_HASH, __u32, __u32, 4096, BPF_F_NO_PREALLOC); // of segments, by VNI
-MAP(members, BPF_MAP_TYPE_PERCPU_HASH, struct address, struct flow, 8192, BPF_F_NO_PREALLOC);
+MAP(members, BPF_MAP_TYPE_PERCPU_HASH, struct address, struct traffic, 8192, BPF_F_NO_PREALLOC);
 MAP(host, BPF_MAP_TYPE_ARRAY, __u32, struct settings, 1, 0);
 MAP(hops, BPF_MAP_TYPE_PERCPU_ARRAY, __u32, struct hop, HOPS, 0);
 MAP(counters, BPF_MAP_TYPE_PERCPU_ARRAY, __u32, __u64, COUNTERS, 0);
@@ -165,6 +170,17 @@ struct outer_ipv6 {
 INLINE void count(__u32 which) {
   __u64 *counter = lookup(&counters, &which);
   if (counter) *counter += 1;
+}
+
+// Counts a packet by what is to become of it, which it returns.
+INLINE int counted(struct flow *flow, __u32 bytes, int verdict) {
+  if (verdict == TC_ACT_SHOT) {
+    flow->dropped += 1;
+  } else {
+    flow->packets += 1;
+    flow->bytes += bytes;
+  }
+  return verdict;
 }
 
 INLINE struct settings *settings(void) {
@@ -396,7 +412,8 @@ SECTION("classifier") int from_endpoint(struct __sk_buff *skb) {
   return lead_across(to->port, 0);
 }
 
-SECTION("classifier") int to_host(struct __sk_buff *skb) {
+// Sends a packet that has its outer headers, and tells to whom.
+INLINE int by_uplink(struct __sk_buff *skb, struct address *to) {
   struct settings *own = settings();
   if (!own) return TC_ACT_SHOT;
   struct bpf_fib_lookup way = {.l4_protocol = IPPROTO_UDP, .ifindex = skb->ifindex};
@@ -424,6 +441,7 @@ SECTION("classifier") int to_host(struct __sk_buff *skb) {
   // neighbour's entry, so that the kernel knows it to be in use.
   struct hop now = {.tick = tick(), .source_port = way.sport};
   __builtin_memcpy(&now.to, way.ipv6_dst, sizeof now.to);
+  *to = now.to;
   __u32 place = BIG16(way.sport) % HOPS;
   struct hop *hop = lookup(&hops, &place);
   if (!hop) return TC_ACT_SHOT;
@@ -453,6 +471,14 @@ SECTION("classifier") int to_host(struct __sk_buff *skb) {
   return send_by(way.ifindex, &next, sizeof next, 0);
 }
 
+SECTION("classifier") int to_host(struct __sk_buff *skb) {
+  struct address to = {};
+  int verdict = by_uplink(skb, &to);
+  struct traffic *member = lookup(&members, &to);
+  __u32 added = skb->protocol == BIG16(ETH_P_IP) ? ADDED_BY_IPV4 : ADDED_BY_IPV6;
+  return member ? counted(&member->sent, skb->len - added, verdict) : verdict;
+}
+
 // Takes the outer headers off, and leads a packet to its segment's namespace.
 INLINE int to_segment(struct __sk_buff *skb, struct settings *own, struct address *from,
                       struct tunnel *tunnel, __s32 added) {
@@ -462,8 +488,8 @@ INLINE int to_segment(struct __sk_buff *skb, struct settings *own, struct addres
   __u32 *number = lookup(&numbers, &vni);
   if (!number) return PLAIN_WAY;
   struct station *to = station(*number, inner.h_dest);
-  struct flow *flow = lookup(&members, from);
-  if (!to || !to->port || !flow) return PLAIN_WAY;
+  struct traffic *member = lookup(&members, from);
+  if (!to || !to->port || !member) return PLAIN_WAY;
   struct segment *segment = standing(*number);
   if (!segment || !segment->outer) return PLAIN_WAY;
   if (inner.h_proto == BIG16(ETH_P_IPV6) && is_discovery(skb, ETH_HLEN + added)) return PLAIN_WAY;
@@ -480,11 +506,9 @@ INLINE int to_segment(struct __sk_buff *skb, struct settings *own, struct addres
   if (make_room(skb, -added, BPF_ADJ_ROOM_MAC, how)) return PLAIN_WAY;
   // Of the checksums that the card has verified the outermost is gone.
   verified(skb, BPF_CSUM_LEVEL_DEC);
-  if (store(skb, 0, &inner, sizeof inner, 0)) return TC_ACT_SHOT;
+  if (store(skb, 0, &inner, sizeof inner, 0)) return counted(&member->received, 0, TC_ACT_SHOT);
   count(FROM_HOST);
-  flow->packets += 1;
-  flow->bytes += skb->len;
-  return lead_across(segment->outer, 0);
+  return counted(&member->received, skb->len, lead_across(segment->outer, 0));
 }
 
 // The same for a packet that is not all at hand.

@@ -1,0 +1,138 @@
+//! Counts packets of tunnels by the other host, where they take the plain way: once before the
+//! host's firewall and once behind it. What is missing there, it has dropped. Probes are not
+//! counted.
+//!
+//! ```text
+//! table inet weft-peers {
+//!   set arriving { type ipv4_addr; counter; elements = { HOST, … } }
+//!   chain arriving { type filter hook input priority -99; udp dport PORT ip saddr @arriving }
+//!   # The same: `arrived` at priority 99; `leaving` and `left` at the hook output, by `ip daddr`.
+//! }
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use nix::errno::Errno;
+
+use super::expression::{Expressions, Field, Side};
+use super::message::{Attributes, Family, NftMessage, Verb, each, find};
+use super::rule::{self, ChainId, Firewall, Hook, Place};
+use super::{INPUT_HOOK, OUTPUT_HOOK, maps};
+use crate::mtu;
+use crate::netlink::error::NetlinkError;
+use crate::netlink::probe;
+use crate::netlink::traffic::{Flow, Traffic};
+
+pub(super) const TABLE: &str = "weft-peers";
+const UDP: u8 = 17;
+/// Behind UDP's header and VXLAN's flags.
+const VNI: Field = Field::transport(12, 3);
+/// The inner frame's header, which is among what a tunnel adds to a packet.
+const ETHERNET: u32 = 14;
+/// Around filters, and between the two places where addresses are translated.
+const PRIORITIES: [i32; 2] = [-99, 99];
+
+/// A direction, and the names of its sets and chains before the firewall and behind it.
+struct Direction {
+    hook: u32,
+    peer: Side,
+    names: [&'static str; 2],
+}
+
+const IN: Direction =
+    Direction { hook: INPUT_HOOK, peer: Side::Source, names: ["arriving", "arrived"] };
+const OUT: Direction =
+    Direction { hook: OUTPUT_HOOK, peer: Side::Destination, names: ["leaving", "left"] };
+
+fn chain(name: &str) -> ChainId {
+    ChainId { family: Family::Inet, table: TABLE.to_owned(), chain: name.to_owned() }
+}
+
+impl Firewall {
+    /// Counts from nothing, for these hosts of one family and no others.
+    pub(crate) async fn count_peers(
+        &mut self,
+        hosts: &BTreeSet<IpAddr>,
+        port: u16,
+    ) -> Result<(), NetlinkError> {
+        let Some(first) = hosts.first() else { return self.count_no_peers().await };
+        let family = if first.is_ipv4() { Family::Ip } else { Family::Ip6 };
+        let keys: Vec<_> = hosts.iter().copied().map(maps::octets).collect();
+        let add = rule::add_table(Family::Inet, TABLE);
+        let mut changes = vec![add.clone(), rule::delete_table(Family::Inet, TABLE), add];
+        let mut sets = 0;
+        for Direction { hook, peer, names } in [IN, OUT] {
+            for (name, priority) in names.into_iter().zip(PRIORITIES) {
+                sets += 1;
+                let (set, chain) = ((Family::Inet, TABLE, name), chain(name));
+                let hook = Hook { kind: "filter", number: hook, priority };
+                let ours = Expressions::default().destination_port(UDP, port).version(family);
+                let ours = ours.other_field(VNI, &probe::VNI.to_be_bytes()[1..]);
+                let counted = ours.load_address(peer, family).among(name);
+                changes.push(maps::add_counting_set(family, TABLE, name, sets));
+                changes.extend(maps::members(set, Verb::NewElement, keys.clone()));
+                changes.push(rule::add_chain(&chain, hook));
+                changes.push(rule::add_rule(&chain, Place::Tail, "weft peers", counted));
+            }
+        }
+        self.transact(|| "count packets of tunnels".to_owned(), changes).await
+    }
+
+    /// `nft delete table inet weft-peers`, where there is one.
+    pub(crate) async fn count_no_peers(&mut self) -> Result<(), NetlinkError> {
+        // A transaction that is refused takes far longer than a look.
+        if self.chains().await?.iter().all(|chain| chain.id.table != TABLE) {
+            return Ok(());
+        }
+        let changes = vec![rule::delete_table(Family::Inet, TABLE)];
+        self.transact(|| "stop counting packets of tunnels".to_owned(), changes).await
+    }
+
+    /// Reads what was counted. While packets pass, too few of them may be called dropped.
+    pub(crate) async fn counted_peers(
+        &mut self,
+    ) -> Result<BTreeMap<IpAddr, Traffic>, NetlinkError> {
+        let (received, sent) = (self.passed(&IN).await?, self.passed(&OUT).await?);
+        let both = |(host, received)| Some((host, Traffic { received, sent: *sent.get(&host)? }));
+        Ok(received.into_iter().filter_map(both).collect())
+    }
+
+    async fn passed(&mut self, of: &Direction) -> Result<BTreeMap<IpAddr, Flow>, NetlinkError> {
+        // In this order, so that a packet that passes meanwhile is not missed behind the firewall.
+        let before = self.counters(of.names[0]).await?;
+        let mut behind = self.counters(of.names[1]).await?;
+        for (host, flow) in &mut behind {
+            let all = before.get(host).map_or(0, |flow| flow.packets);
+            flow.dropped = all.saturating_sub(flow.packets);
+        }
+        Ok(behind)
+    }
+
+    /// `nft list set inet weft-peers NAME`; an absent one is empty.
+    async fn counters(&mut self, set: &str) -> Result<BTreeMap<IpAddr, Flow>, NetlinkError> {
+        const ELEMENTS: u16 = 3;
+        let named = Attributes::default().text(1, TABLE).text(2, set);
+        let request = NftMessage::new(Verb::GetElement, Family::Inet, named);
+        let found = match self.0.dump(|| "read counters of tunnels".to_owned(), request).await {
+            Err(error) if error.is(Errno::ENOENT) => Vec::new(),
+            found => found?,
+        };
+        let elements = found.iter().filter_map(|one| one.attribute(ELEMENTS)).flat_map(each);
+        Ok(elements.filter_map(|(_, element)| decode(element)).collect())
+    }
+}
+
+/// Reads an element (enum nft_set_elem_attributes, nft_counter_attributes).
+fn decode(element: &[u8]) -> Option<(IpAddr, Flow)> {
+    const KEY: u16 = 1;
+    const EXPRESSION: u16 = 7;
+    let key = find(find(element, KEY)?, 1)?;
+    let v4 = <[u8; 4]>::try_from(key).map(IpAddr::from);
+    let host = v4.or_else(|_| <[u8; 16]>::try_from(key).map(IpAddr::from)).ok()?;
+    let counter = find(find(element, EXPRESSION)?, 2)?;
+    let number = |kind| Some(u64::from_be_bytes(find(counter, kind)?.try_into().ok()?));
+    let (bytes, packets) = (number(1)?, number(2)?);
+    let around = packets.saturating_mul((mtu::overhead(host, false) - ETHERNET).into());
+    Some((host, Flow { packets, bytes: bytes.saturating_sub(around), dropped: 0 }))
+}
