@@ -36,6 +36,7 @@ use crate::overlay_driver::{OverlayDriver, OverlayTask};
 use crate::plugins::{Patience, Plugins};
 use crate::registry::Registry;
 use crate::store::Store;
+use crate::whereabouts::{self, Places};
 
 /// Streams that peers opened and the core has not taken yet.
 const INCOMING_QUEUED_MAX: usize = 64;
@@ -83,13 +84,16 @@ impl App {
         make_directory(&config.data_dir, 0o700)?;
         make_directory(&config.run_dir, 0o755)?;
         let server = Server::bind(&config.socket, ServerLimits::default())?;
+        whereabouts::expect(&config.socket);
         let plugin_server =
             config.docker.as_ref().map(|docker| PluginServer::bind(&docker.socket)).transpose()?;
         let metrics = match &config.metrics {
             Some(at) => Some(MetricsServer::bind(at).await?),
             None => None,
         };
-        let store = Store::open(&config.data_dir.join("weft.redb"))
+        let places = places(&config);
+        places.keep(&config.socket);
+        let store = Store::open(&places.state)
             .map_err(|error| Failure::failed(error.to_string()).with_hint(error.hint()))?;
         let (udp, listener) = bind_gossip(&config).await?;
         let uplink_mtu = uplink_mtu(&config).await?;
@@ -252,6 +256,7 @@ impl App {
         });
         started.send_replace(true);
         LastEnd::forget(&self.config.socket);
+        whereabouts::expect_no_more(&self.config.socket);
         if let Some(metrics) = self.metrics {
             servers.spawn(metrics.run(self.controller.clone(), server_stop.clone()));
         }
@@ -294,6 +299,7 @@ impl App {
         };
         tracing::info!("agent stopping");
         note("is stopping");
+        whereabouts::expect(&self.config.socket);
         server_stop.cancel();
         let served = async { while servers.join_next().await.is_some() {} };
         drop(tokio::time::timeout(STOP_TIMEOUT, served).await);
@@ -395,6 +401,16 @@ async fn join_at_start(
     })?;
     let token = Secret::new(token.to_text());
     controller.join_cluster(JoinRequest { token, seeds: addresses }).await
+}
+
+fn places(config: &Config) -> Places {
+    Places {
+        name: config.name.clone(),
+        advertise: config.advertise_addr(),
+        state: config.data_dir.join("weft.redb"),
+        namespace: Namespace::current().ok().map(|own| own.inode()),
+        run_dir: config.run_dir.clone(),
+    }
 }
 
 fn make_directory(path: &Path, mode: u32) -> Result<(), Failure> {

@@ -63,6 +63,7 @@ pub(crate) use diagnosis::kernel;
 pub use dispatch::Dispatcher;
 pub(crate) use lookups::Serves;
 pub use restore::RestoreOutcome;
+pub(crate) use trace::alone::Alone;
 
 /// How long the news of a network that another node has just made may take to come here.
 const NEWS_UNDER_WAY_MAX: Duration = Duration::from_millis(200);

@@ -11,7 +11,7 @@ pub mod shortcut;
 pub mod tunnels;
 
 pub(crate) use endpoints::reached_by;
-pub use endpoints::{added_addresses, endpoints, lookups, services};
+pub use endpoints::{added_addresses, endpoints, lookups, services, unserved};
 pub use host::{firewalld, neighbour_tables, open_forwarding};
 
 use std::collections::{BTreeMap, BTreeSet};

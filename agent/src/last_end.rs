@@ -29,6 +29,7 @@ impl LastEnd {
         if UnixStream::connect(socket).is_ok() {
             return;
         }
+        crate::whereabouts::expect_no_more(socket);
         // Whoever cannot write it has told it to the log.
         let _ = fs::write(beside(socket), failure.to_string());
     }

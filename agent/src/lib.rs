@@ -37,6 +37,7 @@ pub mod trace;
 pub mod tunnel_keys;
 pub mod tunnels;
 pub mod ui;
+mod whereabouts;
 pub mod word;
 
 pub use weft_node as node;

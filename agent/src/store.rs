@@ -124,6 +124,17 @@ impl Store {
         Ok(store)
     }
 
+    /// Opens a copy in memory. The file is neither locked nor changed: an agent may start now.
+    pub(crate) fn copy_of(path: &Path) -> Result<Self, StoreError> {
+        let io = |source| StoreError::Io { path: path.to_owned(), source };
+        let damaged = |reason| StoreError::Damaged { path: path.to_owned(), reason };
+        let file = File::open(path).map_err(io)?;
+        let length = file.metadata().map_err(io)?.len();
+        let store = Self { db: examination::examine(&file, length).map_err(io)?.map_err(damaged)? };
+        store.check_format(path)?;
+        Ok(store)
+    }
+
     fn check_format(&self, path: &Path) -> Result<(), StoreError> {
         let damaged = |reason: String| StoreError::Damaged { path: path.to_owned(), reason };
         let write = self.db.begin_write().map_err(|e| damaged(e.to_string()))?;

@@ -30,6 +30,23 @@ pub struct Side {
     /// This host's port of encrypted tunnels, where nothing came to it from the other host.
     #[serde(default)]
     pub deaf_at: Option<u16>,
+    /// Where some packets pass and others do not.
+    #[serde(default)]
+    pub loss: Option<Loss>,
+}
+
+/// What became of pings that were sent once each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Loss {
+    /// How many were not answered.
+    pub lost: usize,
+    /// The hosts lose some of their own to each other as well.
+    pub by_hosts: bool,
+}
+
+impl Loss {
+    /// How many are sent.
+    pub const OF: usize = 32;
 }
 
 /// Packets to one address.

@@ -158,7 +158,8 @@ fn a_check_says_what_a_configuration_means_and_starts_nothing() {
     );
     // The token is none, and stays out of sight all the same.
     assert!(stderr(&table).contains("no token can be taken from"), "{table:?}");
-    assert_eq!(answer["warnings"].as_array().map(Vec::len), Some(1));
+    assert_eq!(answer["warnings"].as_array().map(Vec::len), Some(2));
+    assert!(stderr(&table).contains("`192.0.2.1` is on no interface"), "{table:?}");
     assert!(!format!("{table:?}{json:?}").contains("swordfish"));
     assert!(!run.exists());
     let alone = weft(&["agent", "--json"], "");

@@ -40,6 +40,8 @@ async fn who_asks_later_why_something_was_not_reached_is_told() {
     let told = testbed.hosts[1].weft(&["events", "--network", "blue"]).stdout;
     assert!(told.contains("db joined at 10.") && told.contains("db left"), "{told}");
     assert!(!told.contains("the agent"), "{told}");
+    let mistyped = testbed.hosts[1].weft(&["events", "--network", "bleu"]);
+    assert!(mistyped.stderr.contains("no network is called `bleu`"), "{mistyped:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -30,7 +30,7 @@ fn dual_stack(name: &str) -> NetworkCreate {
 }
 
 fn trace(host: &Host, from: &str, to: &str) -> (i32, TraceReport) {
-    let ran = host.weft(&["trace", from, to, "--json"]);
+    let ran = host.weft_there(&["trace", from, to, "--json"]);
     let report = serde_json::from_str(&ran.stdout);
     (ran.code, report.unwrap_or_else(|error| panic!("{error}: {ran:?}")))
 }
@@ -274,13 +274,89 @@ async fn what_is_between_hosts_is_named_from_both_ends() {
     let fault = report.fault.as_ref().expect("an agent that is away");
     assert_eq!((code, &*fault.host, &*fault.hop), (1, "h2", "agent"), "{report:#?}");
     assert_eq!(report.passes, Some(true), "{report:#?}");
-    let own = ground.testbed.hosts[1].weft(&["trace", "far", "near"]);
-    own.refuses(&["no agent runs here", "hint: packets flow without it"]);
     // With a fault behind it: it cannot be seen, but where to look is said.
     inside(ground.far.namespace(), "ip link set eth0 down");
     let (_, report) = trace(&ground.testbed.hosts[0], "near", "far");
     let fault = report.fault.as_ref().expect("an agent that is away");
     assert_eq!((&*fault.host, report.passes), ("h2", Some(false)), "{report:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_way_that_loses_and_a_host_that_is_cut_off_unheard_or_stands_still_are_named() {
+    let mut ground = Ground::lay(Testbed::cluster(2).await).await;
+    for (cut, hop, words) in [
+        (Cut::Loss(30), "underlay", "the hosts lose their own"),
+        (Cut::Mute(1), "agent", "it runs, and"),
+        (Cut::From(1), "underlay", "nothing comes back"),
+        (Cut::Both(1), "underlay", "nothing comes back"),
+    ] {
+        ground.names(&["h1", "h2"], hop, || ground.testbed.cut(&[cut])).await;
+        let says = async || trace(&ground.testbed.hosts[0], "near", "far").1.verdict.find(words);
+        eventually(words, says).await;
+        ground.testbed.cut(&[]);
+    }
+    ground.is_mended().await;
+    ground.testbed.hosts[1].freeze();
+    for host in &ground.testbed.hosts {
+        let (_, report) = trace(host, "far", "near");
+        let fault = report.fault.as_ref().expect("an agent that stands still");
+        assert_eq!((&*fault.host, &*fault.hop, report.passes), ("h2", "agent", Some(true)));
+    }
+    ground.testbed.hosts[1].thaw();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_without_its_agent_tells_its_own_part() {
+    let mut ground = Ground::lay(Testbed::cluster(2).await).await;
+    let _next = ground.testbed.attach(1, "blue", "next").await;
+    all_is_well(&ground.testbed, &[("far", "near")]).await;
+    ground.testbed.hosts[0].weft(&["service", "create", "beside", "--network", "blue"]).line();
+    eventually("the service is known", async || {
+        let all = ground.testbed.hosts[1].client.containers(&Default::default()).await.ok()?;
+        all.iter().any(|one| !one.serves.is_empty()).then_some(())
+    })
+    .await;
+    ground.is_mended().await;
+    ground.testbed.hosts[1].kill();
+    let Ground { testbed, networks, bridge, tunnel, port, near_mac, far, .. } = &ground;
+    let (host, other) = (&testbed.hosts[1], testbed.hosts[0].address().to_string());
+    let state = || std::fs::read(host.data_dir().join("weft.redb")).expect("its state");
+    let before = state();
+    for (from, to) in [("far", "near"), ("near", "far"), ("far", "next"), ("far", &other)] {
+        let (code, report) = trace(host, from, to);
+        let amiss = report.hops.iter().filter(|hop| hop.host == "h2" && hop.state != HopState::Ok);
+        assert!(amiss.map(|hop| &hop.hop).eq(["agent"]), "{report:#?}");
+        assert_eq!((code, report.passes), (1, Some(true)), "{report:#?}");
+    }
+    for name in ["near", "beside"] {
+        assert_eq!(trace(host, "far", name).1.to.host.as_deref(), Some("h1"), "{name}");
+    }
+    host.weft(&["trace", "far", "near"]).fails(1, "another network namespace");
+    host.weft_there(&["trace", "far", "nobody"]).fails(1, "`nobody` is not found");
+    host.weft_there(&["trace", "near", "beside"]).fails(1, "neither");
+    let names = |hop: &str| {
+        let (_, report) = trace(host, "far", "near");
+        let fault = report.fault.as_ref().expect("a fault");
+        assert_eq!((&*fault.host, &*fault.hop), ("h2", hop), "{report:#?}");
+    };
+    testbed.cut(&[Cut::Port(4789)]);
+    names("packets");
+    testbed.cut(&[Cut::Both(0)]);
+    names("underlay");
+    // Nobody mends them, so each is nearer to the container than the last.
+    for (hop, namespace, line) in [
+        ("tunnel fdb", &networks[1], format!("bridge fdb del {near_mac} dev {tunnel} self")),
+        ("tunnel neighbour", &networks[1], format!("ip neigh flush dev {tunnel} nud permanent")),
+        ("tunnel", &networks[1], format!("ip link set {tunnel} down")),
+        ("bridge", &networks[1], format!("ip link set {bridge} down")),
+        ("port", &networks[1], format!("ip link set {port} nomaster")),
+        ("address", far.namespace(), "ip -4 addr flush dev eth0".to_owned()),
+        ("interface", far.namespace(), "ip link set eth0 down".to_owned()),
+    ] {
+        inside(namespace, &line);
+        names(hop);
+    }
+    assert!(state() == before, "the state file is only read");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -322,6 +398,12 @@ async fn who_is_not_there_or_in_another_network_is_said() {
     host.weft(&["trace", "web", "nobody"]).fails(1, "nothing is called `nobody`");
     host.weft(&["trace", "web", "web"]).fails(1, "one container");
     host.weft(&["trace", "192.0.2.1", "192.0.2.2"]).fails(1, "neither");
+    let address = host.weft(&["service", "create", "cache", "--network", "blue"]).line();
+    let unserved = "no container takes the connections of `cache`";
+    for service in ["cache", address.split([' ', ',', '\n']).next().expect("an address")] {
+        host.weft(&["trace", "web", service]).fails(1, unserved);
+    }
+    assert!(host.weft(&["doctor"]).stdout.contains(unserved));
     let (code, report) = trace(host, "web", "db");
     assert_eq!((code, &*report.fault.expect("two networks").hop), (1, "network"));
 }

@@ -60,7 +60,7 @@ async fn a_browser_shows_the_cluster_and_names_stay_text() {
         "2 hosts, 1 network, 2 containers",
         "h1 → h2",
         "db joined at 10.",
-        "nothing is called `<u>db`",
+        "nothing is called <u>db,",
         "<u>job</u> left",
     ] {
         browser.shows(words);

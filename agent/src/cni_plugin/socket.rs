@@ -16,9 +16,10 @@ use weft_api::control::{
 };
 
 use crate::client::{attachment_target, segment};
+use crate::whereabouts::{EXPECTED_FOR, is_expected};
 use exchange::Answer;
 
-/// How long ADD waits for an agent that is not there: it may be starting again.
+/// How long an agent is waited for that is not there and left no word: it may be starting again.
 const PATIENCE: Duration = Duration::from_millis(900);
 /// How often it looks meanwhile.
 const LOOK_EVERY: Duration = Duration::from_millis(30);
@@ -63,33 +64,55 @@ impl Agent {
         &self.socket
     }
 
-    /// Makes an attachment. An agent that is not there is waited for a little.
+    /// Makes an attachment.
     pub(super) fn add(&self, request: &NamedAttachmentAdd) -> Called<AttachmentResource> {
         if !request.names.is_empty() {
-            match self.add_at("/attachments/named", request) {
+            match self.across_restart(|| self.post("/attachments/named", request)) {
                 // One of release 0.1.0 that still runs knows no names.
                 Err(CallError::Refused(error)) if error.kind == ErrorKind::NotFound => {}
                 ended => return ended,
             }
         }
-        self.add_at("/attachments", &request.attachment)
+        self.across_restart(|| self.post("/attachments", &request.attachment))
     }
 
-    fn add_at(&self, target: &str, request: &impl Serialize) -> Called<AttachmentResource> {
-        let give_up = Instant::now() + PATIENCE;
+    /// Calls again while the agent is expected back, and for a moment where it is just away.
+    fn across_restart<T>(&self, call: impl Fn() -> Called<T>) -> Called<T> {
+        let began = Instant::now();
+        let mut lost = None;
         loop {
-            match self.send(target, request) {
-                Err(CallError::Absent(_)) if Instant::now() + LOOK_EVERY < give_up => {
-                    thread::sleep(LOOK_EVERY);
+            let was_expected = is_expected(&self.socket);
+            let error = match call() {
+                Ok(answer) => return Ok(answer),
+                Err(error) => error,
+            };
+            let next = began.elapsed() + LOOK_EVERY;
+            // Once for the stop, and once for the start.
+            let comes = (was_expected || is_expected(&self.socket)) && next < 2 * EXPECTED_FOR;
+            match error {
+                CallError::Absent(_) if comes || next < PATIENCE => {}
+                // An agent that stops closes connections that it has not read yet.
+                CallError::Lost(_) if comes || next < PATIENCE && lost.is_none() => {
+                    lost = Some(error);
                 }
-                ended => return ended,
+                CallError::Refused(no) if comes && no.kind == ErrorKind::Unavailable => {}
+                // What is in the way may be the work of the call whose answer was lost.
+                CallError::Refused(ref no) if no.kind == ErrorKind::Conflict => {
+                    return Err(lost.unwrap_or(error));
+                }
+                CallError::Absent(_)
+                | CallError::Lost(_)
+                | CallError::Refused(_)
+                | CallError::Unusable(_) => return Err(error),
             }
+            thread::sleep(LOOK_EVERY);
         }
     }
 
     /// Looks at an attachment.
     pub(super) fn attachment(&self, attachment: &AttachmentRef) -> Called<AttachmentResource> {
-        decode(&self.call("GET", attachment_target(attachment).as_str(), &[], LOOK)?)
+        let target = attachment_target(attachment);
+        self.across_restart(|| decode(&self.call("GET", target.as_str(), &[], LOOK)?))
     }
 
     /// Ends an attachment, if it is there.
@@ -97,9 +120,9 @@ impl Agent {
         self.call("DELETE", attachment_target(attachment).as_str(), &[], DETACH).map(drop)
     }
 
-    /// Ends attachments that are not in use.
+    /// Ends attachments that are not in use. Nobody is waited for: the list would grow old.
     pub(super) fn gc(&self, request: &AttachmentGc) -> Called<AttachmentsGone> {
-        self.send("/attachments/gc", request)
+        self.post("/attachments/gc", request)
     }
 
     /// Asks whether ADD can be served.
@@ -108,7 +131,7 @@ impl Agent {
         decode(&self.call("GET", &target, &[], STATUS)?)
     }
 
-    fn send<T: DeserializeOwned>(&self, target: &str, request: &impl Serialize) -> Called<T> {
+    fn post<T: DeserializeOwned>(&self, target: &str, request: &impl Serialize) -> Called<T> {
         let body = serde_json::to_vec(request).map_err(|error| {
             CallError::Unusable(format!("the request has no JSON form: {error}"))
         })?;

@@ -175,7 +175,7 @@ impl Spool {
 }
 
 /// Follows links, also to what is not there now.
-fn target(socket: &Path) -> PathBuf {
+pub(crate) fn target(socket: &Path) -> PathBuf {
     let mut path = socket.to_owned();
     for _ in 0..LINKS_MAX {
         let Ok(next) = fs::read_link(&path) else { break };

@@ -20,6 +20,14 @@ pub(crate) async fn exec(args: EventsArgs) -> Result<(), Failure> {
     }
     let query = EventQuery { since_ms: args.since, until_ms, network: args.network };
     let client = Client::new(args.connection.socket);
+    // No failure: a network that was removed has events, and one that is yet to come will.
+    if let Some(name) = &query.network
+        && let Ok(all) = client.networks(&Default::default()).await
+        && all.iter().all(|network| network.name != *name)
+    {
+        let name = printable(name);
+        output::say(&format!("no network is called `{name}` now: `weft network ls` lists them"));
+    }
     if !args.follow {
         let events = patiently("asking all hosts", client.events(&query)).await?;
         return output::list(&args.output, &events, &["TIME", "HOST", "NETWORK", "WHAT"], row);

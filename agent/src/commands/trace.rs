@@ -3,16 +3,22 @@
 use std::io::ErrorKind;
 use std::time::Duration;
 
+use anyhow::Context;
+use tokio::time::timeout;
 use weft_api::control::{HopState, TraceHop, TraceReport, TraceRequest};
 
 use crate::cli::{Output, TraceArgs};
 use crate::client::{Client, ClientError};
 use crate::commands::output::{self, printable};
 use crate::commands::progress::patiently;
+use crate::controller::Alone;
 use crate::failure::Failure;
+use crate::whereabouts::Places;
 
 /// How long an agent may take: many times of what it needs.
 const PATIENCE: Duration = Duration::from_secs(20);
+/// How long one may take to tell its status, twice, before it is taken to stand still.
+const STIRS_WITHIN: Duration = Duration::from_millis(900);
 /// What can be done without this host's agent.
 const ELSEWHERE: &str = "packets flow without it. `weft doctor` says what is wrong with it; until \
                          it runs, `weft trace` on the other host tells the other part of the way";
@@ -21,15 +27,7 @@ const ELSEWHERE: &str = "packets flow without it. `weft doctor` says what is wro
 pub(crate) async fn exec(args: TraceArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let request = TraceRequest { from: args.from, to: args.to };
-    let asked = tokio::time::timeout(PATIENCE, client.trace(&request));
-    let report = match patiently("following packets", asked).await {
-        Ok(Ok(report)) => report,
-        Ok(Err(error)) => return Err(refused(error)),
-        Err(_) => {
-            let failure = format!("the agent did not answer in {} s", PATIENCE.as_secs());
-            return Err(Failure::failed(failure).with_hint(ELSEWHERE));
-        }
-    };
+    let report = patiently("following packets", follow(&client, &request)).await?;
     if args.output.json {
         output::json(&report)?;
     } else {
@@ -38,12 +36,38 @@ pub(crate) async fn exec(args: TraceArgs) -> Result<(), Failure> {
     conclude(&report, &args.output)
 }
 
-/// Without an agent nothing can be looked at here.
-fn refused(error: ClientError) -> Failure {
-    let is_absent = matches!(&error, ClientError::Socket { source, .. }
-        if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused));
-    let failure = Failure::from(error);
-    if is_absent { failure.with_hint(ELSEWHERE) } else { failure }
+/// Asks the agent; where none answers, this process looks at what it left.
+async fn follow(client: &Client, request: &TraceRequest) -> Result<TraceReport, Failure> {
+    let asked = timeout(PATIENCE, client.trace(request));
+    // One that stands still takes connections all the same. One that is only slow may yet win.
+    let beside = async {
+        timeout(STIRS_WITHIN, client.status()).await.err()?;
+        let report = alone(client).await.ok()?.trace(request).await.ok()?;
+        timeout(STIRS_WITHIN, client.status()).await.err().map(|_| report)
+    };
+    let answer = tokio::select! {
+        biased;
+        answer = asked => answer,
+        Some(report) = beside => return Ok(report),
+    };
+    let failed = |words: String| Failure::failed(words).with_hint(ELSEWHERE);
+    match answer {
+        Ok(Err(error)) if is_absent(&error) => {
+            let alone = alone(client).await.map_err(|why| failed(format!("{error}; {why}")))?;
+            Ok(alone.trace(request).await.map_err(ClientError::Refused)?)
+        }
+        Ok(answer) => Ok(answer?),
+        Err(_) => Err(failed(format!("the agent did not answer in {} s", PATIENCE.as_secs()))),
+    }
+}
+
+fn is_absent(error: &ClientError) -> bool {
+    matches!(error, ClientError::Socket { source, .. }
+        if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused))
+}
+
+async fn alone(client: &Client) -> anyhow::Result<Alone> {
+    Alone::read(Places::read(client.socket()).context("none has left its state")?).await
 }
 
 fn row(hop: &TraceHop) -> Vec<String> {

@@ -28,18 +28,10 @@ pub trait Host {
 #[derive(Debug, Clone, Copy)]
 pub struct SystemHost;
 
-impl Host for SystemHost {
-    fn name(&self) -> Result<String, ConfigError> {
-        let failed = |source| ConfigError::Host { what: "the host's name", source };
-        let name = fs::read_to_string("/proc/sys/kernel/hostname").map_err(failed)?;
-        Ok(name.trim_end().to_owned())
-    }
-
-    fn default_address(&self) -> Result<IpAddr, ConfigError> {
+impl SystemHost {
+    /// Returns its addresses, each with the name of its interface.
+    pub(crate) fn addresses() -> Result<Vec<(String, IpAddr)>, ConfigError> {
         let failed = |source| ConfigError::Host { what: "the host's addresses", source };
-        // A kernel without one of the families lacks that file, and has no such route.
-        let routes4 = fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
-        let routes6 = fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap_or_default();
         let addresses: Vec<(String, IpAddr)> = nix::ifaddrs::getifaddrs()
             .map_err(|errno| failed(errno.into()))?
             .filter_map(|interface| {
@@ -51,7 +43,22 @@ impl Host for SystemHost {
                 Some((interface.interface_name, address))
             })
             .collect();
-        Ok(choose_advertise(&routes4, &routes6, &addresses)?)
+        Ok(addresses)
+    }
+}
+
+impl Host for SystemHost {
+    fn name(&self) -> Result<String, ConfigError> {
+        let failed = |source| ConfigError::Host { what: "the host's name", source };
+        let name = fs::read_to_string("/proc/sys/kernel/hostname").map_err(failed)?;
+        Ok(name.trim_end().to_owned())
+    }
+
+    fn default_address(&self) -> Result<IpAddr, ConfigError> {
+        // A kernel without one of the families lacks that file, and has no such route.
+        let routes4 = fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
+        let routes6 = fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap_or_default();
+        Ok(choose_advertise(&routes4, &routes6, &Self::addresses()?)?)
     }
 
     fn current_dir(&self) -> PathBuf {

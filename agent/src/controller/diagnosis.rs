@@ -81,6 +81,7 @@ impl Controller {
         let (sandboxes, ended) = self.names.state();
         checks.push(doctor::lookups(&sandboxes, ended.as_deref()));
         checks.extend(doctor::services(&self.names.unled()));
+        checks.extend(doctor::unserved(&self.unserved().await?));
         checks.extend(self.added_everywhere().await?);
         let routes: Vec<(String, IpNetwork)> =
             self.node(|node, _| crate::host_routes::by_host(node)).await?;

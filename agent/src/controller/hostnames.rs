@@ -43,7 +43,7 @@ impl Controller {
     }
 }
 
-fn is_called(one: &ContainerResource, name: &str) -> bool {
+pub(super) fn is_called(one: &ContainerResource, name: &str) -> bool {
     let place = InNetwork { network: one.network_id, name: one.network.clone() };
     place.meant(name).any(|meant| one.names.iter().any(|its| its.eq_ignore_ascii_case(meant)))
 }

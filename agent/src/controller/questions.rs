@@ -256,7 +256,7 @@ impl Controller {
         let known = self.node(move |node, _| {
             let member = node.db().member(host);
             let is_alive = member.is_some_and(|member| member.state == MemberState::Alive);
-            let address = member.map(|member| member.addr.ip());
+            let address = member.map(|member| member.addr);
             (node.id(), address, ends::ports(node).contains_key(&host), is_alive)
         });
         let Ok((own, Some(address), answers_probes, is_alive)) = known.await else {
@@ -304,16 +304,17 @@ impl Controller {
                 };
             }
         };
-        // An earlier release hears no questions, and answers probes.
+        // Probes take another way than questions. An earlier release answers neither.
         let probed = async {
-            let peer = Peer { asker: own, address };
+            let peer = Peer { asker: own, address: address.ip() };
             answers_probes && self.tunnels.ask(peer, SMALL).await.is_ok()
         };
         let (told, runs) = tokio::join!(told, probed);
         locked(&self.questions.asked).remove(&(host, number));
         match told {
             Some(part) => part,
-            None if runs => Part::Older,
+            None if runs => Part::Unheard(address.port()),
+            None if is_alive && !answers_probes => Part::Older,
             None => Part::Silent,
         }
     }

@@ -139,6 +139,17 @@ impl Controller {
         })
         .await
     }
+
+    /// Lists services without a container, in the networks whose containers this node knows.
+    pub(super) async fn unserved(&self) -> Answer<Vec<ServiceResource>> {
+        self.node(|node, _| {
+            let attached = node.db().own_attachments().into_iter();
+            let networks = attached.filter_map(|id| node.db().definition(id));
+            let all = networks.flat_map(|network| services(node, network));
+            all.filter(|service| service.containers.is_empty()).collect()
+        })
+        .await
+    }
 }
 
 /// The services of a network, and those that a Swarm has there.

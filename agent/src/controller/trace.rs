@@ -1,9 +1,11 @@
 //! `/trace`: finds the two ends, asks their hosts for what they see, and lets [`crate::trace`] put
 //! it together.
 
+pub(super) mod alone;
 mod inside;
 mod name;
 mod part;
+mod walk;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -40,50 +42,28 @@ enum End {
     Outside(IpAddr),
 }
 
+/// Two ends, with those of their addresses that count.
+struct Pair {
+    from: End,
+    to: End,
+    from_addresses: Vec<IpAddr>,
+    to_addresses: Vec<IpAddr>,
+}
+
+/// Whether there is a way between two ends.
+enum Paired {
+    Together(Box<Pair>),
+    Apart(Box<TraceReport>),
+}
+
 impl Controller {
     /// Follows the way of a packet.
     pub(super) async fn trace(&self, request: TraceRequest) -> Answer<TraceReport> {
         let (from, to) = (self.find_end(&request.from).await?, self.find_end(&request.to).await?);
-        let only: BTreeSet<IpAddr> =
-            [&request.from, &request.to].iter().filter_map(|text| text.parse().ok()).collect();
-        let (from, to) = match (from, to) {
-            (Found::Outside(_), Found::Outside(_)) => {
-                let error = "neither of the two is a container of the networks";
-                return Err(ControlError::invalid(error).with_hint(KNOWN));
-            }
-            (Found::Containers(from), Found::Containers(to)) => {
-                let pair = from.iter().flat_map(|one| to.iter().map(move |other| (one, other)));
-                let same = |(one, other): &(&ContainerResource, &ContainerResource)| {
-                    one.network_id == other.network_id
-                };
-                let pairs: Vec<_> = pair.filter(same).collect();
-                let Some(pair) = pairs.first() else {
-                    let (one, other) = (single(&request.from, &from)?, single(&request.to, &to)?);
-                    return Ok(apart(end(&one, &[]), end(&other, &[])));
-                };
-                single(&request.from, pairs.iter().map(|(one, _)| *one))?;
-                single(&request.to, pairs.iter().map(|(_, other)| *other))?;
-                if pair.0.endpoint == pair.1.endpoint {
-                    let error =
-                        format!("`{}` and `{}` are one container", request.from, request.to);
-                    return Err(ControlError::invalid(error));
-                }
-                (End::Container(pair.0.clone()), End::Container(pair.1.clone()))
-            }
-            (Found::Containers(from), Found::Outside(to)) => {
-                (End::Container(single(&request.from, &from)?), End::Outside(to))
-            }
-            (Found::Outside(from), Found::Containers(to)) => {
-                (End::Outside(from), End::Container(single(&request.to, &to)?))
-            }
+        let Pair { from, to, from_addresses, to_addresses } = match pair(&request, from, to)? {
+            Paired::Together(pair) => *pair,
+            Paired::Apart(report) => return Ok(*report),
         };
-        let (from_addresses, to_addresses) = common(&from, &to, &only);
-        if to_addresses.is_empty() {
-            let error =
-                format!("`{}` and `{}` have no IP version in common", request.from, request.to);
-            return Err(ControlError::invalid(error)
-                .with_hint("give the container an address of the other one, too: `--ipv6`"));
-        }
         // A program looks for the other end first, where it knows it by a name.
         let is_name = |one: &ContainerResource| {
             let called = |name: &String| {
@@ -130,6 +110,17 @@ impl Controller {
         self.ask_host(own.node, question).await
     }
 
+    /// Says so where a text means a service that leads nowhere.
+    async fn refuse_unserved(&self, text: &str) -> Answer<()> {
+        let mut meant = self.unserved().await?;
+        meant.retain(|one| {
+            one.name == text || text.parse().is_ok_and(|ip| one.addresses.contains(&ip))
+        });
+        crate::doctor::unserved(&meant).map_or(Ok(()), |check| {
+            Err(ControlError::not_found(check.detail).with_hint(check.hint.unwrap_or_default()))
+        })
+    }
+
     async fn find_end(&self, text: &str) -> Answer<Found> {
         let all = self.list_containers(ContainerQuery::default()).await?;
         if let Ok(ip) = text.parse::<IpAddr>() {
@@ -141,6 +132,7 @@ impl Controller {
                     let hint = format!("name a container behind it, such as `{}`", one.name);
                     return Err(ControlError::invalid(error).with_hint(hint));
                 }
+                self.refuse_unserved(text).await?;
                 let network = self.node(move |node, _| unused_in(node, ip)).await?;
                 return network.map_or(Ok(Found::Outside(ip)), |name| {
                     let error = format!("no container that this host knows has {ip} in `{name}`");
@@ -154,6 +146,7 @@ impl Controller {
         if !called.is_empty() {
             return Ok(Found::Containers(called));
         }
+        self.refuse_unserved(text).await?;
         let begins = |id: EndpointId| text.len() >= SHORT_ID && id.to_string().starts_with(text);
         let begun: Vec<_> = all.iter().filter(|one| begins(one.endpoint)).cloned().collect();
         if !begun.is_empty() {
@@ -173,24 +166,70 @@ impl Controller {
         }
         match self.find_endpoint(None, &EndpointRef::new(text)).await {
             Ok(endpoint) => {
-                let (id, host) =
-                    self.node(|node, _| (node.id(), node.member_name(node.id()))).await?;
-                Ok(Found::Containers(vec![ContainerResource {
-                    name: endpoint.called(),
-                    names: endpoint.hostnames(),
-                    network: endpoint.network_name.clone(),
-                    network_id: endpoint.network,
-                    endpoint: endpoint.id,
-                    host,
-                    node: id,
-                    addresses: endpoint.addresses().map(|address| address.ip()).collect(),
-                    since_s: None,
-                    serves: Vec::new(),
-                }]))
+                self.node(move |node, _| Found::Containers(vec![own(node, &endpoint)])).await
             }
             Err(error) if error.kind == ErrorKind::NotFound => Err(unknown()),
             Err(error) => Err(error),
         }
+    }
+}
+
+/// Finds the two ends among all that the words of a request may mean.
+fn pair(request: &TraceRequest, from: Found, to: Found) -> Answer<Paired> {
+    let only: BTreeSet<IpAddr> =
+        [&request.from, &request.to].iter().filter_map(|text| text.parse().ok()).collect();
+    let (from, to) = match (from, to) {
+        (Found::Outside(_), Found::Outside(_)) => {
+            let error = "neither of the two is a container of the networks";
+            return Err(ControlError::invalid(error).with_hint(KNOWN));
+        }
+        (Found::Containers(from), Found::Containers(to)) => {
+            let pair = from.iter().flat_map(|one| to.iter().map(move |other| (one, other)));
+            let same = |(one, other): &(&ContainerResource, &ContainerResource)| {
+                one.network_id == other.network_id
+            };
+            let pairs: Vec<_> = pair.filter(same).collect();
+            let Some(pair) = pairs.first() else {
+                let (one, other) = (single(&request.from, &from)?, single(&request.to, &to)?);
+                return Ok(Paired::Apart(Box::new(apart(end(&one, &[]), end(&other, &[])))));
+            };
+            single(&request.from, pairs.iter().map(|(one, _)| *one))?;
+            single(&request.to, pairs.iter().map(|(_, other)| *other))?;
+            if pair.0.endpoint == pair.1.endpoint {
+                let error = format!("`{}` and `{}` are one container", request.from, request.to);
+                return Err(ControlError::invalid(error));
+            }
+            (End::Container(pair.0.clone()), End::Container(pair.1.clone()))
+        }
+        (Found::Containers(from), Found::Outside(to)) => {
+            (End::Container(single(&request.from, &from)?), End::Outside(to))
+        }
+        (Found::Outside(from), Found::Containers(to)) => {
+            (End::Outside(from), End::Container(single(&request.to, &to)?))
+        }
+    };
+    let (from_addresses, to_addresses) = common(&from, &to, &only);
+    if to_addresses.is_empty() {
+        let error = format!("`{}` and `{}` have no IP version in common", request.from, request.to);
+        return Err(ControlError::invalid(error)
+            .with_hint("give the container an address of the other one, too: `--ipv6`"));
+    }
+    Ok(Paired::Together(Box::new(Pair { from, to, from_addresses, to_addresses })))
+}
+
+/// Describes an endpoint of this host.
+fn own(node: &Node, endpoint: &Endpoint) -> ContainerResource {
+    ContainerResource {
+        name: endpoint.called(),
+        names: endpoint.hostnames(),
+        network: endpoint.network_name.clone(),
+        network_id: endpoint.network,
+        endpoint: endpoint.id,
+        host: node.member_name(node.id()),
+        node: node.id(),
+        addresses: endpoint.addresses().map(|address| address.ip()).collect(),
+        since_s: None,
+        serves: Vec::new(),
     }
 }
 

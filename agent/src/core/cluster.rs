@@ -9,10 +9,11 @@ use weft_api::{Space, Write};
 use weft_ipam::ClusterPools;
 use weft_networkdb::{JoinRefusal, Key, KeyRing, MemberState, RolledBackBy};
 
-use super::{Core, News, Task};
+use super::{Core, News, Settings, Task};
 use crate::gossip::noise::Secrets;
 use crate::identity::{self, Identity};
 use crate::node::{Node, NodeConfig, Output};
+use crate::store::Store;
 use crate::tunnel_keys::TunnelKeys;
 
 /// Spaces that end with a membership.
@@ -54,6 +55,35 @@ pub(crate) fn hears_nobody(node: &Node) -> bool {
     states.contains(&MemberState::Failed) && !states.iter().any(|state| state.is_live())
 }
 
+/// Makes the node that a store holds.
+pub(crate) fn restore_node(
+    store: &Store,
+    identity: &Identity,
+    settings: &Settings,
+    now: Instant,
+) -> anyhow::Result<Node> {
+    let mut restored = Vec::new();
+    for space in CLUSTER_SPACES {
+        let records = store.load(space)?;
+        restored.extend(records.into_iter().map(|(key, value)| (space, key, value)));
+    }
+    let config = NodeConfig {
+        cluster: identity.cluster,
+        node: identity.node,
+        boot: identity.boot,
+        name: settings.name.clone(),
+        advertise: settings.advertise,
+        keys: if identity.joined {
+            KeyRing::new(identity.key_id, Key::from_bytes(identity.key))
+        } else {
+            KeyRing::of_token(identity.key_id, Key::from_bytes(identity.key))
+        },
+        seed: identity::random().context("no randomness")?,
+        rest: settings.rest,
+    };
+    Ok(Node::new(config, restored, now)?)
+}
+
 impl Core {
     /// Starts the node of an earlier membership, at its next boot, on disk before any packet.
     pub(super) fn resume(&mut self, now: Instant) -> anyhow::Result<()> {
@@ -71,26 +101,7 @@ impl Core {
     }
 
     fn start_node(&mut self, identity: Identity, now: Instant) -> anyhow::Result<()> {
-        let mut restored = Vec::new();
-        for space in CLUSTER_SPACES {
-            let records = self.store.load(space)?;
-            restored.extend(records.into_iter().map(|(key, value)| (space, key, value)));
-        }
-        let config = NodeConfig {
-            cluster: identity.cluster,
-            node: identity.node,
-            boot: identity.boot,
-            name: self.settings.name.clone(),
-            advertise: self.settings.advertise,
-            keys: if identity.joined {
-                KeyRing::new(identity.key_id, Key::from_bytes(identity.key))
-            } else {
-                KeyRing::of_token(identity.key_id, Key::from_bytes(identity.key))
-            },
-            seed: identity::random().context("no randomness")?,
-            rest: self.settings.rest,
-        };
-        let node = Node::new(config, restored, now)?;
+        let node = restore_node(&self.store, &identity, &self.settings, now)?;
         self.tunnel_keys = match identity.boot.counter {
             // What is on disk may be that of the node before this one.
             1 => None,

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use weft_api::control::{AddedAddress, Check, EndpointResource, EndpointState, Reach};
+use weft_api::control::{
+    AddedAddress, Check, EndpointResource, EndpointState, Reach, ServiceResource,
+};
 
 /// Judges endpoints: those whose namespace is gone.
 pub fn endpoints(endpoints: &[EndpointResource]) -> Vec<Check> {
@@ -42,6 +44,16 @@ pub fn services(faults: &BTreeMap<String, String>) -> Option<Check> {
     let (path, error) = faults.first_key_value()?;
     let detail = format!("not reached from {} places: `{path}`: {error}", faults.len());
     let hint = "the kernel needs nftables with `numgen` and `nat` (modules nft_numgen, nft_nat)";
+    Some(Check::warn("services", detail, hint))
+}
+
+/// Names services whose connections no container takes.
+pub fn unserved(all: &[ServiceResource]) -> Option<Check> {
+    let ServiceResource { name, network, .. } = all.first()?;
+    let more =
+        if all.len() > 1 { format!(", and of {} more", all.len() - 1) } else { String::new() };
+    let detail = format!("no container takes the connections of `{name}` in `{network}`{more}");
+    let hint = "start one of that name that listens on its port; `weft service ls` lists them";
     Some(Check::warn("services", detail, hint))
 }
 

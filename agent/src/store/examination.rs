@@ -12,11 +12,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use redb::backends::InMemoryBackend;
 use redb::{Database, StorageBackend};
 
-/// Says what is wrong with a file of this many bytes, if anything is.
+/// Opens a copy of a file of this many bytes, or says what is wrong with it.
 ///
 /// # Errors
 /// The file cannot be read.
-pub(super) fn examine(file: &File, length: u64) -> io::Result<Result<(), String>> {
+pub(super) fn examine(file: &File, length: u64) -> io::Result<Result<Database, String>> {
     let too_long = |_| io::Error::other("it does not fit into memory");
     let mut bytes = vec![0; usize::try_from(length).map_err(too_long)?];
     file.read_exact_at(&mut bytes, 0)?;
@@ -29,14 +29,14 @@ pub(super) fn examine(file: &File, length: u64) -> io::Result<Result<(), String>
     Ok(seen.unwrap_or_else(|_| Err("its pages do not belong together".to_owned())))
 }
 
-fn look(copy: InMemoryBackend) -> Result<(), String> {
+fn look(copy: InMemoryBackend) -> Result<Database, String> {
     let mut builder = Database::builder();
     let mut db = builder
         .set_cache_size(super::CACHE_BYTES)
         .create_with_backend(copy)
         .map_err(|error| error.to_string())?;
     match db.check_integrity() {
-        Ok(true) => Ok(()),
+        Ok(true) => Ok(db),
         Ok(false) => Err("checksums of its pages are wrong".to_owned()),
         Err(error) => Err(error.to_string()),
     }

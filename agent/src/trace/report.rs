@@ -2,7 +2,8 @@
 
 use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
 
-use super::{Hops, Ping, Side, listed};
+use super::side::MENDED;
+use super::{Hops, Loss, Ping, Side, listed};
 
 /// The last hop: what came of packets from end to end.
 const PACKETS: &str = "packets";
@@ -37,12 +38,16 @@ const ARRIVAL: [&str; 14] = [
 pub enum Part {
     /// It told.
     Told(Side),
-    /// Its agent said nothing, though it answers probes: an earlier release.
+    /// Its agent is of an earlier release, which tells nothing.
     Older,
+    /// Its agent answers probes of the tunnel, and nothing at this port of gossip.
+    Unheard(u16),
     /// Its agent could not look, for this reason.
     Untold(String),
     /// Its agent said nothing at all.
     Silent,
+    /// No agent runs here that could ask it.
+    Unasked,
     /// There is no such host: the end is outside.
     None,
 }
@@ -51,7 +56,12 @@ impl Part {
     const fn side(&self) -> Option<&Side> {
         match self {
             Self::Told(side) => Some(side),
-            Self::Older | Self::Untold(_) | Self::Silent | Self::None => None,
+            Self::Older
+            | Self::Unheard(_)
+            | Self::Untold(_)
+            | Self::Silent
+            | Self::Unasked
+            | Self::None => None,
         }
     }
 }
@@ -95,7 +105,17 @@ pub fn report(from: TraceEnd, to: TraceEnd, mut near: Part, mut far: Part) -> Tr
     if let Some((own, other, part)) = sender
         && let (Some(host), Some(side)) = (own.host.as_deref(), part.side())
     {
-        hops.extend(packets(Hops { host }, own, other, &side.pings));
+        let lost = side.loss.map(|loss| lost(Hops { host }, other, loss));
+        let mut last = lost.or_else(|| packets(Hops { host }, own, other, &side.pings));
+        if let Some(hop) = last.as_mut().filter(|hop| hop.hop == PACKETS && is_fault(hop))
+            && [&near, &far].contains(&&Part::Unasked)
+        {
+            let there = other.host.as_deref().unwrap_or_default();
+            hop.hint = Some(format!("no agent runs here to ask further: trace on `{there}`"));
+        }
+        // Loss between the hosts explains whatever their probes came to.
+        hops.retain(|hop| last.as_ref().is_none_or(|last| last.hop != hop.hop));
+        hops.extend(last);
         round_trip_us = side.pings.iter().filter_map(|ping| ping.time_us).min();
     }
     let fault = first(&hops).cloned();
@@ -110,6 +130,37 @@ pub fn report(from: TraceEnd, to: TraceEnd, mut near: Part, mut far: Part) -> Tr
     }
     let verdict = verdict(&from, &to, fault.as_ref(), passes);
     TraceReport { from, to, hops, passes, round_trip_us, fault, verdict }
+}
+
+/// Completes what was seen on a host whose agent does not run: nothing is mended there, and the way
+/// between the hosts is judged by pings.
+pub fn unattended(host: &str, mut side: Side) -> Side {
+    let hops = Hops { host };
+    let start = "start the agent (`weft doctor` says why it ended)";
+    let passes = side.pings.iter().any(|ping| ping.time_us.is_some());
+    for hop in &mut side.hops {
+        if hop.hint.as_deref() == Some(MENDED) {
+            hop.hint = Some(format!("{start}: it puts this right"));
+        } else if hop.hop == "tunnel neighbour" && is_fault(hop) {
+            let why = "no container has that address, or it came since, or its entry was removed";
+            hop.hint = Some(format!("{why}: {start}"));
+            hop.state = if passes { HopState::Unknown } else { HopState::Fault };
+        } else if is_between(hop) && passes {
+            *hop = hops.ok("underlay", "packets reach the other host and come back");
+        } else if is_between(hop) && side.host_answers == Some(false) {
+            let hint = "see that it runs and is reached; if it never answers pings, trace there";
+            *hop = hops.fault("underlay", "the other host answers no ping", hint);
+        } else if is_between(hop) {
+            hop.hint = Some(start.to_owned());
+        }
+    }
+    let detail = "it does not answer, so this host hears of no change and asks no other one";
+    let hint = format!("{start}; until then `weft trace` on another host tells that one's part");
+    // Packets need no agent: where they are lost, something else is to blame.
+    let is_all = side.pings.iter().all(Ping::is_well) && side.loss.is_none();
+    let state = if is_all { HopState::Fault } else { HopState::Unknown };
+    side.hops.push(hops.make(AGENT, state, detail.to_owned(), Some(hint)));
+    side
 }
 
 /// Makes the report on two ends that no network has in common.
@@ -177,6 +228,14 @@ fn part_of(
             let detail = "its release does not tell what it sees";
             vec![hops.unknown(AGENT, detail, "upgrade it; `weft doctor` there looks at the host")]
         }
+        Part::Unheard(port) => {
+            let detail = "it runs, and what agents tell each other does not pass";
+            vec![hops.fault(
+                AGENT,
+                detail,
+                format!("let UDP and TCP port {port} through both ways"),
+            )]
+        }
         Part::Untold(why) => {
             let detail = format!("what is there was not seen: {why}");
             vec![hops.unknown(AGENT, detail, "trace again; the agent's log says more")]
@@ -193,6 +252,7 @@ fn part_of(
             );
             vec![hops.fault(AGENT, detail, hint)]
         }
+        Part::Unasked => vec![hops.unknown(AGENT, "not asked, as no agent answers here", there)],
         Part::None => Vec::new(),
     }
 }
@@ -228,6 +288,21 @@ fn unanswered(
     let hint =
         format!("see that `{host}` runs, and that the hosts reach each other: `weft members`");
     Some(hops.fault("underlay", detail, hint))
+}
+
+fn lost(hops: Hops<'_>, other: &TraceEnd, Loss { lost, by_hosts }: Loss) -> TraceHop {
+    let detail = format!("{lost} of {} pings to `{}` were not answered", Loss::OF, other.name);
+    if by_hosts {
+        let hint = "look at the network between the hosts: `ip -s link` on both, and `mtr`";
+        return hops.fault(
+            "underlay",
+            format!("{detail}, and the hosts lose their own, too"),
+            hint,
+        );
+    }
+    let hint = "something on the way limits or loses them: `weft ping` the other host, and see \
+                `nft list ruleset` and `tc -s qdisc` in both containers";
+    hops.fault(PACKETS, detail, hint)
 }
 
 fn packets(hops: Hops<'_>, own: &TraceEnd, other: &TraceEnd, pings: &[Ping]) -> Option<TraceHop> {

@@ -15,8 +15,8 @@ use crate::doctor::tunnels::{self, Outcome, Tried};
 use crate::tunnels::{Fault, Path};
 
 /// What a hint says of all that an agent keeps as it planned it.
-const MENDED: &str = "the agent puts it back within seconds; if it goes again, another program of \
-                      this host changes it: `weft doctor` (`repairs`) counts how often";
+pub(super) const MENDED: &str = "the agent puts it back within seconds; if it goes again, another \
+    program of this host changes it: `weft doctor` (`repairs`) counts how often";
 
 /// What was seen of it.
 #[derive(Debug, Clone)]
@@ -61,6 +61,15 @@ pub struct Kernel {
     pub there: ObservedNamespace,
     /// What would put it right.
     pub amiss: Vec<KernelOp>,
+    /// No agent runs: there is no plan to hold it against, and only what is gone is found.
+    pub is_unattended: bool,
+}
+
+impl Kernel {
+    /// What can be said of something that is not amiss.
+    const fn well(&self) -> &'static str {
+        if self.is_unattended { "there" } else { "as planned" }
+    }
 }
 
 /// What was seen in a container's namespace.
@@ -115,8 +124,8 @@ pub struct Elsewhere {
     pub host: String,
     /// The tunnel's device on this one.
     pub device: String,
-    /// The endpoint's MAC and its host's address, as the network's table has them.
-    pub peer: Option<(Mac, IpAddr)>,
+    /// The endpoint's MAC and its host's address, as far as they are known.
+    pub peer: Option<(Mac, Option<IpAddr>)>,
     /// What passes between the hosts.
     pub underlay: Underlay,
 }
@@ -286,6 +295,8 @@ impl Seen {
     fn memory(&self, hops: Hops<'_>, interface: &Interface) -> Option<TraceHop> {
         let far_mac = match &self.far {
             Far::Here(mac) => *mac,
+            // Without a table nobody knows which of two entries is right.
+            Far::Elsewhere(_) if self.kernel.as_ref().is_some_and(|k| k.is_unattended) => None,
             Far::Elsewhere(far) => far.peer.map(|(mac, _)| mac),
             Far::Outside(_) => None,
         };
@@ -341,11 +352,11 @@ impl Seen {
             matches!(op, KernelOp::EnsureNamespace { .. })
                 || matches!(op, KernelOp::EnsureBridge { bridge, .. } if bridge.name == *name)
         };
-        if kernel.amiss.iter().any(is_amiss) {
+        if kernel.amiss.iter().any(is_amiss) || !kernel.there.bridges.contains_key(name) {
             let detail = format!("`{name}` is down, gone or changed");
             return hops.fault("bridge", detail, MENDED);
         }
-        hops.ok("bridge", format!("`{name}` is as it should be"))
+        hops.ok("bridge", format!("`{name}` is {}", kernel.well()))
     }
 
     fn tunnel(&self, hops: Hops<'_>, kernel: &Kernel, far: &Elsewhere) -> Vec<TraceHop> {
@@ -359,7 +370,7 @@ impl Seen {
             let detail = format!("`{device}` is down, gone or changed");
             return vec![hops.fault("tunnel", detail, MENDED)];
         };
-        let shown = format!("`{device}` is as it should be");
+        let shown = format!("`{device}` is {}", kernel.well());
         vec![
             hops.ok("tunnel", shown),
             self.tunnel_neighbour(hops, kernel, there, far),
@@ -415,12 +426,15 @@ impl Seen {
         }
         if leaves_here {
             let is_amiss = |op: &KernelOp| matches!(op, KernelOp::EnsureWayOut { .. });
-            if kernel.amiss.iter().any(is_amiss) {
+            let is_gone = kernel.is_unattended && kernel.there.way_out.is_none() && !is_answered;
+            if is_gone || kernel.amiss.iter().any(is_amiss) {
                 let detail = "links, routes or rules of the network's way out are gone or changed";
                 judged.push(hops.fault("way out", detail, MENDED));
                 return judged;
             }
-            judged.push(hops.ok("way out", "its links, routes and rules are as they should be"));
+            judged.push(
+                hops.ok("way out", format!("its links, routes and rules are {}", kernel.well())),
+            );
         }
         let to = listed(&self.to);
         match outside.host_reaches {
@@ -473,13 +487,13 @@ fn fdb(hops: Hops<'_>, there: &ObservedVxlan, far: &Elsewhere) -> TraceHop {
         return hops.unknown(hop, "nothing is known of the other end", "see above");
     };
     let found = there.fdb.iter().find(|entry| entry.mac == mac).map(|entry| entry.vtep);
-    match found {
-        Some(vtep) if vtep == wanted => hops.ok(hop, format!("{mac} is behind {vtep}")),
-        Some(vtep) => {
+    match (found, wanted) {
+        (Some(vtep), Some(wanted)) if vtep != wanted => {
             let detail = format!("{mac} is looked for behind {vtep}; it is behind {wanted}");
             hops.fault(hop, detail, MENDED)
         }
-        None => {
+        (Some(vtep), _) => hops.ok(hop, format!("{mac} is behind {vtep}")),
+        (None, _) => {
             let detail = format!("no entry says behind which host {mac} is");
             hops.fault(hop, detail, MENDED)
         }

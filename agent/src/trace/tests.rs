@@ -67,7 +67,7 @@ fn well() -> Seen {
         far: Far::Elsewhere(Box::new(Elsewhere {
             host: "h2".to_owned(),
             device: "wx1".to_owned(),
-            peer: Some((FAR, ip("192.0.2.2"))),
+            peer: Some((FAR, Some(ip("192.0.2.2")))),
             underlay: Underlay::Encrypted { agreed: true, port: None },
         })),
         pings: Vec::new(),

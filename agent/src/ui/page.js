@@ -82,7 +82,7 @@ async function look() {
 
 // What was seen last stays, and must not be taken for how things are.
 function lose(error) {
-  by("cluster").textContent = `not reached: ${error.message}`;
+  by("cluster").replaceChildren(...words(`not reached: ${error.message}`));
   const detail = "is not reached: all below is what it said last";
   seen.checks = [{ check: "agent", status: "fail", detail, hint: error.message }];
   examined = 0;
@@ -130,7 +130,7 @@ function ask(why = "") {
   by("shown").hidden = true;
   by("ask").hidden = false;
   by("cluster").textContent = "";
-  by("refused").textContent = why;
+  by("refused").replaceChildren(...words(why));
   by("token").focus();
 }
 
@@ -301,7 +301,7 @@ async function follow(from, to) {
     }));
   } catch (error) {
     by("verdict").className = "bad";
-    by("verdict").textContent = error.message;
+    by("verdict").replaceChildren(...words(error.message));
   }
 }
 

@@ -378,6 +378,19 @@ impl Host {
         Ran::of(&self.command(arguments).output().expect("weft starts"))
     }
 
+    /// The same in the host's own namespaces, for commands that look at the kernel.
+    ///
+    /// # Panics
+    /// When it cannot be started.
+    pub fn weft_there(&self, arguments: &[&str]) -> Ran {
+        let mut command = self.command(arguments);
+        if let Some(world) = &self.world {
+            command = world.entrance().enter(&command);
+        }
+        let ran = run_in(&self.namespace, || command.output()).expect("the namespace");
+        Ran::of(&ran.expect("weft starts"))
+    }
+
     /// Attaches a sandbox with the defaults.
     pub async fn attach(&self, network: &str, name: &str, sandbox: &Sandbox) -> EndpointResource {
         let request = AttachRequest {

@@ -52,6 +52,23 @@ fn start_add(runtime: &Runtime, list: &NetworkConfigList, pod: &RuntimeConf) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_call_waits_for_an_agent_that_is_restarted() {
+    let mut testbed = Testbed::cluster(2).await;
+    let runtime = Runtime::on(&testbed, 0);
+    let list = runtime.list("pods", NEWEST, json!({}), &[]);
+    let [web, db] = ["web", "db"].map(|name| testbed.sandbox(name));
+    runtime.added(&list, &pod("web", &web));
+    testbed.hosts[0].stop();
+    let plugin = start_add(&runtime, &list, &pod("db", &db));
+    // Longer than one that was killed is waited for.
+    tokio::time::sleep(Duration::from_millis(1500)).await;
+    testbed.hosts[0].start(&[]);
+    let output = plugin.wait_with_output().expect("our own child");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(attached(&testbed.hosts[0]).await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn without_an_agent_del_is_kept_for_it_and_all_else_says_so() {
     let mut testbed = Testbed::cluster(2).await;
     let runtime = Runtime::on(&testbed, 0);

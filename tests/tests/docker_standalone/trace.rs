@@ -5,7 +5,7 @@ use weft_tests::testbed::{Docker, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_way_between_containers_is_followed_by_their_names() {
-    let docker = Docker::cluster(2).await;
+    let mut docker = Docker::cluster(2).await;
     for engine in &docker.engines {
         engine.create_network("blue", &[]);
     }
@@ -31,5 +31,8 @@ async fn the_way_between_containers_is_followed_by_their_names() {
         let fault = trace(host, "web", "db").await.fault.expect("an interface that is down");
         assert_eq!((&*fault.host, &*fault.hop), ("h2", "interface"));
     }
+    docker.testbed.hosts[1].kill();
+    let alone = docker.testbed.hosts[1].weft_there(&["trace", "db", "web"]);
+    assert!(alone.stderr.contains("it ends at `interface` on `h2`"), "{alone:?}");
     drop(web);
 }

@@ -18,7 +18,7 @@ struct Checked {
     /// The file that was read.
     file: Option<PathBuf>,
     settings: Vec<Setting>,
-    /// What will not work as things are, though the agent starts.
+    /// What will not work as things are.
     warnings: Vec<String>,
 }
 
@@ -29,6 +29,11 @@ pub(super) fn exec(args: &AgentArgs, sources: Sources) -> Result<(), Failure> {
     let mut warnings: Vec<String> = super::mistyped()
         .map(|(variable, meant)| format!("`{variable}` sets nothing; did you mean `{meant}`?"))
         .collect();
+    // A warning, as the configuration may be another host's.
+    let own = config.local_address;
+    if SystemHost::addresses()?.iter().all(|(_, address)| *address != own) {
+        warnings.push(format!("`{own}` is on no interface of this host: no agent starts here"));
+    }
     if let StartUp::Join { token_file, .. } = config.start_up {
         match read_token(&TokenSource::File(token_file)) {
             Ok((_, warning)) => warnings.extend(warning),

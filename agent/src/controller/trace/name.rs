@@ -26,14 +26,7 @@ pub(super) async fn look_up(
     name: &str,
     wanted: &[IpAddr],
 ) -> Result<(), String> {
-    let opened = run_in(namespace, || {
-        let socket = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
-        socket.set_nonblocking(true)?;
-        socket.connect(SERVER)?;
-        Ok::<_, io::Error>(socket)
-    });
-    let opened = opened.map_err(|error| error.to_string())?;
-    let socket = opened.and_then(UdpSocket::from_std).map_err(|error| error.to_string())?;
+    let socket = open(namespace)?;
     let kind = if wanted.iter().any(IpAddr::is_ipv4) { TYPE::A } else { TYPE::AAAA };
     let mut why = "nobody answers".to_owned();
     for number in 1..=TRIES {
@@ -51,6 +44,29 @@ pub(super) async fn look_up(
         }
     }
     Err(why)
+}
+
+/// Finds the addresses that a name has in a container; none where nobody tells.
+pub(super) async fn addresses(namespace: &Namespace, name: &str) -> Vec<IpAddr> {
+    let of = async |kind| {
+        timeout(ANSWER_MAX * TRIES.into(), ask(&open(namespace).ok()?, name, kind, 1))
+            .await
+            .ok()?
+            .ok()
+    };
+    let (v4, v6) = tokio::join!(of(TYPE::A), of(TYPE::AAAA));
+    v4.into_iter().chain(v6).flatten().collect()
+}
+
+fn open(namespace: &Namespace) -> Result<UdpSocket, String> {
+    let opened = run_in(namespace, || {
+        let socket = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
+        socket.set_nonblocking(true)?;
+        socket.connect(SERVER)?;
+        Ok::<_, io::Error>(socket)
+    });
+    let opened = opened.map_err(|error| error.to_string())?;
+    opened.and_then(UdpSocket::from_std).map_err(|error| error.to_string())
 }
 
 async fn ask(socket: &UdpSocket, name: &str, kind: TYPE, number: u16) -> io::Result<Vec<IpAddr>> {

@@ -24,7 +24,8 @@ impl OverlayTask {
         let mut amiss = self.planner.reconcile(&observed, self.knowledge).ops;
         let name = names::namespace(network);
         amiss.retain(|op| concerns(op, &name));
-        Ok(Kernel { there: observed.namespaces.remove(&name).unwrap_or_default(), amiss })
+        let there = observed.namespaces.remove(&name).unwrap_or_default();
+        Ok(Kernel { there, amiss, is_unattended: false })
     }
 }
 
