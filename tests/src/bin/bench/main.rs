@@ -10,6 +10,7 @@ mod cni;
 mod docker;
 mod entries;
 mod idle;
+mod insight;
 mod joining;
 mod kernel_watch;
 mod metrics;
@@ -33,10 +34,10 @@ use bed::Beds;
 use table::{Row, Table};
 
 /// Time any one part may take, its lab included.
-const PART_MAX: Duration = Duration::from_secs(150);
+const PART_MAX: Duration = Duration::from_secs(240);
 
 const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...
-parts: entries attach peers addresses race idle metrics trace page
+parts: entries attach peers addresses race idle metrics insight trace page
        strangers docker names services cni";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +49,7 @@ enum Part {
     Race,
     Idle,
     Metrics,
+    Insight,
     Trace,
     Page,
     Strangers,
@@ -58,7 +60,7 @@ enum Part {
 }
 
 /// In the order of the table.
-const PARTS: [(&str, Part); 14] = [
+const PARTS: [(&str, Part); 15] = [
     ("entries", Part::Entries),
     ("attach", Part::Attach),
     ("peers", Part::Peers),
@@ -66,6 +68,7 @@ const PARTS: [(&str, Part); 14] = [
     ("race", Part::Race),
     ("idle", Part::Idle),
     ("metrics", Part::Metrics),
+    ("insight", Part::Insight),
     ("trace", Part::Trace),
     ("page", Part::Page),
     ("strangers", Part::Strangers),
@@ -182,6 +185,7 @@ async fn one(part: Part, beds: Beds) -> anyhow::Result<Vec<Row>> {
         Part::Race => race::measure().await,
         Part::Idle => idle::measure(&beds).await,
         Part::Metrics => metrics::measure().await,
+        Part::Insight => insight::measure().await,
         Part::Trace => trace::measure().await,
         Part::Page => page::measure().await,
         Part::Strangers => strangers::measure(&beds).await,

@@ -22,7 +22,7 @@ const JOINED: usize = 50;
 /// Calls under way at a time.
 const AT_ONCE: usize = 64;
 const SCRAPES: usize = 200;
-const AT: &str = "127.0.0.1:9464";
+pub(crate) const AT: &str = "127.0.0.1:9464";
 /// Until what a start set in motion is at rest.
 const REST: Duration = Duration::from_secs(10);
 /// How often Prometheus asks where it is not told otherwise, in seconds.
@@ -66,7 +66,7 @@ async fn on_one_host() -> anyhow::Result<Vec<Row>> {
     let begin = Instant::now();
     let mut times = Vec::new();
     for _ in 0..SCRAPES {
-        times.push(scrape(host)?);
+        times.push(scrape(host, ENDPOINTS)?);
         // Each by itself, as they come.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -114,7 +114,7 @@ async fn restarted(host: &mut Host, more: &[&str]) -> anyhow::Result<Usage> {
 }
 
 /// Asks as Prometheus does, and returns how long the whole answer took.
-fn scrape(host: &Host) -> anyhow::Result<Duration> {
+pub(crate) fn scrape(host: &Host, endpoints: usize) -> anyhow::Result<Duration> {
     let ask = || {
         let begin = Instant::now();
         let mut stream = TcpStream::connect(AT)?;
@@ -127,6 +127,6 @@ fn scrape(host: &Host) -> anyhow::Result<Duration> {
     let is_there = page.lines().filter(|line| line.starts_with("weft_endpoints{"));
     let counts = is_there.filter_map(|line| line.rsplit(' ').next()?.parse::<usize>().ok());
     let all: usize = counts.sum();
-    anyhow::ensure!(all == ENDPOINTS, "{all} endpoints were told");
+    anyhow::ensure!(all == endpoints, "{all} endpoints were told");
     page.starts_with("HTTP/1.1 200 ").then_some(took).context("it was refused")
 }

@@ -28,7 +28,11 @@ async fn fault_by_fault() -> anyhow::Result<Vec<Row>> {
     nft("add table ip wall { chain in { type filter hook input priority 0; drop; }; }");
     rows.push(timed(&testbed, "  a firewall in the container", Some("firewall"))?);
     nft("delete table ip wall");
-    let cuts = [("  a closed port", Cut::Port(4789)), ("  a narrow path", Cut::Longer(1, 1400))];
+    let cuts = [
+        ("  a closed port", Cut::Port(4789)),
+        ("  a narrow path", Cut::Longer(1, 1400)),
+        ("  three packets in ten are lost", Cut::Loss(30)),
+    ];
     for (what, cut) in cuts {
         testbed.cut(&[cut]);
         rows.push(timed(&testbed, what, Some("underlay"))?);
@@ -36,6 +40,11 @@ async fn fault_by_fault() -> anyhow::Result<Vec<Row>> {
     testbed.cut(&[]);
     testbed.hosts[1].kill();
     rows.push(timed(&testbed, "  an agent that has just died", Some("agent"))?);
+    testbed.hosts[0].freeze();
+    rows.push(timed(&testbed, "  this host's agent stands still", Some("agent"))?);
+    testbed.hosts[0].kill();
+    testbed.cut(&[Cut::Both(1)]);
+    rows.push(timed(&testbed, "  no agent here, and a host cut off", Some("underlay"))?);
     Ok(rows)
 }
 
@@ -43,7 +52,7 @@ fn timed(testbed: &Testbed, what: &str, hop: Option<&str>) -> anyhow::Result<Row
     let mut times = Vec::new();
     for _ in 0..TIMES {
         let begin = Instant::now();
-        let ran = testbed.hosts[0].weft(&["trace", "near", "far", "--json"]);
+        let ran = testbed.hosts[0].weft_there(&["trace", "near", "far", "--json"]);
         times.push(begin.elapsed());
         let report: TraceReport = serde_json::from_str(&ran.stdout)?;
         let named = report.fault.as_ref().map(|fault| fault.hop.as_str());
