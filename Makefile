@@ -28,7 +28,7 @@ plugin: ## the managed plugin for `docker plugin create`, in target/plugin
 
 dist: ## what people install, for x86-64 and arm64: packages, tarball, image, plugin, in target/dist
 	@scripts/setup dist
-	@scripts/dist --arch amd64
+	@scripts/dist --fresh --arch amd64
 	@scripts/dist --arch arm64
 
 compose: ## three nodes in containers: four scenarios, and their outcome (ARGS=--json)

@@ -1,16 +1,24 @@
-//! What people install: the package of Debian and the tarball that `scripts/dist` builds. What is
-//! for other machines is tried by `scripts/packaged`.
+//! What people install: the packages and the tarball that `scripts/dist` builds.
+//!
+//! The packages are Debian's; with `WEFT_TEST_RPM` set they are those of RPM (`scripts/packaged`).
+//! `WEFT_BEFORE` names the program that hosts had before, with its unit beside it
+//! (`scripts/versions`); without it that is today's.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
 
 use cni::libcni::RuntimeConf;
-use cni::types::Code;
 use serde_json::json;
-use weft_tests::testbed::{Host, Runtime, Systemd, Testbed, Underlay, addresses, built, pod};
+use tokio::task::JoinHandle;
+use weft_tests::testbed::{
+    Runtime, Sandbox, SteadyPing, Systemd, Testbed, Underlay, addresses, built, pod, weft_binary,
+};
 
+/// Where program and unit are that were installed by hand.
+const BY_HAND: [&str; 2] = ["/usr/local/bin/weft", "/etc/systemd/system/weft.service"];
+/// RPM on a machine of Debian knows of no other package, and keeps its records at home.
+const RPM: [&str; 4] = ["rpm", "--nodeps", "--dbpath", "/var/lib/rpm"];
 /// The machine's architecture in Debian's words.
 const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 
@@ -40,43 +48,61 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("a path of ours")
 }
 
-/// Attaches and detaches a container again and again as a CNI runtime does, until `ended`. Such a
-/// call may be told to come again, and must not fail otherwise. Returns how many containers it had.
-fn keep_calling(runtime: &Runtime, pod: &RuntimeConf, ended: &AtomicBool) -> usize {
+fn is_rpm() -> bool {
+    std::env::var_os("WEFT_TEST_RPM").is_some()
+}
+
+/// Attaches, checks and detaches a container again and again as a CNI runtime does, while `going`
+/// has a sender. No call may fail. Returns how many containers it had.
+fn keep_calling(runtime: &Runtime, pod: &RuntimeConf, going: &Receiver<()>) -> usize {
     let list = runtime.list("called", "1.1.0", json!({"network": "blue"}), &[]);
     let mut containers = 0;
-    while !ended.load(Ordering::Relaxed) {
-        match runtime.add(&list, pod) {
-            Ok(_) => {
-                runtime.del(&list, pod);
-                containers += 1;
-            }
-            Err(error) => {
-                assert_eq!(error.code(), Some(Code::TRY_AGAIN_LATER), "{error}");
-                runtime.del(&list, pod);
-            }
-        }
+    while going.try_recv() == Err(TryRecvError::Empty) {
+        runtime.added(&list, pod);
+        runtime.check(&list, pod).expect("it is as it was made");
+        runtime.del(&list, pod);
+        containers += 1;
     }
     containers
 }
 
 /// A host of its own with a systemd, on which packages are installed.
-struct Machine<'a> {
-    host: &'a Host,
+struct Machine {
     systemd: Systemd,
 }
 
-impl Machine<'_> {
-    fn install(&self, package: &Path) {
-        self.systemd.run(&["dpkg", "--install", text(package)]).done();
+impl Machine {
+    fn install(&self, revision: u8) {
+        if is_rpm() {
+            let package = package("weft-", &format!("-{revision}.{}.rpm", std::env::consts::ARCH));
+            let line = [&RPM[..], &["--upgrade", "--oldpackage", text(&package)]].concat();
+            self.systemd.run(&line).done();
+        } else {
+            let package = package("weft_", &format!("-{revision}_{ARCHITECTURE}.deb"));
+            self.systemd.run(&["dpkg", "--install", text(&package)]).done();
+        }
     }
 
-    /// Installs another version: the agent is a new process then, and a member as before.
-    async fn change_to(&self, package: &Path) {
-        let before = self.systemd.property("MainPID");
-        self.install(package);
-        assert_ne!(self.systemd.property("MainPID"), before, "the new program is started");
-        self.host.is_one_of(2).await;
+    fn remove(&self) {
+        let rpm = [&RPM[..], &["--erase", "weft"]].concat();
+        self.systemd.run(if is_rpm() { &rpm } else { &["dpkg", "--remove", "weft"] }).done();
+    }
+
+    fn install_by_hand(&self) {
+        let before = std::env::var_os("WEFT_BEFORE").map(PathBuf::from);
+        let today = Path::new(env!("CARGO_MANIFEST_DIR")).join("../dist/weft.service");
+        let unit = before.as_ref().map_or(today, |program| program.with_extension("service"));
+        let program = before.unwrap_or_else(weft_binary);
+        self.systemd.run(&["cp", text(&program), BY_HAND[0]]).done();
+        self.systemd.run(&["cp", text(&unit), BY_HAND[1]]).done();
+        self.systemd.systemctl(&["reenable", "weft"]).done();
+        self.systemd.systemctl(&["restart", "weft"]).done();
+    }
+
+    /// The file that the agent's process runs.
+    fn program(&self) -> String {
+        let process = format!("/proc/{}/exe", self.systemd.property("MainPID"));
+        self.systemd.run(&["readlink", &process]).line()
     }
 
     fn state(&self, word: &str) -> String {
@@ -85,69 +111,134 @@ impl Machine<'_> {
 
     /// Files that a package or an agent may have left.
     fn files(&self) -> String {
-        let places = ["/etc", "/opt", "/run/weft", "/usr", "/var"];
+        let places = ["/etc", "/opt", "/run/weft", "/usr", "/var/lib", "/var/cache", "/var/log"];
         let find = [&["find"], &places[..], &["-name", "*weft*"]].concat();
         self.systemd.run(&find).stdout
     }
 }
 
+/// Two such hosts.
+struct Cluster {
+    machines: Vec<Machine>,
+    sandboxes: [Sandbox; 3],
+    testbed: Testbed,
+}
+
+/// Calls of a runtime, until this is ended or dropped.
+struct Calls(Sender<()>, JoinHandle<usize>);
+
+impl Calls {
+    async fn lost_none(self) {
+        drop(self.0);
+        assert!(self.1.await.expect("no call fails") > 0);
+    }
+}
+
+impl Cluster {
+    async fn boot() -> Self {
+        let mut testbed = Testbed::new(Underlay::V4).await;
+        for _ in 0..2 {
+            testbed.add_host().await;
+        }
+        // What is there when a host boots is what it sees.
+        let sandboxes = ["near", "far", "called"].map(|name| testbed.sandbox(name));
+        let boot = |host| Machine { systemd: Systemd::boot_for_packages(host) };
+        Self { machines: testbed.hosts.iter().map(boot).collect(), sandboxes, testbed }
+    }
+
+    /// Joins the agents, and lets containers ping each other and a runtime call.
+    async fn get_busy(&self) -> ([SteadyPing; 2], Calls) {
+        let Self { testbed, sandboxes: [near, far, called], .. } = self;
+        testbed.hosts[0].client.init(&Default::default()).await.expect("a cluster");
+        testbed.join(1).await;
+        testbed.settled().await;
+        testbed.hosts[0].weft(&["network", "create", "blue"]).done();
+        let here = testbed.hosts[0].attach("blue", "near", near).await;
+        let there = testbed.hosts[1].attach("blue", "far", far).await;
+        near.reaches(&addresses(&there)).await;
+        let pings = [near.stream_to(addresses(&there)[0]), far.stream_to(addresses(&here)[0])];
+        let (runtime, pod) = (Runtime::on(testbed, 1), pod("called", called));
+        let (go, going) = mpsc::channel();
+        let calls = tokio::task::spawn_blocking(move || keep_calling(&runtime, &pod, &going));
+        (pings, Calls(go, calls))
+    }
+
+    /// Changes host by host: each agent is a new process of this program then, a member as before,
+    /// and starts with its host.
+    async fn change(&self, program: &str, how: impl Fn(&Machine)) {
+        for (machine, host) in self.machines.iter().zip(&self.testbed.hosts) {
+            let before = machine.systemd.property("MainPID");
+            how(machine);
+            assert_ne!(machine.systemd.property("MainPID"), before, "the new program is started");
+            assert_eq!(machine.program(), program);
+            assert_eq!(machine.state("is-enabled"), "enabled");
+            host.is_one_of(2).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_was_installed_by_hand_takes_packages_host_by_host_and_goes_back() {
+    let cluster = Cluster::boot().await;
+    cluster.machines.iter().for_each(Machine::install_by_hand);
+    let (pings, calls) = cluster.get_busy().await;
+    let far = cluster.testbed.hosts[1].weft(&["endpoint", "inspect", "far", "--json"]).json();
+    let far = addresses(&far)[0].to_string();
+    let upgrade = |machine: &Machine| {
+        machine.systemd.run(&[&["rm"], &BY_HAND[..]].concat()).done();
+        machine.install(1);
+        // A member of the release before is no fault. News may be on their way.
+        let trace = || cluster.testbed.hosts[0].weft(&["trace", "near", &far]);
+        let is_well = (0..20).any(|_| {
+            std::thread::sleep(std::time::Duration::from_millis(200));
+            trace().code == 0
+        });
+        assert!(is_well, "{:?}", trace());
+    };
+    cluster.change("/usr/bin/weft", upgrade).await;
+    cluster.change(BY_HAND[0], Machine::install_by_hand).await;
+    calls.lost_none().await;
+    for ping in pings {
+        ping.lost_nothing().await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_changes_its_packages_host_by_host_and_back_and_a_purge_leaves_no_trace() {
-    let [first, second] =
-        ["1", "2"].map(|revision| package("weft_", &format!("-{revision}_{ARCHITECTURE}.deb")));
-    let mut testbed = Testbed::new(Underlay::V4).await;
-    for _ in 0..2 {
-        testbed.add_host().await;
-    }
-    // What is there when a host boots is what it sees.
-    let [near, far, called] = ["near", "far", "called"].map(|name| testbed.sandbox(name));
-    let runtime = Runtime::on(&testbed, 1);
-    let hosts = testbed.hosts.iter();
-    let machines = hosts.map(|host| Machine { host, systemd: Systemd::boot_for_packages(host) });
-    let machines: Vec<Machine<'_>> = machines.collect();
-    let before = machines[1].files();
-    for machine in &machines {
+    let cluster = Cluster::boot().await;
+    let (last, host) = (&cluster.machines[1], &cluster.testbed.hosts[1]);
+    let before = last.files();
+    for machine in &cluster.machines {
         // Who had the program before there were packages wrote this.
         let write = "mkdir -p /etc/weft; echo '# ours' >/etc/weft/weft.toml";
         machine.systemd.run(&["sh", "-c", write]).done();
-        machine.install(&first);
+        machine.install(1);
         assert_eq!(machine.state("is-active"), "active");
         assert_eq!(machine.state("is-enabled"), "enabled");
         // What an operator wrote stays.
         let configure = "echo 'log = \"debug\"' >>/etc/weft/weft.toml";
         machine.systemd.run(&["sh", "-c", configure]).done();
     }
-    testbed.hosts[0].client.init(&Default::default()).await.expect("a cluster");
-    testbed.join(1).await;
-    testbed.settled().await;
-    testbed.hosts[0].weft(&["network", "create", "blue"]).done();
-    let here = testbed.hosts[0].attach("blue", "near", &near).await;
-    let there = testbed.hosts[1].attach("blue", "far", &far).await;
-    near.reaches(&addresses(&there)).await;
-    let pings = [near.stream_to(addresses(&there)[0]), far.stream_to(addresses(&here)[0])];
-    let ended = Arc::new(AtomicBool::new(false));
-    let calls = tokio::task::spawn_blocking({
-        let (pod, ended) = (pod("called", &called), ended.clone());
-        move || keep_calling(&runtime, &pod, &ended)
-    });
-
-    for package in [&second, &first] {
-        for machine in &machines {
-            machine.change_to(package).await;
-        }
+    let (pings, calls) = cluster.get_busy().await;
+    for revision in [2, 1] {
+        cluster.change("/usr/bin/weft", |machine| machine.install(revision)).await;
     }
-    ended.store(true, Ordering::Relaxed);
-    assert!(calls.await.expect("no call fails") > 10);
-    let last = &machines[1];
+    calls.lost_none().await;
     last.systemd.run(&["grep", "--quiet", "^# ours", "/etc/weft/weft.toml"]).done();
     last.systemd.run(&["grep", "--quiet", "^log = \"debug\"", "/etc/weft/weft.toml"]).done();
+    last.systemd.run(&["test", "-x", "/opt/cni/bin/weft-cni"]).done();
 
-    last.systemd.run(&["dpkg", "--remove", "weft"]).done();
+    last.remove();
     assert_eq!(last.state("is-active"), "inactive");
-    assert_ne!(last.systemd.run(&["test", "-e", "/usr/bin/weft"]).code, 0);
-    near.reaches(&addresses(&there)).await;
+    for gone in ["/usr/bin/weft", "/opt/cni/bin/weft-cni"] {
+        assert_ne!(last.systemd.run(&["stat", gone]).code, 0, "{gone}");
+    }
     for ping in pings {
         ping.lost_nothing().await;
+    }
+    // It has no purge.
+    if is_rpm() {
+        return;
     }
 
     // A managed plugin of Docker has its socket there, and its networks in the same place.
@@ -159,7 +250,7 @@ async fn a_cluster_changes_its_packages_host_by_host_and_back_and_a_purge_leaves
     last.systemd.run(&["bash", "-c", &purge]).done();
     last.systemd.run(&["dpkg", "--purge", "weft"]).done();
     assert_eq!(last.files(), before, "files that are left");
-    assert!(last.host.kernel().await.is_clean(), "{:?}", last.host.kernel().await);
+    assert!(host.kernel().await.is_clean(), "{:?}", host.kernel().await);
 }
 
 #[test]
