@@ -197,7 +197,8 @@ impl Walk {
     async fn loss(&self, from: &Namespace, pings: &[Ping]) -> Option<Loss> {
         let Toward::Network(Some(host)) = self.toward else { return None };
         let (to, time_us) = pings.iter().find_map(|ping| Some((ping.to, ping.time_us?)))?;
-        let wait = LATE + 2 * Duration::from_micros(time_us);
+        // A slow host answers them one after the other.
+        let wait = (LATE + Duration::from_micros(time_us * Loss::OF as u64)).min(PATIENT.give_up);
         let lost = lose(from, to, wait).await?;
         let by_hosts = lose(&Namespace::current().ok()?, host, wait).await.is_some();
         Some(Loss { lost, by_hosts })
