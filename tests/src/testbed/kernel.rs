@@ -43,7 +43,14 @@ impl Kernel {
         } else {
             let host = host.try_clone().expect("a descriptor");
             let mut executor = Executor::new_in(host, run_dir).expect("an executor");
-            executor.observe().await.expect("the kernel can be read")
+            // The agent may remove a namespace between the list and the look, each of them once.
+            let mut observed = executor.observe().await;
+            for _ in &pins {
+                if observed.is_err() {
+                    observed = executor.observe().await;
+                }
+            }
+            observed.expect("the kernel can be read")
         };
         Self {
             // Each agent makes the shortcut's passages anew.
