@@ -35,6 +35,7 @@ pub(crate) enum Verb {
 /// What is done to tracked connections (enum cntl_msg_types).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tracked {
+    New = 0,
     Get = 1,
     Delete = 2,
     Count = 5,
