@@ -6,6 +6,7 @@ mod connections;
 mod counting;
 mod entries;
 mod flooding;
+mod repair;
 mod shortcuts;
 mod tracking;
 mod tunnels;

@@ -11,7 +11,7 @@ const ELEMENT: u16 = 1;
 /// A value (NFTA_DATA_VALUE).
 const VALUE: u16 = 1;
 /// The register all expressions here use (NFT_REG_1, 16 octets).
-const REGISTER: u32 = 1;
+pub(super) const REGISTER: u32 = 1;
 /// The first of four octets (NFT_REG32_00), which is the beginning of that one.
 const FIRST_SMALL: u32 = 8;
 /// Another one, for a port beside an address (NFT_REG_2).
@@ -88,12 +88,12 @@ impl Expressions {
         self.0
     }
 
-    fn push(self, name: &str, data: Attributes) -> Self {
+    pub(super) fn push(self, name: &str, data: Attributes) -> Self {
         let expression = Attributes::default().text(1, name).nest(2, data);
         Self(self.0.nest(ELEMENT, expression))
     }
 
-    fn compare(self, is: Is, value: &[u8]) -> Self {
+    pub(super) fn compare(self, is: Is, value: &[u8]) -> Self {
         let value = Attributes::default().bytes(VALUE, value);
         self.push(
             "cmp",
@@ -101,7 +101,7 @@ impl Expressions {
         )
     }
 
-    fn mask(self, mask: &[u8]) -> Self {
+    pub(super) fn mask(self, mask: &[u8]) -> Self {
         self.bitwise(mask, &vec![0; mask.len()])
     }
 
@@ -117,7 +117,7 @@ impl Expressions {
         self.push("bitwise", data)
     }
 
-    fn load_meta(self, key: Meta) -> Self {
+    pub(super) fn load_meta(self, key: Meta) -> Self {
         self.push("meta", Attributes::default().number(1, REGISTER).number(2, key as u32))
     }
 
@@ -360,7 +360,7 @@ impl Expressions {
             .push("nat", change)
     }
 
-    fn load(self, register: u32, value: &[u8]) -> Self {
+    pub(super) fn load(self, register: u32, value: &[u8]) -> Self {
         let value = Attributes::default().bytes(VALUE, value);
         self.push("immediate", Attributes::default().number(1, register).nest(2, value))
     }

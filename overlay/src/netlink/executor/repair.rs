@@ -1,0 +1,1 @@
+//! Repair of what other programs change in the kernel.
