@@ -187,17 +187,27 @@ impl Executor {
         }
     }
 
-    async fn try_compare(&mut self, observed: &Observed) -> Result<(), NetlinkError> {
+    /// Checks again which packets may take the fast path. Call it when the host's routes, routing
+    /// rules, firewall or IPsec policies change. It enters no network's namespace.
+    pub async fn refresh_fast_path(&mut self) {
+        let refreshed = self.try_refresh().await;
+        report(refreshed);
+    }
+
+    async fn try_refresh(&mut self) -> Result<(), NetlinkError> {
         let Some(port) = self.shortcut.as_ref().map(Shortcut::port) else { return Ok(()) };
-        let unused = observed.namespaces.is_empty();
-        let carries = if unused { Carries::Nothing } else { Carries::Packets };
+        let carries = if self.has_networks()? { Carries::Packets } else { Carries::Nothing };
         let around = self.around(carries, port).await?;
         let Some(shortcut) = &mut self.shortcut else { return Ok(()) };
         let namespace = self.connections.host.try_clone()?;
         let connection = self.connections.host().await?;
         let mut host = Side { connection, namespace: &namespace };
-        let mut outcome = shortcut.follow_host(&mut host, around).await;
-        outcome = outcome.and(shortcut.compare_copy());
+        shortcut.follow_host(&mut host, around).await.and(shortcut.compare_copy())
+    }
+
+    async fn try_compare(&mut self, observed: &Observed) -> Result<(), NetlinkError> {
+        let mut outcome = self.try_refresh().await;
+        let Some(shortcut) = &mut self.shortcut else { return Ok(()) };
         for (name, device) in shortcut.devices() {
             let there = observed.namespaces.get(&name);
             let Some(vxlan) = there.and_then(|there| there.vxlans.get(&device)) else {
