@@ -4,6 +4,8 @@
 //! there. What waits is told by its name and [`HANDED_GROUP`]: another link of that name is left
 //! alone.
 
+mod mtu;
+
 use weft_api::Mac;
 
 use super::connection::Connection;
@@ -57,10 +59,8 @@ pub async fn ensure(
         let far = veth::End { mac: Some(wanted.mac), ..veth::End::named(&wanted.ifname) };
         veth::create(network, &near, &far, sandbox, wanted.mtu).await?;
     }
-    // Another MTU than its port's is what the container wanted, if it fits.
-    let before = port.as_ref().map(|port| port.mtu);
-    let mtu = match far.filter(|far| made == Made::Before && before != Some(far.mtu)) {
-        Some(far) => wanted.mtu.min(far.mtu),
+    let mtu = match port.zip(far) {
+        Some((port, far)) => mtu::for_interface(&port, &far, wanted.mtu),
         None => wanted.mtu,
     };
     let completed = complete(network, bridge_index, &mut inside, sandbox, (wanted, mtu)).await;
@@ -83,11 +83,13 @@ pub async fn ensure_handed(
     wanted: &HandedLink,
 ) -> Result<(), NetlinkError> {
     let bridge_index = link::get(network, &wanted.bridge).await?.index;
+    let mut mtu = wanted.mtu;
     let made = match (link::find(network, &wanted.port).await?, wanted.hand_over) {
         (Some(port), HandOver::First | HandOver::Adopted) => {
             port.expect_kind("veth")?;
-            if port.mtu != wanted.mtu {
-                link::far_end_follows(network, &port, port.mtu, wanted.mtu).await?;
+            if !mtu::update_peer(network, host_namespace, &port.name, mtu).await {
+                // A veth silently drops packets that exceed the receiving end's MTU.
+                mtu = port.mtu;
             }
             Made::Before
         }
@@ -108,12 +110,8 @@ pub async fn ensure_handed(
         let far = veth::End { name, mac, group: HANDED_GROUP };
         veth::create(network, &near, &far, host_namespace, wanted.mtu).await?;
     }
-    let port = Port {
-        name: &wanted.port,
-        bridge: (&wanted.bridge, bridge_index),
-        mac: wanted.mac,
-        mtu: wanted.mtu,
-    };
+    let port =
+        Port { name: &wanted.port, bridge: (&wanted.bridge, bridge_index), mac: wanted.mac, mtu };
     let completed = port.complete(network).await;
     if completed.is_err() && made == Made::Now {
         // The first failure is what the caller has to know.

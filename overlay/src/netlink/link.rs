@@ -216,31 +216,19 @@ pub async fn set_mtu(
     set(connection, name, LinkMessageBuilder::<LinkUnspec>::new().name(name).mtu(mtu)).await
 }
 
-/// Gives the other end of a veth another MTU, in whatever namespace it is, if it has `before`; one
-/// that has another is as somebody there wants it. An absent one is a success.
-pub(crate) async fn far_end_follows(
+/// Reads the other end of a veth, in whatever namespace it is.
+pub(crate) async fn peer_of(
     connection: &mut Connection,
     near: &Link,
-    before: u32,
-    mtu: u32,
-) -> Result<(), NetlinkError> {
-    let (Some(index), Some(number)) = (near.peer, near.peer_namespace) else { return Ok(()) };
+) -> Result<Link, NetlinkError> {
+    let missing = || NetlinkError::NoLink(format!("peer of {}", near.name));
     let mut message = LinkMessage::default();
-    message.header.index = index;
-    message.attributes.push(LinkAttribute::IfNetnsId(number));
+    message.header.index = near.peer.ok_or_else(missing)?;
+    message.attributes.extend(near.peer_namespace.map(LinkAttribute::IfNetnsId));
     let doing = || format!("look for the other end of `{}`", near.name);
-    let request = (RouteNetlinkMessage::GetLink(message.clone()), 0);
-    let found = match connection.request(doing, request).await {
-        Err(error) if error.is(Errno::ENODEV) => return Ok(()),
-        found => found?.into_iter().find_map(decode),
-    };
-    if found.is_none_or(|far| far.mtu != before || far.peer != Some(near.index)) {
-        return Ok(());
-    }
-    message.attributes.push(LinkAttribute::Mtu(mtu));
-    let request = (RouteNetlinkMessage::SetLink(message), 0);
-    let changed = connection.change(|| format!("change the MTU behind `{}`", near.name), request);
-    changed.await.tolerate(&[Errno::ENODEV])
+    let found = connection.request(doing, (RouteNetlinkMessage::GetLink(message), 0)).await?;
+    let found = found.into_iter().find_map(decode);
+    found.filter(|far| far.peer == Some(near.index)).ok_or_else(missing)
 }
 
 /// Makes a link a port of a bridge: `ip link set NAME master BRIDGE`.

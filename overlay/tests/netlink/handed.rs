@@ -1,12 +1,12 @@
 //! Endpoints whose far end waits in the host until a container engine takes it.
 
-use weft_overlay::netlink::namespace::make_anonymous;
+use weft_overlay::netlink::namespace::{make_anonymous, make_pinned};
 use weft_overlay::netlink::sandbox::{self, Interface};
 use weft_overlay::netlink::{Connection, Namespace, NetlinkError, link, veth};
 use weft_overlay::op::{HandOver, KernelOp, Place};
 
-use crate::bed::{Bed, Endpoint, Host, NETWORK, Underlay, mac, net, v4, v6};
-use crate::wire::{is_silent, pings};
+use crate::bed::{Bed, Endpoint, Host, NETWORK, Underlay, mac, net, sh, v4, v6};
+use crate::wire::{is_silent, pings, udp_round_trip};
 
 fn ensure(host: &Host, number: u8, hand_over: HandOver) -> KernelOp {
     let link = host.handed_link(number, hand_over);
@@ -26,7 +26,10 @@ async fn waiting() -> (Bed, Endpoint) {
 
 /// Does as libnetwork: moves the link out of the host, renames it, addresses it, sets it up.
 async fn take(host: &Host, number: u8) -> Namespace {
-    let container = make_anonymous().unwrap();
+    take_into(host, number, make_anonymous().unwrap()).await
+}
+
+async fn take_into(host: &Host, number: u8, container: Namespace) -> Namespace {
     let mut outside = Connection::open(&host.namespace).await.unwrap();
     let wanted = Interface {
         ifname: "eth0".to_owned(),
@@ -92,6 +95,33 @@ async fn to_ensure_it_again_changes_nothing_before_and_after_it_is_taken() {
     assert_eq!(port_of(host).await, taken);
     assert!(pings(&neighbour.sandbox, v4(1, 20)));
     drop(container);
+}
+
+#[tokio::test]
+async fn an_mtu_change_reaches_running_and_starting_containers() {
+    let mut bed = Bed::new(1, Underlay::V4).await;
+    let host = &mut bed.hosts[0];
+    host.build().await;
+    host.apply((20..24).map(|number| ensure(host, number, HandOver::First)).collect()).await;
+    let mut containers = Vec::new();
+    for number in 20..23 {
+        let mounted = make_pinned(host.executor.pin_path(&format!("c{number}"))).unwrap();
+        containers.push(take_into(host, number, mounted).await);
+    }
+    sh(&containers[2], "ip link set eth0 mtu 1300");
+    for mtu in [1350, 8950] {
+        for number in 20..24 {
+            let mut link = host.handed_link(number, HandOver::Adopted);
+            link.mtu = mtu;
+            host.apply(vec![KernelOp::EnsureHanded { namespace: NETWORK.to_owned(), link }]).await;
+        }
+        for (container, expected) in containers.iter().zip([mtu, mtu, 1300]) {
+            sh(container, &format!("ip link show eth0 | grep -q 'mtu {expected} '"));
+        }
+        let starting = host.handed_link(23, HandOver::Adopted).host_link;
+        assert_eq!(in_host(host, &starting).await.unwrap().mtu, mtu);
+        udp_round_trip(&containers[0], &containers[1], v4(1, 21), 20_000).unwrap();
+    }
 }
 
 #[tokio::test]
