@@ -3,30 +3,34 @@
 //! ```text
 //! table ip weft-names-PORT {               # goes with the socket that made it
 //!   flags owner
-//!   chain output {                         # all packets of the sandbox pass here
-//!     type filter hook output priority -350; policy accept;
-//!     ip daddr SERVER jump queries
-//!     ip saddr SERVER jump answers
-//!   }
-//!   chain queries { meta mark != MARK udp dport 53 notrack udp dport set PORT }
-//!   chain answers { udp sport PORT notrack udp sport set 53 }      # both the same for tcp
+//!   chain output { type filter hook output priority -350; ip daddr SERVER jump queries }
+//!   chain postrouting { type filter hook postrouting priority 350; ip saddr SERVER jump answers }
+//!   chain queries { meta mark != MARK udp dport 53 udp dport set PORT }
+//!   chain answers { udp sport PORT udp sport set 53 }      # both the same for tcp
 //! }
 //! ```
 //! The kernel deletes the table when the socket closes, however that comes: then the server behind
-//! answers again by itself. Nothing is tracked, so no connection remembers a port that is gone.
+//! answers again by itself. Conntrack runs between the two rewrites and sees a plain connection to
+//! PORT. So the sandbox's firewall sees what it sees with Docker's DNAT, and yet no conntrack entry
+//! ties a client to a resolver that has exited.
+//!
+//! Recent kernels forbid these rewrites in a namespace that another user namespace owns, as with
+//! `userns-remap`. There queries are redirected by DNAT.
 //!
 //! Kernels before 5.12 have no tables with an owner. There a query is led on while SERVER is in a
 //! set whose element lasts for seconds, and the resolver puts it in again and again.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use nix::errno::Errno;
 
+use super::connections::Connections;
 use super::expression::{Expressions, Is, Side};
 use super::message::Family;
 use super::rule::{self, ChainId, Change, Firewall, Hook, Place};
-use super::{Namespace, NetlinkError, OUTPUT_HOOK};
+use super::{Namespace, NetlinkError, OUTPUT_HOOK, POSTROUTING_HOOK};
 
 /// Marks the resolver's own queries, which go to the server behind.
 pub const MARK: u32 = 0x7765_6674;
@@ -40,7 +44,11 @@ const ALIVE: &str = "alive";
 /// How long it says so.
 const ALIVE_FOR: Duration = Duration::from_secs(3);
 /// Before connections are looked up, and before the engine's own rules.
-const FIRST: i32 = -350;
+const REWRITE_QUERIES: Hook = Hook { kind: "filter", number: OUTPUT_HOOK, priority: -350 };
+/// After the sandbox's output filters and source NAT.
+const REWRITE_ANSWERS: Hook = Hook { kind: "filter", number: POSTROUTING_HOOK, priority: 350 };
+/// Before the engine's DNAT, at -100.
+const DNAT_QUERIES: Hook = Hook { kind: "nat", number: OUTPUT_HOOK, priority: -120 };
 /// Where DNS is served (RFC 1035).
 const DNS: u16 = 53;
 const TCP: u8 = 6;
@@ -64,6 +72,13 @@ enum Ends {
     WithItsOwner,
     /// Time.
     Unrenewed,
+}
+
+/// How a query gets the resolver's port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Redirect {
+    Rewrite,
+    Dnat,
 }
 
 /// Queries are led to a resolver as long as this is there.
@@ -108,7 +123,21 @@ impl Lookups {
         self.make(left.collect()).await
     }
 
-    async fn make(&mut self, mut changes: Vec<Change>) -> Result<(), NetlinkError> {
+    async fn make(&mut self, changes: Vec<Change>) -> Result<(), NetlinkError> {
+        match self.install(changes.clone(), Redirect::Rewrite).await {
+            Err(error) if error.is(Errno::EPERM) => self.install(changes, Redirect::Dnat).await?,
+            installed => return installed,
+        }
+        // A client that reuses its source port would keep the previous resolver's DNAT entry.
+        let server = BTreeSet::from([self.to.server.into()]);
+        Connections::of(&mut self.firewall).end_waiting(Family::Ip, &server, &BTreeMap::new()).await
+    }
+
+    async fn install(
+        &mut self,
+        mut changes: Vec<Change>,
+        redirect: Redirect,
+    ) -> Result<(), NetlinkError> {
         let (queries, answers) = (self.chain("queries"), self.chain("answers"));
         let table = &queries.table;
         match self.ends {
@@ -119,15 +148,21 @@ impl Lookups {
                 changes.extend(self.renewal());
             }
         }
-        let hook = Hook { kind: "filter", number: OUTPUT_HOOK, priority: FIRST };
-        let output = self.chain("output");
-        changes.push(rule::add_chain(&output, hook));
+        let hooks = match redirect {
+            Redirect::Rewrite => vec![
+                ("output", REWRITE_QUERIES, &queries, Side::Destination),
+                ("postrouting", REWRITE_ANSWERS, &answers, Side::Source),
+            ],
+            Redirect::Dnat => vec![("output", DNAT_QUERIES, &queries, Side::Destination)],
+        };
         let server = IpAddr::from(self.to.server).into();
-        for (chain, side) in [(&queries, Side::Destination), (&answers, Side::Source)] {
+        for (base, hook, chain, side) in hooks {
+            let base = self.chain(base);
+            changes.push(rule::add_chain(&base, hook));
             changes.push(rule::add_called_chain(chain));
             let of_server = Expressions::default().own_address(side, Is::Equal, server);
             let jump = of_server.jump(&chain.chain);
-            changes.push(rule::add_rule(&output, Place::Tail, &chain.chain, jump));
+            changes.push(rule::add_rule(&base, Place::Tail, &chain.chain, jump));
         }
         for (protocol, port, name) in [(UDP, self.to.udp, "udp"), (TCP, self.to.tcp, "tcp")] {
             let query = match self.ends {
@@ -138,16 +173,16 @@ impl Lookups {
                     to_server.own_address(Side::Destination, Is::Equal, server).among(ALIVE)
                 }
             };
-            let query = query
-                .unmarked(MARK)
-                .port(Side::Destination, protocol, DNS)
-                .untracked()
-                .set_port(Side::Destination, protocol, port);
-            let answer = Expressions::default()
-                .port(Side::Source, protocol, port)
-                .untracked()
-                .set_port(Side::Source, protocol, DNS);
-            for (chain, expressions) in [(&queries, query), (&answers, answer)] {
+            let query = query.unmarked(MARK).port(Side::Destination, protocol, DNS);
+            let answer = Expressions::default().port(Side::Source, protocol, port);
+            let rules = match redirect {
+                Redirect::Rewrite => vec![
+                    (&queries, query.set_port(Side::Destination, protocol, port)),
+                    (&answers, answer.set_port(Side::Source, protocol, DNS)),
+                ],
+                Redirect::Dnat => vec![(&queries, query.dnat(self.to.server.into(), port))],
+            };
+            for (chain, expressions) in rules {
                 let comment = format!("weft {} {name}", chain.chain);
                 changes.push(rule::add_rule(chain, Place::Tail, &comment, expressions));
             }
