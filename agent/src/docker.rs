@@ -41,7 +41,7 @@ use crate::config;
 use crate::control::Answer;
 use crate::controller::Controller;
 
-pub(crate) use containers::Containers;
+pub(crate) use containers::{Containers, Place};
 pub(crate) use engine_api::EngineApi;
 pub(crate) use networks::is_one_engines;
 pub use server::PluginServer;
@@ -75,6 +75,8 @@ pub struct Plugin {
     chores: Notify,
     /// Wakes those that ask other members.
     shared_chores: Notify,
+    /// Signals a call that only a starting or running engine makes.
+    engine_runs: watch::Sender<()>,
     seen: Arc<Mutex<chores::Seen>>,
     repeats: Mutex<Repeats>,
     discovered: watch::Sender<BTreeSet<IpAddr>>,
@@ -94,6 +96,7 @@ impl Plugin {
             pools: tokio::sync::Mutex::default(),
             chores: Notify::new(),
             shared_chores: Notify::new(),
+            engine_runs: watch::Sender::default(),
             seen: Arc::default(),
             repeats: Mutex::default(),
             discovered: watch::Sender::default(),

@@ -1,8 +1,10 @@
 //! The name servers of this host, as a Docker Engine finds them: a subnet that holds one of them it
 //! does not take.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
+
+use nix::net::if_::if_nametoindex;
 
 /// Where the name servers stand.
 const RESOLV: &str = "etc/resolv.conf";
@@ -19,7 +21,7 @@ pub(crate) fn read() -> Vec<IpAddr> {
 }
 
 /// Reads the name servers that programs of this host ask.
-pub(crate) fn asked() -> Vec<IpAddr> {
+pub(crate) fn asked() -> Vec<SocketAddr> {
     let files = [RESOLV, RESOLVED].into_iter().flat_map(|file| ROOTS.map(|root| (root, file)));
     let texts =
         files.filter_map(|(root, file)| std::fs::read_to_string(Path::new(root).join(file)).ok());
@@ -30,21 +32,28 @@ fn read_below(roots: &[&Path]) -> Vec<IpAddr> {
     let text =
         |name: &str| roots.iter().find_map(|root| std::fs::read_to_string(root.join(name)).ok());
     let mut servers = servers(&text(RESOLV).unwrap_or_default());
-    if servers == [STUB.parse::<IpAddr>().expect("an address")]
+    if matches!(servers[..], [only] if STUB.parse() == Ok(only.ip()))
         && let Some(resolved) = text(RESOLVED)
     {
         servers = self::servers(&resolved);
     }
-    servers.retain(|server| !server.is_loopback());
-    servers
+    servers.iter().map(SocketAddr::ip).filter(|server| !server.is_loopback()).collect()
 }
 
-fn servers(resolv: &str) -> Vec<IpAddr> {
-    resolv
-        .lines()
-        .filter_map(|line| line.trim().strip_prefix("nameserver"))
-        .filter_map(|rest| rest.trim().split('%').next()?.parse().ok())
-        .collect()
+fn servers(resolv: &str) -> Vec<SocketAddr> {
+    resolv.lines().filter_map(server).collect()
+}
+
+/// Parses `nameserver ADDRESS[%ZONE]`, and ignores the rest of the line as glibc does.
+fn server(line: &str) -> Option<SocketAddr> {
+    let rest = line.trim().strip_prefix("nameserver")?;
+    let word = rest.split(['#', ';']).next()?.split_whitespace().next()?;
+    let mut parts = word.split('%');
+    let mut server = SocketAddr::new(parts.next()?.parse().ok()?, 53);
+    if let (SocketAddr::V6(server), Some(zone)) = (&mut server, parts.next()) {
+        server.set_scope_id(if_nametoindex(zone).or_else(|_| zone.parse()).unwrap_or(0));
+    }
+    Some(server)
 }
 
 #[cfg(test)]

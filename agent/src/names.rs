@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
-use weft_names::Told;
+use weft_names::Update;
 
 use crate::docker::Containers;
 use crate::resolver::{self, Report};
@@ -131,7 +131,7 @@ impl Resolver {
     }
 
     /// Tells it some things in one go.
-    pub(crate) async fn tell(&mut self, told: &[Told]) -> io::Result<()> {
+    pub(crate) async fn tell(&mut self, told: &[Update]) -> io::Result<()> {
         let mut text = Vec::new();
         for one in told {
             serde_json::to_writer(&mut text, one)?;

@@ -7,18 +7,20 @@
 
 mod host;
 mod inside;
+mod queries;
 mod resolv_conf;
 mod sandboxes;
 mod server;
 mod services;
 mod sockets;
 mod succession;
+mod upstream;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
@@ -33,7 +35,7 @@ use tokio::net::unix::pipe;
 use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep};
-use weft_names::{Directory, Told, Transport};
+use weft_names::{Directory, Told, Transport, Update, View};
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::nft::services::Behind;
 
@@ -93,6 +95,12 @@ pub(crate) async fn ask_engine(sandbox: &str, name: &str) -> io::Result<Vec<IpAd
     weft_names::addresses(&sockets::ask(&namespace, &query).await?).ok_or_else(odd)
 }
 
+/// Whether the engine's DNS server in a sandbox accepts connections, and so the engine runs.
+pub(crate) async fn engine_listens(sandbox: String) -> bool {
+    let Some(namespace) = inside::open(&sandbox) else { return false };
+    sockets::connect(&Arc::new(namespace)).await.is_ok()
+}
+
 /// Whether a program that was started by this name is the resolver.
 pub fn is_called_by(program: Option<&OsStr>) -> bool {
     program == Some(OsStr::new(NAME))
@@ -139,7 +147,7 @@ struct Known {
     places: Mutex<BTreeMap<u64, BTreeMap<String, usize>>>,
     hasher: RandomState,
     asked: AtomicU64,
-    /// Somebody else may stand behind a virtual address now.
+    /// A sandbox, its view, or the backends of a virtual address changed.
     shifted: watch::Sender<()>,
 }
 
@@ -155,11 +163,11 @@ impl Known {
     }
 
     /// Hears one thing. Returns whether the sandboxes to serve may be others now.
-    fn hear(&self, told: Told) -> bool {
+    fn hear(&self, update: impl Into<Update>) -> bool {
         let (moved, is_shift) = {
             let mut directory = self.write();
             let shifts = directory.shifts();
-            let moved = directory.hear(told);
+            let moved = directory.apply(update.into());
             (moved, moved || directory.shifts() != shifts)
         };
         if is_shift {
@@ -179,31 +187,30 @@ impl Known {
         self.places.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Answers a query from a namespace that is about a container.
-    fn answer(&self, query: &[u8], namespace: u64, transport: Transport) -> Option<Vec<u8>> {
-        let chance = self.hasher.hash_one(self.asked.fetch_add(1, Ordering::Relaxed));
+    /// Reads the view of a namespace. `None` if the namespace is not served.
+    fn view<T>(&self, namespace: u64, read: impl FnOnce(&Directory, &View) -> T) -> Option<T> {
         let (places, directory) = (self.places(), self.read());
-        let mut paths = places.get(&namespace)?.keys();
-        paths.find_map(|path| directory.answer(query, path, transport, chance))
+        let view = directory.view(places.get(&namespace)?.keys().map(String::as_str))?;
+        Some(read(&directory, &view))
     }
 
-    /// Whether only others may know the name that a query from a namespace asks for.
-    fn is_nobodys(&self, query: &[u8], namespace: u64) -> bool {
-        let (places, directory) = (self.places(), self.read());
-        let mut paths = places.get(&namespace).into_iter().flat_map(BTreeMap::keys);
-        paths.all(|path| directory.is_nobodys(query, path))
+    /// A seed for the order of one answer's records.
+    fn chance(&self) -> u64 {
+        self.hasher.hash_one(self.asked.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Answers a query of the host's own programs.
     fn answer_host(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        let chance = self.hasher.hash_one(self.asked.fetch_add(1, Ordering::Relaxed));
-        self.read().answer_host(query, transport, chance)
+        self.read().answer_host(query, transport, self.chance())
     }
 
-    /// Who is asked about other names for sandboxes that have no server.
-    fn servers(&self) -> Vec<IpAddr> {
-        let told = self.read().host().servers.clone();
-        if told.is_empty() { name_servers::asked() } else { told }
+    /// The upstream servers for sandboxes without an engine.
+    fn servers(&self) -> Vec<SocketAddr> {
+        let configured = self.read().host().servers.clone();
+        if configured.is_empty() {
+            return name_servers::asked();
+        }
+        configured.into_iter().map(|server| SocketAddr::new(server, sockets::DNS)).collect()
     }
 }
 
@@ -223,7 +230,7 @@ impl Agent {
     }
 
     /// Waits for the next thing that it tells; none when it is gone.
-    async fn next(&mut self) -> Option<Told> {
+    async fn next(&mut self) -> Option<Update> {
         loop {
             let line = self.told.next_line().await.ok().flatten()?;
             // An agent of another release may tell more.
@@ -243,7 +250,7 @@ impl Agent {
 }
 
 /// Waits for what the agent tells; for ever where there is none.
-async fn told_by(agent: &mut Option<Agent>) -> Option<Told> {
+async fn told_by(agent: &mut Option<Agent>) -> Option<Update> {
     match agent {
         Some(agent) => agent.next().await,
         None => std::future::pending().await,
@@ -265,7 +272,7 @@ async fn serve(socket: &Path) -> io::Result<()> {
         tokio::select! {
             told = told_by(&mut agent) => match told {
                 Some(told) => {
-                    let is_whole = told == Told::Whole;
+                    let is_whole = told == Update::Basic(Told::Whole);
                     if known.hear(told) {
                         sandboxes.follow();
                     }

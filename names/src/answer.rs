@@ -1,8 +1,9 @@
 //! What a query is answered. One that is about nobody in the book is left to others.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use simple_dns::rdata::{A, AAAA, OPT, PTR, RData};
+use simple_dns::rdata::{A, AAAA, OPT, PTR, RData, SOA};
 use simple_dns::{
     CLASS, Name, OPCODE, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, ResourceRecord, TYPE,
 };
@@ -15,6 +16,8 @@ const TTL_S: u32 = 1;
 const UDP_BYTES: u16 = 512;
 /// Bytes that cross any network in one piece (DNS flag day 2020).
 const UDP_BYTES_MAX: u16 = 1232;
+/// The length of an OPT record without options.
+const OPT_BYTES: usize = 11;
 
 /// How a query came, and its answer goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,39 +48,87 @@ pub fn answer(
     transport: Transport,
     chance: u64,
 ) -> Option<Vec<u8>> {
+    let addresses = |name: &str| match asker {
+        _ if is_other(name) => None,
+        Asker::Container(of) => book.reached(of, name),
+        Asker::Host(of) => book.addresses(of, name),
+    };
+    respond(query, addresses, |address| book.name(asker.networks(), address), transport, chance)
+}
+
+/// Builds the response from a forward or reverse lookup. `None` if that finds nothing.
+pub(crate) fn respond(
+    query: &[u8],
+    addresses_of: impl FnOnce(&str) -> Option<BTreeSet<IpAddr>>,
+    name_of: impl FnOnce(IpAddr) -> Option<String>,
+    transport: Transport,
+    chance: u64,
+) -> Option<Vec<u8>> {
     let packet = question_in(query)?;
     let [question] = &packet.questions[..] else { return None };
     let is_question =
         packet.opcode() == OPCODE::StandardQuery && question.qclass == QCLASS::CLASS(CLASS::IN);
-    let name = text(&question.qname).filter(|name| is_question && !is_other(name))?;
+    let name = text(&question.qname).filter(|_| is_question)?;
     let data = match address(&name) {
-        Some(address) => pointer(question, &book.name(asker.networks(), address)?)?,
+        Some(address) => pointer(question, &name_of(address)?)?,
         None => {
-            let found = match asker {
-                Asker::Container(of) => book.reached(of, &name),
-                Asker::Host(of) => book.addresses(of, &name),
-            }?;
-            let mut found: Vec<IpAddr> = found.into_iter().collect();
+            let mut found: Vec<IpAddr> = addresses_of(&name)?.into_iter().collect();
             shuffle(&mut found, chance);
-            // Of a name that is known all else is empty: who hears that there is none stops to ask.
             found.into_iter().filter_map(|address| record(question.qtype, address)).collect()
         }
     };
+    if data.is_empty() || has_unknown_edns(query, &packet) {
+        // NODATA: after NXDOMAIN, clients would discard the name's other record types too.
+        return refuse(query, |_| RCODE::NoError);
+    }
     let mut reply = reply_to(&packet);
     let records = data.into_iter();
     reply.answers = records
         .map(|data| ResourceRecord::new(question.qname.clone(), CLASS::IN, TTL_S, data))
         .collect();
     reply.questions.push(question.clone());
-    let bytes = reply.build_bytes_vec_compressed().ok()?;
-    let asked = packet.opt().map(|opt| opt.udp_packet_size);
-    let room = asked.unwrap_or(UDP_BYTES).clamp(UDP_BYTES, UDP_BYTES_MAX);
-    if transport == Transport::Tcp || bytes.len() <= usize::from(room) {
-        return Some(bytes);
+    let asked = packet.opt().map_or(UDP_BYTES, |opt| opt.udp_packet_size);
+    let room = match transport {
+        Transport::Udp => asked.clamp(UDP_BYTES, UDP_BYTES_MAX),
+        Transport::Tcp => u16::MAX,
+    };
+    fit(reply, usize::from(room))
+}
+
+/// Truncates a response to the records that fit. busybox and older musl never retry over TCP.
+fn fit(mut reply: Packet<'_>, room: usize) -> Option<Vec<u8>> {
+    loop {
+        let bytes = reply.build_bytes_vec_compressed().ok()?;
+        if bytes.len() <= room || reply.answers.is_empty() {
+            return Some(bytes);
+        }
+        reply.set_flags(PacketFlag::TRUNCATION);
+        reply.answers.truncate(reply.answers.len() * room / bytes.len());
     }
-    reply.answers.clear();
-    reply.set_flags(PacketFlag::TRUNCATION);
-    reply.build_bytes_vec_compressed().ok()
+}
+
+/// Whether the EDNS version is above 0. `simple-dns` reads the version from the wrong byte.
+fn has_unknown_edns(query: &[u8], packet: &Packet<'_>) -> bool {
+    // The header, the root label, and the question's type and class.
+    const FIXED_BYTES: usize = 12 + 1 + 4;
+    let name: usize = packet.questions[0].qname.as_bytes().map(|label| label.len() + 1).sum();
+    let opt = query.get(FIXED_BYTES + name..);
+    packet.opt().is_some() && matches!(opt, Some([0, 0, 41, _, _, _, 1..=255, ..]))
+}
+
+/// The SOA record that limits how long a negative answer is cached (RFC 2308, section 3).
+fn authority(name: &str) -> ResourceRecord<'_> {
+    let zone = name.split_once('.').map_or("", |(_, parent)| parent);
+    let soa = SOA {
+        mname: Name::new_unchecked("weft"),
+        rname: Name::new_unchecked("nobody.invalid"),
+        serial: 1,
+        refresh: 3600,
+        retry: 600,
+        expire: 86400,
+        minimum: TTL_S,
+    };
+    ResourceRecord::new(Name::new_unchecked(zone), CLASS::IN, TTL_S, RData::SOA(soa))
 }
 
 impl<'n> Asker<'n> {
@@ -119,15 +170,36 @@ pub(crate) fn deny_below(query: &[u8], networks: &[InNetwork]) -> Option<Vec<u8>
     refuse(query, |name| {
         let name = name.to_ascii_lowercase();
         let is_below = |network: &InNetwork| network.meant(&name).count() > 1;
-        if networks.iter().any(is_below) { RCODE::NameError } else { RCODE::Refused }
+        // `blue.weft` and `weft` exist, because there are names below them.
+        let suffix = format!(".{name}");
+        let is_zone = |network: &InNetwork| {
+            format!(".{}", network.name.to_ascii_lowercase()).ends_with(&suffix)
+        };
+        if networks.iter().any(is_zone) {
+            RCODE::NoError
+        } else if networks.iter().any(is_below) {
+            RCODE::NameError
+        } else {
+            RCODE::Refused
+        }
     })
 }
 
 fn refuse(query: &[u8], code: impl Fn(&str) -> RCODE) -> Option<Vec<u8>> {
     let packet = question_in(query)?;
+    let name = text(&packet.questions[0].qname).unwrap_or_default();
     let mut reply = reply_to(&packet);
-    *reply.rcode_mut() = code(&text(&packet.questions[0].qname).unwrap_or_default());
     reply.questions.clone_from(&packet.questions);
+    if has_unknown_edns(query, &packet) {
+        // BADVERS (RFC 6891, section 6.1.3) is an extended code, in byte 5 of the OPT record.
+        let mut bytes = reply.build_bytes_vec_compressed().ok()?;
+        bytes.last_chunk_mut::<OPT_BYTES>()?[5] = 1;
+        return Some(bytes);
+    }
+    *reply.rcode_mut() = code(&name);
+    if matches!(reply.rcode(), RCODE::NoError | RCODE::NameError) {
+        reply.name_servers.push(authority(&name));
+    }
     reply.build_bytes_vec_compressed().ok()
 }
 
@@ -193,8 +265,6 @@ fn shuffle(addresses: &mut [IpAddr], mut chance: u64) {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use weft_api::{EndpointId, NetworkId};
 
     use super::*;
@@ -293,7 +363,7 @@ mod tests {
         let mut packet = query("web", TYPE::A);
         let truncated = ask(100, &packet, Transport::Udp).unwrap();
         let reply = Packet::parse(&truncated).unwrap();
-        assert!(reply.has_flags(PacketFlag::TRUNCATION) && reply.answers.is_empty());
+        assert!(reply.has_flags(PacketFlag::TRUNCATION) && reply.answers.len() == 30);
         let whole = ask(100, &packet, Transport::Tcp).unwrap();
         assert_eq!(Packet::parse(&whole).unwrap().answers.len(), 100);
         let opt = |udp_packet_size| OPT { opt_codes: Vec::new(), udp_packet_size, version: 0 };

@@ -6,6 +6,9 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NetworkId};
 
+use crate::search::{Identities, Search};
+use crate::view::View;
+
 /// Stands before a service's name where its containers are meant, as in a Swarm.
 pub const TASKS: &str = "tasks.";
 
@@ -58,6 +61,13 @@ pub struct Served {
     pub name: String,
     /// Its addresses.
     pub addresses: Vec<IpAddr>,
+}
+
+/// The containers that a name selects in one network.
+pub(crate) struct Selection {
+    pub(crate) endpoints: BTreeSet<EndpointId>,
+    /// Their addresses, or the virtual addresses of their service.
+    pub(crate) addresses: BTreeSet<IpAddr>,
 }
 
 #[derive(Debug, Default)]
@@ -196,31 +206,34 @@ impl Book {
         })
     }
 
-    /// Returns the addresses that a name means to a container in these networks: those of a service
-    /// that somebody stands behind, or of all containers that are called so. Behind `tasks.` a
-    /// service's name means its containers.
+    /// Resolves a name for a container, in the first of these networks that knows it. A service
+    /// with backends resolves to its virtual addresses, and `tasks.SERVICE` to its containers.
     pub fn reached(&self, of: &[InNetwork], name: &str) -> Option<BTreeSet<IpAddr>> {
-        let name = name.to_ascii_lowercase();
-        let service = |name: &str| {
-            let key = |one: &InNetwork, meant: &str| (one.network, meant.to_owned());
-            let meant = of.iter().flat_map(|one| one.meant(name).map(|meant| key(one, meant)));
-            let is_led = |network: &NetworkId, address: &IpAddr| {
-                let names = self.networks.get(network);
-                names.is_some_and(|names| names.by_virtual.contains_key(address))
-            };
-            let found = meant.filter_map(|key| Some((key.0, self.services.get(&key)?)));
-            let mut found = found.peekable();
-            found.peek()?;
-            let led = found.flat_map(|(network, addresses)| {
-                addresses.iter().copied().filter(move |address| is_led(&network, address))
-            });
-            Some(led.collect::<BTreeSet<IpAddr>>())
-        };
-        if let Some(addresses) = service(&name).filter(|addresses| !addresses.is_empty()) {
-            return Some(addresses);
+        let (view, identities) = (&View::implied(&[], of), &Identities::default());
+        let search = Search { view, book: self, identities, engine_sets: &BTreeMap::new() };
+        search.find(name).map(|found| found.addresses)
+    }
+
+    /// Looks up a lower-case name in one network.
+    pub(crate) fn select(&self, network: NetworkId, name: &str) -> Option<Selection> {
+        let names = self.networks.get(&network)?;
+        let service = |name: &str| self.services.get(&(network, name.to_owned()));
+        let addresses = service(name).into_iter().flatten().copied();
+        let addresses: BTreeSet<IpAddr> =
+            addresses.filter(|address| names.by_virtual.contains_key(address)).collect();
+        if !addresses.is_empty() {
+            let backends = addresses.iter().flat_map(|address| &names.by_virtual[address]);
+            return Some(Selection { endpoints: names.prefer_reachable(backends), addresses });
         }
-        let tasks = name.strip_prefix(TASKS).filter(|of_service| service(of_service).is_some());
-        self.addresses(of, tasks.unwrap_or(&name))
+        let name = name.strip_prefix(TASKS).filter(|of| service(of).is_some()).unwrap_or(name);
+        let endpoints = names.prefer_reachable(names.by_name.get(name)?.iter());
+        let records = endpoints.iter().filter_map(|endpoint| self.get(network, *endpoint));
+        let addresses = records.flat_map(|record| record.addresses.iter().copied()).collect();
+        Some(Selection { endpoints, addresses })
+    }
+
+    pub(crate) fn get(&self, network: NetworkId, endpoint: EndpointId) -> Option<&Called> {
+        Some(&self.networks.get(&network)?.entries.get(&endpoint)?.called)
     }
 
     /// Returns who gets the connections of each virtual address of these networks: all whose hosts
@@ -264,13 +277,24 @@ impl Names {
         !called.serves.is_empty() || called.addresses.iter().any(was_virtual)
     }
 
+    /// Leaves out unreachable and unconfirmed endpoints, unless there are no others.
+    fn prefer_reachable<'e>(
+        &self,
+        all: impl Iterator<Item = &'e EndpointId>,
+    ) -> BTreeSet<EndpointId> {
+        let (sure, unsure): (BTreeSet<EndpointId>, _) = all.copied().partition(|endpoint| {
+            self.entries.get(endpoint).is_some_and(|entry| !entry.is_away && !entry.is_old)
+        });
+        if sure.is_empty() { unsure } else { sure }
+    }
+
     fn called(&self, name: &str) -> impl Iterator<Item = &Entry> {
         let endpoints = self.by_name.get(name).into_iter().flatten();
         endpoints.filter_map(|endpoint| self.entries.get(endpoint))
     }
 }
 
-fn strike<K: Ord>(index: &mut BTreeMap<K, BTreeSet<EndpointId>>, key: &K, endpoint: EndpointId) {
+pub(crate) fn strike<K: Ord, E: Ord>(index: &mut BTreeMap<K, BTreeSet<E>>, key: &K, endpoint: E) {
     if let Some(all) = index.get_mut(key) {
         all.remove(&endpoint);
         if all.is_empty() {

@@ -1,13 +1,17 @@
 //! What a resolver knows: an agent tells it, and it tells the resolver that comes after it.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NetworkId};
 
-use crate::answer::{Asker, Transport, answer, asked_name, deny_below};
+use crate::answer::{Asker, Transport, answer, asked_name, deny_below, respond};
 use crate::book::{Book, Called, InNetwork, Served};
+use crate::search::{Identities, Search};
+use crate::view::{View, ViewNetwork};
 
 /// Who is asked about names that are no container's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,11 +113,33 @@ pub enum Told {
     Left(String),
 }
 
+/// A message to a resolver. A resolver of an earlier release ignores variants that it lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Update {
+    /// A sandbox to serve, with its view.
+    View(Sandbox, View),
+    /// An id that all endpoints of one container share. It precedes the endpoint's names.
+    Identity(NetworkId, EndpointId, String),
+    /// A message that every release understands.
+    #[serde(untagged)]
+    Basic(Told),
+}
+
+impl From<Told> for Update {
+    fn from(told: Told) -> Self {
+        Self::Basic(told)
+    }
+}
+
 /// All that a resolver was told.
 #[derive(Debug, Default)]
 pub struct Directory {
     book: Book,
     sandboxes: BTreeMap<String, Sandbox>,
+    views: BTreeMap<String, View>,
+    identities: Identities,
     host: Host,
     others: BTreeMap<String, BTreeSet<String>>,
     /// Sandboxes that were told before all was told anew, and not since.
@@ -123,6 +149,35 @@ pub struct Directory {
 }
 
 impl Directory {
+    /// Applies a message. Returns whether the sandboxes or their views may have changed.
+    pub fn apply(&mut self, update: Update) -> bool {
+        match update {
+            Update::View(sandbox, mut view) => {
+                if let Some(before) = self.view([&*sandbox.path]) {
+                    view.inherit(&before);
+                }
+                self.views.insert(sandbox.path.clone(), view);
+                self.hear(Told::Sandbox(sandbox))
+            }
+            Update::Identity(network, endpoint, container) => {
+                self.identities.insert((network, endpoint), container);
+                false
+            }
+            Update::Basic(told) => self.hear(told),
+        }
+    }
+
+    /// The whole state, for the handover to a resolver of any release.
+    pub fn snapshot(&self) -> impl Iterator<Item = Update> {
+        let views = self.views.iter().filter_map(|(path, view)| {
+            Some(Update::View(self.sandboxes.get(path)?.clone(), view.clone()))
+        });
+        let identities = self.identities.all().map(|((network, endpoint), container)| {
+            Update::Identity(*network, *endpoint, container.clone())
+        });
+        views.chain(identities).chain(self.tell().map(Update::Basic))
+    }
+
     /// Notes one thing. Returns whether the sandboxes to serve may be others now.
     pub fn hear(&mut self, told: Told) -> bool {
         match told {
@@ -135,7 +190,9 @@ impl Directory {
                 self.book.drop_old();
                 for path in std::mem::take(&mut self.old) {
                     self.sandboxes.remove(&path);
+                    self.views.remove(&path);
                 }
+                self.drop_unused_identities();
                 let used = |set: &String| {
                     self.sandboxes.values().any(|sandbox| sandbox.others.contains(set))
                 };
@@ -150,7 +207,10 @@ impl Directory {
             Told::Away { network, endpoint, is_away } => {
                 self.book.set_away(network, endpoint, is_away);
             }
-            Told::Gone { network, endpoint } => self.book.remove(network, endpoint),
+            Told::Gone { network, endpoint } => {
+                self.book.remove(network, endpoint);
+                self.identities.remove((network, endpoint));
+            }
             Told::Services(all) => self.book.set_services(all),
             Told::Others { set, names } => drop(self.others.insert(set, names)),
             Told::Host(host) => {
@@ -169,6 +229,7 @@ impl Directory {
             }
             Told::Left(path) => {
                 self.old.remove(&path);
+                self.views.remove(&path);
                 let Some(left) = self.sandboxes.remove(&path) else { return false };
                 for set in left.others {
                     if !self.sandboxes.values().any(|sandbox| sandbox.others.contains(&set)) {
@@ -179,6 +240,12 @@ impl Directory {
             }
         }
         false
+    }
+
+    fn drop_unused_identities(&mut self) {
+        let all = self.identities.all().map(|(endpoint, _)| *endpoint);
+        let unused: Vec<_> = all.filter(|(of, id)| self.book.get(*of, *id).is_none()).collect();
+        unused.into_iter().for_each(|endpoint| self.identities.remove(endpoint));
     }
 
     /// Tells all of it to another one.
@@ -260,10 +327,49 @@ impl Directory {
         transport: Transport,
         chance: u64,
     ) -> Option<Vec<u8>> {
-        let sandbox = self.sandboxes.get(sandbox)?;
-        let is_other = |name: &str| self.is_others(sandbox, name);
-        let asker = Asker::Container(&sandbox.networks);
-        answer(query, &self.book, asker, is_other, transport, chance)
+        self.answer_in(query, &*self.view([sandbox])?, transport, chance)
+    }
+
+    /// The combined view of the sandboxes that share a namespace. `None` if none is known.
+    pub fn view<'p>(&self, paths: impl IntoIterator<Item = &'p str>) -> Option<Cow<'_, View>> {
+        let sandboxes = paths.into_iter().filter_map(|path| self.sandboxes.get(path));
+        let views = sandboxes.map(|sandbox| match self.views.get(&sandbox.path) {
+            Some(view) => Cow::Borrowed(view),
+            None => Cow::Owned(View::implied(&sandbox.others, &sandbox.networks)),
+        });
+        views.reduce(|mut all, view| {
+            all.to_mut().merge(&view);
+            all
+        })
+    }
+
+    /// Answers a query in a view. `None` if the query has to be forwarded.
+    pub fn answer_in(
+        &self,
+        query: &[u8],
+        view: &View,
+        transport: Transport,
+        chance: u64,
+    ) -> Option<Vec<u8>> {
+        let addresses = |name: &str| Some(self.search(view).find(name)?.addresses);
+        let name = |address| {
+            let networks: Vec<_> = view.networks.iter().flat_map(ViewNetwork::by_name).collect();
+            self.book.name(&networks, address)
+        };
+        respond(query, addresses, name, transport, chance)
+    }
+
+    /// If a Weft network answers `query`, returns an A query for the same name, and the subnets of
+    /// that network and all later ones. An engine's answer outside them takes precedence.
+    pub fn probe(&self, query: &[u8], view: &View) -> Option<(Vec<u8>, Vec<IpNetwork>)> {
+        let name = asked_name(query)?;
+        let later = &view.networks[self.search(view).find(&name)?.position..];
+        let subnets = later.iter().flat_map(|network| network.subnets.iter().copied());
+        Some((crate::ask(0, &name)?, subnets.collect()))
+    }
+
+    const fn search<'s>(&'s self, view: &'s View) -> Search<'s> {
+        Search { view, book: &self.book, identities: &self.identities, engine_sets: &self.others }
     }
 }
 

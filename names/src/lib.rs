@@ -8,8 +8,11 @@ mod answer;
 mod book;
 mod directory;
 mod query;
+mod search;
+mod view;
 
 pub use answer::{Asker, Transport, answer, deny, fail};
 pub use book::{Book, Called, InNetwork, Served, TASKS};
-pub use directory::{Behind, Directory, Host, Sandbox, Told};
+pub use directory::{Behind, Directory, Host, Sandbox, Told, Update};
 pub use query::{addresses, ask};
+pub use view::{Inspection, View, ViewNetwork};

@@ -39,6 +39,14 @@ pub struct Hostnames {
     pub serves: Vec<IpAddr>,
 }
 
+/// An entry's value. Earlier releases neither write nor read `sandbox`.
+#[derive(Serialize, Deserialize)]
+struct Value {
+    #[serde(flatten)]
+    hostnames: Hostnames,
+    sandbox: Option<String>,
+}
+
 impl Hostnames {
     /// The entry of an endpoint in a sandbox; none while it is called nothing.
     pub(crate) fn entry(endpoint: &Endpoint, sandbox: &Sandbox) -> Option<TableEntry> {
@@ -49,8 +57,17 @@ impl Hostnames {
         let addresses = endpoint.addresses().map(|address| address.ip()).collect();
         let serves = sandbox.serves.clone();
         let hostnames = Self { names, addresses, since_s: sandbox.since_s, serves };
-        let value = serde_json::to_vec(&hostnames).expect("names and numbers are JSON");
+        let value = Value { hostnames, sandbox: Some(sandbox.id.clone()) };
+        let value = serde_json::to_vec(&value).expect("names and numbers are JSON");
         Some(TableEntry { table: HOSTNAMES_TABLE.to_owned(), key: endpoint.id.to_string(), value })
+    }
+
+    /// Reads from an entry's value an id that all endpoints of one container share on their node.
+    /// For an entry of an earlier release this is the container's short id, if it has one.
+    pub fn container_id(value: &[u8]) -> Option<String> {
+        let Value { hostnames, sandbox } = serde_json::from_slice(value).ok()?;
+        let is_id = |name: &String| name.len() == 12 && name.bytes().all(|c| c.is_ascii_hexdigit());
+        sandbox.or_else(|| hostnames.names.into_iter().rfind(is_id))
     }
 
     /// Reads an entry's value; none where it is not one of this table.

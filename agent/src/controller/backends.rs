@@ -80,7 +80,14 @@ impl Controller {
             let is_ours = |one: &Candidate| {
                 one.engine_endpoint.as_ref().is_none_or(|id| containers.is_own(id))
             };
-            candidates.into_iter().filter(is_ours).collect::<Vec<Candidate>>()
+            let mut ours: Vec<Candidate> = candidates.into_iter().filter(is_ours).collect();
+            for one in &mut ours {
+                // The port check cannot see this: the kernel accepts for a paused process.
+                if one.engine_endpoint.as_ref().is_some_and(|id| containers.is_unhealthy(id)) {
+                    one.services.clear();
+                }
+            }
+            ours
         };
         let silent = &known.silent;
         let looked_at = futures_util::stream::iter(ours)

@@ -1,5 +1,7 @@
 //! Tells the resolver beside this agent who is called what, and which sandboxes it is to serve.
 
+mod views;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
@@ -10,20 +12,19 @@ use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use weft_names::{Behind, Host, InNetwork, Sandbox, Told};
+use weft_names::{Host, InNetwork, Sandbox, Told, Update, View};
 
+use self::views::Joined;
 use super::Controller;
 use crate::config;
 use crate::control::Answer;
 use crate::names::Resolver;
-use crate::node::endpoints::{Endpoint, PlacedBy};
 use crate::node::services::{self, Service};
+use crate::node::{HOSTNAMES_TABLE, Hostnames, Node};
 use crate::resolver;
 
 /// The resolver's socket in the run directory, by which the next one finds it.
 const SOCKET: &str = "dns.sock";
-/// Where `ip netns` has its namespaces.
-const NAMED_NAMESPACES: &str = "/run/netns";
 /// What stands behind the names of networks for the host's programs, whose own resolver can send
 /// all that ends so to this one.
 const DOMAIN: &str = "weft";
@@ -109,16 +110,18 @@ impl Controller {
     async fn tell_all(&self, resolver: &mut Resolver, serves: Serves) -> io::Result<Infallible> {
         loop {
             let mut served = Served::default();
-            resolver.tell(&[Told::Anew]).await?;
-            resolver.tell(&self.changes(&mut served, serves).await).await?;
+            resolver.tell(&[Told::Anew.into()]).await?;
+            let changes = self.changes(&mut served, serves).await;
             let follow = self.core(|core, _| core.follow_containers());
             let Some((present, mut more)) = unless_stopping(follow).await else {
                 // Without a cluster there are none.
-                resolver.tell(&[Told::Whole]).await?;
+                resolver.tell(&changes).await?;
+                resolver.tell(&[Told::Whole.into()]).await?;
                 tokio::time::sleep(LOOK_EVERY).await;
                 continue;
             };
-            resolver.tell(&present).await?;
+            resolver.tell(&self.with_identities(present).await).await?;
+            resolver.tell(&changes).await?;
             self.tell_changes(resolver, &mut more, &mut served, serves).await?;
         }
     }
@@ -138,13 +141,17 @@ impl Controller {
                 told = more.recv() => {
                     // The node left its cluster, or this fell behind.
                     let Some(told) = told else { return Ok(()) };
-                    resolver.tell(&[told]).await?;
+                    let records = [told].into_iter().chain(queued(more)).collect();
+                    resolver.tell(&self.with_identities(records).await).await?;
                 }
                 () = self.names.moved.notified() => {
-                    resolver.tell(&self.changes(served, serves).await).await?;
+                    let changes = self.changes(served, serves).await;
+                    // A view releases held queries, which may ask for the container's own name.
+                    resolver.tell(&self.with_identities(queued(more)).await).await?;
+                    resolver.tell(&changes).await?;
                 }
                 () = becomes_true(&mut whole), if !is_whole => {
-                    resolver.tell(&[Told::Whole]).await?;
+                    resolver.tell(&[Told::Whole.into()]).await?;
                     is_whole = true;
                 }
                 report = resolver.report() => self.names.note(report?),
@@ -152,8 +159,39 @@ impl Controller {
         }
     }
 
+    /// The namespace paths of the engine's containers.
+    pub(crate) async fn engine_sandboxes(&self) -> Vec<String> {
+        let paths = self.endpoints(|all| {
+            let of_engine = all.all().filter(|endpoint| endpoint.engine.is_some());
+            of_engine.filter_map(|one| Some(one.sandbox.as_ref()?.key.clone())).collect()
+        });
+        paths.await.unwrap_or_default()
+    }
+
+    /// Prepends the container id of each DNS record.
+    async fn with_identities(&self, records: Vec<Told>) -> Vec<Update> {
+        if records.is_empty() {
+            return Vec::new();
+        }
+        let updates = self.core(move |core, _| {
+            let ids = core.node().map(|node| identities(node, &records)).unwrap_or_default();
+            ids.into_iter().chain(records.into_iter().map(Update::from)).collect()
+        });
+        unless_stopping(updates).await
+    }
+
+    /// The time to record for a new attachment. It increases strictly within a sandbox, whatever
+    /// the clock does, because it is also the stored DNS search order.
+    pub(super) async fn attachment_time(&self, sandbox: &str, now_s: u64) -> u64 {
+        let key = sandbox.to_owned();
+        let last = self.endpoints(move |all| {
+            all.in_sandbox(&key).filter_map(|(_, sandbox)| sandbox.since_s).max()
+        });
+        last.await.ok().flatten().map_or(now_s, |last| now_s.max(last.saturating_add(1)))
+    }
+
     /// What changed of the sandboxes since it was told.
-    async fn changes(&self, served: &mut Served, serves: Serves) -> Vec<Told> {
+    async fn changes(&self, served: &mut Served, serves: Serves) -> Vec<Update> {
         let now = self.sandboxes(serves).await;
         let mut changes = Vec::new();
         if served.services != now.services {
@@ -167,14 +205,16 @@ impl Controller {
                 changes.push(Told::Others { set: set.clone(), names: names.clone() });
             }
         }
+        let mut changes: Vec<Update> = changes.into_iter().map(Update::from).collect();
         for (path, sandbox) in &now.sandboxes {
             if served.sandboxes.get(path) != Some(sandbox) {
-                changes.push(Told::Sandbox(sandbox.clone()));
+                let (sandbox, view) = sandbox.clone();
+                changes.push(Update::View(sandbox, view));
             }
         }
         for path in served.sandboxes.keys().filter(|path| !now.sandboxes.contains_key(*path)) {
             self.names.forget(path);
-            changes.push(Told::Left(path.clone()));
+            changes.push(Told::Left(path.clone()).into());
         }
         *served = now;
         changes
@@ -213,47 +253,43 @@ impl Controller {
 
     /// The sandboxes that endpoints are in, with all their networks.
     async fn sandboxes(&self, serves: Serves) -> Served {
-        let joined = self.endpoints(move |all| {
-            let joined = all.all().filter_map(|endpoint| Joined::of(endpoint, serves));
+        let joined = self.core(move |core, _| {
+            let Some(node) = core.node() else { return Vec::new() };
+            let joined = node.endpoints().all().filter_map(|one| Joined::of(node, one, serves));
             joined.collect::<Vec<Joined>>()
         });
         let joined = unless_stopping(joined).await;
         let (host, services) = (Some(self.host_names().await), Some(self.own_services().await));
         let containers = self.names.containers();
-        let ours: BTreeSet<&str> =
-            joined.iter().filter_map(|one| one.engine_endpoint.as_deref()).collect();
-        let mut served = Served { host, services, ..Served::default() };
-        for one in &joined {
-            let sandbox = served.sandboxes.entry(one.path.clone()).or_insert_with(|| Sandbox {
-                path: one.path.clone(),
-                id: one.id.clone(),
-                engine_told: true,
-                behind: one.behind,
-                networks: Vec::new(),
-                others: Vec::new(),
-                netns: one.netns.clone(),
-            });
-            sandbox.networks.push(one.network.clone());
-            let asks_here = one.behind != Behind::Swarm;
-            let Some(endpoint) = one.engine_endpoint.as_ref().filter(|_| asks_here) else {
-                continue;
-            };
-            let engines = containers.engines(endpoint, |endpoint| ours.contains(endpoint));
-            let Some(engines) = engines else {
-                sandbox.engine_told = false;
-                continue;
-            };
-            let name = engines.network_name.filter(|name| *name != one.network.name);
-            sandbox.networks.extend(name.map(|name| InNetwork { name, ..one.network.clone() }));
-            for set in engines.others {
-                served.others.entry(set.clone()).or_insert_with(|| containers.names(&set));
-                if !sandbox.others.contains(&set) {
-                    sandbox.others.push(set);
-                }
-            }
-        }
-        served
+        let sandboxes = views::build(joined, &containers);
+        let sets: BTreeSet<_> = sandboxes.values().flat_map(|(one, _)| &one.others).collect();
+        let others = sets.into_iter().map(|set| (set.clone(), containers.names(set))).collect();
+        Served { host, services, sandboxes, others }
     }
+}
+
+/// Takes the records that are already in the queue.
+fn queued(records: &mut mpsc::Receiver<Told>) -> Vec<Told> {
+    (0..records.len()).map_while(|_| records.try_recv().ok()).collect()
+}
+
+fn identities(node: &Node, records: &[Told]) -> Vec<Update> {
+    // Entries of unreachable nodes are only found by listing the table.
+    let mut listed = BTreeMap::new();
+    let ids = records.iter().filter_map(|record| {
+        let &Told::Container { network, endpoint, .. } = record else { return None };
+        let key = endpoint.to_string();
+        let entry = node.db().entry(network, HOSTNAMES_TABLE, &key).or_else(|| {
+            let table = listed.entry(network).or_insert_with(|| {
+                let entries = node.db().walk_counting(network, HOSTNAMES_TABLE).into_iter();
+                entries.map(|entry| (entry.key.clone(), entry)).collect::<BTreeMap<_, _>>()
+            });
+            table.remove(key.as_str())
+        })?;
+        let container = format!("{}/{}", entry.owner, Hostnames::container_id(&entry.value)?);
+        Some(Update::Identity(network, endpoint, container))
+    });
+    ids.collect()
 }
 
 /// Waits for what the core answers. One that stops answers nothing, which is not to say that there
@@ -277,38 +313,6 @@ struct Served {
     /// Nothing is none of these, and not that there are none: an earlier resolver may know some.
     host: Option<Host>,
     services: Option<Vec<weft_names::Served>>,
-    sandboxes: BTreeMap<String, Sandbox>,
+    sandboxes: BTreeMap<String, (Sandbox, View)>,
     others: BTreeMap<String, BTreeSet<String>>,
-}
-
-/// One endpoint in its sandbox.
-struct Joined {
-    path: String,
-    id: String,
-    behind: Behind,
-    network: InNetwork,
-    engine_endpoint: Option<String>,
-    netns: Option<String>,
-}
-
-impl Joined {
-    fn of(endpoint: &Endpoint, serves: Serves) -> Option<Self> {
-        let sandbox = endpoint.sandbox.as_ref()?;
-        let (behind, id) = match sandbox.placed_by {
-            PlacedBy::Engine if serves == Serves::AllButEngines => (Behind::Swarm, String::new()),
-            PlacedBy::Engine => (Behind::Engine, String::new()),
-            PlacedBy::Driver => (Behind::Host, sandbox.id.clone()),
-        };
-        // A runtime gives its containers a file of their own.
-        let netns = Path::new(&sandbox.key).strip_prefix(NAMED_NAMESPACES).ok();
-        let netns = netns.filter(|_| endpoint.container.is_none()).and_then(Path::to_str);
-        Some(Self {
-            path: sandbox.key.clone(),
-            id,
-            behind,
-            network: InNetwork { network: endpoint.network, name: endpoint.network_name.clone() },
-            engine_endpoint: endpoint.engine.as_ref().map(|engine| engine.engine_endpoint.clone()),
-            netns: netns.map(ToOwned::to_owned),
-        })
-    }
 }

@@ -185,7 +185,7 @@ impl Controller {
             sandbox.gateway_ipv6 = of(endpoint.address_ipv6);
         }
         if taken == Taken::First {
-            sandbox.since_s = Some(now_s());
+            sandbox.since_s = Some(self.attachment_time(&sandbox.key, now_s()).await);
         }
         sandbox.mtu = Some(definition.mtu.unwrap_or_else(|| self.largest_mtu(&definition.driver)));
         if taken == Taken::First {

@@ -173,6 +173,7 @@ impl Plugin {
     /// An engine starts: what an earlier run of it left behind is its to end, or ours.
     pub(super) fn engine_started(&self) {
         self.seen().started = Some(Instant::now());
+        self.engine_runs.send_replace(());
         self.chores.notify_one();
     }
 

@@ -1,6 +1,7 @@
 //! What the engine's containers are called in each of its networks. Names of networks that are not
 //! Weft's only the engine knows, so those are left to it.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The network that every container is in by default. Nobody has a name there.
@@ -17,12 +18,35 @@ pub(crate) struct Place {
     pub(crate) endpoint: String,
     /// What the container is called there.
     pub(crate) names: Vec<String>,
-    /// What it calls others there, and nobody else does (`--link`).
-    pub(crate) links: Vec<String>,
+    /// The targets of `--link` by alias, both in lower case.
+    pub(crate) links: BTreeMap<String, String>,
+    /// `gw-priority`, from engine 28 on.
+    pub(crate) priority: i64,
+    pub(crate) is_internal: bool,
+    pub(crate) is_dual_stack: bool,
+    /// The container was started with `--dns`.
+    pub(crate) has_dns: bool,
+    /// The container is paused, or its health check fails.
+    pub(crate) is_unhealthy: bool,
     /// The service of a Swarm that it is a task of.
     pub(crate) service: Option<String>,
     /// The service of ours that its label asks for: `NAME` or `NAME:PORT`.
     pub(crate) label: Option<String>,
+}
+
+impl Place {
+    /// Whether the engine resolves container names in this network.
+    pub(crate) fn has_names(&self) -> bool {
+        self.network_name != NAMELESS
+    }
+
+    /// The engine's DNS search order, lowest first. The engine prefers networks with more gateways,
+    /// and by default Weft gives it none. Among themselves, Weft's networks sort as bridges would.
+    pub(crate) fn search_order(&self, is_weft: bool) -> impl Ord + use<> {
+        let has_two_gateways = self.is_dual_stack && !self.is_internal;
+        let name = self.network_name.clone();
+        (Reverse(self.priority), self.is_internal, is_weft, !has_two_gateways, name)
+    }
 }
 
 /// All containers of the engine that run.
@@ -30,15 +54,10 @@ pub(crate) struct Place {
 pub(crate) struct Containers {
     places: BTreeMap<String, Vec<Place>>,
     by_endpoint: BTreeMap<String, String>,
-}
-
-/// What the lookups of an endpoint's container have to do with its engine.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Engines {
-    /// What the engine calls the endpoint's network.
-    pub(crate) network_name: Option<String>,
-    /// Sets of names that the engine alone knows ([`Containers::names`]).
-    pub(crate) others: Vec<String>,
+    /// The containers that ran before the agent connected are still being inspected.
+    pub(crate) is_loading: bool,
+    /// The last attempt to connect to the engine's API failed.
+    pub(crate) is_unreadable: bool,
 }
 
 impl Containers {
@@ -80,36 +99,26 @@ impl Containers {
         container.is_some_and(|places| places.iter().all(|place| place.service.is_none()))
     }
 
-    /// Tells what the container of an endpoint asks its engine for; nothing of one that the engine
-    /// has not told of. `is_ours` knows the endpoints of Weft's networks.
-    pub(crate) fn engines(
-        &self,
-        endpoint: &str,
-        is_ours: impl Fn(&str) -> bool,
-    ) -> Option<Engines> {
-        let container = self.places.get(self.by_endpoint.get(endpoint)?)?;
-        let mut found = Engines::default();
-        for place in container {
-            if place.endpoint == endpoint {
-                found.network_name = Some(place.network_name.clone());
-            }
-            if !place.links.is_empty() {
-                found.others.push(place.endpoint.clone());
-            }
-            if !is_ours(&place.endpoint) && place.network_name != NAMELESS {
-                found.others.push(place.network.clone());
-            }
-        }
-        Some(found)
+    /// Whether an endpoint's container is paused or fails its health check.
+    pub(crate) fn is_unhealthy(&self, endpoint: &str) -> bool {
+        let container = self.by_endpoint.get(endpoint).map(|id| self.places(id));
+        container.is_some_and(|places| places.iter().any(|place| place.is_unhealthy))
     }
 
-    /// Returns the names of a set, in lower case: the links of an endpoint, or all of a network.
-    pub(crate) fn names(&self, set: &str) -> BTreeSet<String> {
-        let places = self.places.values().flatten();
-        let names = places.flat_map(|place| {
-            let links = (place.endpoint == set).then_some(&place.links);
-            links.or((place.network == set).then_some(&place.names)).into_iter().flatten()
-        });
+    /// The networks of a container, as last inspected.
+    pub(crate) fn places(&self, id: &str) -> &[Place] {
+        self.places.get(id).map_or(&[], Vec::as_slice)
+    }
+
+    /// All networks of an endpoint's container, once they and the names in them are known.
+    pub(crate) fn report(&self, endpoint: &str) -> Option<&[Place]> {
+        self.by_endpoint.get(endpoint).filter(|_| !self.is_loading).map(|id| self.places(id))
+    }
+
+    /// Returns all names in a network, in lower case.
+    pub(crate) fn names(&self, network: &str) -> BTreeSet<String> {
+        let places = self.places.values().flatten().filter(|place| place.network == network);
+        let names = places.flat_map(|place| &place.names);
         names.map(|name| name.to_ascii_lowercase()).collect()
     }
 }
@@ -118,42 +127,36 @@ impl Containers {
 mod tests {
     use super::*;
 
-    fn place(network: &str, endpoint: &str, names: &[&str], links: &[&str]) -> Place {
+    fn place(network: &str, endpoint: &str, names: &[&str]) -> Place {
         let texts = |texts: &[&str]| texts.iter().map(ToString::to_string).collect();
         Place {
             network: format!("{network}-id"),
             network_name: network.to_owned(),
             endpoint: endpoint.to_owned(),
             names: texts(names),
-            links: texts(links),
-            service: None,
-            label: None,
+            ..Place::default()
         }
     }
 
     #[test]
-    fn names_of_an_engines_own_networks_and_links_are_its_own() {
+    fn names_are_tracked_by_network() {
         let mut containers = Containers::default();
         let app = vec![
-            place("shop_blue", "weft1", &["app"], &["database"]),
-            place("own", "own1", &["app"], &[]),
-            place("bridge", "bridge1", &["app"], &[]),
+            place("shop_blue", "weft1", &["app"]),
+            place("own", "own1", &["app"]),
+            place("bridge", "bridge1", &["app"]),
         ];
         assert!(containers.put("a", app.clone()));
         assert!(!containers.put("a", app));
-        containers.put("b", vec![place("own", "own2", &["DB"], &[])]);
-        containers.put("c", vec![place("bridge", "bridge2", &["web"], &[])]);
-        let is_ours = |endpoint: &str| endpoint.starts_with("weft");
-        let found = containers.engines("weft1", is_ours).unwrap();
-        assert_eq!(found.network_name.as_deref(), Some("shop_blue"));
-        assert_eq!(found.others, ["weft1", "own-id"]);
+        containers.put("b", vec![place("own", "own2", &["DB"])]);
+        containers.put("c", vec![place("bridge", "bridge2", &["web"])]);
+        assert_eq!(containers.report("weft1").unwrap().len(), 3);
         assert!(containers.is_own("weft1") && !containers.is_own("weft2"));
         let set = |names: &[&str]| names.iter().map(ToString::to_string).collect::<BTreeSet<_>>();
-        assert_eq!(containers.names("weft1"), set(&["database"]));
         assert_eq!(containers.names("own-id"), set(&["app", "db"]));
         assert!(containers.keep(&["a".to_owned()].into()));
         assert_eq!(containers.names("own-id"), set(&["app"]));
         containers.put("a", Vec::new());
-        assert_eq!(containers.engines("weft1", is_ours), None);
+        assert_eq!(containers.report("weft1"), None);
     }
 }

@@ -96,6 +96,12 @@ impl Plugin {
         let (id, key) = (endpoint.id, &request.sandbox_key);
         let handed = self.controller.hand_over(id, &definition, key, hold.way_out).await?;
         self.endpoint_joined(endpoint.id);
+        self.engine_runs.send_replace(());
+        // The container's first instruction may be a lookup. Engines before 28 create the
+        // namespace only after this call.
+        if crate::resolver::namespace(key).is_some() {
+            self.controller.names().serves(key).await;
+        }
         Ok(answer(handed))
     }
 

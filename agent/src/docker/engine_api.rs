@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
@@ -20,9 +21,13 @@ use crate::client::{Lines, Unsent, exchange, segment};
 
 /// Bytes of an answer, at most: some thousand containers fit.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
-/// What changes a container's names or networks.
-const EVENTS: &str =
-    r#"{"type":["container","network"],"event":["start","die","rename","connect","disconnect"]}"#;
+/// The events that change a container's names, networks or health.
+const EVENTS: &str = concat!(
+    r#"{"type":["container","network"],"event":["start","die","rename","connect","disconnect","#,
+    r#""pause","unpause","health_status"]}"#
+);
+/// The size of the cache of network properties.
+const CACHED_NETWORKS_MAX: usize = 1024;
 /// The label of a container that a Swarm runs for a service.
 const SERVICE: &str = "com.docker.swarm.service.name";
 /// The label by which a container asks for a service of ours.
@@ -59,6 +64,10 @@ pub(crate) enum EngineError {
 #[derive(Debug, Clone)]
 pub(crate) struct EngineApi {
     socket: PathBuf,
+    /// The prefix of request paths, such as `/v1.41`. Empty before the negotiation.
+    version: String,
+    /// Whether networks are internal, by id. That never changes.
+    internal: Arc<Mutex<BTreeMap<String, bool>>>,
 }
 
 #[derive(Deserialize)]
@@ -74,7 +83,30 @@ struct Container {
     name: String,
     #[serde(default)]
     config: Configured,
+    #[serde(default)]
+    host_config: HostConfig,
+    #[serde(default)]
+    state: State,
     network_settings: NetworkSettings,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct HostConfig {
+    dns: Option<Vec<String>>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct State {
+    paused: bool,
+    health: Option<Health>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct Health {
+    status: String,
 }
 
 #[derive(Deserialize, Default)]
@@ -99,6 +131,12 @@ struct InNetwork {
     endpoint_id: String,
     #[serde(rename = "NetworkID", default)]
     network_id: String,
+    #[serde(default)]
+    gw_priority: i64,
+    #[serde(rename = "IPAddress", default)]
+    ipv4: String,
+    #[serde(rename = "GlobalIPv6Address", default)]
+    ipv6: String,
     /// `CONTAINER:ALIAS`.
     #[serde(default)]
     links: Option<Vec<String>>,
@@ -113,6 +151,8 @@ struct InNetwork {
 #[serde(rename_all = "PascalCase")]
 struct Network {
     #[serde(default)]
+    internal: bool,
+    #[serde(default)]
     services: Option<BTreeMap<String, Service>>,
 }
 
@@ -126,6 +166,8 @@ struct Service {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Event {
+    #[serde(default)]
+    action: String,
     actor: Actor,
 }
 
@@ -140,7 +182,16 @@ struct Actor {
 
 impl EngineApi {
     pub(crate) fn new(socket: &Path) -> Self {
-        Self { socket: socket.to_owned() }
+        Self { socket: socket.to_owned(), version: String::new(), internal: Arc::default() }
+    }
+
+    /// Negotiates the API version, because requests without one are deprecated.
+    pub(super) async fn connect(socket: &Path) -> Result<Self, EngineError> {
+        let engine = Self::new(socket);
+        let response = engine.get("/_ping").await?;
+        let version = response.headers().get("api-version").and_then(|value| value.to_str().ok());
+        let version = version.map(|version| format!("/v{version}")).unwrap_or_default();
+        Ok(Self { version, ..engine })
     }
 
     /// Tells whether the engine can be asked.
@@ -159,10 +210,33 @@ impl EngineApi {
 
     /// Reads where a container is, and what it is called there. One that ended is nowhere.
     pub(super) async fn places(&self, id: &str) -> Result<Vec<Place>, EngineError> {
-        match self.read(&format!("/containers/{}/json", segment(id))).await {
-            Err(EngineError::Absent { .. }) => Ok(Vec::new()),
-            read => read.map(places_of),
+        let mut places = match self.read(&format!("/containers/{}/json", segment(id))).await {
+            Err(EngineError::Absent { .. }) => Vec::new(),
+            read => places_of(read?),
+        };
+        for place in places.iter_mut().filter(|place| place.service.is_none()) {
+            // A socket proxy may allow only containers and events. Names must work there too.
+            place.is_internal = self.is_internal(&place.network).await.unwrap_or_else(|error| {
+                tracing::debug!(network = place.network, %error, "cannot inspect the network");
+                false
+            });
         }
+        Ok(places)
+    }
+
+    async fn is_internal(&self, id: &str) -> Result<bool, EngineError> {
+        let cache = || self.internal.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = cache().get(id).copied();
+        if let Some(is_internal) = cached {
+            return Ok(is_internal);
+        }
+        let network: Network = self.read(&format!("/networks/{}", segment(id))).await?;
+        let mut cache = cache();
+        if cache.len() >= CACHED_NETWORKS_MAX {
+            cache.clear();
+        }
+        cache.insert(id.to_owned(), network.internal);
+        Ok(network.internal)
     }
 
     /// Reads the virtual addresses that services of a Swarm have in a network, by their names;
@@ -191,7 +265,8 @@ impl EngineApi {
     }
 
     async fn get(&self, path: &str) -> Result<Response<Incoming>, EngineError> {
-        let request = Request::get(path).header(header::HOST, "docker");
+        let request =
+            Request::get(format!("{}{path}", self.version)).header(header::HOST, "docker");
         let request = request.body(Full::new(Bytes::new())).map_err(|error| self.odd(error))?;
         let response = exchange(&self.socket, request).await.map_err(|error| match error {
             Unsent::Socket(source) => EngineError::Socket { path: self.socket.clone(), source },
@@ -222,23 +297,47 @@ fn places_of(container: Container) -> Vec<Place> {
     let label = labels.remove(LABEL).filter(|_| service.is_none());
     let of_service = service.clone().map(|service| [format!("{TASKS}{service}"), service]);
     let of_service: Vec<String> = of_service.into_iter().flatten().collect();
+    let State { paused, health } = container.state;
+    let is_unhealthy = paused || health.is_some_and(|health| health.status == "unhealthy");
+    let has_dns = container.host_config.dns.is_some_and(|servers| !servers.is_empty());
     let places = container.network_settings.networks.unwrap_or_default().into_iter();
     let places = places.map(|(network_name, its)| {
         let others = its.dns_names.or(its.aliases).unwrap_or_default();
         let names = [name.clone()].into_iter().chain(others).chain([short.clone()]);
         let links = its.links.unwrap_or_default();
-        let alias = |link: String| link.rsplit_once(':').map(|(_, alias)| alias.to_owned());
         Place {
             network: its.network_id,
             network_name,
             endpoint: its.endpoint_id,
             names: names.chain(of_service.clone()).collect(),
-            links: links.into_iter().filter_map(alias).collect(),
+            links: links.iter().filter_map(|link| parse_link(link)).collect(),
+            priority: its.gw_priority,
+            is_internal: false,
+            is_dual_stack: !its.ipv4.is_empty() && !its.ipv6.is_empty(),
+            has_dns,
+            is_unhealthy,
             service: service.clone(),
             label: label.clone(),
         }
     });
     places.filter(|place| !place.endpoint.is_empty()).collect()
+}
+
+/// Parses `TARGET:ALIAS` or `/TARGET:/CONTAINER/ALIAS` into alias and target.
+fn parse_link(link: &str) -> Option<(String, String)> {
+    let (target, alias) = link.rsplit_once(':')?;
+    let name = |path: &str| path.rsplit('/').next().map(str::to_ascii_lowercase);
+    name(alias).zip(name(target))
+}
+
+/// What an event says about a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Change {
+    Exited,
+    /// It left the network with this id.
+    Disconnected(String),
+    /// It has to be inspected.
+    Other,
 }
 
 /// The engine's events, one container after the other.
@@ -250,13 +349,18 @@ pub(super) struct Events {
 impl Events {
     /// Waits for the next container; none when the engine stops. Nothing is lost when the wait is
     /// given up.
-    pub(super) async fn next(&mut self) -> Result<Option<String>, EngineError> {
+    pub(super) async fn next(&mut self) -> Result<Option<(String, Change)>, EngineError> {
         let next = self.lines.next().await.map_err(|reason| self.engine.odd(reason))?;
         let Some(line) = next else { return Ok(None) };
         let event: Event = serde_json::from_slice(&line).map_err(|error| self.engine.odd(error))?;
         let Actor { id, mut attributes } = event.actor;
+        let change = match event.action.as_str() {
+            "die" => Change::Exited,
+            "disconnect" => Change::Disconnected(id.clone()),
+            _ => Change::Other,
+        };
         // An event of a network names the container beside it.
-        Ok(Some(attributes.remove("container").unwrap_or(id)))
+        Ok(Some((attributes.remove("container").unwrap_or(id), change)))
     }
 }
 
@@ -281,7 +385,8 @@ mod tests {
         let [blue, red] = <[Place; 2]>::try_from(places(old)).unwrap();
         assert_eq!(blue.names, texts(&["shop-web-1", "web", "0123456789ab"]));
         assert_eq!((&*blue.network, &*blue.network_name, &*blue.endpoint), ("n1", "blue", "e1"));
-        assert_eq!((blue.links, red.links), (texts(&["db"]), texts(&[])));
+        assert_eq!(blue.links, BTreeMap::from([("db".to_owned(), "shop-db-1".to_owned())]));
+        assert!(red.links.is_empty());
         assert_eq!(red.names, texts(&["shop-web-1", "0123456789ab"]));
         let new = r#"{"Id": "0123456789abcdef", "Name": "/one", "NetworkSettings": {"Networks":
             {"blue": {"EndpointID": "e1", "Aliases": ["a"], "DNSNames": ["one", "a", "host"]}}}}"#;

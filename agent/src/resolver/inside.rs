@@ -12,10 +12,11 @@ use weft_names::Behind;
 use weft_overlay::netlink::nft::lookups::{Lookups, RENEW_EVERY, Resolver};
 use weft_overlay::netlink::{Connection, Namespace, link};
 
+use super::queries::Queries;
 use super::resolv_conf::ResolvConf;
-use super::server::{self, Asked};
+use super::server::{self, Clients};
 use super::services::{Balancer, Stir};
-use super::sockets::{self, SERVER, Stock};
+use super::sockets::{self, SERVER};
 use super::{Known, Report};
 
 /// The interface that the server's address is on.
@@ -107,7 +108,7 @@ async fn made(path: &str, begun: Instant) -> Namespace {
             return namespace;
         }
         // Little later than it is there, and seldom when that takes long.
-        sleep((begun.elapsed() / 16).clamp(SOON, LOOK_EVERY)).await;
+        sleep((begun.elapsed() / 128).clamp(SOON, LOOK_EVERY)).await;
     }
 }
 
@@ -121,11 +122,14 @@ async fn serve(
     let inode = namespace.inode();
     let _placed = Placed::note(known.clone(), inode, &place.path);
     let mut balancer = Balancer::new(known.clone(), namespace.clone());
-    let mut answering = match place.behind {
+    let answering = match place.behind {
         Behind::Swarm => None,
-        Behind::Engine | Behind::Host => Some(Answering::begin(place, namespace, known).await?),
+        Behind::Engine | Behind::Host => Some(Answering::begin(place, namespace, known).await),
     };
-    is_served(balancer.follow(Stir::Shift).await.flatten());
+    // Virtual addresses work even if the kernel refuses to redirect queries.
+    let services_fault = balancer.follow(Stir::Shift).await.flatten();
+    let mut answering = answering.transpose()?;
+    is_served(services_fault);
     // What is open here keeps a namespace whose container is gone.
     let mut look = interval(LOOK_EVERY.min(RENEW_EVERY));
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -178,16 +182,8 @@ impl Answering {
         let led = Resolver { server: SERVER, udp: udp_port, tcp: tcp_port };
         let lookups = Lookups::lead(&namespace, led).await?;
         let file = place.netns.as_deref().and_then(|name| ResolvConf::write(name, &place.socket));
-        let inode = namespace.inode();
-        // A container of an engine may have been attached by hand: its server is there already.
-        let has_server =
-            place.behind == Behind::Engine || sockets::connect(&namespace).await.is_ok();
-        let asked = if has_server {
-            Asked::Engine { stock: Stock::new(namespace.clone()), namespace }
-        } else {
-            Asked::Host { namespace: inode }
-        };
-        let tasks = server::serve(known, asked, udp, tcp);
+        let queries = Queries::new(known, namespace, place.behind == Behind::Engine).await;
+        let tasks = server::serve(Clients::Sandbox(queries), udp, tcp);
         Ok(Self { lookups, file, _tasks: tasks })
     }
 

@@ -34,7 +34,12 @@ impl ResolvConf {
             .lines()
             .filter(|line| line.split_whitespace().next().is_some_and(|word| KEPT.contains(&word)));
         let own = format!("{head}nameserver {SERVER}\n");
-        let text: String = [&*own].into_iter().chain(kept.flat_map(|line| [line, "\n"])).collect();
+        let mut text: String =
+            [&*own].into_iter().chain(kept.flat_map(|line| [line, "\n"])).collect();
+        // As in Docker: `db` is a container before it is a host in a search domain.
+        if !text.split_whitespace().any(|word| word.starts_with("ndots:")) {
+            text.push_str("options ndots:0\n");
+        }
         let path = root.join(netns).join(RESOLV);
         fs::create_dir_all(path.parent()?).ok()?;
         match File::create_new(&path) {

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use socket2::{Domain, SockAddr, Socket, Type};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
 use weft_overlay::netlink::Namespace;
@@ -24,7 +25,7 @@ const STOCK: usize = 8;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs something in a sandbox.
-async fn inside<T: Send + 'static>(
+pub(super) async fn inside<T: Send + 'static>(
     namespace: &Arc<Namespace>,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -86,14 +87,38 @@ pub(super) async fn connect(namespace: &Arc<Namespace>) -> io::Result<TcpStream>
 pub(super) async fn ask(namespace: &Arc<Namespace>, query: &[u8]) -> io::Result<Vec<u8>> {
     let socket = inside(namespace, || to_engine(Type::DGRAM)).await?;
     let socket = UdpSocket::from_std(socket.into())?;
-    let ask = async {
-        socket.send(query).await?;
-        let mut answer = vec![0; usize::from(u16::MAX)];
+    timeout(CONNECT_TIMEOUT, exchange_udp(socket, query)).await?
+}
+
+/// Sends a query on a connected socket, and waits for the response with the same id.
+pub(super) async fn exchange_udp(socket: UdpSocket, query: &[u8]) -> io::Result<Vec<u8>> {
+    socket.send(query).await?;
+    let mut answer = vec![0; usize::from(u16::MAX)];
+    loop {
         let length = socket.recv(&mut answer).await?;
-        answer.truncate(length);
-        Ok(answer)
-    };
-    timeout(CONNECT_TIMEOUT, ask).await?
+        if answer[..length].get(..2) == query.get(..2) {
+            answer.truncate(length);
+            return Ok(answer);
+        }
+    }
+}
+
+pub(super) async fn exchange_tcp(mut stream: TcpStream, query: &[u8]) -> io::Result<Vec<u8>> {
+    send(&mut stream, query).await?;
+    receive(&mut stream).await
+}
+
+/// Reads a message with its length before it (RFC 1035, section 4.2.2).
+pub(super) async fn receive(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let mut message = vec![0; usize::from(stream.read_u16().await?)];
+    stream.read_exact(&mut message).await?;
+    Ok(message)
+}
+
+pub(super) async fn send(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
+    let length = u16::try_from(message.len()).map_err(io::Error::other)?;
+    let framed = [&length.to_be_bytes(), message].concat();
+    stream.write_all(&framed).await
 }
 
 /// Sockets towards the engine's server, one a query: the port that an earlier one was led to may be

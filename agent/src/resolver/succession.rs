@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{Instant, sleep, timeout};
-use weft_names::Told;
+use weft_names::{Told, Update};
 
 use super::Known;
 
@@ -71,14 +71,14 @@ async fn ask(socket: &Path, known: &Known) -> Option<UnixStream> {
         let mut is_partly = false;
         while let Ok(Some(line)) = lines.next_line().await {
             match serde_json::from_str(&line) {
-                Ok(Told::Partly) => is_partly = true,
-                Ok(Told::Whole) => {
+                Ok(Update::Basic(Told::Partly)) => is_partly = true,
+                Ok(Update::Basic(Told::Whole)) => {
                     if !is_partly {
                         known.hear(Told::Whole);
                     }
                     return true;
                 }
-                Ok(told) => drop(known.write().hear(told)),
+                Ok(update) => drop(known.write().apply(update)),
                 // It is of another release.
                 Err(_) => {}
             }
@@ -121,7 +121,7 @@ impl Succession {
 
 /// Tells all; whether this one may end then.
 async fn hand_over(mut stream: UnixStream, known: &Known) -> bool {
-    let told: Vec<Told> = known.read().tell().chain([Told::Whole]).collect();
+    let told: Vec<Update> = known.read().snapshot().chain([Told::Whole.into()]).collect();
     let lines = told.iter().filter_map(|told| serde_json::to_string(told).ok());
     let text: String = lines.flat_map(|line| [line, "\n".to_owned()]).collect();
     stream.write_all(text.as_bytes()).await.is_ok() && stream.read_u8().await.ok() == Some(END)

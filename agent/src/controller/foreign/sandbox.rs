@@ -125,7 +125,7 @@ impl Controller {
         is_named: bool,
     ) -> Answer<()> {
         let (network, id) = (endpoint.network, endpoint.id);
-        sandbox.since_s = Some(now_s());
+        sandbox.since_s = Some(self.attachment_time(&sandbox.key, now_s()).await);
         let mut result = JoinResult::default();
         let options = driver_options(endpoint);
         driver

@@ -1,0 +1,124 @@
+//! Decides who answers a sandbox's query: this resolver, the engine, or the host's name servers.
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout, timeout_at};
+use weft_names::{Inspection, Transport};
+use weft_overlay::netlink::Namespace;
+
+use super::sockets::{self, Stock};
+use super::{Known, upstream};
+
+/// How long queries wait for the engine to report a container's networks. With `PROBE_TIMEOUT`
+/// it is below the 5 s after which glibc and musl time out.
+const HOLD_MAX: Duration = Duration::from_secs(3);
+/// How long the engine's DNS server may take for the name of a local container.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Resolves the queries of one namespace.
+pub(super) struct Queries {
+    known: Arc<Known>,
+    namespace: Arc<Namespace>,
+    /// Sockets to the engine's DNS server, if the namespace has one.
+    engine: Option<Stock>,
+    /// The view lists the engine's networks too. Not so for a container attached only by hand.
+    is_engine_endpoint: bool,
+    /// Shared by all queries, so that an engine that never reports delays a container only once.
+    hold_until: Mutex<Option<Instant>>,
+}
+
+impl Queries {
+    pub(super) async fn new(
+        known: Arc<Known>,
+        namespace: Arc<Namespace>,
+        is_engine_endpoint: bool,
+    ) -> Self {
+        let has_engine = is_engine_endpoint || sockets::connect(&namespace).await.is_ok();
+        let engine = has_engine.then(|| Stock::new(namespace.clone()));
+        Self { known, namespace, engine, is_engine_endpoint, hold_until: Mutex::default() }
+    }
+
+    /// Answers a query that needs no waiting.
+    pub(super) fn answer_now(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        if self.is_pending() { None } else { self.answer(query, transport) }
+    }
+
+    /// Answers any query. `None` if it is malformed, or if the engine's server is down.
+    pub(super) async fn resolve(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        let is_engines = !self.wait_for_inspection().await && self.engine_precedes(query).await;
+        if !is_engines && let Some(answer) = self.answer(query, transport) {
+            return Some(answer);
+        }
+        let is_internal = self.known.view(self.namespace.inode(), |_, view| view.is_internal)?;
+        match &self.engine {
+            // Older engines would forward it to a name server on the host's loopback interface.
+            Some(_) if is_internal && self.is_engine_endpoint => weft_names::deny(query),
+            Some(engine) => self.ask_engine(engine, query, transport).await.ok(),
+            None => {
+                // The sandbox itself may have a route to a server, from another CNI plugin.
+                let from = is_internal.then_some(&self.namespace);
+                upstream::forward(&self.known.servers(), from, query, transport).await
+            }
+        }
+    }
+
+    fn answer(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        self.known.view(self.namespace.inode(), |directory, view| {
+            directory.answer_in(query, view, transport, self.known.chance())
+        })?
+    }
+
+    fn hold_until(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.hold_until.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_pending(&self) -> bool {
+        let inspection = self.known.view(self.namespace.inode(), |_, view| view.inspection);
+        let is_pending = inspection == Some(Inspection::Pending);
+        if !is_pending {
+            *self.hold_until() = None;
+        }
+        is_pending
+    }
+
+    /// Returns false on timeout.
+    async fn wait_for_inspection(&self) -> bool {
+        let mut changes = self.known.shifted.subscribe();
+        while self.is_pending() {
+            let deadline = *self.hold_until().get_or_insert_with(|| Instant::now() + HOLD_MAX);
+            if !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Whether the engine's DNS server knows the name in an earlier network than Weft does. An
+    /// engine that boots serves DNS to the containers it restarts long before it serves its API.
+    async fn engine_precedes(&self, query: &[u8]) -> bool {
+        let probe = async {
+            let inode = self.namespace.inode();
+            let (probe, later) = self.known.view(inode, |all, view| all.probe(query, view))??;
+            let answer = self.ask_engine(self.engine.as_ref()?, &probe, Transport::Udp).await;
+            let address = *weft_names::addresses(&answer.ok()?)?.first()?;
+            Some(!later.iter().any(|subnet| subnet.contains(address)))
+        };
+        timeout(PROBE_TIMEOUT, probe).await == Ok(Some(true))
+    }
+
+    async fn ask_engine(
+        &self,
+        engine: &Stock,
+        query: &[u8],
+        transport: Transport,
+    ) -> io::Result<Vec<u8>> {
+        match transport {
+            Transport::Udp => sockets::exchange_udp(engine.take().await?, query).await,
+            Transport::Tcp => {
+                sockets::exchange_tcp(sockets::connect(&self.namespace).await?, query).await
+            }
+        }
+    }
+}

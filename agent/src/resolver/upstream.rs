@@ -1,0 +1,82 @@
+//! Forwards queries to the host's name servers, for sandboxes without an engine.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use socket2::{Domain, Socket, Type};
+use tokio::net::{TcpSocket, UdpSocket};
+use tokio::time::{sleep, timeout};
+use weft_names::Transport;
+use weft_overlay::netlink::Namespace;
+
+use super::sockets;
+
+/// How long each server may take, as in Docker.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(4);
+/// When the next server is queried as well. Three are tried within a client's 5 s timeout.
+const NEXT_SERVER_AFTER: Duration = Duration::from_millis(1500);
+/// SERVFAIL and REFUSED, after which the next server is queried.
+const RETRIED_CODES: [u8; 2] = [2, 5];
+
+/// Queries the servers in order, from the namespace `from` or else from the host. Returns SERVFAIL
+/// if none responds, NXDOMAIN if there is none to query, and `None` for a malformed query.
+pub(super) async fn forward(
+    servers: &[SocketAddr],
+    from: Option<&Arc<Namespace>>,
+    query: &[u8],
+    transport: Transport,
+) -> Option<Vec<u8>> {
+    // In a sandbox, a loopback address is not the host's server, and may be this resolver.
+    let mut servers = servers.iter().filter(|one| from.is_none() || !one.ip().is_loopback());
+    let mut running = FuturesUnordered::new();
+    let mut failure = None;
+    loop {
+        if let Some(server) = servers.next() {
+            running.push(timeout(SERVER_TIMEOUT, exchange(*server, from, query, transport)));
+        }
+        let finished = tokio::select! {
+            finished = running.next() => finished,
+            () = sleep(NEXT_SERVER_AFTER) => continue,
+        };
+        match finished {
+            None => return failure.or_else(|| weft_names::deny(query)),
+            Some(Ok(Ok(answer))) => {
+                if answer.get(3).is_some_and(|code| !RETRIED_CODES.contains(&(code & 15))) {
+                    return Some(answer);
+                }
+                failure = Some(answer);
+            }
+            // SERVFAIL would stop musl at a search domain, before it tries the container's name.
+            Some(Ok(Err(error))) if from.is_some() && is_unroutable(&error) => {}
+            Some(Ok(Err(_)) | Err(_)) => failure = failure.or_else(|| weft_names::fail(query)),
+        }
+    }
+}
+
+fn is_unroutable(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable)
+}
+
+async fn exchange(
+    server: SocketAddr,
+    from: Option<&Arc<Namespace>>,
+    query: &[u8],
+    transport: Transport,
+) -> io::Result<Vec<u8>> {
+    let kind = if transport == Transport::Udp { Type::DGRAM } else { Type::STREAM };
+    let open = move || Socket::new(Domain::for_address(server), kind.nonblocking(), None);
+    let socket = match from {
+        Some(namespace) => sockets::inside(namespace, open).await?,
+        None => open()?,
+    };
+    if transport == Transport::Udp {
+        socket.connect(&server.into())?;
+        return sockets::exchange_udp(UdpSocket::from_std(socket.into())?, query).await;
+    }
+    let stream = TcpSocket::from_std_stream(socket.into()).connect(server).await?;
+    sockets::exchange_tcp(stream, query).await
+}

@@ -1,0 +1,122 @@
+//! Resolves a name in a view: which network answers, and with which addresses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weft_api::{EndpointId, NetworkId};
+
+use crate::book::{Book, Selection};
+use crate::view::View;
+
+type Endpoint = (NetworkId, EndpointId);
+
+/// Which endpoints belong to the same container.
+#[derive(Debug, Default)]
+pub(crate) struct Identities {
+    by_endpoint: BTreeMap<Endpoint, String>,
+    by_container: BTreeMap<String, BTreeSet<Endpoint>>,
+}
+
+impl Identities {
+    pub(crate) fn insert(&mut self, endpoint: Endpoint, container: String) {
+        self.remove(endpoint);
+        self.by_container.entry(container.clone()).or_default().insert(endpoint);
+        self.by_endpoint.insert(endpoint, container);
+    }
+
+    pub(crate) fn remove(&mut self, endpoint: Endpoint) {
+        if let Some(container) = self.by_endpoint.remove(&endpoint) {
+            crate::book::strike(&mut self.by_container, &container, endpoint);
+        }
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = (&Endpoint, &String)> {
+        self.by_endpoint.iter()
+    }
+
+    /// The same container's endpoints in another network.
+    fn siblings(&self, of: Endpoint, network: NetworkId) -> impl Iterator<Item = EndpointId> {
+        let all = self.by_endpoint.get(&of).and_then(|container| self.by_container.get(container));
+        all.into_iter().flatten().filter(move |one| one.0 == network).map(|one| one.1)
+    }
+}
+
+/// The records that a search reads.
+pub(crate) struct Search<'s> {
+    pub(crate) view: &'s View,
+    pub(crate) book: &'s Book,
+    pub(crate) identities: &'s Identities,
+    pub(crate) engine_sets: &'s BTreeMap<String, BTreeSet<String>>,
+}
+
+/// A name that a Weft network answers.
+pub(crate) struct Found {
+    /// The network's position in the view.
+    pub(crate) position: usize,
+    pub(crate) addresses: BTreeSet<IpAddr>,
+}
+
+impl Search<'_> {
+    /// Returns `None` if the name is unknown or the engine resolves it. As in Docker, whole names
+    /// take precedence over `NAME.NETWORK`, and links over container names.
+    pub(crate) fn find(&self, name: &str) -> Option<Found> {
+        let name = name.to_ascii_lowercase();
+        for (is_whole, is_link) in [(true, true), (true, false), (false, true), (false, false)] {
+            for (position, network) in self.view.networks.iter().enumerate() {
+                let name = if is_whole { Some(&*name) } else { network.unqualified(&name) };
+                let Some(name) = name else { continue };
+                let link = network.links.get(name);
+                if link.is_some() != is_link {
+                    continue;
+                }
+                let name = link.map_or(name, String::as_str);
+                let Some(id) = network.id else {
+                    let set = self.engine_sets.get(&network.engine_set);
+                    if set.is_some_and(|names| names.contains(name)) {
+                        return None;
+                    }
+                    continue;
+                };
+                let Some(selected) = self.book.select(id, name) else { continue };
+                // `NAME.NETWORK` asks for that network's address, encrypted or not.
+                let may_switch = is_whole && !network.is_encrypted;
+                let encrypted = may_switch.then(|| self.encrypted(id, name, &selected)).flatten();
+                let addresses = encrypted.unwrap_or(selected.addresses);
+                return Some(Found { position, addresses });
+            }
+        }
+        None
+    }
+
+    /// The selected containers' addresses, each from an encrypted network of the view if the
+    /// container is in one. `None` if no container is.
+    fn encrypted(
+        &self,
+        network: NetworkId,
+        name: &str,
+        selected: &Selection,
+    ) -> Option<BTreeSet<IpAddr>> {
+        let encrypted =
+            || self.view.networks.iter().filter(|one| one.is_encrypted).filter_map(|one| one.id);
+        let preferred = |own: Endpoint| {
+            let mut siblings = encrypted()
+                .flat_map(|other| self.identities.siblings(own, other).map(move |id| (other, id)));
+            siblings.find(|(other, id)| self.book.get(*other, *id).is_some()).unwrap_or(own)
+        };
+        let endpoints: BTreeSet<Endpoint> =
+            selected.endpoints.iter().map(|id| preferred((network, *id))).collect();
+        if endpoints.iter().all(|one| one.0 == network) {
+            return None;
+        }
+        // A service that has the same backends in the encrypted network keeps a virtual address.
+        let equivalent = encrypted().find_map(|other| {
+            let there = self.book.select(other, name)?;
+            let same = there.endpoints.iter().map(|id| (other, *id)).eq(endpoints.iter().copied());
+            same.then_some(there.addresses)
+        });
+        equivalent.or_else(|| {
+            let records = endpoints.iter().filter_map(|(of, id)| self.book.get(*of, *id));
+            Some(records.flat_map(|record| record.addresses.iter().copied()).collect())
+        })
+    }
+}
