@@ -1,7 +1,9 @@
 //! The database: one machine made of membership, wire, tables and facts, and claims.
 
+mod admission;
 mod counting;
 mod datagrams;
+mod fence;
 mod forget;
 mod keys;
 mod leave;
@@ -22,7 +24,9 @@ pub use keys::{KeyRole, KeyStatus, RetireError};
 
 use crate::claims::{Claims, DefinitionJoin, Definitions, DeletedJoin, GoneJoin};
 use crate::config::Config;
+use crate::db::admission::Admission;
 use crate::db::datagrams::Channel;
+use crate::db::fence::Fence;
 use crate::db::leave::Leave;
 use crate::facts::{FactKind, Join};
 use crate::keys::{Keyring, RING_SUBJECT, RingJoin, UseJoin};
@@ -43,6 +47,8 @@ pub struct NetworkDb {
     config: Config,
     membership: Membership,
     dialer: Dialer,
+    admission: Admission,
+    fence: Fence,
     /// In this life.
     asked_to_join: bool,
     /// Who told this node that it is forgotten.
@@ -136,6 +142,7 @@ impl NetworkDb {
         let [membership_seed, sync_seed, claims_seed, own_seed] = seeds(config.seed);
         let identity = own_identity(&config);
         let members = Roster::restore(&restored)?;
+        let stored_address = members.get(&config.node).map(|own| own.addr);
         let sync = Sync::new(
             SyncConfig {
                 node: config.node,
@@ -164,6 +171,8 @@ impl NetworkDb {
         let mut db = Self {
             membership: Membership::new(identity, membership_seed, limits, timing, members),
             dialer: Dialer::new(config.node, timing.greet_first, timing.greet_longest),
+            admission: Admission::default(),
+            fence: Fence::restore(&restored)?,
             asked_to_join: false,
             told_by: None,
             streams: Streams::new(
@@ -191,6 +200,7 @@ impl NetworkDb {
             counters: Counters::default(),
             config,
         };
+        db.verify_own_address(stored_address, now);
         db.start(now);
         Ok(db)
     }
@@ -198,7 +208,6 @@ impl NetworkDb {
     /// Tells the parts what was restored, and wants every known member greeted.
     fn start(&mut self, now: Instant) {
         let own = self.config.node;
-        self.writes.extend(self.membership.roster().write(own));
         let kinds = [FactKind::DEFINITION, FactKind::DELETED];
         for kind in kinds {
             for (subject, value) in self.sync.facts(kind) {
@@ -294,7 +303,7 @@ impl NetworkDb {
             (self.membership.poll_timeout(), Reason::Membership),
             (self.sync.poll_timeout().map(|(at, _)| at), Reason::Sync),
             (self.claims.poll_timeout().map(|(at, _)| at), Reason::Claims),
-            (self.dialer.poll_timeout(), Reason::Join),
+            (self.dialer.poll_timeout().filter(|_| !self.is_verifying_move()), Reason::Join),
             (self.streams.poll_timeout(), Reason::Streams),
             (self.leave.poll_timeout(), Reason::Leave),
         ]

@@ -69,6 +69,7 @@ pub use config::{Config, Limits, Timing};
 pub use db::{KeyRole, KeyStatus, NetworkDb, RetireError};
 pub use facts::{FactError, FactKind, Join, JoinError, Joined};
 pub use keys::{Fingerprint, Key, KeyRing};
+pub use membership::eviction::{Eviction, EvictionStep};
 pub use membership::probing::Probing;
 pub use output::{
     Bound, Counters, JoinRefusal, Member, MemberEvent, MemberState, Outdated, Output, Reason,

@@ -7,6 +7,7 @@
 
 pub(crate) mod dialer;
 mod doubt;
+pub(crate) mod eviction;
 pub(crate) mod gone;
 pub(crate) mod health;
 pub(crate) mod identity;

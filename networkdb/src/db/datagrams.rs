@@ -131,7 +131,7 @@ impl NetworkDb {
         if self.membership.roster().is_gone(from) && !leaving {
             return;
         }
-        if self.refuses(from, &message) {
+        if self.is_fenced(from) || self.refuses(from, &message) {
             self.counters.from_named += 1;
             return;
         }
@@ -182,6 +182,8 @@ impl NetworkDb {
             JoinMessage::LeaveNoted => self.on_leave_noted(from, now),
             JoinMessage::Silent(members) => self.membership.look_for(members),
             JoinMessage::Former(members) => self.membership.note_former(members),
+            JoinMessage::Evict { plan, step } => self.on_eviction_step(from, plan, step, now),
+            JoinMessage::EvictAck { id, step } => self.fence.acknowledge(from, id, step),
             // They belong to the beginning of a stream.
             JoinMessage::Hello { .. }
             | JoinMessage::Welcome { .. }
@@ -222,7 +224,8 @@ impl NetworkDb {
         }
         let fits = bytes.len() + OVERHEAD <= limits.datagram_bytes;
         for node in to {
-            if self.membership.roster().get(*node).is_none() || *node == self.config.node {
+            let unknown = self.membership.roster().get(*node).is_none();
+            if unknown || *node == self.config.node || self.is_fenced(*node) {
                 self.counters.dropped += 1;
             } else if fits && carrier == Carrier::Datagram {
                 self.outbox.push(*node, bytes.clone());

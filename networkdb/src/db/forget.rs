@@ -129,7 +129,7 @@ impl NetworkDb {
             return self.put_frame(stream, &Message::Join(JoinMessage::Refused(refusal)));
         }
         let forgot_it = members.iter().chain([&by.node]).any(|node| self.is_forgotten(*node));
-        if self.join == Joining::Idle && !forgot_it {
+        if self.join == Joining::Idle && !forgot_it && !self.is_fenced(by.node) {
             self.told_by = Some(by.addr);
             self.roll_back(RolledBackBy::Forgotten);
         }

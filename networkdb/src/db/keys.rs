@@ -300,7 +300,14 @@ impl NetworkDb {
                 let who = if answered { Outdated::Other(node) } else { Outdated::This(node) };
                 self.outputs.push_back(Output::Outdated(who));
             }
-            Some(Phase::Opening(_) | Phase::Greeting(_) | Phase::Awaiting | Phase::Up(_))
+            Some(
+                Phase::Opening(_)
+                | Phase::Greeting(_)
+                | Phase::Awaiting
+                | Phase::Held
+                | Phase::Probing
+                | Phase::Up(_),
+            )
             | None => {}
         }
         self.on_broken(stream, "the other side does not accept our key", now);

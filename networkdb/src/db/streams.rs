@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 use weft_api::NodeId;
 
+use crate::db::admission::Hello;
 use crate::db::leave::Leave;
 use crate::db::{Joining, NetworkDb};
 use crate::membership::dialer::Target;
@@ -49,7 +50,16 @@ impl NetworkDb {
 
     /// Opens streams to all targets that are due.
     pub(super) fn dial(&mut self, now: Instant) {
+        if self.is_verifying_move() {
+            return;
+        }
         for target in self.dialer.due(now) {
+            if let Target::Node(node) | Target::Forgotten(node) = target
+                && self.is_fenced(node)
+            {
+                self.on_unreachable(target, now);
+                continue;
+            }
             let to = match target {
                 Target::Seed(addr) => Some(addr),
                 Target::Node(node) => self.greetable(node),
@@ -58,7 +68,7 @@ impl NetworkDb {
             match to {
                 Some(_) if !self.tells(target) => self.put_off(target, now),
                 Some(to) => {
-                    let stream = self.streams.open(target, now);
+                    let stream = self.streams.open(Phase::Opening(target), now);
                     self.outputs.push_back(Output::OpenStream { stream, to });
                 }
                 None => self.dialer.drop_target(target),
@@ -73,6 +83,9 @@ impl NetworkDb {
     }
 
     fn on_connected(&mut self, stream: StreamId, now: Instant) {
+        if self.streams.phase(stream) == Some(Phase::Probing) {
+            return self.on_probe_connected(stream, now);
+        }
         if let Some(Phase::Opening(target)) = self.streams.phase(stream) {
             self.streams.set(stream, Phase::Greeting(target), now);
             if let Target::Forgotten(node) = target {
@@ -118,21 +131,16 @@ impl NetworkDb {
     fn on_message(&mut self, stream: StreamId, phase: Phase, message: Message, now: Instant) {
         match (phase, message) {
             (Phase::Awaiting, Message::Join(JoinMessage::Hello { cluster, identity, members })) => {
-                let verdict = if cluster == self.config.cluster {
-                    self.judge(&identity, &members)
+                if cluster == self.config.cluster {
+                    self.on_hello(Hello { stream, identity, members }, now);
                 } else {
                     self.counters.foreign_cluster += 1;
-                    Err(JoinRefusal::ForeignCluster)
-                };
-                match verdict {
-                    Ok(()) => self.welcome(stream, identity, members, now),
-                    Err(refusal) => {
-                        self.counters.joins_refused += 1;
-                        self.put_frame(stream, &Message::Join(JoinMessage::Refused(refusal)));
-                        let _ = self.streams.remove(stream);
-                        self.outputs.push_back(Output::CloseStream { stream });
-                    }
+                    self.refuse_hello(stream, JoinRefusal::ForeignCluster);
                 }
+            }
+            (Phase::Awaiting, Message::Join(JoinMessage::WhoIs(_))) => self.answer_probe(stream),
+            (Phase::Probing, Message::Join(JoinMessage::Members(reply))) => {
+                self.on_probe_reply(stream, &reply, now);
             }
             (Phase::Awaiting, Message::Join(JoinMessage::Forgotten { by, node, members })) => {
                 self.hear_of_own_end(stream, by, node, &members, now);
@@ -155,7 +163,14 @@ impl NetworkDb {
                 self.on_refused(stream, target, refusal, now);
             }
             (Phase::Up(node), message) => self.dispatch(node, message, now),
-            (Phase::Opening(_) | Phase::Greeting(_) | Phase::Awaiting, _) => {
+            (
+                Phase::Opening(_)
+                | Phase::Greeting(_)
+                | Phase::Awaiting
+                | Phase::Held
+                | Phase::Probing,
+                _,
+            ) => {
                 self.counters.undecodable += 1;
                 self.drop_stream(stream, "no greeting", now);
             }
@@ -163,17 +178,20 @@ impl NetworkDb {
     }
 
     /// Decides whether whoever says hello may be a member.
-    fn judge(&mut self, identity: &Identity, members: &[Record]) -> Result<(), JoinRefusal> {
+    pub(super) fn judge(
+        &mut self,
+        identity: &Identity,
+        members: &[Record],
+    ) -> Result<(), JoinRefusal> {
         let node = identity.node;
         if node == self.config.node {
-            let own = self.config.boot;
-            if contradicts(identity.boot, own) {
-                self.roll_back(RolledBackBy::Boot(identity.boot));
-            }
-            if identity.boot != own {
-                return Err(JoinRefusal::RolledBack(own));
-            }
-            return Err(JoinRefusal::Unreachable("the seed is this node itself".to_owned()));
+            return Err(self.refuse_own_id(identity));
+        }
+        if self.is_verifying_move() {
+            return Err(JoinRefusal::Unreachable("the seed is still starting".to_owned()));
+        }
+        if self.is_fenced(node) {
+            return Err(JoinRefusal::Unreachable("an eviction is in progress".to_owned()));
         }
         match self.membership.roster().gone(node) {
             Some(Gone::Left) => return Err(JoinRefusal::Left(node)),
@@ -222,7 +240,7 @@ impl NetworkDb {
         leaves.then_some("the seed is about to leave the cluster")
     }
 
-    fn welcome(
+    pub(super) fn welcome(
         &mut self,
         stream: StreamId,
         identity: Identity,
@@ -270,11 +288,21 @@ impl NetworkDb {
         now: Instant,
     ) {
         let node = identity.node;
+        if self.is_fenced(node) {
+            return self.drop_stream(stream, "an eviction is in progress", now);
+        }
+        // It may be a clone. It is probed when it dials this node.
+        let unexpected = target != Target::Node(node) && self.join == Joining::Idle;
+        if unexpected && self.previous_address(&identity).is_some() {
+            return self.drop_stream(stream, "the peer is known at another address", now);
+        }
         // Only to who spoke first to it does one that never met anybody say hello.
         if self.never_met_anybody() {
             let _ = self.met_before(&identity);
             return self.drop_stream(stream, "this node's disk was rolled back", now);
         }
+        // A routine stream to a live peer says nothing about the seeds of a join.
+        let routine = target == Target::Node(node) && self.membership.roster().answers(node);
         let told = self.membership.identity().clone();
         let was_lost = self.dialer.failed_before(Target::Node(node));
         match target {
@@ -298,7 +326,7 @@ impl NetworkDb {
         self.tell_ring(stream);
         self.stream_is_up(stream, node, now);
         self.tell_silent(node, now);
-        if self.join != Joining::Idle {
+        if self.join != Joining::Idle && !routine {
             self.join = Joining::Idle;
             self.outputs.push_back(Output::Joined);
             self.drop_seeds();
@@ -352,7 +380,8 @@ impl NetworkDb {
             Some(Phase::Opening(target) | Phase::Greeting(target)) => {
                 self.on_lost(target, reason, now);
             }
-            Some(Phase::Awaiting | Phase::Up(_)) | None => {}
+            Some(Phase::Probing) => self.finish_probe(stream, Err(reason), now),
+            Some(Phase::Awaiting | Phase::Held | Phase::Up(_)) | None => {}
         }
     }
 

@@ -56,6 +56,11 @@ impl RingState {
         self.keys.iter().any(|(_, known)| *known == key)
     }
 
+    /// Whether the keys up to this rotation were retired explicitly, not just rotated out.
+    pub(crate) fn is_retired(&self, rotation: u64) -> bool {
+        rotation < self.floor
+    }
+
     /// The same ring with its primary alone.
     pub(crate) fn without_others(&self) -> Self {
         let primary = self.primary();

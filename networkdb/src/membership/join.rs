@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use weft_api::{ClusterId, NodeId};
 
+use crate::membership::eviction::{Eviction, EvictionStep};
 use crate::membership::identity::{Identity, Record};
 use crate::output::JoinRefusal;
 
@@ -29,7 +30,8 @@ pub(crate) enum JoinMessage {
     /// Lines of the member list that the receiver needs: a suspicion or a Down of itself that it
     /// shall refute, the refutation, or the answer to `WhoIs`.
     Members(Vec<Record>),
-    /// The sender holds records of an owner it does not know as a member.
+    /// The sender holds records of an owner it does not know as a member. As the first frame of a
+    /// stream it is a probe, which the receiver answers with its own record.
     WhoIs(NodeId),
     /// The sender leaves the cluster for good.
     Leaving,
@@ -50,4 +52,8 @@ pub(crate) enum JoinMessage {
     },
     /// Members that were forgotten, as they were last: a new member knows them by the facts alone.
     Former(Vec<Identity>),
+    /// From the node that coordinates an eviction to each remaining node, until acknowledged.
+    Evict { plan: Eviction, step: EvictionStep },
+    /// The step is complete and durable at the sender.
+    EvictAck { id: u64, step: EvictionStep },
 }

@@ -17,6 +17,10 @@ pub(crate) enum Phase {
     Greeting(Target),
     /// Accepted; the hello has not come.
     Awaiting,
+    /// Accepted; the answer to the hello waits for a probe.
+    Held,
+    /// Opened only to find out which node is at an address.
+    Probing,
     /// Both ends know each other.
     Up(NodeId),
 }
@@ -66,10 +70,10 @@ impl Streams {
     }
 
     /// Names a stream that is to be opened.
-    pub(crate) fn open(&mut self, target: Target, now: Instant) -> StreamId {
+    pub(crate) fn open(&mut self, phase: Phase, now: Instant) -> StreamId {
         self.opened += 1;
         let id = StreamId::opened(self.opened);
-        self.put(id, Stream { phase: Phase::Opening(target), last: now, stale: false });
+        self.put(id, Stream { phase, last: now, stale: false });
         id
     }
 
@@ -160,7 +164,11 @@ impl Streams {
 
     fn deadline(&self, stream: &Stream) -> Instant {
         match stream.phase {
-            Phase::Opening(_) | Phase::Greeting(_) | Phase::Awaiting => stream.last + self.patience,
+            Phase::Opening(_) | Phase::Greeting(_) | Phase::Awaiting | Phase::Held => {
+                stream.last + self.patience
+            }
+            // Ends before the hello that waits for it times out.
+            Phase::Probing => stream.last + self.patience * 2 / 3,
             Phase::Up(_) => stream.last + self.idle,
         }
     }

@@ -206,6 +206,10 @@ fn samples() -> Vec<Message> {
     let former = JoinMessage::Former(vec![by.clone()]);
     all.push(Message::Join(JoinMessage::Forgotten { by, node: OTHER, members: vec![OTHER] }));
     all.push(Message::Join(former));
+    let plan =
+        crate::Eviction { id: 7, rotation: 3, evicted: [OTHER].into(), remaining: [NODE].into() };
+    all.push(Message::Join(JoinMessage::Evict { plan, step: crate::EvictionStep::Fence }));
+    all.push(Message::Join(JoinMessage::EvictAck { id: 7, step: crate::EvictionStep::Finish }));
     all
 }
 

@@ -1,0 +1,234 @@
+//! Address probes that run before a node is admitted.
+//!
+//! A node id that appears at a new address belongs to a host that moved, or to a cloned disk. It is
+//! a clone if another boot of that id still answers at the previous address. The newcomer checks
+//! this before it contacts any peer, and each peer checks again, because the newcomer may be unable
+//! to reach the original. Until then the new boot is not gossiped, so the original never sees it.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use weft_api::NodeId;
+
+use crate::db::NetworkDb;
+use crate::membership::dialer::Target;
+use crate::membership::identity::{Identity, Record, contradicts};
+use crate::membership::join::JoinMessage;
+use crate::output::{JoinRefusal, Output, RolledBackBy, StreamId};
+use crate::wire::Message;
+use crate::wire::streams::Phase;
+
+/// Start of the reason in a refusal after a failed dial-back. It is on the wire.
+const DIAL_BACK_FAILED: &str = "the cluster cannot connect to this node's advertised address";
+
+/// A hello that is not answered yet.
+#[derive(Debug)]
+pub(super) struct Hello {
+    pub(super) stream: StreamId,
+    pub(super) identity: Identity,
+    pub(super) members: Vec<Record>,
+}
+
+#[derive(Debug)]
+enum Probe {
+    /// Looks for another boot of this node at its previous address.
+    OwnPreviousAddress,
+    /// Looks for another boot of the sender at the sender's previous address.
+    PreviousAddress(Hello),
+    /// Checks that the sender accepts connections at the address that it advertises.
+    DialBack(Hello),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Admission {
+    /// One for each stream in [`Phase::Probing`], so the bound on streams applies.
+    probes: BTreeMap<StreamId, Probe>,
+    /// This node's address in its previous boot, if it was different.
+    moved_from: Option<SocketAddr>,
+    /// This node may be a clone, and exchanges no hellos.
+    unverified: bool,
+    dial_back: bool,
+}
+
+impl JoinRefusal {
+    /// Returns the reason if a seed answered but could not connect back to the joining node.
+    pub fn dial_back_failure(&self) -> Option<&str> {
+        let Self::Unreachable(reason) = self else { return None };
+        reason.starts_with(DIAL_BACK_FAILED).then_some(reason)
+    }
+}
+
+impl NetworkDb {
+    /// Admits new and moved nodes only if a stream can be opened to their advertised address.
+    ///
+    /// A node that can only dial out, such as one behind NAT without port forwarding, keeps
+    /// refuting its failure but receives no proposals, and so blocks every claim.
+    pub fn require_dial_back(&mut self) {
+        self.admission.dial_back = true;
+    }
+
+    /// Returns whether this node started at a new address and has not ruled out being a clone.
+    pub fn is_verifying_move(&self) -> bool {
+        self.admission.unverified
+    }
+
+    /// Dials each address once, to find peers that moved. Unlike a join, this reports no result.
+    pub fn dial_seeds(&mut self, seeds: &[SocketAddr], now: Instant) {
+        for seed in seeds {
+            self.dialer.want(Target::Seed(*seed), now);
+        }
+        self.dial(now);
+    }
+
+    /// Stores this node's address. A changed one is stored only after the probe, so that a clone
+    /// that crashes meanwhile probes again.
+    pub(super) fn verify_own_address(&mut self, stored: Option<SocketAddr>, now: Instant) {
+        self.admission.moved_from = stored.filter(|addr| *addr != self.config.advertise);
+        match self.admission.moved_from {
+            Some(previous) => {
+                self.admission.unverified = true;
+                self.start_probe(previous, Probe::OwnPreviousAddress, now);
+            }
+            None => self.accept_own_address(),
+        }
+    }
+
+    fn accept_own_address(&mut self) {
+        self.admission.unverified = false;
+        self.writes.extend(self.membership.roster().write(self.config.node));
+    }
+
+    fn yield_to_original(&mut self, original: &Identity) {
+        self.told_by = Some(original.addr);
+        self.roll_back(RolledBackBy::Boot(original.boot));
+    }
+
+    /// Answers a hello that carries this node's own id.
+    pub(super) fn refuse_own_id(&mut self, sender: &Identity) -> JoinRefusal {
+        let own = self.config.boot;
+        if sender.boot == own {
+            return JoinRefusal::Unreachable("the seed is this node itself".to_owned());
+        }
+        if self.admission.moved_from == Some(sender.addr) {
+            self.yield_to_original(sender);
+            return JoinRefusal::Unreachable("the seed is a clone of this node".to_owned());
+        }
+        if sender.addr == self.config.advertise && contradicts(sender.boot, own) {
+            self.roll_back(RolledBackBy::Boot(sender.boot));
+        }
+        JoinRefusal::RolledBack(own)
+    }
+
+    /// Returns the other address at which an earlier boot of this peer may still be running.
+    pub(super) fn previous_address(&self, peer: &Identity) -> Option<SocketAddr> {
+        let roster = self.membership.roster();
+        let known = roster.get(peer.node)?;
+        let may_run = roster.answers(peer.node) || roster.is_unheard(peer.node);
+        (may_run && known.addr != peer.addr).then_some(known.addr)
+    }
+
+    pub(super) fn on_hello(&mut self, hello: Hello, now: Instant) {
+        if let Err(refusal) = self.judge(&hello.identity, &hello.members) {
+            return self.refuse_hello(hello.stream, refusal);
+        }
+        self.streams.set(hello.stream, Phase::Held, now);
+        match self.previous_address(&hello.identity) {
+            Some(previous) => self.start_probe(previous, Probe::PreviousAddress(hello), now),
+            None => self.dial_back(hello, now),
+        }
+    }
+
+    fn dial_back(&mut self, hello: Hello, now: Instant) {
+        let Identity { node, addr, .. } = hello.identity;
+        let is_new = self.membership.roster().get(node).is_none_or(|known| known.addr != addr);
+        if self.admission.dial_back && is_new {
+            self.start_probe(addr, Probe::DialBack(hello), now);
+        } else {
+            self.admit(hello, now);
+        }
+    }
+
+    /// Judges the hello again, because membership may have changed during a probe.
+    fn admit(&mut self, Hello { stream, identity, members }: Hello, now: Instant) {
+        if self.streams.phase(stream).is_none() {
+            return;
+        }
+        match self.judge(&identity, &members) {
+            Ok(()) => self.welcome(stream, identity, members, now),
+            Err(refusal) => self.refuse_hello(stream, refusal),
+        }
+    }
+
+    pub(super) fn refuse_hello(&mut self, stream: StreamId, refusal: JoinRefusal) {
+        self.counters.joins_refused += 1;
+        self.reply_and_close(stream, JoinMessage::Refused(refusal));
+    }
+
+    pub(super) fn answer_probe(&mut self, stream: StreamId) {
+        self.reply_and_close(stream, JoinMessage::Members(vec![self.membership.own_record()]));
+    }
+
+    fn reply_and_close(&mut self, stream: StreamId, reply: JoinMessage) {
+        if self.streams.remove(stream).is_some() {
+            self.put_frame(stream, &Message::Join(reply));
+            self.outputs.push_back(Output::CloseStream { stream });
+        }
+    }
+
+    fn start_probe(&mut self, to: SocketAddr, probe: Probe, now: Instant) {
+        let stream = self.streams.open(Phase::Probing, now);
+        self.admission.probes.insert(stream, probe);
+        self.outputs.push_back(Output::OpenStream { stream, to });
+    }
+
+    pub(super) fn on_probe_connected(&mut self, stream: StreamId, now: Instant) {
+        let node: NodeId = match self.admission.probes.get(&stream) {
+            Some(Probe::OwnPreviousAddress) => self.config.node,
+            Some(Probe::PreviousAddress(hello)) => hello.identity.node,
+            // The handshake is proof enough, and works with every release.
+            Some(Probe::DialBack(_)) | None => return self.on_probe_reply(stream, &[], now),
+        };
+        self.put_frame(stream, &Message::Join(JoinMessage::WhoIs(node)));
+    }
+
+    pub(super) fn on_probe_reply(&mut self, stream: StreamId, reply: &[Record], now: Instant) {
+        let _ = self.streams.remove(stream);
+        self.outputs.push_back(Output::CloseStream { stream });
+        self.finish_probe(stream, Ok(reply), now);
+    }
+
+    /// Acts on the reply to a probe, or on the reason why there is none.
+    pub(super) fn finish_probe(
+        &mut self,
+        stream: StreamId,
+        reply: Result<&[Record], &str>,
+        now: Instant,
+    ) {
+        let responder = reply.unwrap_or_default().first().map(|record| &record.identity);
+        // A host with two addresses answers at the previous one too, but in the same boot.
+        let original_of = |newcomer: &Identity| {
+            responder.filter(|other| other.node == newcomer.node && other.boot != newcomer.boot)
+        };
+        match self.admission.probes.remove(&stream) {
+            Some(Probe::OwnPreviousAddress) => match original_of(self.membership.identity()) {
+                Some(original) => self.yield_to_original(original),
+                None => self.accept_own_address(),
+            },
+            Some(Probe::PreviousAddress(hello)) => match original_of(&hello.identity) {
+                Some(original) => {
+                    self.refuse_hello(hello.stream, JoinRefusal::RolledBack(original.boot));
+                }
+                None => self.dial_back(hello, now),
+            },
+            Some(Probe::DialBack(hello)) => match reply {
+                Ok(_) => self.admit(hello, now),
+                Err(error) => {
+                    let reason = format!("{DIAL_BACK_FAILED}: {error}");
+                    self.refuse_hello(hello.stream, JoinRefusal::Unreachable(reason));
+                }
+            },
+            None => {}
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! The plan and the steps of an eviction, as they are sent and stored.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use weft_api::NodeId;
+
+/// One attempt to evict nodes, from [`NetworkDb::plan_eviction`](crate::NetworkDb::plan_eviction).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Eviction {
+    /// Random; distinguishes acknowledgements of different attempts.
+    pub(crate) id: u64,
+    /// The newest key that the evicted nodes may have.
+    pub(crate) rotation: u64,
+    pub(crate) evicted: BTreeSet<NodeId>,
+    pub(crate) remaining: BTreeSet<NodeId>,
+}
+
+impl Eviction {
+    /// Returns the nodes to evict.
+    pub fn evicted(&self) -> &BTreeSet<NodeId> {
+        &self.evicted
+    }
+
+    /// Returns the only nodes that receive the new key.
+    pub fn remaining(&self) -> &BTreeSet<NodeId> {
+        &self.remaining
+    }
+
+    /// Combines two attempts so that a node excluded by either stays excluded.
+    pub(crate) fn merge(&mut self, other: &Self) {
+        self.rotation = self.rotation.max(other.rotation);
+        self.evicted.extend(&other.evicted);
+        self.remaining.retain(|node| other.remaining.contains(node));
+    }
+}
+
+/// What each remaining node acknowledges. The order of the variants is on the wire.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum EvictionStep {
+    /// The node supports evictions. Nothing changes.
+    Prepare,
+    /// The node communicates only with the remaining nodes, also after a restart.
+    Fence,
+    /// The node has retired the old keys, which lifts the fence.
+    Finish,
+}
