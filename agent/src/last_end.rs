@@ -26,12 +26,16 @@ impl LastEnd {
     /// Keeps why the agent of this socket ends. Where another one answers on it, that one is the
     /// socket's, and nothing is kept.
     pub fn keep(socket: &Path, failure: &Failure) {
-        if UnixStream::connect(socket).is_ok() {
-            return;
+        if UnixStream::connect(socket).is_err() {
+            Self::record(socket, &failure.to_string());
         }
+    }
+
+    /// Stores the exit reason of the agent that owns the socket.
+    pub(crate) fn record(socket: &Path, reason: &str) {
         crate::whereabouts::expect_no_more(socket);
         // Whoever cannot write it has told it to the log.
-        let _ = fs::write(beside(socket), failure.to_string());
+        let _ = fs::write(beside(socket), reason);
     }
 
     /// Forgets it: an agent runs.

@@ -24,6 +24,7 @@ pub mod metrics;
 mod name_servers;
 mod names;
 pub mod overlay_driver;
+mod panics;
 pub mod plugins;
 pub mod pulse;
 pub mod registry;
@@ -52,6 +53,7 @@ pub fn program() -> std::process::ExitCode {
         return cni_plugin::run();
     }
     if resolver::is_called_by(std::env::args_os().next().as_deref()) {
+        panics::exit_on_panic(|_| {});
         return resolver::run();
     }
     commands::answer_shell();

@@ -25,6 +25,8 @@ pub(crate) fn filter(config: &Config) -> Result<EnvFilter, Failure> {
 pub fn start(config: &Config) -> Result<(), Failure> {
     let filter = filter(config)?;
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr);
+    // Reporting a failed write to the same full disk or closed pipe would panic.
+    let lines = lines.log_internal_errors(false);
     let started = match config.log_format {
         LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).try_init(),
         LogFormat::Json => lines.json().flatten_event(true).try_init(),

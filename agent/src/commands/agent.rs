@@ -1,5 +1,6 @@
 //! `weft agent`.
 
+mod address;
 mod check;
 
 use tokio::signal::unix::{SignalKind, signal};
@@ -9,7 +10,7 @@ use crate::cli::AgentArgs;
 use crate::config::{Config, Layer, Sources, SystemHost};
 use crate::failure::Failure;
 use crate::last_end::LastEnd;
-use crate::logging;
+use crate::{logging, panics};
 
 /// Reads the configuration, starts logging, and serves until SIGTERM or SIGINT. What it came to
 /// when that was no good end is kept for `weft doctor`. With `--check` it only reads.
@@ -18,7 +19,8 @@ where
     S: AsyncFnOnce(Config, CancellationToken) -> Result<(), Failure>,
 {
     let env = |key: &str| std::env::var_os(key);
-    let sources = Sources::read(args.config.as_deref(), args.layer(), env)?;
+    let read_sources = || Sources::read(args.config.as_deref(), args.layer(), env);
+    let sources = read_sources()?;
     if args.check {
         return check::exec(args, sources);
     }
@@ -30,7 +32,24 @@ where
     let stop = CancellationToken::new();
     cancel_on_signal(&stop)?;
     let socket = config.socket.clone();
-    let served = serve(config, stop).await;
+    panics::exit_on_panic({
+        let socket = socket.clone();
+        move |reason| LastEnd::record(&socket, reason)
+    });
+    let (old, stop_serving) = (config.local_address, stop.child_token());
+    let reload = || read_sources().ok()?.config(&SystemHost).ok();
+    let mut serving = std::pin::pin!(serve(config, stop_serving.clone()));
+    let served = tokio::select! {
+        served = &mut serving => served,
+        new = address::changed(old, reload) => {
+            tracing::warn!(%old, %new, "the host's address changed; restarting the agent");
+            stop_serving.cancel();
+            match serving.await {
+                Ok(()) if !stop.is_cancelled() => Err(address::restart()),
+                served => served,
+            }
+        }
+    };
     if let Err(failure) = &served {
         LastEnd::keep(&socket, failure);
     }

@@ -29,6 +29,11 @@ pub trait Host {
 pub struct SystemHost;
 
 impl SystemHost {
+    /// Returns whether the address is known to be on no interface.
+    pub(crate) fn lacks_address(address: IpAddr) -> bool {
+        Self::addresses().is_ok_and(|all| all.iter().all(|(_, own)| *own != address))
+    }
+
     /// Returns its addresses, each with the name of its interface.
     pub(crate) fn addresses() -> Result<Vec<(String, IpAddr)>, ConfigError> {
         let failed = |source| ConfigError::Host { what: "the host's addresses", source };

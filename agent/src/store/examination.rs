@@ -7,7 +7,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::AssertUnwindSafe;
 
 use redb::backends::InMemoryBackend;
 use redb::{Database, StorageBackend};
@@ -25,7 +25,7 @@ pub(super) fn examine(file: &File, length: u64) -> io::Result<Result<Database, S
     copy.write(0, &bytes)?;
     drop(bytes);
     // What is no tree any more may lead redb anywhere. It has only the copy, which goes with it.
-    let seen = catch_unwind(AssertUnwindSafe(|| look(copy)));
+    let seen = crate::panics::catch_expected(AssertUnwindSafe(|| look(copy)));
     Ok(seen.unwrap_or_else(|_| Err("its pages do not belong together".to_owned())))
 }
 

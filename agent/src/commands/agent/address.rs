@@ -1,0 +1,87 @@
+//! Follows a change of the host's address by restarting the agent in the same process.
+//!
+//! The address is part of the node's identity, its VXLAN devices, its peer records and the eBPF
+//! fast path. A start already reconciles all of them and keeps the endpoints.
+
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::AsRawFd;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::time::Duration;
+
+use nix::libc::{RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR};
+use nix::sys::socket::{
+    AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, socket,
+};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use tokio::net::UdpSocket;
+
+use crate::config::{Config, SystemHost};
+use crate::failure::Failure;
+
+/// Minimum time between two checks. A new address must be seen by two checks in a row.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Notifications that are discarded at once.
+const DRAIN_MAX: usize = 1024;
+
+/// Waits until the host has lost `current` and `reload` selects another address that the host has.
+pub(super) async fn changed(current: IpAddr, reload: impl Fn() -> Option<Config>) -> IpAddr {
+    let notifications = subscribe()
+        .inspect_err(|error| tracing::warn!(%error, "no address notifications; polling instead"));
+    let mut candidate = None;
+    loop {
+        if SystemHost::lacks_address(current) {
+            // A dual-stack host between two DHCP leases must not switch to IPv6.
+            let found = reload().map(|config| config.local_address).filter(|new| {
+                *new != current
+                    && new.is_ipv4() == current.is_ipv4()
+                    && !SystemHost::lacks_address(*new)
+            });
+            match found {
+                Some(new) if candidate == found => return new,
+                Some(_) | None => candidate = found,
+            }
+        } else {
+            candidate = None;
+            if let Ok(notifications) = &notifications {
+                notified(notifications).await;
+            }
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Opens a netlink socket. Tokio's UDP type can receive from any datagram socket.
+fn subscribe() -> io::Result<UdpSocket> {
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkRoute)?;
+    let groups = (RTMGRP_IPV4_IFADDR | RTMGRP_IPV6_IFADDR).unsigned_abs();
+    bind(socket.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
+    UdpSocket::from_std(socket.into())
+}
+
+async fn notified(socket: &UdpSocket) {
+    // An error means that notifications were lost, which calls for a check too.
+    let _ = socket.recv(&mut [0]).await;
+    for _ in 0..DRAIN_MAX {
+        if socket.try_recv(&mut [0]).is_err() {
+            break;
+        }
+    }
+}
+
+/// Executes the program again with the same arguments. Returns only if that fails.
+pub(super) fn restart() -> Failure {
+    // A resolver inherited through an earlier restart has no task that waits for it.
+    while waitpid(None, Some(WaitPidFlag::WNOHANG)).is_ok_and(|is| is != WaitStatus::StillAlive) {}
+    // The path keeps the process name. The link works after an upgrade has replaced the file.
+    let path = std::env::current_exe().ok().filter(|path| path.exists());
+    let mut arguments = std::env::args_os();
+    let error = Command::new(path.unwrap_or_else(|| "/proc/self/exe".into()))
+        .arg0(arguments.next().unwrap_or_default())
+        .args(arguments)
+        .exec();
+    Failure::failed(format!("cannot restart at the host's new address: {error}"))
+        .with_hint("start the agent again")
+}
