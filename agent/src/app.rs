@@ -1,7 +1,7 @@
 //! The daemon: configuration in, everything bound, everything run, everything stopped in order.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -48,6 +48,8 @@ const VANISHED_QUEUED_MAX: usize = 256;
 const RECONCILE_EVERY: Duration = Duration::from_secs(5);
 /// First pause between two attempts to join at start; doubles up to a minute.
 const JOIN_RETRY: Duration = Duration::from_secs(1);
+/// How often a node with unreachable peers dials its configured seeds.
+const REDIAL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long each part may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -206,6 +208,8 @@ impl App {
         let mut servers = JoinSet::new();
         let api = Arc::new(Api(self.controller.clone()));
         servers.spawn(self.server.run(api, starting, server_stop.clone()));
+        // A clone must not bring up the original's endpoints or use its WireGuard key.
+        self.controller.move_verified().await;
         // Without a cluster there is nobody to encrypt for yet.
         drop(self.controller.renew_encryption().await);
         match self.controller.restore().await {
@@ -286,6 +290,7 @@ impl App {
             rest.spawn(async move { controller.expire_until(stop).await });
         }
         let found = Found { configured: self.config.start_up, port: self.config.port, discovered };
+        rest.spawn(redial_seeds(self.controller.clone(), found.clone()));
         rest.spawn(start_up(self.controller, found, rest_stop.clone()));
         if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
             tracing::debug!(%error, "service manager was not told");
@@ -321,12 +326,43 @@ impl App {
 }
 
 /// What leads into a cluster at start.
+#[derive(Clone)]
 struct Found {
     configured: StartUp,
     /// Gossip port of this node, and so of those an engine tells.
     port: u16,
     /// Other nodes of the engine's Swarm.
     discovered: Option<watch::Receiver<BTreeSet<IpAddr>>>,
+}
+
+impl Found {
+    /// Returns the addresses of the seeds and of the Swarm's nodes, and the DNS errors.
+    async fn resolve(&self, seeds: &[crate::seed::Seed]) -> (Vec<SocketAddr>, Vec<String>) {
+        let (mut addresses, mut errors) = (Vec::new(), Vec::new());
+        for seed in seeds {
+            match seed.resolve().await {
+                Ok(resolved) => addresses.extend(resolved),
+                Err(error) => errors.push(error.to_string()),
+            }
+        }
+        if let Some(discovered) = &self.discovered {
+            addresses.extend(discovered.borrow().iter().map(|ip| SocketAddr::new(*ip, self.port)));
+        }
+        (addresses, errors)
+    }
+}
+
+/// Dials the seeds while peers are unreachable: after renumbering, no stored address is valid.
+async fn redial_seeds(controller: Arc<Controller>, found: Found) {
+    let StartUp::Join { seeds, .. } = &found.configured else { return };
+    loop {
+        if controller.misses_peers().await {
+            let (addresses, errors) = found.resolve(seeds).await;
+            tracing::debug!(?addresses, ?errors, "dialling seeds");
+            controller.dial_seeds(addresses).await;
+        }
+        tokio::time::sleep(REDIAL_INTERVAL).await;
+    }
 }
 
 /// Does at start what the configuration says; a node that is in a cluster has nothing to do.
@@ -379,16 +415,9 @@ async fn join_at_start(
     if controller.is_member().await {
         return Err(ControlError::conflict("this node is in a cluster already"));
     }
-    let mut addresses = Vec::new();
-    for seed in seeds {
-        match seed.resolve().await {
-            Ok(resolved) => addresses.extend(resolved),
-            Err(error) => tracing::warn!(%error, "seed not found"),
-        }
-    }
-    if let Some(discovered) = &found.discovered {
-        let known = discovered.borrow().iter().copied().collect::<Vec<_>>();
-        addresses.extend(known.into_iter().map(|ip| std::net::SocketAddr::new(ip, found.port)));
+    let (addresses, errors) = found.resolve(seeds).await;
+    for error in errors {
+        tracing::warn!(%error, "seed not found");
     }
     if addresses.is_empty() && seeds.is_empty() {
         return Err(ControlError::unavailable("no other node is known yet")

@@ -6,6 +6,7 @@ mod cni;
 mod container;
 mod endpoint;
 mod event;
+mod evict;
 mod key;
 mod lab;
 mod network;
@@ -18,9 +19,10 @@ mod traffic;
 mod ui;
 mod value;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
 pub use agent::AgentArgs;
@@ -36,6 +38,7 @@ pub use endpoint::{
     SandboxArgs,
 };
 pub use event::EventsArgs;
+pub(crate) use evict::EvictArgs;
 pub use key::{KeyArgs, KeyCommand, KeyLsArgs, KeyRmArgs, KeyRotateArgs};
 pub use lab::{LabArgs, LabCommand, LabDownArgs, LabRunArgs, LabShape, LabUpArgs};
 pub use network::{
@@ -88,6 +91,28 @@ pub struct Cli {
     /// What to do.
     #[command(subcommand)]
     pub command: Command,
+}
+
+/// Returns the definition of the whole command line, including commands that [`Command`] lacks.
+pub fn definition() -> clap::Command {
+    let released = Cli::command();
+    let position = released.find_subcommand("forget").map(clap::Command::get_display_order);
+    let evict = EvictArgs::augment_args(clap::Command::new("evict"));
+    released.subcommand(evict.display_order(position.unwrap_or_default()))
+}
+
+/// Any command. [`Command`] is public and exhaustive, so new ones go here and in [`definition`].
+#[derive(Debug, Subcommand)]
+pub(crate) enum Invocation {
+    Evict(EvictArgs),
+    #[command(flatten)]
+    Released(Box<Command>),
+}
+
+impl Invocation {
+    pub(crate) fn parse(arguments: &[OsString]) -> Result<Self, clap::Error> {
+        Self::from_arg_matches(&definition().try_get_matches_from(arguments)?)
+    }
 }
 
 /// The commands.

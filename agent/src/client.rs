@@ -84,6 +84,11 @@ impl Client {
         self.send(Method::POST, Target::new("/cluster/forget"), request).await
     }
 
+    /// Evicts nodes and replaces the key; returns them and the nodes that were locked out.
+    pub async fn evict(&self, request: &ForgetRequest) -> Called<Vec<MemberResource>> {
+        self.send(Method::POST, Target::new("/cluster/evict"), request).await
+    }
+
     /// Lists the cluster's keys by their fingerprints.
     pub async fn keys(&self) -> Called<Vec<KeyResource>> {
         self.get(Target::new("/cluster/keys")).await

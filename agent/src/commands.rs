@@ -10,6 +10,7 @@ mod detach;
 mod doctor;
 mod endpoint;
 mod events;
+mod evict;
 mod forget;
 mod init;
 mod ipam;
@@ -40,11 +41,10 @@ mod ui;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::Parser;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::{Cli, Command};
+use crate::cli::{Command, Invocation};
 use crate::config::Config;
 use crate::failure::Failure;
 use crate::token::may_be_token;
@@ -61,8 +61,8 @@ where
     S: AsyncFnOnce(Config, CancellationToken) -> Result<(), Failure>,
 {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
-    let cli = match Cli::try_parse_from(&arguments) {
-        Ok(cli) => cli,
+    let invocation = match Invocation::parse(&arguments) {
+        Ok(invocation) => invocation,
         Err(error) if error.use_stderr() && arguments.iter().any(|word| may_be_token(word)) => {
             // What clap says has the word in it.
             let failure = Failure::usage("a join token is a secret, and no argument of a command")
@@ -76,8 +76,8 @@ where
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2));
         }
     };
-    let done = runtime(&cli.command).and_then(|runtime| {
-        let done = runtime.block_on(dispatch(cli.command, serve));
+    let done = runtime(&invocation).and_then(|runtime| {
+        let done = runtime.block_on(dispatch(invocation, serve));
         // A read of standard input may still hang on a thread of its own.
         runtime.shutdown_background();
         done
@@ -91,8 +91,12 @@ where
     }
 }
 
-fn runtime(command: &Command) -> Result<Runtime, Failure> {
-    let built = if matches!(command, Command::Agent(_)) {
+fn runtime(invocation: &Invocation) -> Result<Runtime, Failure> {
+    let is_agent = match invocation {
+        Invocation::Released(command) => matches!(**command, Command::Agent(_)),
+        Invocation::Evict(_) => false,
+    };
+    let built = if is_agent {
         Builder::new_multi_thread().worker_threads(AGENT_THREADS).enable_all().build()
     } else {
         Builder::new_current_thread().enable_all().build()
@@ -100,10 +104,14 @@ fn runtime(command: &Command) -> Result<Runtime, Failure> {
     built.map_err(|error| Failure::failed(format!("the runtime cannot be started: {error}")))
 }
 
-async fn dispatch<S>(command: Command, serve: S) -> Result<(), Failure>
+async fn dispatch<S>(invocation: Invocation, serve: S) -> Result<(), Failure>
 where
     S: AsyncFnOnce(Config, CancellationToken) -> Result<(), Failure>,
 {
+    let command = match invocation {
+        Invocation::Evict(args) => return evict::exec(args).await,
+        Invocation::Released(command) => *command,
+    };
     match command {
         Command::Agent(args) => agent::exec(&args, serve).await,
         Command::Init(args) => init::exec(args).await,

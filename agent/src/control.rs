@@ -69,6 +69,10 @@ pub trait ControlApi: Send + Sync + 'static {
     async fn leave(&self, request: LeaveRequest) -> Answer<()>;
     /// Forgets members that are stopped for good, and lists them; this node gets their addresses.
     async fn forget(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>>;
+    /// Evicts nodes and replaces the key; lists them and the nodes that were locked out.
+    async fn evict(&self, _request: ForgetRequest) -> Answer<Vec<MemberResource>> {
+        Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot evict nodes"))
+    }
     /// Lists the cluster's keys by their fingerprints.
     async fn keys(&self) -> Answer<Vec<KeyResource>>;
     /// Lets every member seal with a new key; answers once all have it.

@@ -36,6 +36,7 @@ mod encryption;
 mod endpoints;
 pub(crate) mod engine;
 mod events;
+mod evict;
 mod foreign;
 mod forget;
 mod host;
@@ -119,6 +120,8 @@ pub struct Controller {
     lack_of_encryption: tokio::sync::Mutex<Option<(Instant, Option<String>)>>,
     /// Wakes whoever tells the data path who is at the other ends of encrypted tunnels.
     tunnel_ends: Notify,
+    /// Held while this node coordinates an eviction.
+    evicting: tokio::sync::Mutex<()>,
     started: Instant,
     /// The same since 1970.
     started_at: Duration,
@@ -153,6 +156,7 @@ impl Controller {
             engines: Notify::new(),
             tunnel_ends: Notify::new(),
             lack_of_encryption: tokio::sync::Mutex::default(),
+            evicting: tokio::sync::Mutex::default(),
             started: now,
             started_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
             calls: crate::metrics::Calls::default(),

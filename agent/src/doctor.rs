@@ -7,6 +7,7 @@ pub mod encryption;
 pub mod endpoints;
 pub mod engine;
 pub mod host;
+pub(crate) mod membership;
 pub mod shortcut;
 pub mod tunnels;
 
@@ -24,6 +25,7 @@ use weft_api::control::{Check, MemberResource, MemberState, NetworkResource};
 use weft_overlay::mtu::overhead;
 use weft_overlay::netlink::way_out::stands_for_default;
 
+use crate::gossip::foreign::ForeignHost;
 use crate::last_end::LastEnd;
 use crate::pulse::Standstill;
 
@@ -311,6 +313,11 @@ pub fn clock(lateness: Duration, last: Option<Standstill>, now: Instant) -> Chec
 
 /// Judges the members: one check for all that is well, one for each that is not.
 pub fn peers(members: &[MemberResource]) -> Vec<Check> {
+    peer_checks(members, &[])
+}
+
+/// Like [`peers`], with the hosts that are known to be in another cluster.
+pub(crate) fn peer_checks(members: &[MemberResource], foreign: &[ForeignHost]) -> Vec<Check> {
     let others: Vec<&MemberResource> = members.iter().filter(|member| !member.this).collect();
     let alive = others.iter().filter(|member| member.state == MemberState::Alive).count();
     let expected = others
@@ -333,13 +340,10 @@ pub fn peers(members: &[MemberResource]) -> Vec<Check> {
                 format!("{} does not answer at the moment", member.address),
                 "look again in a few seconds",
             )),
-            MemberState::Failed => checks.push(Check::fail(
-                check,
-                format!("{} does not answer", member.address),
-                reach_hint(member.address),
-            )),
+            MemberState::Failed => checks.push(membership::failed_peer(member, members, foreign)),
         }
     }
+    checks.extend(membership::duplicate_names(members));
     checks
 }
 
@@ -366,8 +370,8 @@ pub fn probes(sent: u32, missed: u32) -> Check {
 
 fn reach_hint(address: SocketAddr) -> String {
     format!(
-        "start its agent, or let UDP and TCP port {} and the VXLAN port through the firewalls; if it \
-         is gone for good, `weft forget` it",
+        "start its agent, or let UDP and TCP port {} and the VXLAN port through the firewalls; if \
+         its address changed, `weft join` the new one; if it is gone for good, `weft forget` it",
         address.port()
     )
 }

@@ -119,7 +119,7 @@ pub struct LeaveArgs {
 /// addresses that it owned, its endpoints leave all tables, and networks that only it used can be
 /// removed. Every other member has to agree, also those that are away; `--force` goes on without
 /// these. A node that is forgotten and starts all the same is told, and joins again as a new one
-/// without its endpoints.
+/// without its endpoints. To keep a host out, use `weft evict`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -1,9 +1,7 @@
-use clap::{CommandFactory, FromArgMatches};
-
 use super::*;
 
 fn command() -> clap::Command {
-    Cli::command()
+    definition()
 }
 
 fn walk(command: &clap::Command, path: &str, visit: &mut dyn FnMut(&clap::Command, &str)) {

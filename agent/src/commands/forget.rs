@@ -17,6 +17,9 @@ pub(crate) async fn exec(args: ForgetArgs) -> Result<(), Failure> {
         return output::json(&forgotten);
     }
     forgotten.iter().for_each(|member| output::say(&what_happened(member)));
+    output::say(
+        "a forgotten host still has the key and can join again; `weft evict` prevents that",
+    );
     Ok(())
 }
 

@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal};
 
-use weft_api::control::{JoinRequest, Secret};
+use weft_api::control::{ClusterResource, JoinRequest, MemberResource, Secret};
 
 use crate::cli::JoinArgs;
 use crate::client::Client;
@@ -33,5 +33,23 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
     }
     output::line(&cluster.id.to_string())?;
     output::say(&format!("`{}` is a member now; `weft members` lists all", cluster.name));
+    // The join has succeeded even if the list cannot be read.
+    let members = client.members().await.unwrap_or_default();
+    for warning in members.iter().filter_map(|peer| name_warning(&cluster, peer)) {
+        output::say(&format!("warning: {warning}"));
+    }
     Ok(())
+}
+
+fn name_warning(own: &ClusterResource, peer: &MemberResource) -> Option<String> {
+    if peer.this || peer.state.is_gone() || peer.name != own.name {
+        return None;
+    }
+    let id = peer.id.short();
+    let remedy = if peer.state.is_live() && peer.address != own.advertise {
+        "give each host its own hostname or `name`".to_owned()
+    } else {
+        format!("if this host replaces it, run `weft forget {id}`")
+    };
+    Some(format!("node {id} at {} has the same name; {remedy}", peer.address))
 }

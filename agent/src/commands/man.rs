@@ -2,15 +2,13 @@
 
 use std::fs;
 
-use clap::CommandFactory;
-
-use crate::cli::{Cli, ManArgs};
+use crate::cli::{self, ManArgs};
 use crate::failure::Failure;
 
 /// Writes a page for each command.
 pub(crate) fn exec(args: &ManArgs) -> Result<(), Failure> {
     let written = fs::create_dir_all(&args.directory)
-        .and_then(|()| clap_mangen::generate_to(Cli::command(), &args.directory));
+        .and_then(|()| clap_mangen::generate_to(cli::definition(), &args.directory));
     written.map_err(|error| {
         let directory = args.directory.display();
         Failure::failed(format!("the pages cannot be written to `{directory}`: {error}"))

@@ -5,12 +5,12 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Arg, CommandFactory};
+use clap::Arg;
 use clap_complete::{ArgValueCandidates, CompleteEnv, CompletionCandidate};
 use tokio::runtime::Builder;
 use weft_api::control::ListFilter;
 
-use crate::cli::{Cli, DEFAULT_SOCKET};
+use crate::cli::{self, DEFAULT_SOCKET};
 use crate::client::{Client, ClientError};
 
 /// The variable by which a shell asks; its value is the shell's name.
@@ -20,7 +20,7 @@ const PATIENCE: Duration = Duration::from_millis(500);
 
 /// Answers and ends the process, where a shell asks. Comes first in `main`, before any thread.
 pub fn answer_shell() {
-    CompleteEnv::with_factory(|| named(Cli::command())).var(VARIABLE).complete();
+    CompleteEnv::with_factory(|| named(cli::definition())).var(VARIABLE).complete();
 }
 
 /// Tells what is asked for by name from the agent.
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn what_takes_a_name_offers_names_and_nothing_else_does() {
-        let command = named(Cli::command());
+        let command = named(cli::definition());
         let offers = |path: &str, argument: &str| {
             let found = path
                 .split(' ')

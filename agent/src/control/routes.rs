@@ -33,6 +33,7 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/cluster/join", post(cluster::join))
         .route("/cluster/leave", post(cluster::leave))
         .route("/cluster/forget", post(cluster::forget))
+        .route("/cluster/evict", post(cluster::evict))
         .route("/cluster/keys", get(cluster::keys).post(cluster::rotate_key))
         .route("/cluster/keys/{key}", delete(cluster::retire_key))
         .route("/cluster/token", get(cluster::token))

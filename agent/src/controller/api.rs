@@ -57,6 +57,10 @@ impl ControlApi for Api {
         self.run(|c| async move { c.forget_members(request).await }).await
     }
 
+    async fn evict(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
+        self.run(|c| async move { c.evict(request).await }).await
+    }
+
     async fn keys(&self) -> Answer<Vec<KeyResource>> {
         self.0.list_keys().await
     }

@@ -15,7 +15,7 @@ use weft_ipam::{BlockPool, ClusterPools, Holding, Space};
 use super::Controller;
 use crate::control::{Answer, ErrorKind};
 use crate::core::Core;
-use crate::core::cluster::MembershipError;
+use crate::core::cluster::{MembershipError, is_unknown_address, misses_peers};
 use crate::ipam_driver::GLOBAL_SPACE;
 use crate::node::endpoints::{End, Order};
 use crate::overlay_driver::DataPathStatus;
@@ -25,6 +25,8 @@ use crate::token::Token;
 const FIRST_KEY: u8 = 1;
 /// How long a node that joined or started is waited for, until it knows what the cluster has.
 const IN_STEP_MAX: Duration = Duration::from_secs(3);
+/// How often a starting agent checks whether the probe of its previous address has ended.
+const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The names of members.
 pub(super) type Names = BTreeMap<NodeId, String>;
@@ -368,6 +370,12 @@ fn membership_error(error: MembershipError) -> ControlError {
             ControlError::conflict(text).with_hint("wait for it; `weft status` shows how far it is")
         }
         MembershipError::Refused(refusal) => {
+            if let Some(reason) = refusal.dial_back_failure() {
+                return ControlError::unavailable(reason).with_hint(
+                    "open the gossip port (TCP and UDP) in this host's firewall; behind NAT, \
+                     forward Weft's ports to this host and set `advertise` and `local_address`",
+                );
+            }
             let (kind, hint) = match refusal {
                 JoinRefusal::Unreachable(_) => (
                     ErrorKind::Unavailable,
@@ -398,6 +406,28 @@ fn membership_error(error: MembershipError) -> ControlError {
 }
 
 impl Controller {
+    /// Waits until a node that started at a new address knows whether it is a clone. The probe's
+    /// timeout bounds the wait.
+    pub(crate) async fn move_verified(&self) {
+        while self.node(|node, _| node.db().is_verifying_move()).await.unwrap_or(false) {
+            tokio::time::sleep(MOVE_POLL_INTERVAL).await;
+        }
+    }
+
+    pub(crate) async fn misses_peers(&self) -> bool {
+        self.node(|node, _| misses_peers(node)).await.unwrap_or(false)
+    }
+
+    /// Dials the seeds at which no peer is known.
+    pub(crate) async fn dial_seeds(&self, mut seeds: Vec<SocketAddr>) {
+        let dialled = self.node(move |node, now| {
+            seeds.retain(|seed| is_unknown_address(node, *seed));
+            node.with_db(now, |db| db.dial_seeds(&seeds, now));
+        });
+        // Outside a cluster there are no peers to find.
+        drop(dialled.await);
+    }
+
     /// Tells whether this node is in a cluster.
     pub(crate) async fn is_member(&self) -> bool {
         self.core(|core, _| core.identity().is_some()).await.unwrap_or(false)

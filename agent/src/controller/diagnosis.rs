@@ -14,8 +14,9 @@ use weft_overlay::netlink::nft::{Handled, firewalld, forward_policy};
 use weft_overlay::netlink::{NetlinkError, neighbour_tables, uplink};
 
 use super::Controller;
+use crate::config::SystemHost;
 use crate::control::Answer;
-use crate::doctor::{self, PortHolder};
+use crate::doctor::{self, PortHolder, membership};
 use crate::node::endpoints::Endpoint;
 
 /// How long the timer's lateness is measured.
@@ -31,6 +32,9 @@ impl Controller {
         let mut checks = vec![doctor::privileges(&read("/proc/self/status"))];
         checks.extend(kernel().await);
         checks.push(self.pins());
+        let address = self.settings.local_address;
+        checks
+            .extend(SystemHost::lacks_address(address).then(|| membership::lost_address(address)));
         checks.extend(self.ports().await?);
         // A node in no cluster has none.
         let networks = self.list_networks(ListFilter::default()).await.unwrap_or_default();
@@ -70,8 +74,15 @@ impl Controller {
         let mut checks =
             vec![doctor::mtu(self.uplink_mtu(), self.settings.advertise.ip(), &networks)];
         let members = self.list_members().await?;
-        checks.extend(doctor::peers(&members));
-        checks.extend(self.tunnel_checks(&members, &networks).await?);
+        let foreign = self.core(|core, _| core.foreign_hosts()).await?;
+        checks.extend(doctor::peer_checks(&members, &foreign));
+        checks.extend(membership::other_clusters(&foreign, &members));
+        let eviction = self.node(|node, _| node.db().unfinished_eviction().cloned()).await?;
+        checks.extend(eviction.map(|plan| membership::unfinished_eviction(plan.evicted())));
+        // Without the address every probe fails, and the hint would blame the firewall.
+        if !SystemHost::lacks_address(self.settings.local_address) {
+            checks.extend(self.tunnel_checks(&members, &networks).await?);
+        }
         checks.extend(self.encryption_checks(&networks).await);
         let (sent, missed) = self.node(|node, _| node.db().probes()).await?;
         checks.push(doctor::probes(sent, missed));

@@ -50,33 +50,50 @@ impl Controller {
     }
 }
 
-/// Finds who is meant. One that is gone already is meant by its id or where no other has the name.
+/// Finds the nodes to forget. Among nodes with one name, the name selects the only failed one.
 fn named(wanted: &[String], members: &[MemberResource]) -> Answer<BTreeSet<NodeId>> {
     if wanted.is_empty() {
         return Err(ControlError::invalid("no member is named").with_hint("name at least one"));
     }
+    let find = |text: &String| match only_named(text, members, |state| state == MemberState::Failed)
+    {
+        Some(failed) => Ok(failed.id),
+        None => find_member(text, members),
+    };
+    wanted.iter().map(find).collect()
+}
+
+/// Returns the node with this name and a matching state, if there is exactly one.
+pub(super) fn only_named<'a>(
+    name: &str,
+    members: &'a [MemberResource],
+    matches: fn(MemberState) -> bool,
+) -> Option<&'a MemberResource> {
+    let mut found = members.iter().filter(|member| member.name == name && matches(member.state));
+    found.next().filter(|_| found.next().is_none())
+}
+
+/// Finds a peer. One that is gone is selected only by its id, or if no other has the name.
+pub(super) fn find_member(text: &str, members: &[MemberResource]) -> Answer<NodeId> {
     let gone = |member: &&MemberResource| {
         matches!(member.state, MemberState::Left | MemberState::Forgotten)
     };
     let describe = |member: &&MemberResource| (member.id.to_string(), member.name.clone());
-    let find = |text: &String| {
-        let present = members.iter().filter(|member| !gone(member));
-        let found = match resolve("member", text, present, describe) {
-            Err(error) if error.kind == ErrorKind::NotFound => {
-                resolve("member", text, members, describe)
-            }
-            found => found,
-        };
-        let member = found.map_err(|error| {
-            error.with_hint("`weft members` lists the members this node knows, with their ids")
-        })?;
-        if member.this {
-            return Err(ControlError::invalid(format!("`{text}` is the node that is asked"))
-                .with_hint("`weft leave` takes this node out of the cluster"));
+    let present = members.iter().filter(|member| !gone(member));
+    let found = match resolve("member", text, present, describe) {
+        Err(error) if error.kind == ErrorKind::NotFound => {
+            resolve("member", text, members, describe)
         }
-        Ok(member.id)
+        found => found,
     };
-    wanted.iter().map(find).collect()
+    let member = found.map_err(|error| {
+        error.with_hint("`weft members` lists the members this node knows, with their ids")
+    })?;
+    if member.this {
+        return Err(ControlError::invalid(format!("`{text}` is the node that is asked"))
+            .with_hint("`weft leave` takes this node out of the cluster"));
+    }
+    Ok(member.id)
 }
 
 fn refused(error: &ClaimError, names: &Names) -> ControlError {

@@ -122,7 +122,10 @@ impl Controller {
         let present = members
             .iter()
             .filter(|m| !matches!(m.state, MemberState::Left | MemberState::Forgotten));
-        let member = resolve("member", member, present.cloned(), describe).map_err(|error| {
+        // A reinstalled host shares its name with its failed predecessor.
+        let live = super::forget::only_named(member, &members, MemberState::is_live);
+        let member = live.map_or_else(|| member.to_owned(), |live| live.id.to_string());
+        let member = resolve("member", &member, present.cloned(), describe).map_err(|error| {
             if error.kind == ErrorKind::NotFound {
                 return error.with_hint("`weft members` lists the members");
             }

@@ -7,9 +7,10 @@ use anyhow::Context;
 use tokio::sync::oneshot;
 use weft_api::{Space, Write};
 use weft_ipam::ClusterPools;
-use weft_networkdb::{JoinRefusal, Key, KeyRing, MemberState, RolledBackBy};
+use weft_networkdb::{JoinRefusal, Key, KeyRing, MemberState, NetworkDb, RolledBackBy};
 
 use super::{Core, News, Settings, Task};
+use crate::gossip::foreign::ForeignHost;
 use crate::gossip::noise::Secrets;
 use crate::identity::{self, Identity};
 use crate::node::{Node, NodeConfig, Output};
@@ -53,6 +54,18 @@ pub(crate) fn hears_nobody(node: &Node) -> bool {
     let others = node.db().members().filter(|member| member.id != node.id());
     let states: Vec<MemberState> = others.map(|member| member.state).collect();
     states.contains(&MemberState::Failed) && !states.iter().any(|state| state.is_live())
+}
+
+/// Returns whether any peer is suspect or failed.
+pub(crate) fn misses_peers(node: &Node) -> bool {
+    node.db()
+        .members()
+        .any(|member| matches!(member.state, MemberState::Suspect | MemberState::Failed))
+}
+
+/// Returns whether the node does not dial this address by itself.
+pub(crate) fn is_unknown_address(node: &Node, address: SocketAddr) -> bool {
+    node.db().members().all(|member| member.addr != address || member.state == MemberState::Left)
 }
 
 /// Makes the node that a store holds.
@@ -101,7 +114,8 @@ impl Core {
     }
 
     fn start_node(&mut self, identity: Identity, now: Instant) -> anyhow::Result<()> {
-        let node = restore_node(&self.store, &identity, &self.settings, now)?;
+        let mut node = restore_node(&self.store, &identity, &self.settings, now)?;
+        node.with_db(now, NetworkDb::require_dial_back);
         self.tunnel_keys = match identity.boot.counter {
             // What is on disk may be that of the node before this one.
             1 => None,
@@ -144,7 +158,7 @@ impl Core {
         answer: oneshot::Sender<Result<(), MembershipError>>,
         now: Instant,
     ) {
-        if self.is_cut_off(cluster) {
+        if self.can_rejoin(cluster, seeds) {
             return self.rejoin(Key::from_bytes(key), seeds, answer, now);
         }
         let begun = self.no_membership().and_then(|()| {
@@ -163,12 +177,15 @@ impl Core {
         }
     }
 
-    /// Tells whether this node is a member of a cluster that it reaches nobody of.
-    fn is_cut_off(&self, cluster: weft_api::ClusterId) -> bool {
+    /// Returns whether this node is in the cluster already, and the seeds may lead to more of it.
+    fn can_rejoin(&self, cluster: weft_api::ClusterId, seeds: &[SocketAddr]) -> bool {
         let joined = self.identity.as_ref().is_some_and(|identity| identity.joined);
         let own = self.identity.as_ref().is_some_and(|identity| identity.cluster == cluster);
         let idle = self.joining.is_none() && self.leaving.is_none();
-        joined && own && idle && self.node.as_ref().is_some_and(hears_nobody)
+        let useful = |node: &Node| {
+            misses_peers(node) || seeds.iter().all(|seed| is_unknown_address(node, *seed))
+        };
+        joined && own && idle && self.node.as_ref().is_some_and(useful)
     }
 
     /// Gets in touch with the cluster by a key that came after this node was last in it.
@@ -240,6 +257,11 @@ impl Core {
 
     pub(super) fn answer_join(&mut self) {
         tracing::info!("joined the cluster");
+        if let Some(node) = &mut self.node {
+            // The token's key may be a retired one, which must not stay in use.
+            let now = Instant::now();
+            node.with_db(now, |db| db.end_join(now));
+        }
         self.other_seeds.clear();
         if let Some(answer) = self.joining.take() {
             drop(answer.send(Ok(())));
@@ -360,6 +382,10 @@ impl Core {
         self.identity.as_ref()
     }
 
+    pub(crate) fn foreign_hosts(&self) -> Vec<ForeignHost> {
+        self.secrets.foreign_hosts()
+    }
+
     /// Tells whether a join or a leave is under way.
     pub const fn in_transit(&self) -> (bool, bool) {
         (self.joining.is_some(), self.leaving.is_some())
@@ -375,7 +401,7 @@ impl Core {
 fn what_became_of(name: &str, id: weft_api::NodeId, reason: RolledBackBy) -> String {
     let node = format!("node `{name}` ({})", id.short());
     let known = match reason {
-        RolledBackBy::Boot(_) => "a later start of it",
+        RolledBackBy::Boot(_) => "another start of it",
         RolledBackBy::Record => "what it wrote, and its disk does not",
         RolledBackBy::Forgotten => {
             return format!(
@@ -384,7 +410,7 @@ fn what_became_of(name: &str, id: weft_api::NodeId, reason: RolledBackBy) -> Str
         }
     };
     format!(
-        "{node} was rolled back or cloned, since others know {known}; the old id stays among the \
-         members as failed until `weft forget`"
+        "{node} was rolled back or cloned, since others know {known}; unless the original host \
+         still runs, the old id stays among the members as failed until `weft forget`"
     )
 }

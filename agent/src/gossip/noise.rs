@@ -121,7 +121,16 @@ pub async fn connect(
 /// # Errors
 /// See [`NoiseError`]; a stranger was answered with one byte.
 pub async fn accept(tcp: TcpStream, secrets: &Secrets) -> Result<(Reader, Writer), NoiseError> {
-    within(HANDSHAKE_TIMEOUT, respond(tcp, secrets)).await
+    accept_reporting(tcp, secrets, |_| {}).await
+}
+
+/// Like [`accept`], and passes the caller's cluster id to `on_foreign` if it is not ours.
+pub(super) async fn accept_reporting(
+    tcp: TcpStream,
+    secrets: &Secrets,
+    on_foreign: impl FnOnce(ClusterId),
+) -> Result<(Reader, Writer), NoiseError> {
+    within(HANDSHAKE_TIMEOUT, respond(tcp, secrets, on_foreign)).await
 }
 
 async fn within<T>(
@@ -156,7 +165,11 @@ async fn initiate(
     channel(tcp, noise, key)
 }
 
-async fn respond(mut tcp: TcpStream, secrets: &Secrets) -> Result<(Reader, Writer), NoiseError> {
+async fn respond(
+    mut tcp: TcpStream,
+    secrets: &Secrets,
+    on_foreign: impl FnOnce(ClusterId),
+) -> Result<(Reader, Writer), NoiseError> {
     tcp.set_nodelay(true)?;
     let mut hello = [0; PREAMBLE_BYTES + HANDSHAKE_BYTES];
     tcp.read_exact(&mut hello).await?;
@@ -166,6 +179,7 @@ async fn respond(mut tcp: TcpStream, secrets: &Secrets) -> Result<(Reader, Write
     } else if preamble[4] != VERSION {
         (OTHER_VERSION, NoiseError::OtherVersion)
     } else if preamble[5..21] != *secrets.cluster.as_bytes() {
+        on_foreign(ClusterId::from_bytes(std::array::from_fn(|at| preamble[5 + at])));
         (FOREIGN_CLUSTER, NoiseError::ForeignCluster)
     } else if let Some((mut noise, key)) = opened(secrets, preamble, message) {
         let mut reply = [OK; 1 + HANDSHAKE_BYTES];

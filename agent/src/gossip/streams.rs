@@ -9,6 +9,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use weft_networkdb::{Fingerprint, StreamId, StreamInput};
 
+use super::foreign::{ForeignHost, ForeignHosts};
 use super::handshakes::Handshakes;
 use super::noise::{self, NoiseError, Reader, Secrets, Writer};
 
@@ -47,13 +48,19 @@ impl Events {
 
 /// The secrets streams are made with; absent until the node is in a cluster.
 #[derive(Debug, Clone, Default)]
-pub struct SharedSecrets(Arc<watch::Sender<Option<Secrets>>>);
+pub struct SharedSecrets(Arc<watch::Sender<Option<Secrets>>>, Arc<ForeignHosts>);
 
 impl SharedSecrets {
     /// Sets or clears them. Streams that stand stay, but for those that were made with a key of
     /// this cluster that is not in the ring any more.
     pub fn set(&self, secrets: Option<Secrets>) {
         self.0.send_replace(secrets);
+        self.1.clear();
+    }
+
+    /// Returns the hosts that recently failed a handshake because they are in another cluster.
+    pub(crate) fn foreign_hosts(&self) -> Vec<ForeignHost> {
+        self.1.recent()
     }
 
     fn get(&self) -> Option<Secrets> {
@@ -63,15 +70,16 @@ impl SharedSecrets {
     /// Returns when a key is in the ring no more.
     async fn retired(&self, key: Fingerprint) {
         let mut changes = self.0.subscribe();
-        let gone = |secrets: &Option<Secrets>| {
-            // Without secrets the node has left: its streams end by themselves.
-            secrets.as_ref().is_some_and(|secrets| {
-                secrets.keys.to_call_with().all(|(_, known)| known.fingerprint() != key)
-            })
-        };
         // This is a sender of the channel, so it does not end.
-        let _ = changes.wait_for(gone).await;
+        let _ = changes.wait_for(|secrets| is_retired(secrets.as_ref(), key)).await;
     }
+}
+
+/// Without secrets the node has left: its streams end by themselves.
+fn is_retired(secrets: Option<&Secrets>, key: Fingerprint) -> bool {
+    secrets.is_some_and(|secrets| {
+        secrets.keys.to_call_with().all(|(_, known)| known.fingerprint() != key)
+    })
 }
 
 /// A stream a peer opened, after its handshake.
@@ -119,6 +127,9 @@ impl Streams {
                     events.send(StreamInput::KeyRefused { stream }).await;
                 }
                 Err(error) => {
+                    if matches!(error, NoiseError::ForeignCluster) {
+                        shared.1.record(to.ip(), None);
+                    }
                     let reason = format!("`{to}`: {error}");
                     events.send(StreamInput::Failed { stream, reason }).await;
                 }
@@ -200,11 +211,12 @@ pub async fn listen(
             tracing::debug!(%from, "caller refused: too many of its address shake hands");
             continue;
         };
-        let (secrets, accepted) = (secrets.get(), accepted.clone());
+        let (foreign, secrets, accepted) = (secrets.1.clone(), secrets.get(), accepted.clone());
         handshakes.spawn(async move {
             let _turn = turn;
             let Some(secrets) = secrets else { return };
-            match noise::accept(tcp, &secrets).await {
+            let on_foreign = |cluster| foreign.record(from.ip(), Some(cluster));
+            match noise::accept_reporting(tcp, &secrets, on_foreign).await {
                 Ok((reader, writer)) => {
                     // The agent is stopping if nobody takes it.
                     let _ = accepted.send(Incoming { from, reader, writer }).await;
@@ -258,6 +270,10 @@ async fn carry(
     };
     let send = async {
         while let Some(frame) = frames.recv().await {
+            // A frame queued after the key was retired may contain the new key.
+            if is_retired(secrets.0.borrow().as_ref(), key) {
+                return;
+            }
             if let Err(error) = writer.write_frame(&frame).await {
                 tracing::debug!(%stream, %error, "stream broke");
                 return;

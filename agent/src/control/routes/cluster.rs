@@ -38,6 +38,13 @@ pub(crate) async fn forget(
     found(&context, context.api.forget(request)).await
 }
 
+pub(crate) async fn evict(
+    State(context): State<Context>,
+    Body(request): Body<ForgetRequest>,
+) -> Reply {
+    found(&context, context.api.evict(request)).await
+}
+
 pub(crate) async fn keys(State(context): State<Context>, _: Asked<Nothing>) -> Reply {
     found(&context, context.api.keys()).await
 }

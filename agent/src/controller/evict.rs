@@ -1,0 +1,157 @@
+//! Eviction: fence the nodes off, forget them, rotate the key, and retire the old key.
+//!
+//! The fence is durable and every step can be repeated, so a second attempt starts from the top.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use weft_api::NodeId;
+use weft_api::control::{
+    ControlError, ForgetRequest, KeyQuery, KeyRole, MemberResource, RotateRequest,
+};
+use weft_networkdb::{Eviction, EvictionStep, NetworkDb};
+
+use super::Controller;
+use super::cluster::listed;
+use super::forget::find_member;
+use crate::control::{Answer, ErrorKind};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for all remaining nodes to acknowledge one step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for all remaining nodes to declare a fenced node failed.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Controller {
+    /// Evicts nodes. Returns them and the unreachable nodes that were locked out.
+    pub(super) async fn evict(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
+        let _exclusive = self.evicting.try_lock().map_err(|_| {
+            ControlError::conflict("an eviction is already running on this node")
+                .with_hint("wait for it; `weft doctor` shows whether it is finished")
+        })?;
+        let (plan, excluded) = self.prepare_eviction(&request).await?;
+        self.run_eviction(&plan, request.force).await.map_err(|error| {
+            let ids: Vec<String> = plan.evicted().iter().map(|node| node.short()).collect();
+            ControlError::new(error.kind, format!("the eviction is not finished: {}", error.error))
+                .with_hint(format!(
+                    "no node can join until `weft evict {}` succeeds",
+                    ids.join(" ")
+                ))
+        })?;
+        let mut members = self.list_members().await?;
+        members.retain(|member| excluded.contains(&member.id));
+        Ok(members)
+    }
+
+    /// Checks the request without changing anything. Returns the plan and all nodes it excludes.
+    async fn prepare_eviction(
+        &self,
+        request: &ForgetRequest,
+    ) -> Answer<(Eviction, BTreeSet<NodeId>)> {
+        if request.nodes.is_empty() {
+            return Err(ControlError::invalid("no node is named").with_hint("name at least one"));
+        }
+        self.facts_in_step().await?;
+        let members = self.list_members().await?;
+        let named = request.nodes.iter().map(|text| find_member(text, &members));
+        let named = named.collect::<Answer<BTreeSet<NodeId>>>()?;
+        let plan = self.node(|node, now| node.with_db(now, |db| db.plan_eviction(named))).await?;
+        if !request.force {
+            check_safety(&plan, &members)?;
+        }
+        self.eviction_step(&plan, EvictionStep::Prepare).await.map_err(|error| {
+            error.with_hint(
+                "nothing was changed; check that these agents run and are upgraded to this version",
+            )
+        })?;
+        let present = members.iter().filter(|member| !member.state.is_gone()).map(|m| m.id);
+        let excluded = present.filter(|node| !plan.remaining().contains(node));
+        let excluded = excluded.chain(plan.evicted().iter().copied()).collect();
+        Ok((plan, excluded))
+    }
+
+    async fn run_eviction(&self, plan: &Eviction, force: bool) -> Answer<()> {
+        self.eviction_step(plan, EvictionStep::Fence).await?;
+        self.forget_once_failed(plan.evicted(), force).await?;
+        let keys = self.rotate_key(RotateRequest { force }).await?;
+        let remaining = plan.remaining().clone();
+        self.wait_for_nodes(move |db, _| {
+            let unconfirmed = db.keys().into_iter().take(1).flat_map(|primary| primary.missing);
+            unconfirmed.filter(|node| remaining.contains(node)).collect()
+        })
+        .await?;
+        for old in keys.into_iter().filter(|key| key.role == KeyRole::Accepted) {
+            self.retire_key(old.id, KeyQuery { force }).await?;
+        }
+        self.eviction_step(plan, EvictionStep::Finish).await
+    }
+
+    /// Retries while any node still considers one of the fenced nodes alive.
+    async fn forget_once_failed(&self, nodes: &BTreeSet<NodeId>, force: bool) -> Answer<()> {
+        let deadline = Instant::now() + FAILURE_TIMEOUT;
+        loop {
+            let nodes = nodes.iter().map(ToString::to_string).collect();
+            match self.forget_members(ForgetRequest { nodes, force }).await {
+                Err(error) if error.kind == ErrorKind::Conflict && Instant::now() < deadline => {
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+                result => return result.map(drop),
+            }
+        }
+    }
+
+    async fn eviction_step(&self, plan: &Eviction, step: EvictionStep) -> Answer<()> {
+        let plan = plan.clone();
+        self.wait_for_nodes(move |db, now| db.drive_eviction(&plan, step, now)).await
+    }
+
+    /// Calls `pending` until it returns no nodes.
+    async fn wait_for_nodes(
+        &self,
+        pending: impl FnOnce(&mut NetworkDb, Instant) -> Vec<NodeId> + Clone + Send + 'static,
+    ) -> Answer<()> {
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        loop {
+            let pending = pending.clone();
+            let nodes = self.node(|node, now| node.with_db(now, |db| pending(db, now))).await?;
+            if nodes.is_empty() {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                let nodes = listed(&nodes, &self.node_names().await);
+                return Err(ControlError::unavailable(format!("no answer from {nodes}")));
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+/// Refuses a plan that needs `--force`.
+fn check_safety(plan: &Eviction, members: &[MemberResource]) -> Answer<()> {
+    let is_evicted = |member: &&MemberResource| plan.evicted().contains(&member.id);
+    let (evicted, others): (Vec<_>, Vec<_>) =
+        members.iter().filter(|member| !member.state.is_gone()).partition(is_evicted);
+    let describe = |member: &MemberResource| format!("`{}` ({})", member.name, member.id.short());
+    for old in members.iter().filter(is_evicted) {
+        if let Some(new) = others.iter().find(|other| other.address == old.address) {
+            let (old, new) = (describe(old), describe(new));
+            return Err(ControlError::conflict(format!("{old} has the same address as {new}"))
+                .with_hint("if it is the same host, name both ids; otherwise add --force"));
+        }
+    }
+    let absent = others.iter().filter(|member| !plan.remaining().contains(&member.id));
+    let absent: Vec<String> = absent.map(|member| describe(member)).collect();
+    if !absent.is_empty() {
+        let error = format!("unreachable nodes would be locked out: {}", absent.join(", "));
+        return Err(ControlError::forbidden(error).with_hint(
+            "start them first, or add --force and later run `weft join` there with a new token",
+        ));
+    }
+    if evicted.len() >= others.len() {
+        let total = evicted.len() + others.len();
+        let error = format!("{} of {total} nodes would be evicted", evicted.len());
+        return Err(ControlError::forbidden(error)
+            .with_hint("to evict half of the cluster or more, add --force"));
+    }
+    Ok(())
+}
