@@ -1,0 +1,83 @@
+//! `weft evict`.
+
+use std::process::Stdio;
+
+use weft_tests::testbed::{Host, Testbed, eventually};
+
+use super::fixture::{Pair, join, node_id, sees_failed, start, token_file};
+
+async fn keys(host: &Host) -> Vec<String> {
+    host.client.keys().await.expect("keys").into_iter().map(|key| key.id).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_eviction_resumes_and_the_host_never_gets_a_new_key() {
+    let mut testbed = Testbed::cluster(3).await;
+    let pair = Pair::attach(&testbed).await;
+    let (old_token, old_keys) = (token_file(&testbed, "old"), keys(&testbed.hosts[2]).await);
+    let evicted = node_id(&testbed.hosts[2]).await;
+    let newcomer = testbed.add_host().await;
+    start(&mut testbed.hosts[newcomer], &[]).await;
+    let pings = pair.client.stream_to(pair.server);
+
+    let mut command = testbed.hosts[0].command(&["evict", "h3"]);
+    let mut interrupted = command.stderr(Stdio::null()).spawn().unwrap();
+    eventually("the second host drops messages of the evicted one", async || {
+        let counters = testbed.hosts[1].client.status().await.ok()?.counters;
+        counters.get("gossip_from_named").copied().filter(|count| *count > 0)
+    })
+    .await;
+    testbed.hosts[..3].iter_mut().for_each(Host::kill);
+    assert!(!interrupted.wait().unwrap().success());
+    for host in &mut testbed.hosts[..3] {
+        start(host, &[]).await;
+    }
+    for host in &testbed.hosts[..2] {
+        host.is_one_of(2).await;
+        sees_failed(host, evicted).await;
+    }
+    testbed.hosts[1].finds("cluster", "an eviction is not finished").await;
+
+    // The next steps by hand, to stop where the old key and a new one are both valid.
+    testbed.hosts[0].weft(&["forget", "h3"]).done();
+    testbed.hosts[0].weft(&["key", "rotate"]).done();
+    for seed in &testbed.hosts[..2] {
+        for host in &testbed.hosts[2..] {
+            join(host, &old_token, seed).refuses(&["an eviction is in progress"]);
+        }
+    }
+
+    testbed.hosts[1].weft(&["evict", "h3"]).done();
+    for seed in &testbed.hosts[..2] {
+        join(&testbed.hosts[2], &old_token, seed).refuses(&["does not accept this key"]);
+    }
+    assert_eq!(keys(&testbed.hosts[2]).await, old_keys);
+    join(&testbed.hosts[newcomer], &token_file(&testbed, "new"), &testbed.hosts[0]).line();
+    pings.lost_nothing().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_eviction_that_locks_out_an_absent_node_needs_force() {
+    let mut testbed = Testbed::cluster(3).await;
+    let pair = Pair::attach(&testbed).await;
+    let (absent, old_keys) = (node_id(&testbed.hosts[1]).await, keys(&testbed.hosts[0]).await);
+    testbed.hosts[0].weft(&["evict", "h2", "h3"]).refuses(&["2 of 3", "--force"]);
+    testbed.hosts[1].kill();
+    sees_failed(&testbed.hosts[0], absent).await;
+    testbed.hosts[0].weft(&["evict", "h3"]).refuses(&["locked out: `h2`", "--force"]);
+    assert_eq!(keys(&testbed.hosts[0]).await, old_keys);
+
+    let forced = testbed.hosts[0].weft(&["evict", "h3", "--force"]);
+    let locked_out = format!("h2 ({}) is locked out", absent.short());
+    assert!(forced.code == 0 && forced.stderr.contains(&locked_out), "{forced:?}");
+
+    // The locked-out node connects to the evicted host first, and must not pass the new key on.
+    start(&mut testbed.hosts[1], &[]).await;
+    testbed.hosts[1].is_one_of(2).await;
+    join(&testbed.hosts[1], &token_file(&testbed, "new"), &testbed.hosts[0]).line();
+    testbed.hosts[0].is_one_of(2).await;
+    sees_failed(&testbed.hosts[2], absent).await;
+    assert_eq!(keys(&testbed.hosts[2]).await, old_keys);
+    assert_eq!(node_id(&testbed.hosts[1]).await, absent);
+    pair.connects().await;
+}

@@ -1,0 +1,7 @@
+//! Hosts that are cloned, renumbered, reinstalled, behind NAT or evicted, and agents that panic.
+
+mod addresses;
+mod disks;
+mod eviction;
+mod fixture;
+mod panics;
