@@ -47,7 +47,17 @@ async fn a_cluster_can_encrypt_every_network_that_nobody_wants_plain() {
     let too_large = NetworkCreate { mtu: Some(1400), ..with_subnets("large", &["10.70.0.0/24"]) };
     let refused = one.client.create_network(&too_large).await.expect_err("it does not fit");
     assert!(refused.to_string().contains("VXLAN and WireGuard"), "{refused}");
-    let devices = one.kernel().await.observed.namespaces.into_values();
-    let mut devices = devices.flat_map(|there| there.vxlans.into_values());
-    assert!(devices.all(|vxlan| vxlan.shape.origin == Origin::Wireguard));
+    // Whether or not this kernel has WireGuard, only `but-this` may get an unencrypted tunnel.
+    let sandbox = testbed.sandbox("web");
+    let attached = one.weft(&["attach", "all", "--netns", sandbox.text(), "--name", "web"]);
+    if attached.code != 0 {
+        attached.fails(1, "this kernel has no WireGuard");
+    }
+    let _plain = testbed.attach(0, "but-this", "db").await;
+    let namespaces = one.kernel().await.observed.namespaces.into_values();
+    let (encrypted, unencrypted): (Vec<_>, Vec<_>) = namespaces
+        .flat_map(|namespace| namespace.vxlans.into_values())
+        .partition(|vxlan| vxlan.shape.origin == Origin::Wireguard);
+    assert_eq!(unencrypted.len(), 1, "{unencrypted:?}");
+    assert_eq!(encrypted.len(), usize::from(attached.code == 0), "{encrypted:?}");
 }

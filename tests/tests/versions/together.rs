@@ -1,6 +1,6 @@
 //! Two versions in one cluster: it is upgraded host by host under traffic, and taken back.
 //!
-//! `WEFT_BEFORE` names the program of the other version, as `.ci/long` builds it. Without it both
+//! `WEFT_BEFORE` names the program of a released version, as CI builds it. Without it both
 //! are today's: that is a rolling restart, and keeps this test itself right.
 
 use std::net::IpAddr;
@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use ipnetwork::IpNetwork;
 use serde_json::Value;
+use weft_overlay::netlink::wireguard;
 use weft_overlay::op::Origin;
 use weft_tests::testbed::{Host, Sandbox, Testbed, Underlay, eventually, weft_binary};
 
@@ -173,13 +174,14 @@ async fn hosts_are_upgraded_one_by_one_and_taken_back_and_no_packet_is_lost() {
     replace(&mut testbed, &before, "back", &ends).await;
 }
 
-/// Tells whether all tunnel devices of this host are those of encrypted networks.
-async fn sends_nothing_plain(host: &Host) -> bool {
+/// Counts the host's VXLAN devices that bypass WireGuard.
+async fn unencrypted_tunnels(host: &Host) -> usize {
     let observed = host.kernel().await.observed;
-    let mut devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
-    devices.all(|vxlan| vxlan.shape.origin == Origin::Wireguard)
+    let devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
+    devices.filter(|vxlan| vxlan.shape.origin != Origin::Wireguard).count()
 }
 
+/// Release 0.1.0 lacks the driver. Later releases encrypt, or refuse on a kernel without WireGuard.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_release_that_cannot_encrypt_never_builds_an_encrypted_network() {
     let other = std::env::var_os("WEFT_BEFORE").map(PathBuf::from);
@@ -200,20 +202,29 @@ async fn a_release_that_cannot_encrypt_never_builds_an_encrypted_network() {
     let sandbox = testbed.sandbox("web");
     let attach = ["attach", "secret", "--netns", sandbox.text(), "--name", "web"];
     let attached = testbed.hosts[old].weft(&attach);
-    if other.is_some() {
+    let is_first_release = testbed.hosts[old].weft(&["--version"]).line().contains(" 0.1.0");
+    if is_first_release {
         attached.refuses(&["driver `overlay-encrypted` is not on this node"]);
+    } else if wireguard::try_out(&testbed.hosts[old].namespace, 0).await.is_ok() {
+        attached.done();
+    } else {
+        attached.refuses(&["this kernel has no WireGuard"]);
     }
-    assert!(sends_nothing_plain(&testbed.hosts[old]).await);
+    assert_eq!(unencrypted_tunnels(&testbed.hosts[old]).await, 0);
     // What it made with an option that it did not know is plain, and stays what it is.
     let plain = ["network", "create", "plain"];
     let option = ["--opt", "encrypted=true"];
-    let options = if other.is_some() { &option[..] } else { &[] };
+    let options = if is_first_release { &option[..] } else { &[] };
     testbed.hosts[old].weft(&[&plain[..], options].concat()).done();
     knows(&testbed.hosts[0], "plain").await;
     testbed.hosts[0].weft(&["network", "create", "plain", "--encrypted"]).fails(1, "plain");
     let network = ask(&testbed.hosts[0], &["network", "inspect", "plain"]);
     assert_eq!(network["type"], "overlay");
-    if other.is_some() {
+    // Control: the count above does see an unencrypted tunnel of that release.
+    let control = testbed.sandbox("db");
+    testbed.hosts[old].weft(&["attach", "plain", "--netns", control.text(), "--name", "db"]).done();
+    assert_eq!(unencrypted_tunnels(&testbed.hosts[old]).await, 1);
+    if is_first_release {
         testbed.hosts[0].finds("network plain", "is not encrypted").await;
         for option in ["--multicast", "--floating"] {
             testbed.hosts[0]
