@@ -41,6 +41,8 @@ pub(super) struct Balancer {
     /// Why the sandbox does not have what it should.
     fault: Option<String>,
     look_at: Instant,
+    /// The first look after this time also renews conntrack entries.
+    renew_at: Instant,
 }
 
 impl Balancer {
@@ -53,6 +55,7 @@ impl Balancer {
             is_clear: false,
             fault: None,
             look_at: Instant::now() + LOOK_EVERY,
+            renew_at: Instant::now(),
         }
     }
 
@@ -94,6 +97,7 @@ impl Balancer {
     }
 
     async fn end_waiting(&mut self) -> Result<(), NetlinkError> {
+        self.renew_at = Instant::now();
         match &mut self.services {
             Some(services) => services.end_waiting().await,
             None => Ok(()),
@@ -105,6 +109,9 @@ impl Balancer {
         if let Some(services) = &mut self.services
             && !services.are_gone().await?
         {
+            if self.renew_at <= Instant::now() {
+                self.renew_at = Instant::now() + services.renew_connections().await?;
+            }
             return Ok(());
         }
         self.services = None;

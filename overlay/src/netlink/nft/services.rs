@@ -9,13 +9,17 @@
 //!     ip daddr vmap @services
 //!   }
 //!   chain forwarded { the same, at the hook prerouting }
+//!   chain conntrack { ct status dnat }     # never evaluated
 //! }                                        # the same in a table ip6
 //! ```
 //! The kernel needs nobody for it, so a table stays as it is when its writer ends. The next writer
 //! begins with one of its own, so nothing rests on what an earlier one left.
 
+mod timeouts;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use super::connections::Connections;
 use super::expression::Expressions;
@@ -31,6 +35,8 @@ const SERVICES: &str = "services";
 const OUTPUT: &str = "output";
 /// And those that the sandbox passes on for others, as the end of a VPN does.
 const FORWARDED: &str = "forwarded";
+/// Holds a rule that keeps conntrack enabled.
+const CONNTRACK: &str = "conntrack";
 /// Before the rules that engines have for their own server of names.
 const BEFORE_ENGINES: i32 = -110;
 /// Who may stand behind one virtual address. Those beyond get no connections by it.
@@ -43,6 +49,7 @@ pub type Behind = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
 #[derive(Debug)]
 pub struct Services {
     firewall: Firewall,
+    namespace: Namespace,
     written: Option<Behind>,
     /// Virtual addresses whose connections may wait for somebody who is not there.
     moved: Vec<(Family, BTreeSet<IpAddr>)>,
@@ -54,7 +61,12 @@ impl Services {
     /// # Errors
     /// The namespace cannot be entered.
     pub async fn open(namespace: &Namespace) -> Result<Self, NetlinkError> {
-        Ok(Self { firewall: Firewall::open(namespace).await?, written: None, moved: Vec::new() })
+        Ok(Self {
+            firewall: Firewall::open(namespace).await?,
+            namespace: namespace.try_clone()?,
+            written: None,
+            moved: Vec::new(),
+        })
     }
 
     /// Tells whether virtual addresses stand here, by whomever.
@@ -98,6 +110,10 @@ impl Services {
         if self.written.as_ref() == Some(behind) {
             return Ok(());
         }
+        if self.written.is_none() {
+            // Services work without it. `renew_connections` tries again and reports a failure.
+            let _ = timeouts::configure(&self.namespace);
+        }
         for family in [Family::Ip, Family::Ip6] {
             let of = of_family(behind, family);
             let before = self.written.as_ref().map(|written| of_family(written, family));
@@ -131,6 +147,17 @@ impl Services {
         }
         self.written = Some(behind.clone());
         Ok(())
+    }
+
+    /// Keeps conntrack from expiring TCP connections that are still open. Call it after
+    /// [`Self::serve`], and again after the returned time.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub async fn renew_connections(&mut self) -> Result<Duration, NetlinkError> {
+        let idle_seconds = timeouts::configure(&self.namespace)?;
+        let backends = self.written.clone().unwrap_or_default();
+        timeouts::renew(&mut self.firewall, &self.namespace, &backends, idle_seconds).await
     }
 
     /// Whether connections may wait for somebody who does not stand behind their address, as he
@@ -183,10 +210,12 @@ fn changes(family: Family, before: Option<&Behind>, now: &Behind) -> Vec<Change>
     changes.collect()
 }
 
-/// What makes a table anew. Its chain stays also where there is nobody to lead to: with the last of
-/// such chains the kernel stops to track connections, and those that were led would hang.
+/// Recreates the table. Open connections need it even without backends: the kernel translates only
+/// while a NAT chain exists, and tracks connections only while some rule uses conntrack.
 fn replace(family: Family, behind: &Behind) -> Vec<Change> {
     let output = chain(family, OUTPUT);
+    let conntrack = chain(family, CONNTRACK);
+    let uses_conntrack = Expressions::default().redirected();
     let hook = |number| Hook { kind: "nat", number, priority: BEFORE_ENGINES };
     let mut changes = vec![
         // There may be none to delete.
@@ -194,6 +223,8 @@ fn replace(family: Family, behind: &Behind) -> Vec<Change> {
         rule::delete_table(family, TABLE),
         rule::add_table(family, TABLE),
         rule::add_chain(&output, hook(OUTPUT_HOOK)),
+        rule::add_called_chain(&conntrack),
+        rule::add_rule(&conntrack, Place::Tail, "weft keeps conntrack enabled", uses_conntrack),
     ];
     if behind.is_empty() {
         return changes;
