@@ -11,7 +11,7 @@ use weft_api::driver::Options;
 use crate::control::Answer;
 use crate::node::endpoints::WayOutBy;
 use crate::overlay_driver::options::asked::{self, Wish};
-use crate::overlay_driver::options::{INTERNAL, MTU, VXLAN_IDS};
+use crate::overlay_driver::options::{INTERNAL, MTU, VXLAN_IDS, bridge};
 use crate::text::nearest;
 
 /// Driver option: the cluster's network of this name. It comes after the pool was chosen, so it
@@ -25,6 +25,8 @@ pub(super) const CLUSTER_NETWORK: &str = "weft.network.id";
 const GENERIC: &str = "com.docker.network.generic";
 /// How labels begin that engines put beside the user's options.
 const LABELS: &str = "com.docker.";
+/// Prefix of `enable_ipv4` and `enable_ipv6`, which the engine itself acts on.
+const FAMILY_LABELS: &str = "com.docker.network.enable_ipv";
 /// Names that people look for the cluster's network by.
 const NETWORKS: [&str; 3] = [NETWORK, "name", "network-name"];
 
@@ -80,6 +82,7 @@ impl Settings {
             return Err(nameless(&format!("-o {NETWORK}=")));
         }
         for (key, value) in &self.others {
+            bridge::check(key, value)?;
             let wish = asked::encryption(key, value);
             let is_unclear = self.encrypted == Some(true) && wish == Wish::Unwanted;
             if is_unclear || wish == Wish::Unclear {
@@ -90,7 +93,7 @@ impl Settings {
             if let Some(right) = meant.or_else(|| asked::misspelt(key)) {
                 return Err(asked::no_such(key, right));
             }
-            if !asked::is_read(key) && !key.starts_with(LABELS) {
+            if !asked::is_read(key) && !key.starts_with(FAMILY_LABELS) {
                 tracing::warn!(key, "option is not one of Weft's; it changes nothing");
             }
         }

@@ -2,6 +2,7 @@
 //! one.
 
 pub(crate) mod asked;
+pub(crate) mod bridge;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

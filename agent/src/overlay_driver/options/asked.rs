@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use weft_api::Definition;
 use weft_api::control::{ControlError, NetworkCreate};
 
-use super::{INTERNAL, MTU, VXLAN_IDS};
+use super::{INTERNAL, MTU, VXLAN_IDS, bridge};
 use crate::control::Answer;
 use crate::text::nearest;
 
 /// How libnetwork's labels begin.
-const LABELS: &str = "com.docker.network.";
+pub(super) const LABELS: &str = "com.docker.network.";
 /// Names that people look for the driver's options by, and the right ones.
 const NAMES: [(&str, &str); 9] = [
     ("driver.mtu", MTU),
@@ -139,9 +139,10 @@ pub(crate) fn unclear(key: &str, value: &str) -> ControlError {
 /// Checks the options that a network of the overlay driver is made with.
 ///
 /// # Errors
-/// Invalid when one is probably a known one misspelt.
+/// Invalid when one is probably a known one misspelt, or an unsupported bridge option.
 pub(crate) fn check(options: &BTreeMap<String, String>) -> Answer<()> {
     for (key, value) in options {
+        bridge::check(key, value)?;
         let meant = misspelt(key);
         if meant.unwrap_or(key) == INTERNAL && !says_no(value) {
             return Err(ControlError::invalid(format!("`{key}` is not given as an option"))
@@ -175,7 +176,11 @@ pub(crate) fn no_such(key: &str, right: &str) -> ControlError {
         .with_hint(format!("did you mean `{right}`?"))
 }
 
-fn says_no(value: &str) -> bool {
+pub(super) fn says_yes(value: &str) -> bool {
+    YES.contains(&value.trim().to_ascii_lowercase().as_str())
+}
+
+pub(super) fn says_no(value: &str) -> bool {
     NO.contains(&value.trim().to_ascii_lowercase().as_str())
 }
 
