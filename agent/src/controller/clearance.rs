@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use weft_api::Definition;
 use weft_api::control::{ControlError, NetworkCreate, NetworkOverlap};
 use weft_overlay::netlink::watch::Changes;
+use weft_overlay::netlink::way_out::unreachable;
 use weft_overlay::netlink::{Connection, Namespace, NetlinkError, barred, spared};
 
 use super::Controller;
@@ -24,6 +25,15 @@ use crate::node::Node;
 const SETTLE: Duration = Duration::from_secs(1);
 /// How often it is looked which single addresses the host needs.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
+
+/// What the host's routing has to treat specially.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Exceptions {
+    /// Addresses of members and name servers within a subnet that Weft routes here.
+    spared: BTreeSet<IpAddr>,
+    /// Subnets of all encrypted networks, in use here or not.
+    encrypted: BTreeSet<IpNetwork>,
+}
 
 impl Controller {
     /// Refuses subnets of a new network that would stand in place of what a member has on its own
@@ -62,22 +72,20 @@ impl Controller {
         Ok(overlaps(definition.subnets.iter().map(|subnet| subnet.pool), &routes))
     }
 
-    /// The addresses that this host needs and that a network in use here has, too: other members',
-    /// and name servers'.
-    async fn needed(&self) -> Answer<BTreeSet<IpAddr>> {
-        let used = self.node(|node, _| {
-            let used = node.db().definitions().filter(|d| node.endpoints().in_use(d.id));
-            used.cloned().collect::<Vec<Definition>>()
+    /// There are none outside a cluster. Fails while the agent stops, so that the routes stay.
+    async fn routing_exceptions(&self) -> Answer<Exceptions> {
+        let read = self.core(|core, _| {
+            let node = &*core.node_mut()?;
+            let used = subnets(node, |network| node.endpoints().in_use(network.id));
+            Some((used, subnets(node, Definition::is_encrypted), members(node)))
         });
-        let used = used.await?;
-        if used.is_empty() {
-            return Ok(BTreeSet::new());
+        let (used, encrypted, members) = read.await?.unwrap_or_default();
+        if used.is_empty() && encrypted.is_empty() {
+            return Ok(Exceptions::default());
         }
-        let members = self.node(|node, _| members(node)).await?;
-        let servers = name_servers::read();
-        let pools = || used.iter().flat_map(|definition| &definition.subnets);
-        let is_taken = |ip: &IpAddr| pools().any(|subnet| subnet.pool.contains(*ip));
-        Ok(members.into_iter().chain(servers).filter(is_taken).collect())
+        let is_taken = |ip: &IpAddr| used.union(&encrypted).any(|subnet| subnet.contains(*ip));
+        let spared = members.into_iter().chain(name_servers::read()).filter(is_taken).collect();
+        Ok(Exceptions { spared, encrypted })
     }
 
     /// Follows what this host reaches without Weft, until `stop`: tells the cluster, and spares
@@ -87,16 +95,19 @@ impl Controller {
             .inspect_err(|error| tracing::warn!(%error, "changes of routes are not followed"))
             .ok();
         // Whatever an earlier agent spared is looked through first.
-        let mut spared: Option<BTreeSet<IpAddr>> = None;
+        let mut is_clean = false;
         let mut changed = true;
         loop {
             // First what would cut this host off: a change may be a pool that was routed just now.
             // Somebody may have flushed routes, so what is to be there is set each time.
-            let needed = self.needed().await.unwrap_or_default();
-            if !needed.is_empty() || spared.as_ref().is_none_or(|spared| !spared.is_empty()) {
-                match spare(&needed).await {
-                    Ok(()) => spared = Some(needed),
-                    Err(error) => tracing::warn!(%error, "addresses of hosts were not spared"),
+            let defined = self.defined.notified();
+            if let Ok(exceptions) = self.routing_exceptions().await {
+                let is_empty = exceptions == Exceptions::default();
+                if !(is_empty && is_clean) {
+                    let applied = apply(&exceptions).await.inspect_err(|error| {
+                        tracing::warn!(%error, "throw and unreachable routes were not set");
+                    });
+                    is_clean = is_empty && applied.is_ok();
                 }
             }
             if changed {
@@ -118,15 +129,22 @@ impl Controller {
             changed = tokio::select! {
                 () = stop.cancelled() => return,
                 () = change => true,
+                () = defined => false,
                 () = tokio::time::sleep(LOOK_EVERY) => false,
             };
         }
     }
 }
 
-async fn spare(addresses: &BTreeSet<IpAddr>) -> Result<(), NetlinkError> {
+async fn apply(exceptions: &Exceptions) -> Result<(), NetlinkError> {
     let mut connection = Connection::open(&Namespace::current()?).await?;
-    spared::set(&mut connection, addresses).await
+    spared::set(&mut connection, &exceptions.spared).await?;
+    unreachable::set(&mut connection, &exceptions.encrypted, &exceptions.spared).await
+}
+
+fn subnets(node: &Node, of: impl Fn(&Definition) -> bool) -> BTreeSet<IpNetwork> {
+    let networks = node.db().definitions().filter(|network| of(network));
+    networks.flat_map(|network| &network.subnets).map(|subnet| subnet.pool).collect()
 }
 
 /// Leads pools past routes of the host that lead nowhere.

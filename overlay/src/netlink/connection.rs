@@ -45,6 +45,7 @@ where
     driver: netlink_proto::Connection<T>,
     handle: netlink_proto::ConnectionHandle<T>,
     unsolicited: Pin<Box<dyn Stream<Item = (NetlinkMessage<T>, SocketAddr)> + Send>>,
+    port_id: u32,
 }
 
 /// A message and its flags beyond `NLM_F_REQUEST`.
@@ -100,7 +101,18 @@ where
         if room.is_err() {
             tracing::debug!(fd = socket.as_raw_fd(), "netlink buffers stay small");
         }
-        Ok(Self { driver, handle, unsolicited: Box::pin(unsolicited) })
+        let port_id = socket.bind_auto().map_err(failed)?.port_number();
+        Ok(Self { driver, handle, unsolicited: Box::pin(unsolicited), port_id })
+    }
+
+    /// The ID by which notifications name this socket as their cause.
+    pub(crate) const fn port_id(&self) -> u32 {
+        self.port_id
+    }
+
+    /// Takes the answers to those messages of the last exchange that expected none.
+    pub(crate) fn unexpected_answers(&mut self) -> impl Iterator<Item = NetlinkMessage<T>> {
+        std::iter::from_fn(|| Some(self.unsolicited.next().now_or_never()??.0))
     }
 
     /// Sends one request and waits until it is acknowledged; returns what came before that.

@@ -5,6 +5,8 @@
 //! table inet weft {
 //!   chain forward {                       # made once, the same for all networks
 //!     type filter hook forward priority filter; policy accept;
+//!     iifgroup OURS ct state invalid drop # it would leave without NAT
+//!     iifgroup OURS oifname "docker*" ct state new ct status & dnat == 0 drop
 //!     oifgroup OURS ct status dnat accept # to a published port, or by the operator's own rule
 //!     iifgroup OURS oifgroup OURS drop    # from one network to another
 //!     oifgroup OURS ct state established,related accept
@@ -13,11 +15,16 @@
 //!   chain marking {                      # the connections of endpoints, and what comes in of them
 //!     type filter hook prerouting priority mangle; policy accept;
 //!     iifgroup OURS ct mark set ct mark | BIT
-//!     iifgroup != OURS ct mark & BIT != 0 meta mark set mark | BIT
+//!     iifgroup OURS ct status snat ct status dnat meta mark set mark | MARK
+//!     iifgroup != OURS ct mark & BIT != 0 meta mark set mark | MARK
 //!   }
 //!   chain marking-own {                   # the same for this host's programs
 //!     type route hook output priority mangle; policy accept;
-//!     ct mark & BIT != 0 meta mark set mark | BIT
+//!     ct mark & BIT != 0 meta mark set mark | MARK
+//!   }
+//!   chain admitting {                     # after DNAT by others, and their changes of marks
+//!     type filter hook prerouting priority 200; policy accept;
+//!     mark & MARK == 0 ct status snat,dnat fib daddr oifname "weft-*" meta mark set mark | MARK
 //!   }
 //!   chain postrouting {                   # one rule a pool
 //!     type nat hook postrouting priority srcnat; policy accept;
@@ -25,8 +32,8 @@
 //!   }
 //! }
 //! ```
-//! By the mark answers find their endpoint also where the host's own routes lead its pool
-//! elsewhere: a rule of the host's routing looks for it (`way_out`).
+//! The host forwards a packet into a network only with MARK, and then also where its own routes
+//! cover the pool (`way_out::policy`).
 //!
 //! An accept in one table does not overrule a drop in another, so where a FORWARD chain of the
 //! tables `ip filter` and `ip6 filter` drops by policy (Docker's, ufw's), accept rules for each of
@@ -38,9 +45,13 @@ mod connections;
 mod expression;
 pub mod firewalld;
 pub mod forward_policy;
+mod guard;
+mod half_closed;
 pub mod lookups;
 mod maps;
+mod matches;
 mod message;
+mod out_of_window;
 mod peers;
 mod published;
 mod rule;
@@ -51,13 +62,14 @@ use std::collections::BTreeSet;
 
 use expression::{Expressions, Is, Meta, Side, Verdict};
 use ipnetwork::IpNetwork;
-use message::Family;
+pub(crate) use message::find as find_attribute;
+use message::{Family, Verb};
 pub(crate) use rule::Firewall;
 use rule::{ChainId, Change, Hook, Place, Rule};
 
 use super::error::NetlinkError;
 use super::namespace::Namespace;
-use super::way_out::{GROUP, MARK};
+use super::way_out::{CONNECTION_MARK, GROUP, MARK};
 use crate::op::WayOut;
 
 /// Our table.
@@ -74,6 +86,10 @@ const OUTPUT_HOOK: u32 = 3;
 const POSTROUTING_HOOK: u32 = 4;
 /// Behind the lookup of connections, before changes of destinations.
 const MANGLE: i32 = -150;
+/// After DNAT and the usual filter chains.
+const BEFORE_ROUTING: i32 = 200;
+/// How the names of our links on the host begin (`names::host_link`).
+const LINK_PREFIX: &str = "weft-";
 
 fn ours(chain: &str) -> ChainId {
     ChainId { family: Family::Inet, table: TABLE.to_owned(), chain: chain.to_owned() }
@@ -110,31 +126,43 @@ impl Base {
     }
 }
 
-/// The chains that all ways out share.
-fn shared() -> [Base; 3] {
+/// The chains that all ways out share. Rules are compared by comment: a changed rule needs a new
+/// comment, or an upgrade keeps the old rule.
+fn shared() -> [Base; 4] {
     let from = |is| Expressions::default().group(Meta::InGroup, is, GROUP);
     let to = |rule: Expressions| rule.group(Meta::OutGroup, Is::Equal, GROUP);
     let new = Expressions::default;
-    let answers = |rule: Expressions| rule.of_marked_connection(MARK).mark_packet(MARK);
+    let answers = |rule: Expressions| rule.of_marked_connection(CONNECTION_MARK).mark_packet(MARK);
     let filter = |number, priority| Hook { kind: "filter", number, priority };
+    // Docker containers of other Weft networks have a second interface on `docker_gwbridge`.
+    let to_docker = from(Is::Equal).link_prefix(Meta::OutName, "docker").new_direct_connection();
     let forward = vec![
+        ("weft invalid", from(Is::Equal).invalid_connection().verdict(Verdict::Drop)),
+        ("weft to engine bridges", to_docker.verdict(Verdict::Drop)),
         ("weft published", to(new()).redirected().verdict(Verdict::Accept)),
         ("weft between networks", to(from(Is::Equal)).verdict(Verdict::Drop)),
         ("weft answers", to(new()).known_connection().verdict(Verdict::Accept)),
         ("weft unasked", to(new()).verdict(Verdict::Drop)),
     ];
     let marking = vec![
-        ("weft asked", from(Is::Equal).mark_connection(MARK)),
-        ("weft answered", answers(from(Is::Other))),
+        ("weft asked", from(Is::Equal).mark_connection(CONNECTION_MARK)),
+        ("weft mark hairpin", from(Is::Equal).hairpin_connection().mark_packet(MARK)),
+        ("weft mark replies", answers(from(Is::Other))),
     ];
+    let translated = new().without_mark_bit(MARK).translated_connection().routed_to(LINK_PREFIX);
     let own = Hook { kind: "route", number: OUTPUT_HOOK, priority: MANGLE };
     [
         Base { chain: ours("forward"), hook: filter(FORWARD_HOOK, 0), rules: forward },
         Base { chain: ours("marking"), hook: filter(PREROUTING_HOOK, MANGLE), rules: marking },
         Base {
+            chain: ours("admitting"),
+            hook: filter(PREROUTING_HOOK, BEFORE_ROUTING),
+            rules: vec![("weft mark translated", translated.mark_packet(MARK))],
+        },
+        Base {
             chain: ours("marking-own"),
             hook: own,
-            rules: vec![("weft answered", answers(new()))],
+            rules: vec![("weft mark replies", answers(new()))],
         },
     ]
 }
@@ -158,46 +186,69 @@ pub enum Handled {
 }
 
 impl Firewall {
-    /// Makes what a way out needs; what is there is kept.
-    pub(crate) async fn ensure(&mut self, way: &WayOut) -> Result<(), NetlinkError> {
-        let postrouting = ours("postrouting");
-        let mut changes = vec![
-            rule::add_table(Family::Inet, TABLE),
-            rule::add_chain(
-                &postrouting,
-                Hook { kind: "nat", number: POSTROUTING_HOOK, priority: 100 },
-            ),
-        ];
+    /// Adds the rules that these ways out lack. Returns the pools that were not masqueraded.
+    pub(crate) async fn ensure(
+        &mut self,
+        ways: &[&WayOut],
+    ) -> Result<Vec<IpNetwork>, NetlinkError> {
+        let mut changes = Vec::new();
         for base in shared() {
             changes.extend(self.completed(base).await?);
         }
+        let is_new = !changes.is_empty();
+        let postrouting = ours("postrouting");
         let present = self.comments(&postrouting).await?;
-        for pool in &way.pools {
-            let comment = masquerade_comment(&way.host_link, *pool);
-            if !present.contains(&comment) {
-                let expressions = masquerade(*pool);
-                changes.push(rule::add_rule(&postrouting, Place::Tail, &comment, expressions));
+        if present.is_empty() {
+            let hook = Hook { kind: "nat", number: POSTROUTING_HOOK, priority: 100 };
+            changes.push(rule::add_chain(&postrouting, hook));
+        }
+        let mut added = Vec::new();
+        for way in ways {
+            for pool in &way.pools {
+                let comment = masquerade_comment(&way.host_link, *pool);
+                if !present.contains(&comment) {
+                    let expressions = masquerade(*pool);
+                    changes.push(rule::add_rule(&postrouting, Place::Tail, &comment, expressions));
+                    added.push(*pool);
+                }
             }
         }
         for chain in self.dropping().await?.into_iter().filter_map(|(_, passage)| passage) {
             let present = self.comments(&chain).await?;
-            for meta in [Meta::InName, Meta::OutName] {
-                let comment = accept_comment(&way.host_link, meta);
-                if !present.contains(&comment) {
-                    let accept = Expressions::default().link(meta, &way.host_link).counter();
-                    let accept = accept.verdict(Verdict::Accept);
-                    changes.push(rule::add_rule(&chain, Place::Head, &comment, accept));
-                }
+            for way in ways {
+                changes.extend(missing_accepts(&chain, &present, &way.host_link));
             }
         }
-        self.transact(|| format!("set nftables rules for `{}`", way.host_link), changes).await
+        self.transact_all("set nftables rules for egress", changes).await?;
+        if is_new {
+            self.keep_half_closed().await;
+        }
+        Ok(added)
+    }
+
+    /// Applies changes in order, in transactions of bounded size.
+    async fn transact_all(
+        &mut self,
+        doing: &str,
+        changes: Vec<Change>,
+    ) -> Result<(), NetlinkError> {
+        /// At less than 700 octets each they fit a socket's default send buffer.
+        const CHANGES_MAX: usize = 128;
+        let mut changes = changes.into_iter().peekable();
+        while changes.peek().is_some() {
+            let some = changes.by_ref().take(CHANGES_MAX).collect();
+            self.transact(|| doing.to_owned(), some).await?;
+        }
+        Ok(())
     }
 
     /// What makes a chain whole; its rules are replaced where one is missing.
     async fn completed(&mut self, base: Base) -> Result<Vec<Change>, NetlinkError> {
-        let mut changes = vec![rule::add_chain(&base.chain, base.hook)];
+        let mut changes = Vec::new();
         let present = self.rules(&base.chain).await?;
         if !base.is_whole(&present) {
+            changes.push(rule::add_table(Family::Inet, TABLE));
+            changes.push(rule::add_chain(&base.chain, base.hook));
             changes.extend(present.iter().map(rule::delete_rule));
             changes.extend(base.rules.into_iter().map(|(comment, expressions)| {
                 rule::add_rule(&base.chain, Place::Tail, comment, expressions)
@@ -298,6 +349,36 @@ impl Firewall {
 
     async fn comments(&mut self, chain: &ChainId) -> Result<BTreeSet<String>, NetlinkError> {
         Ok(self.rules(chain).await?.into_iter().filter_map(|rule| rule.comment).collect())
+    }
+}
+
+/// The accept rules for a link that a chain with these comments lacks.
+fn missing_accepts(chain: &ChainId, present: &BTreeSet<String>, link: &str) -> Vec<Change> {
+    let missing = [Meta::InName, Meta::OutName].into_iter().filter_map(|meta| {
+        let comment = accept_comment(link, meta);
+        let accept = Expressions::default().link(meta, link).counter().verdict(Verdict::Accept);
+        (!present.contains(&comment)).then(|| rule::add_rule(chain, Place::Head, &comment, accept))
+    });
+    missing.collect()
+}
+
+/// Whether an nftables notification is about our rules, or a chain that may need them.
+pub(crate) fn affects_our_rules(kind: u16, body: &[u8]) -> bool {
+    let attributes = body.get(message::HEADER_LEN..).unwrap_or_default();
+    let has = |attribute, names: &[&str]| {
+        let value = find_attribute(attributes, attribute).and_then(|v| v.strip_suffix(b"\0"));
+        names.iter().any(|name| value == Some(name.as_bytes()))
+    };
+    let is = |verb: Verb| verb.kind() == kind;
+    let in_our_table = has(1, &[TABLE, guard::TABLE]);
+    if is(Verb::NewChain) {
+        has(3, &[FORWARD, DOCKER_USER])
+    } else if is(Verb::DelRule) {
+        let comment = find_attribute(attributes, 7).and_then(rule::comment);
+        let is_ours = comment.is_some_and(|comment| comment.starts_with("weft "));
+        in_our_table || is_ours && has(2, &[FORWARD, DOCKER_USER])
+    } else {
+        in_our_table
     }
 }
 

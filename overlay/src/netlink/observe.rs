@@ -14,8 +14,8 @@ use super::namespace::Namespace;
 use super::nft::{Firewall, Standing};
 use super::qdisc::{self, Disciplines};
 use super::route::{Entry, MAIN};
-use super::rule::Lookup;
-use super::way_out::{GROUP, TABLE, rules};
+use super::rule::Policy;
+use super::way_out::{GROUP, TABLE, TABLES, policy, pool_routes};
 use super::{address, fdb, link, neigh, route, rule, shortcut, sysctl, vxlan};
 use crate::names;
 use crate::observed::{ObservedNamespace, ObservedPort, ObservedVxlan};
@@ -28,8 +28,8 @@ pub(crate) struct ObservedHost {
     links: Vec<Link>,
     /// Far ends that wait to be taken, by name.
     pub(crate) handed: BTreeSet<String>,
-    /// Those for which rules are left, though the link may be gone.
-    masqueraded: BTreeSet<String>,
+    /// Links and pools that have rules, though the link may be gone.
+    masqueraded: BTreeSet<(String, IpNetwork)>,
     routes: Vec<Entry>,
     ruled: BTreeSet<IpNetwork>,
     standing: Standing,
@@ -46,17 +46,17 @@ pub(crate) async fn host(
     let mut links = link::list(connection).await?;
     let handed = links.iter().filter(|link| is_handed(link)).map(|l| l.name.clone()).collect();
     links.retain(|link| link.kind == "veth" && link.group == GROUP);
-    let pools = firewall.masqueraded().await?;
-    let settings: Vec<_> = pools.iter().flat_map(|(link, pool)| settings(link, *pool)).collect();
-    let masqueraded = pools.into_iter().map(|(link, _)| link).collect();
+    let masqueraded = firewall.masqueraded().await?;
+    let settings: Vec<_> =
+        masqueraded.iter().flat_map(|(link, pool)| settings(link, *pool)).collect();
     if links.is_empty() {
         return Ok(ObservedHost { handed, masqueraded, ..ObservedHost::default() });
     }
     let mut routes = route::list(connection).await?;
-    routes.retain(|entry| entry.table == TABLE);
-    let present: BTreeSet<Lookup> = rule::lookups(connection).await?.into_iter().collect();
-    let pools = routes.iter().map(|entry| entry.route.to);
-    let ruled = pools.filter(|pool| rules(*pool).iter().all(|rule| present.contains(rule)));
+    routes.retain(|entry| TABLES.contains(&entry.table));
+    let present: BTreeSet<Policy> = rule::policies(connection).await?.into_iter().collect();
+    let pools = routes.iter().filter(|entry| entry.table == TABLE).map(|entry| entry.route.to);
+    let ruled = pools.filter(|pool| policy::is_complete(&present, *pool));
     let ruled = ruled.collect();
     let standing = firewall.standing().await?;
     let forwards = sysctl::hold(namespace, &settings)?;
@@ -82,18 +82,23 @@ impl ObservedHost {
     /// Names of host ends, of those too of which only rules are left.
     pub(crate) fn names(&self) -> BTreeSet<String> {
         let there = self.links.iter().map(|link| link.name.clone());
-        there.chain(self.masqueraded.iter().cloned()).collect()
+        there.chain(self.masqueraded.iter().map(|(link, _)| link.clone())).collect()
     }
 
-    /// The host's side of a way out is whole: up, each pool routed, ruled and masqueraded.
-    fn serves(&self, inner: &Link) -> bool {
-        let Some(outer) = self.links.iter().find(|outer| are_pair(outer, inner)) else {
-            return false;
-        };
-        let of_link = self.routes.iter().filter(|entry| entry.link == outer.index);
-        let pools: BTreeSet<IpNetwork> = of_link.map(|entry| entry.route.to).collect();
+    /// The pools of a way out whose host side is whole: up, each pool routed and masqueraded.
+    fn served_pools(&self, inner: &Link) -> Option<BTreeSet<IpNetwork>> {
+        let outer = self.links.iter().find(|outer| are_pair(outer, inner))?;
+        let routes: Vec<_> = self.routes.iter().filter(|entry| entry.link == outer.index).collect();
+        let masqueraded = self.masqueraded.iter().filter(|(link, _)| *link == outer.name);
+        let mut pools: BTreeSet<IpNetwork> = masqueraded.map(|(_, pool)| *pool).collect();
+        pools.extend(routes.iter().map(|entry| entry.route.to));
+        let mut wanted = pools.iter().flat_map(|pool| pool_routes(*pool, outer.index));
+        let routed = wanted.all(|wanted| {
+            routes.iter().any(|there| there.table == wanted.table && there.route == wanted.route)
+        });
         let whole = self.forwards && outer.up && outer.mtu == inner.mtu && !pools.is_empty();
-        whole && pools.is_subset(&self.ruled) && self.standing.serves(&outer.name, &pools)
+        let ruled = pools.is_subset(&self.ruled) && self.standing.serves(&outer.name, &pools);
+        (whole && routed && ruled).then_some(pools)
     }
 }
 
@@ -202,14 +207,14 @@ async fn way_out_is_whole(
     addresses: &BTreeSet<(u32, IpNetwork)>,
     host: &ObservedHost,
 ) -> Result<bool, NetlinkError> {
-    if !link.carrier || !host.serves(link) {
-        return Ok(false);
-    }
+    let Some(pools) = host.served_pools(link).filter(|_| link.carrier) else { return Ok(false) };
     let routes = route::list(connection).await?;
     let leads_out = |entry: &Entry| {
         entry.link == link.index && entry.table == MAIN && entry.route.to.prefix() == 0
     };
     let addressed = addresses.iter().any(|(index, _)| *index == link.index);
-    let v6_only = routes.iter().filter(|e| leads_out(e)).all(|e| e.route.to.is_ipv6());
-    Ok(routes.iter().any(leads_out) && (addressed || v6_only))
+    Ok(pools.iter().all(|pool| {
+        let is_default = |e: &Entry| leads_out(e) && e.route.to.is_ipv6() == pool.is_ipv6();
+        routes.iter().any(is_default) && (addressed || pool.is_ipv6())
+    }))
 }

@@ -1,6 +1,6 @@
 //! Routes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
@@ -15,6 +15,7 @@ use nix::errno::Errno;
 use super::address::family;
 use super::connection::Connection;
 use super::error::{NetlinkError, Tolerate};
+use super::way_out;
 use crate::op::Route;
 
 /// How the kernel says that no route leads somewhere.
@@ -53,12 +54,17 @@ fn address(ip: IpAddr) -> RouteAddress {
     }
 }
 
+/// systemd-networkd deletes routes that it did not create, unless their protocol is `kernel`.
+fn protocol(table: u32) -> RouteProtocol {
+    if way_out::TABLES.contains(&table) { RouteProtocol::Kernel } else { RouteProtocol::Static }
+}
+
 pub(crate) fn message(entry: &Entry) -> RouteMessage {
     let mut message = RouteMessage::default();
     let to = entry.route.to;
     message.header.address_family = family(to.ip());
     message.header.destination_prefix_length = to.prefix();
-    message.header.protocol = RouteProtocol::Static;
+    message.header.protocol = protocol(entry.table);
     message.header.kind = RouteType::Unicast;
     message.header.scope = match entry.route.via {
         None if to.is_ipv4() => RouteScope::Link,
@@ -106,24 +112,36 @@ pub async fn remove(connection: &mut Connection, entry: &Entry) -> Result<(), Ne
     removed.tolerate(&[Errno::ESRCH, Errno::ENODEV])
 }
 
-/// A route that ends the search in its table: `throw TO table TABLE`.
-pub(crate) fn throw(to: IpNetwork, table: u32) -> RouteMessage {
-    let mut message = RouteMessage::default();
-    message.header.address_family = family(to.ip());
-    message.header.destination_prefix_length = to.prefix();
-    message.header.protocol = RouteProtocol::Static;
-    message.header.kind = RouteType::Throw;
-    message.attributes.push(RouteAttribute::Destination(address(to.network())));
-    message.attributes.push(RouteAttribute::Table(table));
-    message
-}
-
-/// Reads the destinations that end the search in a table: `ip route show type throw table TABLE`.
-pub(crate) async fn thrown(
+/// Gives one of our tables exactly these routes of a type that has no next hop:
+/// `ip route replace TYPE TO table TABLE`.
+pub(crate) async fn set_all(
     connection: &mut Connection,
     table: u32,
-) -> Result<BTreeSet<IpNetwork>, NetlinkError> {
-    destinations(connection, table, &[RouteType::Throw]).await
+    kind: RouteType,
+    wanted: &BTreeSet<IpNetwork>,
+) -> Result<(), NetlinkError> {
+    let message = |to: &IpNetwork, protocol| {
+        let mut message = RouteMessage::default();
+        message.header.address_family = family(to.ip());
+        message.header.destination_prefix_length = to.prefix();
+        message.header.protocol = protocol;
+        message.header.kind = kind;
+        message.attributes.push(RouteAttribute::Destination(address(to.network())));
+        message.attributes.push(RouteAttribute::Table(table));
+        message
+    };
+    let present = destinations(connection, table, &[kind]).await?;
+    for to in wanted.iter().filter(|to| present.get(to) != Some(&protocol(table))) {
+        let request = RouteNetlinkMessage::NewRoute(message(to, protocol(table)));
+        let doing = || format!("set the route to {to} in table {table}");
+        connection.change(doing, (request, NLM_F_CREATE | NLM_F_REPLACE)).await?;
+    }
+    for (to, protocol) in present.iter().filter(|(to, _)| !wanted.contains(to)) {
+        let request = RouteNetlinkMessage::DelRoute(message(to, *protocol));
+        let doing = || format!("remove the route to {to} from table {table}");
+        connection.change(doing, (request, 0)).await.tolerate(&[Errno::ESRCH])?;
+    }
+    Ok(())
 }
 
 /// Reads the destinations for which a table says that nothing leads there.
@@ -132,14 +150,14 @@ pub(crate) async fn barring(
     table: u32,
 ) -> Result<BTreeSet<IpNetwork>, NetlinkError> {
     let kinds = [RouteType::BlackHole, RouteType::Unreachable, RouteType::Prohibit];
-    destinations(connection, table, &kinds).await
+    Ok(destinations(connection, table, &kinds).await?.into_keys().collect())
 }
 
 async fn destinations(
     connection: &mut Connection,
     table: u32,
     kinds: &[RouteType],
-) -> Result<BTreeSet<IpNetwork>, NetlinkError> {
+) -> Result<BTreeMap<IpNetwork, RouteProtocol>, NetlinkError> {
     let destination = |message: RouteNetlinkMessage| {
         let RouteNetlinkMessage::NewRoute(RouteMessage { header, attributes, .. }) = message else {
             return None;
@@ -151,7 +169,8 @@ async fn destinations(
             _ => None,
         });
         let to = to.or_else(|| unspecified(header.address_family))?;
-        IpNetwork::new(to, header.destination_prefix_length).ok().filter(|_| counts)
+        let to = IpNetwork::new(to, header.destination_prefix_length).ok()?;
+        counts.then_some((to, header.protocol))
     };
     Ok(dump(connection).await?.into_iter().filter_map(destination).collect())
 }

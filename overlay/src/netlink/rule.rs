@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_route::route::RouteProtocol;
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::errno::Errno;
@@ -50,7 +51,30 @@ impl From<&Rule> for Lookup {
     }
 }
 
-fn message(rule: &Lookup) -> RuleMessage {
+/// A rule with the attributes that only this crate sets.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Policy {
+    pub(crate) lookup: Lookup,
+    /// `iif NAME`; `lo` selects locally generated packets.
+    pub(crate) input: Option<String>,
+    /// `suppress_ifgroup NUMBER`.
+    pub(crate) suppress_group: Option<u32>,
+    /// `protocol kernel`: systemd-networkd deletes all other rules that it did not create.
+    pub(crate) is_protected: bool,
+}
+
+impl Policy {
+    pub(crate) const fn new(lookup: Lookup) -> Self {
+        Self { lookup, input: None, suppress_group: None, is_protected: true }
+    }
+
+    fn unprotected(lookup: &Lookup) -> Self {
+        Self { is_protected: false, ..Self::new(lookup.clone()) }
+    }
+}
+
+fn message(policy: &Policy) -> RuleMessage {
+    let rule = &policy.lookup;
     let mut message = RuleMessage::default();
     message.header.family = family(rule.to.ip());
     message.header.dst_len = rule.to.prefix();
@@ -65,6 +89,11 @@ fn message(rule: &Lookup) -> RuleMessage {
     }
     if let Some(length) = rule.suppress {
         message.attributes.push(RuleAttribute::SuppressPrefixLen(length.into()));
+    }
+    message.attributes.extend(policy.input.clone().map(RuleAttribute::Iifname));
+    message.attributes.extend(policy.suppress_group.map(RuleAttribute::SuppressIfGroup));
+    if policy.is_protected {
+        message.attributes.push(RuleAttribute::Protocol(RouteProtocol::Kernel));
     }
     message
 }
@@ -82,8 +111,15 @@ pub async fn ensure(connection: &mut Connection, rule: &Rule) -> Result<(), Netl
 /// # Errors
 /// When the kernel refuses.
 pub async fn ensure_lookup(connection: &mut Connection, rule: &Lookup) -> Result<(), NetlinkError> {
+    ensure_policy(connection, &Policy::unprotected(rule)).await
+}
+
+pub(crate) async fn ensure_policy(
+    connection: &mut Connection,
+    rule: &Policy,
+) -> Result<(), NetlinkError> {
     let request = RouteNetlinkMessage::NewRule(message(rule));
-    let doing = || format!("add the rule for {}", rule.to);
+    let doing = || format!("add the rule for {}", rule.lookup.to);
     let added = connection.change(doing, (request, NLM_F_CREATE | NLM_F_EXCL)).await;
     added.tolerate(&[Errno::EEXIST])
 }
@@ -101,8 +137,16 @@ pub async fn remove(connection: &mut Connection, rule: &Rule) -> Result<(), Netl
 /// # Errors
 /// When the kernel refuses.
 pub async fn remove_lookup(connection: &mut Connection, rule: &Lookup) -> Result<(), NetlinkError> {
+    remove_policy(connection, &Policy::unprotected(rule)).await
+}
+
+pub(crate) async fn remove_policy(
+    connection: &mut Connection,
+    rule: &Policy,
+) -> Result<(), NetlinkError> {
     let request = RouteNetlinkMessage::DelRule(message(rule));
-    let removed = connection.change(|| format!("remove the rule for {}", rule.to), (request, 0));
+    let removed =
+        connection.change(|| format!("remove the rule for {}", rule.lookup.to), (request, 0));
     removed.await.tolerate(&[Errno::ENOENT])
 }
 
@@ -121,6 +165,10 @@ pub async fn list(connection: &mut Connection, table: u32) -> Result<Vec<Rule>, 
 /// # Errors
 /// When the kernel refuses.
 pub async fn lookups(connection: &mut Connection) -> Result<Vec<Lookup>, NetlinkError> {
+    Ok(policies(connection).await?.into_iter().map(|rule| rule.lookup).collect())
+}
+
+pub(crate) async fn policies(connection: &mut Connection) -> Result<Vec<Policy>, NetlinkError> {
     let request = RouteNetlinkMessage::GetRule(RuleMessage::default());
     let found = connection.dump(|| "list rules".to_owned(), request).await?;
     Ok(found.iter().filter_map(decode).collect())
@@ -134,7 +182,7 @@ pub(crate) async fn has_others(connection: &mut Connection) -> Result<bool, Netl
     Ok(!lookups(connection).await?.iter().all(is_known))
 }
 
-fn decode(message: &RouteNetlinkMessage) -> Option<Lookup> {
+fn decode(message: &RouteNetlinkMessage) -> Option<Policy> {
     let RouteNetlinkMessage::NewRule(message) = message else { return None };
     let mut to = match message.header.family {
         AddressFamily::Inet => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -143,6 +191,7 @@ fn decode(message: &RouteNetlinkMessage) -> Option<Lookup> {
     };
     let (mut table, mut priority) = (u32::from(message.header.table), 0);
     let (mut mark, mut suppress) = (None, None);
+    let (mut input, mut suppress_group, mut is_protected) = (None, None, false);
     for attribute in &message.attributes {
         match attribute {
             RuleAttribute::Destination(ip) => to = *ip,
@@ -151,9 +200,15 @@ fn decode(message: &RouteNetlinkMessage) -> Option<Lookup> {
             RuleAttribute::FwMark(bits) if *bits > 0 => mark = Some(*bits),
             // All bits set stand for none that is suppressed.
             RuleAttribute::SuppressPrefixLen(length) => suppress = u8::try_from(*length).ok(),
+            RuleAttribute::SuppressIfGroup(group) if *group != u32::MAX => {
+                suppress_group = Some(*group)
+            }
+            RuleAttribute::Iifname(name) => input = Some(name.clone()),
+            RuleAttribute::Protocol(RouteProtocol::Kernel) => is_protected = true,
             _ => {}
         }
     }
     let to = IpNetwork::new(to, message.header.dst_len).ok()?;
-    Some(Lookup { to, table, priority, mark, suppress })
+    let lookup = Lookup { to, table, priority, mark, suppress };
+    Some(Policy { lookup, input, suppress_group, is_protected })
 }

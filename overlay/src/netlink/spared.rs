@@ -5,16 +5,14 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
-use netlink_packet_route::RouteNetlinkMessage;
-use nix::errno::Errno;
+use netlink_packet_route::route::RouteType;
 
 use super::connection::Connection;
-use super::error::{NetlinkError, Tolerate};
+use super::error::NetlinkError;
 use super::route;
-use super::way_out::TABLE;
+use super::way_out::{DISCARD_TABLE, TABLE};
 
-/// Makes these addresses, and no others, pass our table over: `ip route add throw ADDRESS table
+/// Makes these addresses, and no others, pass our tables over: `ip route add throw ADDRESS table
 /// TABLE`. The host goes on looking in its own tables for them.
 ///
 /// # Errors
@@ -24,16 +22,8 @@ pub async fn set(
     addresses: &BTreeSet<IpAddr>,
 ) -> Result<(), NetlinkError> {
     let wanted: BTreeSet<IpNetwork> = addresses.iter().copied().map(IpNetwork::from).collect();
-    let present = route::thrown(connection, TABLE).await?;
-    for address in wanted.difference(&present) {
-        let request = RouteNetlinkMessage::NewRoute(route::throw(*address, TABLE));
-        let doing = || format!("spare {}", address.ip());
-        connection.change(doing, (request, NLM_F_CREATE | NLM_F_REPLACE)).await?;
-    }
-    for address in present.difference(&wanted) {
-        let request = RouteNetlinkMessage::DelRoute(route::throw(*address, TABLE));
-        let doing = || format!("spare {} no more", address.ip());
-        connection.change(doing, (request, 0)).await.tolerate(&[Errno::ESRCH])?;
+    for table in [TABLE, DISCARD_TABLE] {
+        route::set_all(connection, table, RouteType::Throw, &wanted).await?;
     }
     Ok(())
 }

@@ -81,7 +81,8 @@ pub async fn reach(connection: &mut Connection) -> Result<Reach, NetlinkError> {
 pub async fn prefixes(connection: &mut Connection) -> Result<BTreeSet<IpNetwork>, NetlinkError> {
     let mut prefixes: BTreeSet<IpNetwork> = addresses(connection).await?;
     let routes = route::list(connection).await?.into_iter();
-    prefixes.extend(routes.filter(|entry| entry.table != way_out::TABLE).map(|e| e.route.to));
+    prefixes
+        .extend(routes.filter(|entry| !way_out::TABLES.contains(&entry.table)).map(|e| e.route.to));
     prefixes.retain(|prefix| prefix.prefix() > 0 && !is_local(prefix.ip()));
     let networks =
         prefixes.into_iter().filter_map(|p| IpNetwork::new(p.network(), p.prefix()).ok());

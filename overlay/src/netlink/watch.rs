@@ -1,7 +1,11 @@
 //! Tells that a host's addresses or routes changed, whoever changed them.
 
+mod drift;
+
 use std::fmt::{self, Debug, Formatter};
 
+pub use drift::Notification;
+pub(crate) use drift::{Monitor, Scope};
 use futures_util::FutureExt;
 use netlink_proto::sys::protocols::NETLINK_ROUTE;
 use netlink_proto::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
@@ -9,12 +13,12 @@ use netlink_proto::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 use super::error::NetlinkError;
 
 /// Groups of changes (linux/rtnetlink.h): RTMGRP_IPV4_IFADDR, RTMGRP_IPV4_ROUTE,
-/// RTMGRP_IPV6_IFADDR, RTMGRP_IPV6_ROUTE.
-const GROUPS: u32 = 0x10 | 0x40 | 0x100 | 0x400;
+/// RTMGRP_IPV6_IFADDR, RTMGRP_IPV6_ROUTE, and the routing rules of both families.
+const GROUPS: u32 = 0x10 | 0x40 | 0x100 | 0x400 | 0x80 | 0x4_0000;
 /// The most that is taken at once, so that a flood keeps nobody from hearing of it.
 const TAKEN_MAX: usize = 1024;
 
-/// Changes of the addresses and routes of one namespace: `ip monitor address route`.
+/// Changes of the addresses, routes and rules of one namespace: `ip monitor address route rule`.
 pub struct Changes(TokioSocket);
 
 impl Changes {

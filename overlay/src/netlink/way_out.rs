@@ -1,25 +1,22 @@
 //! A network's way out: a veth pair between its namespace and the host, routed there by a table of
 //! ours, masqueraded by the host.
 //!
-//! The host's own routes win over pools. Rules of the host, in their order:
-//!
-//! ```text
-//! 7948: from all fwmark 0x2000/0x2000 lookup 7950              # connections of endpoints
-//! 7949: from all to POOL lookup main suppress_prefixlength 1   # the host's, default ones aside
-//! 7950: from all to POOL lookup 7950
-//! ```
-//! So what the host's main table leads elsewhere goes there, with no agent needed to tell. What
-//! endpoints asked, or were asked by a published port, has a mark (see `nft`) and finds back all
-//! the same.
+//! Each pool has two routes over the pair, and `policy` selects one. The route in `TABLE` delivers.
+//! The route in `DISCARD_TABLE` has a next hop that does not exist, so the network's namespace
+//! drops the frame. A `blackhole` route would make reverse path filters drop all egress as well.
 //!
 //! The transit addresses are the same for every network: all routes over the pair name the link
 //! and take the next hop on trust, and both ends know each other's MAC for good, so no ARP is
 //! needed and the host's reverse path filter has nothing to object to. IPv4 transit is
 //! 169.254.237.252/30, IPv6 transit two fixed link-local addresses.
 
+pub(crate) mod policy;
+pub mod unreachable;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
 
 use ipnetwork::IpNetwork;
 use weft_api::Mac;
@@ -31,7 +28,6 @@ use super::link::{self, Link};
 use super::namespace::{Namespace, run_in};
 use super::nft::Firewall;
 use super::route::{self, Entry, MAIN, Onlink};
-use super::rule::{self, Lookup, Rule};
 use super::{address, neigh, sysctl, veth};
 use crate::op::{Neighbour, Route, WayOut};
 
@@ -40,15 +36,21 @@ use crate::op::{Neighbour, Route, WayOut};
 pub const TABLE: u32 = 7950;
 /// Priority of the rules that look the table up: before the main table's.
 pub const RULE_PRIORITY: u32 = 7950;
-/// Priority of the rules that ask the main table first.
-const OWN_ROUTES_PRIORITY: u32 = RULE_PRIORITY - 1;
-/// Priority of the rules for the connections of endpoints.
-const MARK_PRIORITY: u32 = RULE_PRIORITY - 2;
+/// Routing table for forwarded packets that our nftables rules have not admitted.
+pub(crate) const DISCARD_TABLE: u32 = 7951;
+/// All routing tables of ours.
+pub(crate) const TABLES: [u32; 3] = [TABLE, DISCARD_TABLE, unreachable::TABLE];
+/// Priorities of the rules for pools.
+pub(crate) const POOL_PRIORITIES: RangeInclusive<u32> =
+    policy::MARK_PRIORITY..=policy::DISCARD_PRIORITY;
 /// All priorities of ours.
-pub(crate) const PRIORITIES: std::ops::RangeInclusive<u32> = MARK_PRIORITY..=RULE_PRIORITY;
-/// The bit that connections of endpoints have in their mark, and their packets on the way in. Of
-/// those that Kubernetes, Calico, Cilium, Tailscale, Weave and Docker use it is none.
-pub const MARK: u32 = 0x2000;
+pub(crate) const PRIORITIES: RangeInclusive<u32> = policy::MARK_PRIORITY..=unreachable::PRIORITY;
+/// The packet mark bit that admits a forwarded packet to a network. CNI's `portmap` masquerades
+/// packets with 0x2000, and Kubernetes uses the two bits above that.
+pub const MARK: u32 = 0x1000;
+/// The conntrack mark bit of endpoints' connections. It is the same in all releases, so that open
+/// connections survive an upgrade and a rollback.
+pub(crate) const CONNECTION_MARK: u32 = 0x2000;
 /// Routes this wide stand for a default route, as VPNs set them to leave the real one in place:
 /// two halves of IPv4, and up to a /7 of IPv6.
 const DEFAULT_V4_MAX: u8 = 1;
@@ -63,6 +65,10 @@ const NETWORK_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x7765, 0x6674, 2
 /// MAC address of the host's end of every way out.
 pub const HOST_MAC: Mac = Mac::from_bytes([0x02, 0x77, 0x65, 0x66, 0x74, 0x01]);
 const NETWORK_MAC: Mac = Mac::from_bytes([0x02, 0x77, 0x65, 0x66, 0x74, 0x02]);
+/// The next hop that does not exist.
+const DISCARD_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 237, 252);
+const DISCARD_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x7765, 0x6674, 3);
+const DISCARD_MAC: Mac = Mac::from_bytes([0x02, 0x77, 0x65, 0x66, 0x74, 0x03]);
 
 /// A namespace with the connection into it.
 pub(crate) struct Side<'a> {
@@ -139,7 +145,23 @@ pub(crate) async fn ensure(
         // The first failure is what the caller has to know.
         let _ = remove(host.connection, firewall, &way.host_link, &way.pools).await;
     }
-    completed
+    let restored = completed?;
+    if whole {
+        firewall.forget_unmasqueraded(host.connection, &restored).await;
+    }
+    Ok(())
+}
+
+/// Adds the host's routing and nftables rules. Returns the pools that were not masqueraded.
+pub(crate) async fn ensure_rules(
+    host: &mut Connection,
+    firewall: &mut Firewall,
+    ways: &[&WayOut],
+) -> Result<Vec<IpNetwork>, NetlinkError> {
+    for way in ways {
+        policy::add(host, &way.pools).await?;
+    }
+    firewall.ensure(ways).await
 }
 
 /// A link of that name that somebody else made is not touched.
@@ -152,12 +174,16 @@ fn ours(found: &Link) -> Result<(), NetlinkError> {
     Err(NetlinkError::WrongKind { name, found: found_kind, wanted: "way out" })
 }
 
+/// Returns the pools that were not masqueraded.
 async fn complete(
     host: &mut Side<'_>,
     network: &mut Side<'_>,
     firewall: &mut Firewall,
     way: &WayOut,
-) -> Result<(), NetlinkError> {
+) -> Result<Vec<IpNetwork>, NetlinkError> {
+    // Rules before routes: no packet passes unfiltered, and no pool hides a route of the host.
+    Firewall::open(network.namespace).await?.guard_sources(&way.pools).await?;
+    let restored = ensure_rules(host.connection, firewall, &[way]).await?;
     let inner = set_end(network, &way.network_link, way, &ON_NETWORK).await?;
     let outer = set_end(host, &way.host_link, way, &ON_HOST).await?;
     for to in defaults(&way.pools) {
@@ -167,14 +193,15 @@ async fn complete(
         route::replace(network.connection, &entry).await?;
     }
     for pool in &way.pools {
-        route::replace(host.connection, &pool_route(*pool, outer)).await?;
-        // In their order, so that a pool is never ahead of the host's own routes.
-        for rule in rules(*pool) {
-            rule::ensure_lookup(host.connection, &rule).await?;
+        let discard = Neighbour { ip: discard_hop(*pool), mac: DISCARD_MAC };
+        neigh::replace(host.connection, outer, &discard).await?;
+        for entry in pool_routes(*pool, outer) {
+            route::replace(host.connection, &entry).await?;
         }
     }
-    firewall.ensure(way).await?;
-    forward(host.namespace, &way.pools)
+    policy::remove_outdated(host.connection, &way.pools).await?;
+    forward(host.namespace, &way.pools)?;
+    Ok(restored)
 }
 
 async fn set_end(
@@ -230,36 +257,28 @@ fn everything(pool: IpNetwork) -> IpNetwork {
     IpNetwork::new(nowhere, 0).expect("0 is a prefix length of both families")
 }
 
-fn pool_route(pool: IpNetwork, link: u32) -> Entry {
-    let via = if pool.is_ipv4() { IpAddr::V4(NETWORK_V4) } else { IpAddr::V6(NETWORK_V6) };
-    Entry { route: Route { to: pool, via: Some(via) }, link, table: TABLE, onlink: Onlink::Yes }
+fn discard_hop(pool: IpNetwork) -> IpAddr {
+    if pool.is_ipv4() { IpAddr::V4(DISCARD_V4) } else { IpAddr::V6(DISCARD_V6) }
 }
 
-/// The rules that a pool needs. The first is one for all pools of its family.
-pub(crate) fn rules(pool: IpNetwork) -> [Lookup; 3] {
-    [marked(pool), own_routes_first(pool), Lookup::from(&pool_rule(pool))]
-}
-
-fn marked(pool: IpNetwork) -> Lookup {
-    let to = everything(pool);
-    Lookup { to, table: TABLE, priority: MARK_PRIORITY, mark: Some(MARK), suppress: None }
+/// The host's routes to a pool.
+pub(crate) fn pool_routes(pool: IpNetwork, link: u32) -> [Entry; 2] {
+    let network = if pool.is_ipv4() { IpAddr::V4(NETWORK_V4) } else { IpAddr::V6(NETWORK_V6) };
+    [(DISCARD_TABLE, discard_hop(pool)), (TABLE, network)].map(|(table, via)| Entry {
+        route: Route { to: pool, via: Some(via) },
+        link,
+        table,
+        onlink: Onlink::Yes,
+    })
 }
 
 /// Tells whether a route of the host counts as a default one, over which pools win.
 pub fn stands_for_default(route: IpNetwork) -> bool {
-    match route {
-        IpNetwork::V4(_) => route.prefix() <= DEFAULT_V4_MAX,
-        IpNetwork::V6(_) => route.prefix() <= DEFAULT_V6_MAX,
-    }
+    route.prefix() <= default_prefix_max(route)
 }
 
-fn own_routes_first(pool: IpNetwork) -> Lookup {
-    let suppress = Some(if pool.is_ipv4() { DEFAULT_V4_MAX } else { DEFAULT_V6_MAX });
-    Lookup { to: pool, table: MAIN, priority: OWN_ROUTES_PRIORITY, mark: None, suppress }
-}
-
-fn pool_rule(pool: IpNetwork) -> Rule {
-    Rule { to: pool, table: TABLE, priority: RULE_PRIORITY }
+fn default_prefix_max(family_of: IpNetwork) -> u8 {
+    if family_of.is_ipv4() { DEFAULT_V4_MAX } else { DEFAULT_V6_MAX }
 }
 
 /// Turns forwarding on for the families the pools have.
@@ -293,7 +312,7 @@ fn listens_to_routers(host: &Namespace) -> Result<Vec<String>, NetlinkError> {
 
 /// Removes a way out: rules, routes, masquerade, the pair. Only its name has to be known: its pools
 /// are those given, those it is masqueraded for and those that are routed to it. Forwarding stays
-/// on: others may have come to rely on it. Goes on after a failure and returns the first.
+/// on: others may have come to rely on it.
 pub(crate) async fn remove(
     host: &mut Connection,
     firewall: &mut Firewall,
@@ -311,18 +330,11 @@ pub(crate) async fn remove(
     let of_link = |entry: &Entry| outer.as_ref().is_some_and(|outer| outer.index == entry.link);
     let (to_link, kept): (Vec<Entry>, Vec<Entry>) = routes.partition(of_link);
     pools.extend(to_link.iter().map(|entry| entry.route.to));
-    let mut outcome = Ok(());
-    for pool in pools {
-        let [marked, own_routes_first, to_pool] = rules(pool);
-        // In this order a pool is never ahead of the host's own routes.
-        outcome = outcome.and(rule::remove_lookup(host, &to_pool).await);
-        outcome = outcome.and(rule::remove_lookup(host, &own_routes_first).await);
-        if kept.iter().all(|entry| entry.route.to.is_ipv4() != pool.is_ipv4()) {
-            outcome = outcome.and(rule::remove_lookup(host, &marked).await);
-        }
-    }
-    // The routes of the link go with it, and its other end, too.
-    outcome = outcome.and(link::remove(host, host_link).await);
+    let kept = kept.iter().map(|entry| entry.route.to).collect();
+    // Its routes and its other end go with the link. Until then the rules have to stay, or the
+    // pools would hide routes of the host.
+    link::remove(host, host_link).await?;
+    let outcome = policy::remove(host, &pools, &kept).await;
     // Last: its comments are what is left to know the pools by, should a removal have failed.
     outcome.and(firewall.remove(host_link).await)
 }

@@ -1,5 +1,7 @@
 //! Ports of the host that lead to endpoints.
 
+mod connections;
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 

@@ -9,7 +9,7 @@ use weft_overlay::netlink::{
 };
 use weft_overlay::op::{KernelOp, Route};
 
-use crate::bed::{Bed, Endpoint, NETWORK, Underlay, net};
+use crate::bed::{Bed, Endpoint, NETWORK, Underlay, net, sh};
 use crate::wire::{is_silent, pings, tcp_round_trip, udp_round_trip};
 
 const OUTSIDE_V4: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(203, 0, 113, 9));
@@ -158,13 +158,14 @@ async fn nft_reads_our_rules_and_pools_stay_out_of_the_main_table() {
     let mut connection = Connection::open(&host.namespace).await.unwrap();
     let routes = route::list(&mut connection).await.unwrap();
     let of_pool = routes.iter().filter(|entry| entry.route.to == net("10.77.0.0/16"));
-    assert!(of_pool.clone().count() == 1 && of_pool.clone().all(|e| e.table != route::MAIN));
+    assert!(of_pool.clone().count() == 2 && of_pool.clone().all(|e| e.table != route::MAIN));
     let prefixes = uplink::prefixes(&mut connection).await.unwrap();
     assert!(!prefixes.contains(&net("10.77.0.0/16")), "our own pools are not the host's routes");
 
     let way = host.way_out();
     host.apply(vec![KernelOp::RemoveWayOut { namespace: NETWORK.to_owned(), way }]).await;
-    assert_eq!(listed(&host.namespace, "list tables").trim(), "table inet weft-tunnels");
+    let tables = listed(&host.namespace, "list tables");
+    assert_eq!(tables, "table inet weft-guard\ntable inet weft-tunnels\n");
     let routes = route::list(&mut connection).await.unwrap();
     assert!(routes.iter().all(|entry| entry.route.to != net("10.77.0.0/16")));
 }
@@ -227,7 +228,7 @@ async fn flushed_rules_are_seen_and_made_again() {
 async fn a_leftover_of_which_only_the_name_is_known_is_removed_whole() {
     let (mut bed, _endpoint, _outside) = with_way_out().await;
     let host = &mut bed.hosts[0];
-    assert_eq!(rules_of_table(&host.namespace).await, 2);
+    assert_eq!(routing_rules(&host.namespace).await, 8);
     // The namespace is gone, and the host's end with it; rules are left.
     host.apply(vec![KernelOp::RemoveNamespace { name: NETWORK.to_owned() }]).await;
     let observed = host.executor.observe().await.unwrap();
@@ -236,14 +237,15 @@ async fn a_leftover_of_which_only_the_name_is_known_is_removed_whole() {
     way.pools.clear();
     host.apply(vec![KernelOp::RemoveWayOut { namespace: NETWORK.to_owned(), way }]).await;
     assert_eq!(listed(&host.namespace, "list ruleset").trim(), "");
-    assert_eq!(rules_of_table(&host.namespace).await, 0);
+    assert_eq!(routing_rules(&host.namespace).await, 0);
     assert!(host.executor.observe().await.unwrap().host_links.is_empty());
 }
 
-/// How many rules look our table up, of both families.
-async fn rules_of_table(namespace: &Namespace) -> usize {
+/// How many routing rules are ours, of both families.
+async fn routing_rules(namespace: &Namespace) -> usize {
     let mut connection = Connection::open(namespace).await.unwrap();
-    rule::list(&mut connection, weft_overlay::netlink::way_out::TABLE).await.unwrap().len()
+    let rules = rule::lookups(&mut connection).await.unwrap();
+    rules.iter().filter(|rule| (7948..=7951).contains(&rule.priority)).count()
 }
 
 #[tokio::test]
@@ -269,4 +271,14 @@ async fn iptables_can_read_what_we_put_into_its_table() {
     let rules = iptables("-S DOCKER-USER");
     assert!(rules.contains("-i wf-a") && rules.contains("-o wf-a"), "{rules}");
     assert!(rules.contains("weft from wf-a"), "{rules}");
+}
+
+#[tokio::test]
+async fn containers_on_dockers_gateway_bridge_are_reached_only_through_dnat() {
+    let (bed, endpoint, _container) = with_way_out().await;
+    let host = &bed.hosts[0].namespace;
+    sh(host, "ip link set wan down; ip link set wan name docker_gwbridge up");
+    sh(host, "iptables-nft -t nat -A PREROUTING -d 192.0.2.1 -j DNAT --to 203.0.113.9");
+    assert!(pings(&endpoint.sandbox, bed.hosts[0].vtep));
+    assert!(is_silent(&endpoint.sandbox, OUTSIDE_V4));
 }

@@ -34,7 +34,8 @@ impl Kernel {
         let links = links.into_iter().filter(|link| link.name != "lo" && link.name != "eth0");
         let routes = route::list(&mut connection).await.expect("routes");
         let routes = routes.into_iter().filter(|entry| entry.table == way_out::TABLE);
-        let rules = rule::list(&mut connection, way_out::TABLE).await.expect("rules");
+        let mut rules = rule::lookups(&mut connection).await.expect("rules");
+        rules.retain(|rule| (7948..=7951).contains(&rule.priority));
         let tables = run_in(host, nft_tables).expect("the namespace");
         let pins = list_pinned(run_dir.join("netns")).expect("pins");
         let observed = if pins.is_empty() {

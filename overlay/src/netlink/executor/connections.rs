@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::task::{Context, Poll};
 
 use crate::netlink::connection::Connection;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::namespace::{self, Namespace};
 use crate::netlink::nft::Firewall;
 use crate::netlink::nft::claims::Claims;
+use crate::netlink::watch::{Monitor, Notification, Scope};
 use crate::netlink::wireguard::Place;
 use crate::wireguard::NAMESPACE;
 
@@ -22,6 +24,10 @@ pub(super) struct Connections {
     firewall: Option<Firewall>,
     networks: BTreeMap<String, Network>,
     wireguard: Option<Place>,
+    /// For the host's ruleset and its routing, once subscribed.
+    monitors: Option<(Monitor, Monitor)>,
+    /// Absent on a kernel without IPsec.
+    ipsec_monitor: Option<Monitor>,
 }
 
 /// A network's namespace and the socket in it.
@@ -31,6 +37,7 @@ pub(super) struct Network {
     pub(super) connection: Connection,
     /// Who may say what of addresses; only where somebody is asked.
     pub(super) claims: Option<Claims>,
+    monitor: Option<Monitor>,
 }
 
 /// Everything a way out touches.
@@ -45,7 +52,42 @@ pub(super) struct Both<'a> {
 impl Connections {
     pub(super) fn new(host: Namespace, pins: PathBuf) -> Self {
         let networks = BTreeMap::new();
-        Self { host, pins, to_host: None, firewall: None, networks, wireguard: None }
+        Self {
+            host,
+            pins,
+            to_host: None,
+            firewall: None,
+            networks,
+            wireguard: None,
+            monitors: None,
+            ipsec_monitor: None,
+        }
+    }
+
+    /// Subscribes to notifications of the host, and of each network while its socket is open.
+    pub(super) fn subscribe(&mut self) -> Result<(), NetlinkError> {
+        let open = |scope| Monitor::open(&self.host, scope);
+        self.monitors = Some((open(Scope::Ruleset)?, open(Scope::Host)?));
+        self.ipsec_monitor = open(Scope::Ipsec).ok();
+        for network in self.networks.values_mut() {
+            network.monitor = Some(Monitor::open(&network.namespace, Scope::Network)?);
+        }
+        Ok(())
+    }
+
+    pub(super) fn poll_notification(&self, cx: &mut Context<'_>) -> Poll<Notification> {
+        let Some((ruleset, routing)) = &self.monitors else { return Poll::Pending };
+        let host = [
+            (ruleset, self.firewall.as_ref().map(Firewall::port_id)),
+            (routing, self.to_host.as_ref().map(Connection::port_id)),
+        ];
+        let networks = self.networks.values().filter_map(|network| {
+            Some((network.monitor.as_ref()?, Some(network.connection.port_id())))
+        });
+        let ipsec = self.ipsec_monitor.iter().map(|monitor| (monitor, None));
+        let mut polled =
+            host.into_iter().chain(ipsec).chain(networks).map(|(one, own)| one.poll(cx, own));
+        polled.find(Poll::is_ready).unwrap_or(Poll::Pending)
     }
 
     /// Where a network's namespace is pinned.
@@ -84,7 +126,10 @@ impl Connections {
             self.networks.remove(name);
             let namespace = Namespace::open(&path)?;
             let connection = Connection::open(&namespace).await?;
-            self.networks.insert(name.to_owned(), Network { namespace, connection, claims: None });
+            let monitor = self.monitors.as_ref().map(|_| Monitor::open(&namespace, Scope::Network));
+            let monitor = monitor.transpose()?;
+            let network = Network { namespace, connection, claims: None, monitor };
+            self.networks.insert(name.to_owned(), network);
         }
         Ok(self.networks.get_mut(name).expect("it was opened above"))
     }

@@ -1,1 +1,86 @@
 //! Repair of what other programs change in the kernel.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
+
+use weft_api::EndpointId;
+
+use super::Executor;
+use crate::netlink::error::NetlinkError;
+use crate::netlink::watch::Notification;
+use crate::netlink::way_out;
+use crate::observed::Observed;
+use crate::op::{KernelOp, Origin, WayOut};
+use crate::publish::PublishedPort;
+
+impl Executor {
+    /// Subscribes to changes of our nftables rules, routing rules, routes and links.
+    ///
+    /// # Errors
+    /// When a socket cannot be opened.
+    pub fn subscribe(&mut self) -> Result<(), NetlinkError> {
+        self.connections.subscribe()
+    }
+
+    /// Waits for a change that may need repair; for ever without [`Self::subscribe`]. Links that
+    /// this executor removes are reported too. Cancel safe.
+    pub async fn notification(&mut self) -> Notification {
+        poll_fn(move |cx| self.connections.poll_notification(cx)).await
+    }
+
+    /// Restores the host's rules for all operations of a repair at once, and returns the
+    /// operations that are left for [`Self::apply`]. Each of them would otherwise read all rules
+    /// again while the remaining networks wait.
+    pub async fn restore_rules(
+        &mut self,
+        observed: &Observed,
+        mut ops: Vec<KernelOp>,
+    ) -> Vec<KernelOp> {
+        let devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
+        let mut shapes = devices.map(|device| &device.shape);
+        if let Some(vxlan) = shapes.find(|shape| shape.origin == Origin::Host)
+            && let Err(error) = self.guard_engine_bridges(vxlan).await
+        {
+            tracing::warn!(%error, "containers on bridges can reach the VXLAN port");
+        }
+        let (mut ways, mut published) = (Vec::new(), BTreeMap::new());
+        for op in &ops {
+            match op {
+                KernelOp::EnsureWayOut { way, .. } => ways.push(way),
+                KernelOp::EnsurePublished { endpoint, ports } => {
+                    published.insert(*endpoint, ports);
+                }
+                _ => {}
+            }
+        }
+        match self.restore_together(&ways, &published).await {
+            Ok(()) => ops.retain(|op| !matches!(op, KernelOp::EnsurePublished { .. })),
+            Err(error) if error.lost_answers() => self.connections.reset(),
+            Err(error) => tracing::debug!(%error, "rules are restored one by one"),
+        }
+        ops
+    }
+
+    async fn restore_together(
+        &mut self,
+        ways: &[&WayOut],
+        published: &BTreeMap<EndpointId, &BTreeSet<PublishedPort>>,
+    ) -> Result<(), NetlinkError> {
+        if !ways.is_empty() {
+            let (host, firewall) = self.connections.outside().await?;
+            let restored = way_out::ensure_rules(host, firewall, ways).await?;
+            firewall.forget_unmasqueraded(host, &restored).await;
+        }
+        if published.is_empty() {
+            return Ok(());
+        }
+        for (endpoint, ports) in published {
+            self.ports.hold(&self.connections.host, *endpoint, ports)?;
+        }
+        let (host, firewall) = self.connections.outside().await?;
+        firewall.publish_all(published).await?;
+        let ports = published.values().copied().flatten().copied().collect();
+        firewall.redirect_flows(host, &ports).await;
+        Ok(())
+    }
+}

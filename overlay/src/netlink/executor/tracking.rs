@@ -1,15 +1,20 @@
-//! When the host keeps connections of tunnels: never, where that does no harm.
+//! Netfilter state that follows operations: the guards of the VXLAN port, its exemption from
+//! conntrack, and the flows of published ports.
 
 use super::Executor;
 use crate::netlink::error::NetlinkError;
-use crate::netlink::namespace;
+use crate::netlink::nft::Firewall;
+use crate::netlink::{address, link, namespace};
 use crate::observed::Observed;
-use crate::op::{KernelOp, Origin};
+use crate::op::{KernelOp, Origin, Vxlan};
 use crate::wireguard::NAMESPACE;
 
 impl Executor {
     /// Does what belongs to an operation that was carried out.
     pub(super) async fn untrack(&mut self, op: &KernelOp) {
+        if let Err(error) = self.filter_after(op).await {
+            tracing::warn!(%error, "the packet filter was not updated");
+        }
         let done = match op {
             KernelOp::EnsureVxlan { vxlan, .. } if vxlan.origin == Origin::Host => {
                 self.pass_by(vxlan.port).await
@@ -18,6 +23,38 @@ impl Executor {
             _ => return,
         };
         report(done);
+    }
+
+    async fn filter_after(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
+        match op {
+            KernelOp::EnsureVxlan { namespace, vxlan } => {
+                let network = self.connections.network(namespace).await?;
+                Firewall::open(&network.namespace).await?.guard_vxlan_port(vxlan.port).await?;
+                if vxlan.origin == Origin::Host {
+                    self.guard_engine_bridges(vxlan).await?;
+                }
+            }
+            KernelOp::RemoveNamespace { .. } if !self.has_networks()? => {
+                self.connections.outside().await?.1.remove_guard().await?;
+            }
+            KernelOp::EnsurePublished { ports, .. } => {
+                let (host, firewall) = self.connections.outside().await?;
+                firewall.redirect_flows(host, ports).await;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Closes the port of an unencrypted tunnel to containers on the host's bridges.
+    pub(super) async fn guard_engine_bridges(&mut self, vxlan: &Vxlan) -> Result<(), NetlinkError> {
+        let (host, firewall) = self.connections.outside().await?;
+        let (links, addresses) = (link::list(host).await?, address::list(host).await?);
+        let local = addresses.iter().find(|(_, address)| address.ip() == vxlan.local);
+        let uplink = local.and_then(|(index, _)| links.iter().find(|link| link.index == *index));
+        let names: Vec<_> = links.iter().map(|link| link.name.as_str()).collect();
+        let uplink = uplink.map(|link| link.name.as_str());
+        firewall.guard_engine_bridges(vxlan.port, &names, uplink).await
     }
 
     /// Rules of ours that somebody took away are made again.

@@ -1,35 +1,44 @@
-//! Connections that the kernel tracks. One remembers where its first packet was led, and a client
-//! that asks again and again from one port would be led there for ever.
+//! Deletes stale conntrack entries. NAT is decided for a flow's first packet, so a client that
+//! keeps its source port would keep an outdated translation, or none, for ever.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use ipnetwork::IpNetwork;
 use nix::errno::Errno;
 
+use super::matches::TRANSLATED;
 use super::message::{Attributes, Family, NftMessage, Tracked, find};
 use super::{Firewall, NetlinkError};
+use crate::netlink::address;
+use crate::netlink::connection::Connection;
+use crate::netlink::error::Tolerate;
+use crate::publish::{Protocol, PublishedPort};
 
-/// The tuple of the first packet, and that of answers (CTA_TUPLE_ORIG, CTA_TUPLE_REPLY).
-const ASKED: u16 = 1;
-const ANSWERED: u16 = 2;
+/// CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, CTA_STATUS and CTA_ZONE.
+const ORIGINAL: u16 = 1;
+const REPLY: u16 = 2;
 const STATUS: u16 = 3;
-/// How many a namespace has (CTA_STATS_GLOBAL_ENTRIES).
+const ZONE: u16 = 18;
+/// How many entries a namespace has (CTA_STATS_GLOBAL_ENTRIES).
 const COUNT: u16 = 1;
-/// Answers came (IPS_SEEN_REPLY).
-const SEEN_ANSWERS: u32 = 2;
-const UDP: u8 = 17;
+/// IPS_SEEN_REPLY.
+const SEEN_REPLY: u32 = 2;
+/// A tuple's attributes for the IPv4 address, the IPv6 address and the port.
+const SOURCE: [u16; 3] = [1, 3, 2];
+const DESTINATION: [u16; 3] = [2, 4, 3];
 
 /// The connections of a firewall's namespace.
 pub(super) struct Connections<'f>(&'f mut Firewall);
 
-/// One that is tracked.
-struct Connection {
-    /// How its asking side writes it, which is how the kernel finds it.
-    tuple: Vec<u8>,
-    to: IpAddr,
-    led_to: IpAddr,
-    /// It is no stream, or nobody has answered it.
-    is_waiting: bool,
+/// A conntrack entry. Ports are 0 in protocols that have none.
+struct Flow {
+    from: SocketAddr,
+    to: SocketAddr,
+    /// The destination after DNAT.
+    backend: SocketAddr,
+    is_udp: bool,
+    status: u32,
 }
 
 impl<'f> Connections<'f> {
@@ -37,60 +46,156 @@ impl<'f> Connections<'f> {
         Self(firewall)
     }
 
-    /// Forgets connections to some virtual addresses that go to somebody who does not stand behind
-    /// them now, unless they are streams that were answered. Their next packet is led anew.
+    /// Deletes UDP and unanswered flows to these virtual addresses whose backend is gone.
     pub(super) async fn end_waiting(
         self,
         family: Family,
         to: &BTreeSet<IpAddr>,
         behind: &BTreeMap<IpAddr, BTreeSet<IpAddr>>,
     ) -> Result<(), NetlinkError> {
-        let get = NftMessage::of_connections(Tracked::Get, family, Attributes::default());
-        let channel = &mut self.0.0;
+        let is_stale = |flow: &Flow| {
+            let backends = behind.get(&flow.to.ip());
+            (flow.is_udp || flow.status & SEEN_REPLY == 0)
+                && to.contains(&flow.to.ip())
+                && !backends.is_some_and(|all| all.contains(&flow.backend.ip()))
+        };
+        self.0.delete_flows(family, is_stale).await
+    }
+}
+
+impl Firewall {
+    /// Deletes UDP flows to published ports that do not end at the port's endpoint.
+    pub(crate) async fn redirect_flows(
+        &mut self,
+        host: &mut Connection,
+        ports: &BTreeSet<PublishedPort>,
+    ) {
+        let ports = UdpPorts::of(ports);
+        if ports.0.is_empty() {
+            return;
+        }
+        let deleted = async {
+            let local = local_addresses(host).await?;
+            let is_stale = |flow: &Flow| {
+                ports.backend(flow).is_some_and(|backend| backend != flow.backend)
+                    && (flow.to.ip().is_loopback() || local.contains(&flow.to.ip()))
+            };
+            self.delete_flows(Family::Any, is_stale).await
+        };
+        report(deleted.await);
+    }
+
+    /// Deletes the UDP flows through ports that are no longer published.
+    pub(super) async fn forget_withdrawn(&mut self, ports: &BTreeSet<PublishedPort>) {
+        let ports = UdpPorts::of(ports);
+        if !ports.0.is_empty() {
+            let is_stale = |flow: &Flow| ports.backend(flow) == Some(flow.backend);
+            report(self.delete_flows(Family::Any, is_stale).await);
+        }
+    }
+
+    /// Deletes flows that left these pools while their masquerade rules were missing.
+    pub(crate) async fn forget_unmasqueraded(
+        &mut self,
+        host: &mut Connection,
+        pools: &[IpNetwork],
+    ) {
+        if pools.is_empty() {
+            return;
+        }
+        let deleted = async {
+            let local = local_addresses(host).await?;
+            let is_stale = |flow: &Flow| {
+                let (from, to) = (flow.from.ip(), flow.to.ip());
+                flow.status & TRANSLATED == 0
+                    && !local.contains(&from)
+                    && !local.contains(&to)
+                    && pools.iter().any(|pool| pool.contains(from) && !pool.contains(to))
+            };
+            self.delete_flows(Family::Any, is_stale).await
+        };
+        report(deleted.await);
+    }
+
+    async fn delete_flows(
+        &mut self,
+        family: Family,
+        is_stale: impl Fn(&Flow) -> bool,
+    ) -> Result<(), NetlinkError> {
         // To list them the kernel goes through those of all namespaces.
         let count = NftMessage::of_connections(Tracked::Count, family, Attributes::default());
-        let counted = channel.request(|| "count connections".to_owned(), (count, 0)).await?;
+        let counted = self.0.request(|| "count connections".to_owned(), (count, 0)).await?;
         if counted.iter().any(|one| one.attribute(COUNT) == Some(&[0; 4])) {
             return Ok(());
         }
-        let found = channel.dump(|| "list connections".to_owned(), get).await?;
-        let waits = |one: &Connection| one.is_waiting && to.contains(&one.to);
-        let is_behind =
-            |one: &Connection| behind.get(&one.to).is_some_and(|all| all.contains(&one.led_to));
-        let stale = found.iter().filter_map(Connection::decode);
-        for one in stale.filter(|one| waits(one) && !is_behind(one)) {
-            let tuple = Attributes::default().nested(ASKED, &one.tuple);
-            let delete = NftMessage::of_connections(Tracked::Delete, family, tuple);
-            match channel.change(|| "forget a connection".to_owned(), (delete, 0)).await {
-                // It ended meanwhile.
-                Err(error) if error.is(Errno::ENOENT) => {}
-                ended => ended?,
-            }
+        let get = NftMessage::of_connections(Tracked::Get, family, Attributes::default());
+        let mut found = self.0.dump(|| "list connections".to_owned(), get).await?;
+        found.retain(|entry| Flow::decode(entry).is_some_and(|flow| is_stale(&flow)));
+        for delete in found.iter().filter_map(deletion) {
+            let deleted = self.0.change(|| "delete a conntrack entry".to_owned(), (delete, 0));
+            deleted.await.tolerate(&[Errno::ENOENT])?;
         }
         Ok(())
     }
 }
 
-impl Connection {
-    fn decode(message: &NftMessage) -> Option<Self> {
-        let (asked, answered) = (message.attribute(ASKED)?, message.attribute(ANSWERED)?);
-        let status = <[u8; 4]>::try_from(message.attribute(STATUS)?).ok()?;
-        let is_answered = u32::from_be_bytes(status) & SEEN_ANSWERS != 0;
-        let protocol = *find(find(asked, 2)?, 1)?.first()?;
+/// Endpoints of published UDP ports, by the host's address and port.
+struct UdpPorts(BTreeMap<(IpAddr, u16), SocketAddr>);
+
+impl UdpPorts {
+    fn of(ports: &BTreeSet<PublishedPort>) -> Self {
+        let udp = ports.iter().filter(|port| port.protocol == Protocol::Udp);
+        Self(udp.map(|port| ((port.host, port.host_port), (port.to, port.port).into())).collect())
+    }
+
+    fn backend(&self, flow: &Flow) -> Option<SocketAddr> {
+        let any = match flow.to {
+            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        let at = |ip| self.0.get(&(ip, flow.to.port())).copied();
+        at(flow.to.ip()).or_else(|| at(any)).filter(|_| flow.is_udp)
+    }
+}
+
+impl Flow {
+    fn decode(entry: &NftMessage) -> Option<Self> {
+        let (original, reply) = (entry.attribute(ORIGINAL)?, entry.attribute(REPLY)?);
         Some(Self {
-            tuple: asked.to_vec(),
-            to: address(find(asked, 1)?, [2, 4])?,
-            led_to: address(find(answered, 1)?, [1, 3])?,
-            is_waiting: protocol == UDP || !is_answered,
+            from: socket_address(original, SOURCE)?,
+            to: socket_address(original, DESTINATION)?,
+            backend: socket_address(reply, SOURCE)?,
+            is_udp: find(find(original, 2)?, 1)? == [Protocol::Udp as u8],
+            status: u32::from_be_bytes(*entry.attribute(STATUS)?.first_chunk()?),
         })
     }
 }
 
-/// Reads an address by the attributes it may have in IPv4 and in IPv6.
-fn address(addresses: &[u8], [v4, v6]: [u16; 2]) -> Option<IpAddr> {
-    let read = |kind| find(addresses, kind);
-    let v4 = read(v4).and_then(|octets| <[u8; 4]>::try_from(octets).ok());
-    let v6 = || read(v6).and_then(|octets| <[u8; 16]>::try_from(octets).ok());
-    v4.map(|octets| Ipv4Addr::from(octets).into())
-        .or_else(|| v6().map(|octets| Ipv6Addr::from(octets).into()))
+fn socket_address(tuple: &[u8], [v4, v6, port]: [u16; 3]) -> Option<SocketAddr> {
+    let addresses = find(tuple, 1)?;
+    let ip = match find(addresses, v4) {
+        Some(octets) => IpAddr::from(*octets.first_chunk::<4>()?),
+        None => IpAddr::from(*find(addresses, v6)?.first_chunk::<16>()?),
+    };
+    let port = find(find(tuple, 2)?, port).and_then(<[u8]>::first_chunk);
+    Some(SocketAddr::new(ip, port.copied().map_or(0, u16::from_be_bytes)))
+}
+
+fn deletion(entry: &NftMessage) -> Option<NftMessage> {
+    let mut key = Attributes::default().nested(ORIGINAL, entry.attribute(ORIGINAL)?);
+    if let Some(zone) = entry.attribute(ZONE) {
+        key = key.bytes(ZONE, zone);
+    }
+    Some(NftMessage::of_connections(Tracked::Delete, entry.family()?, key))
+}
+
+async fn local_addresses(host: &mut Connection) -> Result<BTreeSet<IpAddr>, NetlinkError> {
+    Ok(address::list(host).await?.into_iter().map(|(_, address)| address.ip()).collect())
+}
+
+/// New flows work either way, so no operation fails for this.
+fn report(outcome: Result<(), NetlinkError>) {
+    if let Err(error) = outcome {
+        tracing::warn!(%error, "stale conntrack entries were not deleted");
+    }
 }

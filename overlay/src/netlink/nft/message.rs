@@ -10,7 +10,7 @@ const BATCH_BEGIN: u16 = 16;
 /// Ends it, and carries it out (NFNL_MSG_BATCH_END).
 const BATCH_END: u16 = 17;
 /// Family, version, resource (struct nfgenmsg).
-const HEADER_LEN: usize = 4;
+pub(super) const HEADER_LEN: usize = 4;
 /// Marks an attribute made of attributes (NLA_F_NESTED).
 const NESTED: u16 = 1 << 15;
 
@@ -26,10 +26,19 @@ pub(crate) enum Verb {
     GetRule = 7,
     DelRule = 8,
     NewSet = 9,
+    DelSet = 11,
     NewElement = 12,
     GetElement = 13,
     DelElement = 14,
     GetGeneration = 16,
+    NewObject = 18,
+}
+
+impl Verb {
+    /// The netlink message type.
+    pub(crate) const fn kind(self) -> u16 {
+        SUBSYSTEM << 8 | self as u16
+    }
 }
 
 /// What is done to tracked connections (enum cntl_msg_types).
@@ -71,7 +80,7 @@ impl NftMessage {
     pub(crate) fn new(verb: Verb, family: Family, attributes: Attributes) -> Self {
         let mut bytes = vec![family as u8, 0, 0, 0];
         bytes.extend(attributes.0);
-        Self { kind: SUBSYSTEM << 8 | verb as u16, bytes }
+        Self { kind: verb.kind(), bytes }
     }
 
     /// A message about connections that the kernel tracks, and no rules.

@@ -21,7 +21,7 @@
 //!   }
 //! }
 //! ```
-//! MARK is `ct mark set ct mark | BIT meta mark set mark | BIT`, see `nft`.
+//! MARK sets our bits in the conntrack mark and the packet mark, see `nft`.
 //!
 //! Who asks from inside is masqueraded: an endpoint would answer a neighbour directly, under an
 //! address that the neighbour did not ask. So is the host's loopback, which nobody can answer.
@@ -33,10 +33,10 @@ use weft_api::EndpointId;
 
 use super::expression::{Expressions, Is, Meta, Side, Verdict};
 use super::message::Family;
-use super::rule::{self, ChainId, Change, Hook, Place, Rule};
-use super::{Base, Firewall, OUTPUT_HOOK, PREROUTING_HOOK, TABLE, ours};
+use super::rule::{self, ChainId, Hook, Place, Rule};
+use super::{Base, Firewall, OUTPUT_HOOK, PREROUTING_HOOK, TABLE, ours, out_of_window};
 use crate::netlink::error::NetlinkError;
-use crate::netlink::way_out::{GROUP, MARK};
+use crate::netlink::way_out::{CONNECTION_MARK, GROUP, MARK};
 use crate::publish::PublishedPort;
 
 const POSTROUTING_HOOK: u32 = 4;
@@ -44,8 +44,6 @@ const POSTROUTING_HOOK: u32 = 4;
 const DSTNAT: i32 = -100;
 /// Before the masquerade of what leaves.
 const BEFORE_SRCNAT: i32 = 99;
-/// Changes sent together: at less than 700 octets each they fit a socket's send buffer.
-const CHANGES_MAX: usize = 128;
 const PREFIX: &str = "weft port ";
 
 fn published() -> ChainId {
@@ -62,7 +60,7 @@ fn base() -> [Base; 3] {
     let address = |rule: Expressions, side, network: &str| {
         rule.address(side, Is::Equal, network.parse().expect("a network"))
     };
-    let to_host = || ("weft to this host, marked", new().local_destination().jump("published"));
+    let to_host = || ("weft local destination", new().local_destination().jump("published"));
     let v6_loopback = address(new(), Side::Destination, "::1/128").verdict(Verdict::Accept);
     let from_group = new().group(Meta::InGroup, Is::Equal, GROUP);
     let from_loopback = address(new(), Side::Source, "127.0.0.0/8");
@@ -94,7 +92,7 @@ fn redirect(port: &PublishedPort) -> Expressions {
         (false, host) => Expressions::default().address(Side::Destination, Is::Equal, host.into()),
     };
     rule.destination_port(port.protocol as u8, port.host_port)
-        .mark_connection(MARK)
+        .mark_connection(CONNECTION_MARK)
         .mark_packet(MARK)
         .dnat(port.to, port.port)
 }
@@ -106,26 +104,48 @@ impl Firewall {
         endpoint: EndpointId,
         ports: &BTreeSet<PublishedPort>,
     ) -> Result<(), NetlinkError> {
+        self.publish_all(&BTreeMap::from([(endpoint, ports)])).await
+    }
+
+    /// The same for several endpoints.
+    pub(crate) async fn publish_all(
+        &mut self,
+        wanted: &BTreeMap<EndpointId, &BTreeSet<PublishedPort>>,
+    ) -> Result<(), NetlinkError> {
         self.ensure_published().await?;
         let mut changes = Vec::new();
         for base in base() {
             changes.extend(self.completed(base).await?);
         }
-        let mut missing = ports.clone();
-        for rule in self.rules(&published()).await? {
-            let own = parse(&rule).filter(|(id, _)| *id == endpoint);
-            if own.is_some_and(|(_, port)| !missing.remove(&port)) {
-                changes.push(rule::delete_rule(&rule));
+        let mut missing: BTreeSet<_> =
+            wanted.iter().flat_map(|(id, ports)| ports.iter().map(|port| (*id, *port))).collect();
+        let mut withdrawn = BTreeSet::new();
+        let rules = self.rules(&published()).await?;
+        for rule in &rules {
+            if let Some((id, port)) = parse(rule)
+                && wanted.contains_key(&id)
+                && !missing.remove(&(id, port))
+            {
+                changes.push(rule::delete_rule(rule));
+                withdrawn.insert(port);
             }
         }
-        changes.extend(missing.iter().map(|port| {
-            rule::add_rule(&published(), Place::Tail, &comment(endpoint, port), redirect(port))
+        changes.extend(missing.iter().map(|(id, port)| {
+            rule::add_rule(&published(), Place::Tail, &comment(*id, port), redirect(port))
         }));
-        self.transact_all("publish ports", changes).await
+        if !changes.is_empty() {
+            let others = rules.iter().filter_map(parse).filter(|(id, _)| !wanted.contains_key(id));
+            let all =
+                others.map(|(_, port)| port).chain(wanted.values().copied().flatten().copied());
+            changes.extend(out_of_window::protect(all));
+        }
+        self.transact_all("publish ports", changes).await?;
+        self.forget_withdrawn(&withdrawn).await;
+        Ok(())
     }
 
     /// Makes the chain for ports. While what leads to it is not whole, ports that are there may be
-    /// those of release 0.1.0, which marked nothing: they are made anew.
+    /// those of an earlier release, with another mark or none: they are made anew.
     async fn ensure_published(&mut self) -> Result<(), NetlinkError> {
         let mut changes =
             vec![rule::add_table(Family::Inet, TABLE), rule::add_called_chain(&published())];
@@ -162,18 +182,22 @@ impl Firewall {
         let rules = self.rules(&published()).await?;
         let of_endpoint = |rule: &Rule| parse(rule).is_some_and(|(id, _)| id == endpoint);
         let (gone, kept): (Vec<Rule>, Vec<Rule>) = rules.into_iter().partition(of_endpoint);
-        if !kept.is_empty() {
-            let changes = gone.iter().map(rule::delete_rule).collect();
-            return self.transact_all("remove published ports", changes).await;
+        let mut changes =
+            out_of_window::protect(kept.iter().filter_map(parse).map(|(_, port)| port));
+        if kept.is_empty() {
+            // What jumps to a chain goes before it.
+            let base = base().map(|base| base.chain);
+            for chain in base.iter().filter(|chain| there(chain)).chain([&published()]) {
+                changes.push(rule::flush_chain(chain));
+                changes.push(rule::delete_chain(chain));
+            }
+        } else {
+            changes.extend(gone.iter().map(rule::delete_rule));
         }
-        // What jumps to a chain goes before it.
-        let mut changes = Vec::new();
-        let base = base().map(|base| base.chain);
-        for chain in base.iter().filter(|chain| there(chain)).chain([&published()]) {
-            changes.push(rule::flush_chain(chain));
-            changes.push(rule::delete_chain(chain));
-        }
-        self.transact(|| "remove published ports".to_owned(), changes).await
+        self.transact_all("remove published ports", changes).await?;
+        let withdrawn = gone.iter().filter_map(parse).map(|(_, port)| port).collect();
+        self.forget_withdrawn(&withdrawn).await;
+        Ok(())
     }
 
     /// Reads which ports lead to which endpoint. An endpoint has none while our chains are not
@@ -192,19 +216,5 @@ impl Firewall {
             found.values_mut().for_each(BTreeSet::clear);
         }
         Ok(found)
-    }
-
-    /// Carries changes out in order, so many at a time.
-    async fn transact_all(
-        &mut self,
-        doing: &str,
-        changes: Vec<Change>,
-    ) -> Result<(), NetlinkError> {
-        let mut changes = changes.into_iter().peekable();
-        while changes.peek().is_some() {
-            let some = changes.by_ref().take(CHANGES_MAX).collect();
-            self.transact(|| doing.to_owned(), some).await?;
-        }
-        Ok(())
     }
 }

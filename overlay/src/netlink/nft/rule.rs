@@ -190,6 +190,10 @@ impl Firewall {
         Channel::open_protocol(namespace, protocols::NETLINK_NETFILTER).await.map(Self)
     }
 
+    pub(crate) const fn port_id(&self) -> u32 {
+        self.0.port_id()
+    }
+
     /// Carries out all changes or none: `nft -f`.
     pub(crate) async fn transact(
         &mut self,
@@ -206,7 +210,10 @@ impl Firewall {
             (message_of(message, flags | NLM_F_ACK), ReplyExpectation::Expected)
         }));
         messages.push((message_of(NftMessage::end(), 0), ReplyExpectation::NotExpected));
-        let answers = self.0.exchange(messages).await.map_err(|lost| lost.into_error(doing()))?;
+        let mut answers =
+            self.0.exchange(messages).await.map_err(|lost| lost.into_error(doing()))?;
+        // A failed commit is reported for the first message, before each change is acknowledged.
+        answers.extend(self.0.unexpected_answers());
         let refusal = answers.iter().find_map(|answer| match &answer.payload {
             NetlinkPayload::Error(error) => Refusal::decode(error),
             _ => None,
@@ -258,7 +265,7 @@ fn decode_rule(message: &NftMessage) -> Option<Rule> {
 }
 
 /// Finds the comment among a rule's user data: octets type, length, text with its NUL.
-fn comment(mut user_data: &[u8]) -> Option<String> {
+pub(super) fn comment(mut user_data: &[u8]) -> Option<String> {
     while let [kind, length, rest @ ..] = user_data {
         let value = rest.get(..usize::from(*length))?;
         if *kind == COMMENT {
@@ -268,4 +275,22 @@ fn comment(mut user_data: &[u8]) -> Option<String> {
         user_data = &rest[usize::from(*length)..];
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::netlink::namespace::make_anonymous;
+    use crate::netlink::nft::{TABLE, maps, ours};
+
+    #[tokio::test]
+    async fn a_transaction_succeeds_only_if_it_is_committed() {
+        let mut firewall = Firewall::open(&make_anonymous().unwrap()).await.unwrap();
+        let mut changes = vec![add_table(Family::Inet, TABLE), add_called_chain(&ours("probe"))];
+        // Current kernels accept an anonymous map that no rule uses, and then fail the commit.
+        let addresses = [Ipv4Addr::LOCALHOST.into()].into_iter();
+        changes.extend(maps::map_to_addresses(Family::Inet, TABLE, 1, addresses));
+        let outcome = firewall.transact(String::new, changes).await;
+        assert_eq!(outcome.is_err(), firewall.chains().await.unwrap().is_empty(), "{outcome:?}");
+    }
 }

@@ -1,0 +1,133 @@
+//! Rules that keep containers from forging source addresses and VXLAN packets.
+//!
+//! In a network's namespace, where a reload of the host's firewall does not reach:
+//!
+//! ```text
+//! table inet weft-guard {
+//!   chain sources { hook forward; ip saddr POOL accept; oifgroup OURS drop }
+//!   chain vxlan { hook forward; oifgroup OURS udp dport PORT drop }
+//! }
+//! ```
+//! On the host, a table of the same name drops what the bridges of container engines send to the
+//! VXLAN port. Masquerading would give such packets a member's address.
+
+use ipnetwork::IpNetwork;
+use nix::errno::Errno;
+
+use super::expression::{Expressions, Is, Meta, Side, Verdict};
+use super::message::Family;
+use super::rule::{self, ChainId, Hook, Place};
+use super::{FORWARD_HOOK, Firewall, GROUP, INPUT_HOOK};
+use crate::netlink::error::{NetlinkError, Tolerate};
+use crate::publish::Protocol;
+
+pub(super) const TABLE: &str = "weft-guard";
+/// Name prefixes of the bridges that Docker, Podman, nerdctl and CNI's `bridge` create.
+const ENGINE_BRIDGES: [&str; 5] = ["docker", "br-", "podman", "nerdctl", "cni"];
+
+/// A chain whose rules are identified by their comments.
+struct Chain {
+    name: &'static str,
+    hook: Option<u32>,
+    rules: Vec<(String, Expressions)>,
+}
+
+/// Whether an interface is named like an engine's bridge, but may carry traffic of other nodes.
+fn is_exempt(name: &str, uplink: Option<&str>) -> bool {
+    let is_network_id = |id: &str| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit());
+    let is_operators = name.strip_prefix("br-").is_some_and(|id| !is_network_id(id));
+    let matches = ENGINE_BRIDGES.iter().any(|prefix| name.starts_with(prefix));
+    is_operators || matches && uplink == Some(name)
+}
+
+fn leaving() -> Expressions {
+    Expressions::default().group(Meta::OutGroup, Is::Equal, GROUP)
+}
+
+impl Firewall {
+    /// In a network's namespace: only packets from these pools may leave for the host.
+    pub(crate) async fn guard_sources(&mut self, pools: &[IpNetwork]) -> Result<(), NetlinkError> {
+        let allowed = pools.iter().map(|pool| {
+            let from = Expressions::default().address(Side::Source, Is::Equal, *pool);
+            (format!("weft from {pool}"), from.verdict(Verdict::Accept))
+        });
+        let forged = ("weft forged source".to_owned(), leaving().counter().verdict(Verdict::Drop));
+        let rules = allowed.chain([forged]).collect();
+        self.ensure_guard(vec![Chain { name: "sources", hook: Some(FORWARD_HOOK), rules }]).await
+    }
+
+    /// In a network's namespace: nothing for the VXLAN port may leave for the host.
+    pub(crate) async fn guard_vxlan_port(&mut self, port: u16) -> Result<(), NetlinkError> {
+        let vxlan = leaving().destination_port(Protocol::Udp as u8, port).counter();
+        let rules = vec![(format!("weft vxlan {port}"), vxlan.verdict(Verdict::Drop))];
+        self.ensure_guard(vec![Chain { name: "vxlan", hook: Some(FORWARD_HOOK), rules }]).await
+    }
+
+    /// On the host, which has these `links`: containers on engines' bridges reach the VXLAN port
+    /// only of each other.
+    pub(crate) async fn guard_engine_bridges(
+        &mut self,
+        port: u16,
+        links: &[&str],
+        uplink: Option<&str>,
+    ) -> Result<(), NetlinkError> {
+        const BY_INPUT: &str = "by-input";
+        const BY_OUTPUT: &str = "by-output";
+        let new = Expressions::default;
+        let (mut by_input, mut by_output) = (Vec::new(), Vec::new());
+        for name in links.iter().filter(|name| is_exempt(name, uplink)) {
+            let from = new().link(Meta::InName, name).verdict(Verdict::Accept);
+            by_input.push((format!("weft from {name}"), from));
+            let to = new().link(Meta::OutName, name).jump(BY_INPUT);
+            by_output.push((format!("weft to {name}"), to));
+        }
+        for prefix in ENGINE_BRIDGES {
+            let from = new().link_prefix(Meta::InName, prefix).counter().verdict(Verdict::Drop);
+            by_input.push((format!("weft from {prefix}*"), from));
+            let to = new().link_prefix(Meta::OutName, prefix).verdict(Verdict::Accept);
+            by_output.push((format!("weft to {prefix}*"), to));
+        }
+        by_output.push(("weft to other hosts".to_owned(), new().jump(BY_INPUT)));
+        let vxlan = |chain| {
+            let rule = new().destination_port(Protocol::Udp as u8, port).jump(chain);
+            vec![(format!("weft vxlan {port}"), rule)]
+        };
+        let chains = vec![
+            Chain { name: BY_INPUT, hook: None, rules: by_input },
+            Chain { name: BY_OUTPUT, hook: None, rules: by_output },
+            Chain { name: "input", hook: Some(INPUT_HOOK), rules: vxlan(BY_INPUT) },
+            Chain { name: "forward", hook: Some(FORWARD_HOOK), rules: vxlan(BY_OUTPUT) },
+        ];
+        self.ensure_guard(chains).await
+    }
+
+    /// Removes the table; an absent one is a success.
+    pub(crate) async fn remove_guard(&mut self) -> Result<(), NetlinkError> {
+        let changes = vec![rule::delete_table(Family::Inet, TABLE)];
+        let removed = self.transact(|| format!("remove table `{TABLE}`"), changes).await;
+        removed.tolerate(&[Errno::ENOENT])
+    }
+
+    /// Replaces the chains that differ, in one transaction.
+    async fn ensure_guard(&mut self, chains: Vec<Chain>) -> Result<(), NetlinkError> {
+        let mut changes = Vec::new();
+        for Chain { name, hook, rules } in chains {
+            let id = ChainId { family: Family::Inet, table: TABLE.into(), chain: name.into() };
+            let present = self.rules(&id).await?;
+            let comments = present.iter().map(|rule| rule.comment.as_ref());
+            if comments.eq(rules.iter().map(|(comment, _)| Some(comment))) {
+                continue;
+            }
+            changes.push(rule::add_table(Family::Inet, TABLE));
+            changes.push(match hook {
+                Some(number) => rule::add_chain(&id, Hook { kind: "filter", number, priority: 0 }),
+                None => rule::add_called_chain(&id),
+            });
+            changes.push(rule::flush_chain(&id));
+            for (comment, expressions) in rules {
+                changes.push(rule::add_rule(&id, Place::Tail, &comment, expressions));
+            }
+        }
+        self.transact(|| format!("set the rules of table `{TABLE}`"), changes).await
+    }
+}

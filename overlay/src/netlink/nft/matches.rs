@@ -1,0 +1,63 @@
+//! Matches on interface names, routes, marks and conntrack state.
+
+use super::expression::{Expressions, Is, Meta, REGISTER};
+use super::message::Attributes;
+
+/// NFT_CT_STATE and NFT_CT_STATUS.
+const STATE: u32 = 0;
+const STATUS: u32 = 2;
+/// Bits of a connection's status (IPS_SRC_NAT, IPS_DST_NAT).
+const SNAT: u32 = 1 << 4;
+const DNAT: u32 = 1 << 5;
+pub(super) const TRANSLATED: u32 = SNAT | DNAT;
+
+impl Expressions {
+    /// `iifname "PREFIX*"`.
+    pub(super) fn link_prefix(self, key: Meta, prefix: &str) -> Self {
+        self.load_meta(key).compare(Is::Equal, prefix.as_bytes())
+    }
+
+    /// `fib daddr oifname "PREFIX*"`.
+    pub(super) fn routed_to(self, prefix: &str) -> Self {
+        const OUTPUT_NAME: u32 = 2;
+        const OF_DESTINATION: u32 = 2;
+        let lookup = Attributes::default().number(1, REGISTER).number(2, OUTPUT_NAME);
+        self.push("fib", lookup.number(3, OF_DESTINATION)).compare(Is::Equal, prefix.as_bytes())
+    }
+
+    /// `meta mark & BIT == 0`.
+    pub(super) fn without_mark_bit(self, bit: u32) -> Self {
+        self.load_meta(Meta::Mark).mask(&bit.to_ne_bytes()).compare(Is::Equal, &[0; 4])
+    }
+
+    /// `ct status snat,dnat`.
+    pub(super) fn translated_connection(self) -> Self {
+        self.connection_has(STATUS, TRANSLATED)
+    }
+
+    /// `ct status snat ct status dnat`.
+    pub(super) fn hairpin_connection(self) -> Self {
+        self.connection_has(STATUS, SNAT).connection_has(STATUS, DNAT)
+    }
+
+    /// `ct state new ct status & dnat == 0`.
+    pub(super) fn new_direct_connection(self) -> Self {
+        const NEW: u32 = 8;
+        self.connection_has(STATE, NEW).connection_bits(STATUS, DNAT).compare(Is::Equal, &[0; 4])
+    }
+
+    /// `ct state invalid`.
+    pub(super) fn invalid_connection(self) -> Self {
+        const INVALID: u32 = 1;
+        self.connection_has(STATE, INVALID)
+    }
+
+    fn connection_has(self, key: u32, bits: u32) -> Self {
+        self.connection_bits(key, bits).compare(Is::Other, &[0; 4])
+    }
+
+    fn connection_bits(self, key: u32, bits: u32) -> Self {
+        self.push("ct", Attributes::default().number(1, REGISTER).number(2, key))
+            .mask(&bits.to_ne_bytes())
+    }
+}

@@ -1,0 +1,167 @@
+//! Kernel notifications of what other programs change.
+
+use std::fmt::{self, Debug, Formatter};
+use std::io;
+use std::task::{Context, Poll, ready};
+
+use netlink_proto::sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE, NETLINK_XFRM};
+use netlink_proto::sys::{AsyncSocket, SocketAddr, TokioSocket};
+use nix::libc;
+use nix::sys::socket::{setsockopt, sockopt};
+
+use super::{GROUPS, TAKEN_MAX};
+use crate::names;
+use crate::netlink::error::NetlinkError;
+use crate::netlink::namespace::{Namespace, run_in};
+use crate::netlink::nft::{affects_our_rules, find_attribute};
+use crate::netlink::way_out::{DISCARD_TABLE, POOL_PRIORITIES, TABLE};
+
+/// RTNLGRP_LINK, RTNLGRP_IPV4_NETCONF and RTNLGRP_IPV6_NETCONF, as bits.
+const LINK_GROUPS: u32 = 1 | 1 << 23 | 1 << 24;
+/// NFNLGRP_NFTABLES, as a bit.
+const NFTABLES_GROUP: u32 = 1 << 6;
+/// XFRMGRP_POLICY.
+const IPSEC_POLICY_GROUP: u32 = 8;
+/// In bytes. An overflow costs one scan.
+const RECEIVE_BUFFER: usize = 1 << 20;
+/// Length of struct nlmsghdr.
+const HEADER_LEN: usize = 16;
+
+/// A change in the kernel.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Notification {
+    /// The link that was deleted, set down or taken off its bridge; `None` for other changes.
+    pub link: Option<String>,
+    /// The change is to the host's own configuration. It matters only to the fast path.
+    pub is_foreign: bool,
+}
+
+/// What a monitor subscribes to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// The host's nftables ruleset.
+    Ruleset,
+    /// The host's IPsec policies.
+    Ipsec,
+    /// The host's links, routes and routing rules.
+    Host,
+    /// A network's namespace, in which everything is ours.
+    Network,
+}
+
+/// A subscription. It keeps its namespace alive.
+pub(crate) struct Monitor {
+    socket: TokioSocket,
+    scope: Scope,
+}
+
+impl Monitor {
+    /// Subscribes in a namespace. Needs a tokio runtime.
+    pub(crate) fn open(namespace: &Namespace, scope: Scope) -> Result<Self, NetlinkError> {
+        let (protocol, groups) = match scope {
+            Scope::Ruleset => (NETLINK_NETFILTER, NFTABLES_GROUP),
+            Scope::Ipsec => (NETLINK_XFRM, IPSEC_POLICY_GROUP),
+            Scope::Host | Scope::Network => (NETLINK_ROUTE, GROUPS | LINK_GROUPS),
+        };
+        let runtime = tokio::runtime::Handle::current();
+        let opened = run_in(namespace, || -> io::Result<Self> {
+            let _runtime = runtime.enter();
+            let mut socket = TokioSocket::new(protocol)?;
+            socket.socket_mut().bind(&SocketAddr::new(0, groups))?;
+            // The default size works too, with more overflows.
+            let _ = setsockopt(socket.socket_ref(), sockopt::RcvBufForce, &RECEIVE_BUFFER);
+            Ok(Self { socket, scope })
+        });
+        opened?.map_err(|error| NetlinkError::io("subscribe to kernel notifications", error))
+    }
+
+    /// Polls for a relevant change that was not requested by the socket with port ID `own`.
+    pub(crate) fn poll(&self, cx: &mut Context<'_>, own: Option<u32>) -> Poll<Notification> {
+        for _ in 0..TAKEN_MAX {
+            let Ok((datagram, _)) = ready!(self.socket.poll_recv_from_full(cx)) else {
+                // Notifications were lost (ENOBUFS).
+                return Poll::Ready(Notification::default());
+            };
+            let others = || messages(&datagram).filter(|(_, sender, _)| Some(*sender) != own);
+            if let Some(found) = others().find_map(|(kind, _, body)| self.drift(kind, body)) {
+                return Poll::Ready(found);
+            }
+            if self.scope != Scope::Network && others().next().is_some() {
+                return Poll::Ready(Notification { link: None, is_foreign: true });
+            }
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    /// Recognises a change to something of ours.
+    fn drift(&self, kind: u16, body: &[u8]) -> Option<Notification> {
+        const FRA_PRIORITY: u16 = 6;
+        const NETCONFA_IFINDEX: u16 = 1;
+        const NETCONFA_FORWARDING: u16 = 2;
+        const ALL_INTERFACES: u32 = u32::MAX;
+        // Attributes follow a header whose length depends on the kind of message.
+        let attribute = |header: usize, kind| find_attribute(body.get(header..)?, kind);
+        let value = |header, kind| number(attribute(header, kind)?, 0);
+        let is_relevant = match (self.scope, kind) {
+            (Scope::Ruleset, _) => affects_our_rules(kind, body),
+            (Scope::Host | Scope::Network, libc::RTM_NEWLINK | libc::RTM_DELLINK) => {
+                let name = text(attribute(16, libc::IFLA_IFNAME)?)?;
+                let is_ours = self.scope == Scope::Network || names::is_ours(name);
+                let is_broken = kind == libc::RTM_DELLINK || was_set_down(body)?;
+                return (is_ours && is_broken)
+                    .then(|| Notification { link: Some(name.into()), is_foreign: false });
+            }
+            (Scope::Host, libc::RTM_NEWROUTE | libc::RTM_DELROUTE) => {
+                [TABLE, DISCARD_TABLE].contains(&value(12, libc::RTA_TABLE)?)
+            }
+            (Scope::Host, libc::RTM_NEWRULE | libc::RTM_DELRULE) => {
+                POOL_PRIORITIES.contains(&value(12, FRA_PRIORITY)?)
+            }
+            (Scope::Host, libc::RTM_DELADDR) => {
+                names::is_ours(text(attribute(8, libc::IFA_LABEL)?)?)
+            }
+            (Scope::Host, libc::RTM_NEWNETCONF) => {
+                value(4, NETCONFA_IFINDEX)? == ALL_INTERFACES && value(4, NETCONFA_FORWARDING)? == 0
+            }
+            // A default route, by its prefix length.
+            (Scope::Network, libc::RTM_DELROUTE) => *body.get(1)? == 0,
+            (Scope::Network, libc::RTM_DELADDR) => *body.get(3)? == libc::RT_SCOPE_UNIVERSE,
+            _ => false,
+        };
+        is_relevant.then(Notification::default)
+    }
+}
+
+impl Debug for Monitor {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Monitor").field("scope", &self.scope).finish_non_exhaustive()
+    }
+}
+
+/// Reads a struct ifinfomsg. A new link is down too, but reports all flags as changed.
+fn was_set_down(link: &[u8]) -> Option<bool> {
+    const UP: u32 = 1;
+    let (flags, changed) = (number(link, 8)?, number(link, 12)?);
+    Some(changed != u32::MAX && changed & UP != 0 && flags & UP == 0)
+}
+
+/// Splits a datagram into the type, the requester's port ID and the body of each message.
+fn messages(mut datagram: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
+    std::iter::from_fn(move || {
+        let length = number(datagram, 0)? as usize;
+        let body = datagram.get(HEADER_LEN..length)?;
+        let message = (u16::from_ne_bytes([datagram[4], datagram[5]]), number(datagram, 12)?, body);
+        datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some(message)
+    })
+}
+
+fn number(bytes: &[u8], offset: usize) -> Option<u32> {
+    bytes.get(offset..)?.first_chunk().copied().map(u32::from_ne_bytes)
+}
+
+fn text(bytes: &[u8]) -> Option<&str> {
+    std::str::from_utf8(bytes.strip_suffix(b"\0")?).ok()
+}

@@ -1,0 +1,116 @@
+//! The host's policy routing rules for pools.
+//!
+//! ```text
+//! 7948: from all fwmark 0x1000/0x1000 lookup 7950     # admitted by our nftables rules
+//! 7949: from all to POOL lookup main suppress_prefixlength 1 suppress_ifgroup OURS
+//! 7950: from all iif lo lookup 7950                   # the host's own programs
+//! 7951: from all lookup 7951                          # everything else is discarded
+//! ```
+//! Rule 7949 lets the host's own routes, default routes aside, win over a pool. A forwarded packet
+//! reaches an endpoint only with the mark, so a flushed ruleset leaves the networks closed.
+
+use std::collections::BTreeSet;
+
+use ipnetwork::IpNetwork;
+
+use super::{DISCARD_TABLE, GROUP, MARK, RULE_PRIORITY, TABLE, default_prefix_max, everything};
+use crate::netlink::connection::Connection;
+use crate::netlink::error::NetlinkError;
+use crate::netlink::route::MAIN;
+use crate::netlink::rule::{self, Lookup, Policy};
+
+pub(super) const MARK_PRIORITY: u32 = RULE_PRIORITY - 2;
+const OWN_ROUTES_PRIORITY: u32 = RULE_PRIORITY - 1;
+/// After the rules of earlier releases, which therefore work again after a rollback.
+pub(super) const DISCARD_PRIORITY: u32 = RULE_PRIORITY + 1;
+
+/// The rule `from all lookup TABLE` in a pool's address family.
+pub(super) fn lookup(pool: IpNetwork, table: u32, priority: u32) -> Policy {
+    Policy::new(Lookup { to: everything(pool), table, priority, mark: None, suppress: None })
+}
+
+/// The rule that prefers the host's own routes to a pool. Our routes in the main table (see
+/// `barred`) do not count.
+pub(super) fn own_routes_first(pool: IpNetwork, priority: u32) -> Policy {
+    let suppress = Some(default_prefix_max(pool));
+    let rule = Policy::new(Lookup { to: pool, table: MAIN, priority, mark: None, suppress });
+    Policy { suppress_group: Some(GROUP), ..rule }
+}
+
+/// The rules that a pool needs. All but the second are shared by its address family.
+fn rules(pool: IpNetwork) -> [Policy; 4] {
+    let mut marked = lookup(pool, TABLE, MARK_PRIORITY);
+    marked.lookup.mark = Some(MARK);
+    let local = Policy { input: Some("lo".to_owned()), ..lookup(pool, TABLE, RULE_PRIORITY) };
+    let discard = lookup(pool, DISCARD_TABLE, DISCARD_PRIORITY);
+    [marked, own_routes_first(pool, OWN_ROUTES_PRIORITY), local, discard]
+}
+
+/// Whether this or an earlier release created the rule.
+fn is_ours(rule: &Policy) -> bool {
+    let Lookup { table, priority, suppress, .. } = rule.lookup;
+    match priority {
+        MARK_PRIORITY | RULE_PRIORITY => table == TABLE,
+        OWN_ROUTES_PRIORITY => table == MAIN && suppress.is_some(),
+        DISCARD_PRIORITY => table == DISCARD_TABLE,
+        _ => false,
+    }
+}
+
+/// Whether an earlier release created the rule for this pool.
+fn is_outdated(rule: &Policy, pool: IpNetwork) -> bool {
+    let applies = rule.lookup.to == pool || rule.lookup.to == everything(pool);
+    applies && is_ours(rule) && !rules(pool).contains(rule)
+}
+
+/// Whether a pool has its rules, and no outdated ones.
+pub(crate) fn is_complete(present: &BTreeSet<Policy>, pool: IpNetwork) -> bool {
+    rules(pool).iter().all(|rule| present.contains(rule))
+        && !present.iter().any(|rule| is_outdated(rule, pool))
+}
+
+/// Adds the missing rules of these pools.
+pub(super) async fn add(host: &mut Connection, pools: &[IpNetwork]) -> Result<(), NetlinkError> {
+    for rule in pools.iter().copied().flat_map(rules) {
+        rule::ensure_policy(host, &rule).await?;
+    }
+    Ok(())
+}
+
+/// Removes the rules that earlier releases created for these pools.
+pub(super) async fn remove_outdated(
+    host: &mut Connection,
+    pools: &[IpNetwork],
+) -> Result<(), NetlinkError> {
+    // The kernel deletes the first rule that has at least the given attributes. After a rollback
+    // that is the current rule; added again, it comes last, and the second pass succeeds.
+    for _ in 0..2 {
+        let mut outdated = rule::policies(host).await?;
+        outdated.retain(|rule| pools.iter().any(|pool| is_outdated(rule, *pool)));
+        if outdated.is_empty() {
+            break;
+        }
+        for rule in outdated.iter().rev() {
+            rule::remove_policy(host, rule).await?;
+        }
+        add(host, pools).await?;
+    }
+    Ok(())
+}
+
+/// Removes the rules of `pools`, and all our rules of an address family that `kept` lacks.
+pub(super) async fn remove(
+    host: &mut Connection,
+    pools: &BTreeSet<IpNetwork>,
+    kept: &BTreeSet<IpNetwork>,
+) -> Result<(), NetlinkError> {
+    let mut outcome = Ok(());
+    for rule in rule::policies(host).await?.iter().filter(|rule| is_ours(rule)) {
+        let to = rule.lookup.to;
+        let is_family_unused = kept.iter().all(|pool| pool.is_ipv4() != to.is_ipv4());
+        if is_family_unused || pools.contains(&to) && !kept.contains(&to) {
+            outcome = outcome.and(rule::remove_policy(host, rule).await);
+        }
+    }
+    outcome
+}

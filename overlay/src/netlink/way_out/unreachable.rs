@@ -1,0 +1,52 @@
+//! Subnets that must never follow the host's default route: those of encrypted networks.
+//!
+//! ```text
+//! 7952: from all to SUBNET lookup main suppress_prefixlength 1 suppress_ifgroup OURS
+//! 7953: from all lookup 7952        # unreachable SUBNET
+//! ```
+//! These rules come after those of the networks in use, and the host's own routes still win.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use netlink_packet_route::route::RouteType;
+
+use super::policy::{DISCARD_PRIORITY, lookup, own_routes_first};
+use crate::netlink::connection::Connection;
+use crate::netlink::error::NetlinkError;
+use crate::netlink::route;
+use crate::netlink::rule::{self, Policy};
+
+pub(super) const TABLE: u32 = 7952;
+const OWN_ROUTES_PRIORITY: u32 = DISCARD_PRIORITY + 1;
+pub(super) const PRIORITY: u32 = DISCARD_PRIORITY + 2;
+
+fn rules(subnet: IpNetwork) -> [Policy; 2] {
+    [own_routes_first(subnet, OWN_ROUTES_PRIORITY), lookup(subnet, TABLE, PRIORITY)]
+}
+
+/// Makes exactly these subnets unreachable by the default route, except for `spared` addresses.
+///
+/// # Errors
+/// When the kernel refuses. Earlier changes stay.
+pub async fn set(
+    host: &mut Connection,
+    subnets: &BTreeSet<IpNetwork>,
+    spared: &BTreeSet<IpAddr>,
+) -> Result<(), NetlinkError> {
+    let wanted: BTreeSet<Policy> = subnets.iter().copied().flat_map(rules).collect();
+    let present = rule::policies(host).await?.into_iter();
+    let present = present.filter(|rule| rules(rule.lookup.to).contains(rule)).collect();
+    for rule in wanted.difference(&present) {
+        rule::ensure_policy(host, rule).await?;
+    }
+    let spared = spared.iter().filter(|ip| subnets.iter().any(|subnet| subnet.contains(**ip)));
+    let spared = spared.copied().map(IpNetwork::from).collect();
+    route::set_all(host, TABLE, RouteType::Throw, &spared).await?;
+    route::set_all(host, TABLE, RouteType::Unreachable, &(subnets - &spared)).await?;
+    for rule in present.difference(&wanted) {
+        rule::remove_policy(host, rule).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,104 @@
+//! One host with two networks, and a machine on its LAN.
+
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::process::Command;
+use std::time::Duration;
+
+use weft_api::control::NetworkCreate;
+use weft_overlay::netlink::Namespace;
+use weft_overlay::netlink::namespace::run_in;
+use weft_tests::testbed::{Host, Sandbox, Testbed, addresses, eventually, with_subnets};
+
+pub(super) const PORT: u16 = 5000;
+
+pub(super) struct Container {
+    pub(super) sandbox: Sandbox,
+    pub(super) addresses: Vec<IpAddr>,
+    /// The name of its network's namespace and of that network's link on the host.
+    pub(super) network: String,
+}
+
+pub(super) struct Fixture {
+    pub(super) blue: Container,
+    pub(super) green: Container,
+    pub(super) testbed: Testbed,
+}
+
+impl Fixture {
+    pub(super) async fn new() -> Self {
+        let mut testbed = Testbed::cluster(1).await;
+        testbed.add_host().await;
+        let blue = container(&testbed, "blue", ["10.61.0.0/24", "fd00:61::/64"]).await;
+        let green = container(&testbed, "green", ["10.62.0.0/24", "fd00:62::/64"]).await;
+        Self { blue, green, testbed }
+    }
+
+    pub(super) fn host(&self) -> &Host {
+        &self.testbed.hosts[0]
+    }
+
+    pub(super) fn lan(&self) -> &Host {
+        &self.testbed.hosts[1]
+    }
+}
+
+async fn container(testbed: &Testbed, name: &str, subnets: [&str; 2]) -> Container {
+    let request = NetworkCreate { ipv6: true, ..with_subnets(name, &subnets) };
+    let network = testbed.hosts[0].client.create_network(&request).await.expect("a network");
+    let (sandbox, endpoint) = testbed.attach(0, name, name).await;
+    sandbox.reaches(&testbed.hosts[1].addresses()).await;
+    let network = weft_overlay::names::namespace(network.id);
+    Container { sandbox, addresses: addresses(&endpoint), network }
+}
+
+/// Runs a shell script that has to succeed, and returns its output.
+pub(super) fn sh(namespace: &Namespace, script: &str) -> String {
+    let run = || Command::new("sh").args(["-ec", script]).output();
+    let ran = run_in(namespace, run).expect("the namespace").expect("sh starts");
+    assert!(ran.status.success(), "{script}: {}", String::from_utf8_lossy(&ran.stderr));
+    String::from_utf8_lossy(&ran.stdout).into_owned()
+}
+
+pub(super) fn route_by_default(from: &Host, router: &Host) {
+    for ip in router.addresses() {
+        sh(&from.namespace, &format!("ip route add default via {ip}"));
+    }
+}
+
+/// A non-blocking socket; `::` stands for both address families.
+pub(super) fn udp(namespace: &Namespace, ip: &str, port: u16) -> UdpSocket {
+    let socket = run_in(namespace, || UdpSocket::bind((ip, port)));
+    let socket = socket.expect("the namespace").expect("a socket");
+    socket.set_nonblocking(true).expect("a socket option");
+    socket
+}
+
+/// Sends one datagram to each address, and returns the sources of all that `receiver` has got.
+pub(super) async fn exchange(
+    sender: &UdpSocket,
+    to: &[IpAddr],
+    receiver: &UdpSocket,
+) -> Vec<IpAddr> {
+    let port = receiver.local_addr().expect("an address").port();
+    for ip in to {
+        // The sender's own routes may refuse it.
+        drop(sender.send_to(b"marker", SocketAddr::new(*ip, port)));
+    }
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    let received = std::iter::from_fn(|| receiver.recv_from(&mut [0; 64]).ok());
+    received.map(|(_, from)| from.ip().to_canonical()).collect()
+}
+
+pub(super) async fn arrives(sender: &UdpSocket, to: &[IpAddr], receiver: &UdpSocket) {
+    for ip in to {
+        let arrived = async || exchange(sender, &[*ip], receiver).await.pop();
+        eventually(&format!("a datagram arrives at {ip}"), arrived).await;
+    }
+}
+
+pub(super) async fn never_arrives(sender: &UdpSocket, to: &[IpAddr], receiver: &UdpSocket) {
+    for _ in 0..6 {
+        let sources = exchange(sender, to, receiver).await;
+        assert!(sources.is_empty(), "datagrams for {to:?} arrived from {sources:?}");
+    }
+}

@@ -1,0 +1,143 @@
+//! Forbidden datagrams, counted at the receiver.
+
+use std::net::IpAddr;
+
+use weft_overlay::netlink::Namespace;
+use weft_tests::testbed::{Sandbox, eventually};
+
+use super::fixture::{Fixture, PORT, arrives, exchange, never_arrives, route_by_default, sh, udp};
+
+const VXLAN_PORT: u16 = 4789;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn networks_stay_closed_with_the_ruleset_flushed_and_the_agent_dead() {
+    let mut fixture = Fixture::new().await;
+    route_by_default(fixture.lan(), fixture.host());
+    // With this route the agent copies the IPv4 subnet of `green` into the main table.
+    sh(&fixture.host().namespace, "ip route add blackhole 10.62.0.0/16");
+    let copied = async || sh(&fixture.host().namespace, "ip route").find("10.62.0.0/24");
+    eventually("the main table has the subnet", copied).await;
+    fixture.testbed.hosts[0].kill();
+    sh(&fixture.host().namespace, "nft flush ruleset");
+    for (target, other) in [(&fixture.blue, &fixture.green), (&fixture.green, &fixture.blue)] {
+        let receiver = udp(target.sandbox.namespace(), "::", PORT);
+        for outsider in [&fixture.lan().namespace, other.sandbox.namespace()] {
+            never_arrives(&udp(outsider, "::", 0), &target.addresses, &receiver).await;
+        }
+        arrives(&udp(&fixture.host().namespace, "::", 0), &target.addresses, &receiver).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forged_source_does_not_leave_its_network() {
+    let mut fixture = Fixture::new().await;
+    fixture.testbed.hosts[0].kill();
+    let inside = fixture.blue.sandbox.namespace();
+    let forged = ["198.18.7.77", "10.62.0.77", "fd00:198:18:7::77", "fd00:62::77"].map(|ip| {
+        sh(inside, &format!("ip address add {ip} dev lo nodad"));
+        udp(inside, ip, 0)
+    });
+    let targets = [fixture.host(), fixture.lan()];
+    let targets = targets.map(|host| (host.addresses(), udp(&host.namespace, "::", PORT)));
+    for change in ["true", "nft flush ruleset"] {
+        sh(&fixture.host().namespace, change);
+        for (to, receiver) in &targets {
+            for sender in &forged {
+                never_arrives(sender, to, receiver).await;
+            }
+        }
+    }
+}
+
+/// A container on a bridge of the host, connected as an engine does it.
+fn on_bridge(fixture: &Fixture, bridge: &str, number: u8) -> Sandbox {
+    let sandbox = fixture.testbed.sandbox(bridge);
+    let (path, net) = (sandbox.text(), format!("172.30.{number}"));
+    let outside = format!(
+        "ip link add {bridge} up type bridge; ip address add {net}.1/24 dev {bridge}
+         ip link add veth{number} up master {bridge} type veth peer eth0 netns {path}
+         iptables-nft -t nat -A POSTROUTING -s {net}.0/24 -j MASQUERADE"
+    );
+    sh(&fixture.host().namespace, &outside);
+    let inside = format!(
+        "ip link set eth0 up; ip address add {net}.2/24 dev eth0; ip route add default via {net}.1"
+    );
+    sh(sandbox.namespace(), &inside);
+    sandbox
+}
+
+/// Routes `green`'s container through a VXLAN device that sends to the host.
+async fn tunnel_to_green(fixture: &Fixture, from: &Namespace) {
+    let kernel = fixture.host().kernel().await;
+    let mut devices = kernel.observed.namespaces[&fixture.green.network].vxlans.values();
+    let vni = devices.next().expect("a tunnel").shape.vni;
+    let mac = fixture.green.sandbox.link("eth0").await.mac.expect("a MAC");
+    let (host, target) = (fixture.host().address(), fixture.green.addresses[0]);
+    let script = format!(
+        "ip link add vx up type vxlan id {vni} remote {host} dstport {VXLAN_PORT}
+         ip address add 10.62.0.222/24 dev vx; ip neigh add {target} lladdr {mac} dev vx"
+    );
+    sh(from, &script);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn containers_cannot_send_into_another_network_by_vxlan() {
+    let mut fixture = Fixture::new().await;
+    let (green, lan) = ([fixture.green.addresses[0]], fixture.lan().addresses());
+    let in_green = udp(fixture.green.sandbox.namespace(), "::", PORT);
+    let other_host = udp(&fixture.lan().namespace, "::", VXLAN_PORT);
+    let other_port = udp(&fixture.lan().namespace, "::", PORT);
+    for (number, bridge) in (1..).zip(["docker0", "docker_gwbridge", "br-0123456789ab"]) {
+        let sandbox = on_bridge(&fixture, bridge, number);
+        tunnel_to_green(&fixture, sandbox.namespace()).await;
+        let sender = udp(sandbox.namespace(), "::", 0);
+        arrives(&sender, &lan[..1], &other_port).await;
+        never_arrives(&sender, &green, &in_green).await;
+        never_arrives(&sender, &lan, &other_host).await;
+    }
+    // A machine behind the operator's own bridge may be a node.
+    let machine = on_bridge(&fixture, "br-lan", 9);
+    tunnel_to_green(&fixture, machine.namespace()).await;
+    let control = udp(fixture.green.sandbox.namespace(), "::", PORT + 1);
+    arrives(&udp(machine.namespace(), "::", 0), &green, &control).await;
+
+    tunnel_to_green(&fixture, fixture.blue.sandbox.namespace()).await;
+    fixture.testbed.hosts[0].kill();
+    let sender = udp(fixture.blue.sandbox.namespace(), "::", 0);
+    for change in ["true", "nft flush ruleset"] {
+        sh(&fixture.host().namespace, change);
+        never_arrives(&sender, &green, &in_green).await;
+        never_arrives(&sender, &lan, &other_host).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn packets_for_an_encrypted_subnet_do_not_follow_the_default_route() {
+    let mut fixture = Fixture::new().await;
+    route_by_default(fixture.host(), fixture.lan());
+    let secret: [IpAddr; 2] = ["10.63.0.9", "fd00:63::9"].map(|ip| {
+        sh(&fixture.lan().namespace, &format!("ip address add {ip} dev lo nodad"));
+        ip.parse().expect("an address")
+    });
+    let router = udp(&fixture.lan().namespace, "::", PORT);
+    let on_host = udp(&fixture.host().namespace, "::", 0);
+    let in_blue = udp(fixture.blue.sandbox.namespace(), "::", 0);
+    arrives(&in_blue, &secret, &router).await;
+    let create =
+        "network create secret --encrypted --ipv6 --subnet 10.63.0.0/24 --subnet fd00:63::/64";
+    fixture.host().weft(&create.split(' ').collect::<Vec<_>>()).done();
+    let is_closed = async || exchange(&on_host, &secret, &router).await.is_empty().then_some(());
+    eventually("the subnet is unreachable", is_closed).await;
+    fixture.testbed.hosts[0].stop();
+    for sender in [&on_host, &in_blue] {
+        never_arrives(sender, &secret, &router).await;
+    }
+    let route = format!("ip route add 10.63.0.0/16 via {}", fixture.lan().address());
+    sh(&fixture.host().namespace, &route);
+    arrives(&on_host, &secret[..1], &router).await;
+
+    fixture.testbed.hosts[0].start(&[]);
+    fixture.testbed.settled().await;
+    fixture.host().weft(&["network", "rm", "secret"]).done();
+    arrives(&in_blue, &secret, &router).await;
+}

@@ -1,0 +1,48 @@
+//! Traffic after other programs have changed rules and routes.
+
+use weft_tests::testbed::eventually;
+
+use super::fixture::{Fixture, PORT, arrives, exchange, sh, udp};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flow_that_starts_during_a_firewall_reload_is_masqueraded_after_the_repair() {
+    let mut fixture = Fixture::new().await;
+    fixture.testbed.hosts[0].freeze();
+    let reload = "nft 'flush ruleset; table inet wall { chain out { \
+                  type nat hook postrouting priority 0; oifname vpn masquerade; }; }'";
+    sh(&fixture.host().namespace, reload);
+    let sender = udp(fixture.blue.sandbox.namespace(), "::", 0);
+    let (lan, receiver) = (fixture.lan().addresses(), udp(&fixture.lan().namespace, "::", PORT));
+    exchange(&sender, &lan, &receiver).await;
+    fixture.testbed.hosts[0].thaw();
+    eventually("the flow has the host's address", async || {
+        (exchange(&sender, &lan, &receiver).await == fixture.host().addresses()).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn egress_survives_the_removal_of_all_that_networkd_considers_foreign() {
+    let mut fixture = Fixture::new().await;
+    fixture.testbed.hosts[0].stop();
+    // ManageForeignRoutingPolicyRules and ManageForeignRoutes spare only protocol `kernel`.
+    let cleanup = "for family in -4 -6; do
+          ip $family -d rule | grep -v 'proto kernel' | cut -d: -f1 |
+            xargs -rn1 ip $family rule del priority
+          ip $family route flush table all proto static
+        done";
+    sh(&fixture.host().namespace, cleanup);
+    fixture.blue.sandbox.reaches(&fixture.lan().addresses()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn egress_survives_a_firewall_that_overwrites_marks_and_checks_reverse_paths() {
+    let fixture = Fixture::new().await;
+    let wall = "sysctl -qw net.ipv4.conf.all.rp_filter=1
+        nft 'table inet wall { chain in { type filter hook prerouting priority -140; \
+        meta mark set 0 ct mark set 0; meta l4proto udp fib saddr . iif oif missing drop; }; }'";
+    sh(&fixture.host().namespace, wall);
+    let (lan, receiver) = (fixture.lan().addresses(), udp(&fixture.lan().namespace, "::", PORT));
+    arrives(&udp(fixture.blue.sandbox.namespace(), "::", 0), &lan, &receiver).await;
+    fixture.blue.sandbox.reaches(&lan).await;
+}
