@@ -3,6 +3,8 @@
 mod counting;
 mod look;
 mod ports;
+mod repair;
+mod schedule;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::os::unix::fs::MetadataExt;
@@ -17,24 +19,20 @@ use weft_api::{EndpointId, NetworkId};
 use weft_overlay::netlink::{Executor, NetlinkError};
 use weft_overlay::observed::Observed;
 use weft_overlay::op::KernelOp;
-use weft_overlay::{
-    Drift, FarEnd, HandOver, Knowledge, PEER_TABLE, PlanError, Planner, Subject, names,
-};
+use weft_overlay::{FarEnd, HandOver, Knowledge, PEER_TABLE, PlanError, Planner, Subject, names};
 
 use super::announcements::Announcements;
 use super::portmap::PortBinding;
-use super::status::kind_name;
 use super::{Answer, Request, plan_error};
 use crate::journal::Journal;
 
 pub(super) use look::Looker;
+use schedule::{Schedule, Throttle};
 
 pub use super::status::DataPathStatus;
 
 /// Requests planned before the kernel is touched.
 const REQUESTS_PER_ROUND: usize = 512;
-/// Reading the kernel back takes at most this share of the task's time.
-const OBSERVE_SHARE: u32 = 100;
 
 /// An endpoint whose sandbox is gone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,8 +59,6 @@ pub(super) struct Joined {
 const TAKEN_MAX: Duration = Duration::from_secs(60);
 /// The same for one that waits already when the agent starts.
 const TAKEN_AGAIN_MAX: Duration = Duration::from_secs(5);
-/// How often the journal has a line of repairs of one kind.
-const REPAIRS_NOTED_EVERY: Duration = Duration::from_secs(600);
 
 /// What tells whether a sandbox is still there.
 #[derive(Debug, Clone, Copy)]
@@ -226,11 +222,15 @@ impl OverlayTask {
 
     /// Runs until `stop` or until nobody can ask any more. The kernel keeps what it holds.
     pub async fn run(mut self, stop: CancellationToken) {
+        if let Err(error) = self.executor.subscribe() {
+            tracing::warn!(%error, "drift is repaired only by the periodic scan");
+        }
         match self.executor.observe().await {
             Ok(observed) => self.before = Before::Restoring(Box::new(observed)),
             Err(error) => tracing::warn!(%error, "what an earlier start left was not read"),
         }
-        let mut reconcile_at = Instant::now() + self.reconcile_every;
+        let mut schedule = Schedule::new(self.reconcile_every, Instant::now());
+        let mut refresh = Throttle::new(Instant::now());
         loop {
             let announce_at = self.announcements.due();
             let restored = matches!(self.before, Before::Restored);
@@ -240,10 +240,22 @@ impl OverlayTask {
                     let Some(first) = request else { return self.rest().await };
                     self.round(first).await;
                 }
-                () = tokio::time::sleep_until(reconcile_at.into()), if restored => {
+                () = tokio::time::sleep_until(schedule.due().into()), if restored => {
                     self.stop_counting_unasked().await;
-                    let took = self.reconcile().await;
-                    reconcile_at = Instant::now() + self.reconcile_every.max(took * OBSERVE_SHARE);
+                    let scan = self.reconcile().await;
+                    schedule.scanned(scan, Instant::now());
+                }
+                notification = self.executor.notification(), if restored => {
+                    if notification.is_foreign {
+                        refresh.request(Instant::now());
+                    } else if let Some(delay) = self.repair_delay(&notification) {
+                        schedule.request(Instant::now() + delay);
+                    }
+                }
+                () = sleep_until(refresh.due()) => {
+                    let start = Instant::now();
+                    self.executor.refresh_fast_path().await;
+                    refresh.ran(start, Instant::now());
                 }
                 () = sleep_until(announce_at) => self.announce().await,
             }
@@ -419,44 +431,6 @@ impl OverlayTask {
             tracing::warn!(%error, "kernel operation refused");
         }
         failures
-    }
-
-    /// Compares the kernel with the plan and repairs it; returns how long the reading took.
-    async fn reconcile(&mut self) -> Duration {
-        let start = Instant::now();
-        let observed = match self.executor.observe().await {
-            Ok(observed) => observed,
-            Err(error) => {
-                tracing::warn!(%error, "kernel state was not read");
-                return start.elapsed();
-            }
-        };
-        let took = start.elapsed();
-        self.leave_vanished(&observed, Patience::Usual).await;
-        let repair = self.planner.reconcile(&observed, self.knowledge);
-        for (kind, drift) in &repair.drift {
-            let (kind, Drift { missing, wrong, stray }) = (kind_name(*kind), *drift);
-            tracing::warn!(kind, missing, wrong, stray, "drift repaired");
-            // Somebody may change the same thing again and again.
-            let noted = self.repairs_noted.get(kind);
-            if noted.is_none_or(|noted| noted.elapsed() >= REPAIRS_NOTED_EVERY) {
-                let said =
-                    format!("was repaired: {missing} missing, {wrong} wrong, {stray} too many");
-                self.journal.note(EventKind::Repair, None, kind, &said);
-                self.repairs_noted.insert(kind, Instant::now());
-            }
-            if drift.missing > 0 || drift.wrong > 0 {
-                self.status.repaired_at = Some(Instant::now());
-            }
-            let parts =
-                [("missing", drift.missing), ("wrong", drift.wrong), ("stray", drift.stray)];
-            for (part, count) in parts.into_iter().filter(|(_, count)| *count > 0) {
-                *self.status.repairs.entry(format!("{kind}_{part}")).or_default() += count;
-            }
-        }
-        self.apply(repair.ops).await;
-        self.note_conflicts();
-        took
     }
 
     fn note_conflicts(&mut self) {

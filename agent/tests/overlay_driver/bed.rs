@@ -87,6 +87,10 @@ impl Bed {
 
     /// Starts an agent here; what ran before has ended.
     pub(crate) async fn run(&self) -> Run {
+        self.run_scanning_every(Duration::from_millis(20)).await
+    }
+
+    pub(crate) async fn run_scanning_every(&self, every: Duration) -> Run {
         let executor =
             Executor::new_in(self.host.try_clone().unwrap(), self.run_dir.path()).unwrap();
         let planner = Planner::new(Host {
@@ -96,7 +100,6 @@ impl Bed {
             uplink_mtu: 1500,
         });
         let (to_vanished, vanished) = mpsc::channel(8);
-        let every = Duration::from_millis(20);
         let (driver, task) = OverlayDriver::new(planner, executor, every, to_vanished);
         let stop = CancellationToken::new();
         let task = tokio::spawn(task.run(stop.clone()));
@@ -116,9 +119,12 @@ impl Bed {
         link::find(&mut outside, name).await.unwrap().is_some()
     }
 
+    pub(crate) fn network(&self) -> Namespace {
+        Namespace::open(self.run_dir.path().join("netns").join(names::namespace(NETWORK))).unwrap()
+    }
+
     pub(crate) async fn port(&self, n: u8) -> link::Link {
-        let pin = self.run_dir.path().join("netns").join(names::namespace(NETWORK));
-        let mut inside = Connection::open(&Namespace::open(pin).unwrap()).await.unwrap();
+        let mut inside = Connection::open(&self.network()).await.unwrap();
         link::get(&mut inside, &names::port(eid(n))).await.unwrap()
     }
 }

@@ -4,3 +4,4 @@
 mod bed;
 mod handover;
 mod published;
+mod repair;

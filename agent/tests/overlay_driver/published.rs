@@ -17,18 +17,18 @@ use crate::bed::{Bed, NETWORK, Run, eid};
 
 const PATIENCE: Duration = Duration::from_secs(5);
 
-fn path_of(namespace: &Namespace) -> String {
+pub(super) fn path_of(namespace: &Namespace) -> String {
     format!("/proc/{}/fd/{}", std::process::id(), namespace.as_fd().as_raw_fd())
 }
 
-fn tcp(port: u16, host_port: u16) -> Value {
+pub(super) fn tcp(port: u16, host_port: u16) -> Value {
     json!([{
         "Proto": 6, "IP": "", "Port": port,
         "HostIP": "", "HostPort": host_port, "HostPortEnd": host_port,
     }])
 }
 
-async fn publish(run: &Run, n: u8, ports: Value) -> Result<Value, DriverError> {
+pub(super) async fn publish(run: &Run, n: u8, ports: Value) -> Result<Value, DriverError> {
     let options = Options::from([(PORT_MAP.to_owned(), ports)]);
     run.driver.program_external_connectivity(NETWORK, eid(n), &options).await?;
     Ok(told(run, n).await)
@@ -40,7 +40,7 @@ async fn told(run: &Run, n: u8) -> Value {
 }
 
 /// Asks a port of the host's loopback, while the endpoint serves at its port 80.
-fn answers(bed: &Bed, sandbox: &Namespace, host_port: u16) -> std::io::Result<()> {
+pub(super) fn answers(bed: &Bed, sandbox: &Namespace, host_port: u16) -> std::io::Result<()> {
     let server = run_in(sandbox, || TcpListener::bind("0.0.0.0:80")).unwrap()?;
     let server = Socket::from(server);
     server.set_read_timeout(Some(PATIENCE))?;

@@ -174,9 +174,13 @@ async fn check_finds_what_somebody_changed() {
     runtime.added(&list, &pod);
     runtime.check(&list, &pod).expect("it is as it was made");
     let remove = || std::process::Command::new("ip").args(["link", "del", "eth0"]).status();
-    let removed = run_in(sandbox.namespace(), remove).expect("the namespace").expect("ip starts");
-    assert!(removed.success());
-    let error = runtime.check(&list, &pod).expect_err("it is gone");
+    // The agent restores the interface, and on a busy host may do so before the check.
+    let error = (0..10).find_map(|_| {
+        let removed = run_in(sandbox.namespace(), remove).expect("the namespace");
+        assert!(removed.expect("ip starts").success());
+        runtime.check(&list, &pod).err()
+    });
+    let error = error.expect("it is gone");
     assert_eq!(error.code().map(|code| code.0), Some(100), "{error}");
     // DEL and ADD mend it.
     runtime.del(&list, &pod);

@@ -19,6 +19,7 @@ mod page;
 mod peers;
 mod process;
 mod race;
+mod repair;
 mod services;
 mod strangers;
 mod table;
@@ -38,7 +39,7 @@ const PART_MAX: Duration = Duration::from_secs(240);
 
 const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...
 parts: entries attach peers addresses race idle metrics insight trace page
-       strangers docker names services cni";
+       strangers docker names services cni repair";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
@@ -57,10 +58,11 @@ enum Part {
     Names,
     Services,
     Cni,
+    Repair,
 }
 
 /// In the order of the table.
-const PARTS: [(&str, Part); 15] = [
+const PARTS: [(&str, Part); 16] = [
     ("entries", Part::Entries),
     ("attach", Part::Attach),
     ("peers", Part::Peers),
@@ -76,6 +78,7 @@ const PARTS: [(&str, Part); 15] = [
     ("names", Part::Names),
     ("services", Part::Services),
     ("cni", Part::Cni),
+    ("repair", Part::Repair),
 ];
 
 struct Arguments {
@@ -193,5 +196,6 @@ async fn one(part: Part, beds: Beds) -> anyhow::Result<Vec<Row>> {
         Part::Names => names::measure().await,
         Part::Services => services::measure(&beds).await,
         Part::Cni => cni::measure().await,
+        Part::Repair => repair::measure().await,
     }
 }

@@ -1,0 +1,77 @@
+//! Repairs drift between the kernel and the plan.
+
+use std::time::{Duration, Instant};
+
+use weft_api::control::EventKind;
+use weft_overlay::netlink::watch::Notification;
+use weft_overlay::{Drift, names};
+
+use super::schedule::Scan;
+use super::{OverlayTask, Patience, Sandbox, inode};
+use crate::overlay_driver::status::kind_name;
+
+/// How often the journal has a line of repairs of one kind.
+const REPAIRS_NOTED_EVERY: Duration = Duration::from_secs(600);
+/// Lets the notifications of one change of rules or routes arrive.
+const RULE_DELAY: Duration = Duration::from_millis(20);
+/// Links are changed in several steps: down, change, up.
+const LINK_DELAY: Duration = Duration::from_millis(300);
+/// How `names::port` and `names::shaper` begin.
+const ENDPOINT_LINKS: [&str; 2] = ["wp", "wi"];
+
+impl OverlayTask {
+    /// How soon a notification needs a scan. The links of a container that was detached or has
+    /// exited need none: there is nothing to repair.
+    pub(super) fn repair_delay(&self, notification: &Notification) -> Option<Duration> {
+        let Some(link) = &notification.link else { return Some(RULE_DELAY) };
+        if !ENDPOINT_LINKS.iter().any(|prefix| link.starts_with(prefix)) {
+            return Some(LINK_DELAY);
+        }
+        let has_link = |id| names::port(id) == *link || names::shaper(id) == *link;
+        let (_, joined) = self.joined.iter().find(|(id, _)| has_link(**id))?;
+        let exists = match joined.sandbox {
+            Sandbox::Ours { inode: before } => inode(joined.sandbox_key.as_ref()) == before,
+            Sandbox::Engines { .. } => true,
+        };
+        exists.then_some(LINK_DELAY)
+    }
+
+    /// Compares the kernel with the plan and repairs it.
+    pub(super) async fn reconcile(&mut self) -> Scan {
+        let start = Instant::now();
+        let observed = match self.executor.observe().await {
+            Ok(observed) => observed,
+            Err(error) => {
+                tracing::warn!(%error, "kernel state was not read");
+                return Scan { took: start.elapsed(), failed: true };
+            }
+        };
+        let took = start.elapsed();
+        self.leave_vanished(&observed, Patience::Usual).await;
+        let repair = self.planner.reconcile(&observed, self.knowledge);
+        for (kind, drift) in &repair.drift {
+            let (kind, Drift { missing, wrong, stray }) = (kind_name(*kind), *drift);
+            tracing::warn!(kind, missing, wrong, stray, "drift repaired");
+            // Somebody may change the same thing again and again.
+            let noted = self.repairs_noted.get(kind);
+            if noted.is_none_or(|noted| noted.elapsed() >= REPAIRS_NOTED_EVERY) {
+                let said =
+                    format!("was repaired: {missing} missing, {wrong} wrong, {stray} too many");
+                self.journal.note(EventKind::Repair, None, kind, &said);
+                self.repairs_noted.insert(kind, Instant::now());
+            }
+            if drift.missing > 0 || drift.wrong > 0 {
+                self.status.repaired_at = Some(Instant::now());
+            }
+            let parts =
+                [("missing", drift.missing), ("wrong", drift.wrong), ("stray", drift.stray)];
+            for (part, count) in parts.into_iter().filter(|(_, count)| *count > 0) {
+                *self.status.repairs.entry(format!("{kind}_{part}")).or_default() += count;
+            }
+        }
+        let operations = self.executor.restore_rules(&observed, repair.ops).await;
+        let failed = !self.apply(operations).await.is_empty();
+        self.note_conflicts();
+        Scan { took, failed }
+    }
+}

@@ -1,0 +1,107 @@
+//! When the kernel is next compared with the plan.
+
+use std::time::{Duration, Instant};
+
+/// Periodic scans take at most one part in this many of the task's time, within `PERIOD_MAX`.
+const SCAN_SHARE: u32 = 100;
+/// The longest pause between two scans, unless a longer period was requested.
+const PERIOD_MAX: Duration = Duration::from_secs(30);
+/// The shortest pause between two scans, which bounds the cost of a flood of notifications.
+const PAUSE_MIN: Duration = Duration::from_millis(200);
+
+/// The outcome of a scan.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Scan {
+    /// The time spent reading the kernel.
+    pub(super) took: Duration,
+    pub(super) failed: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Schedule {
+    period: Duration,
+    due: Instant,
+    earliest: Instant,
+    /// Doubles while repairs fail: undoing a failed operation causes notifications itself.
+    pause: Duration,
+}
+
+impl Schedule {
+    pub(super) fn new(period: Duration, now: Instant) -> Self {
+        Self { period, due: now + period, earliest: now, pause: PAUSE_MIN }
+    }
+
+    pub(super) const fn due(&self) -> Instant {
+        self.due
+    }
+
+    /// Brings the next scan forward. Later requests never postpone it.
+    pub(super) fn request(&mut self, at: Instant) {
+        self.due = self.due.min(at.max(self.earliest));
+    }
+
+    pub(super) fn scanned(&mut self, scan: Scan, now: Instant) {
+        self.pause = if scan.failed { self.period.min(self.pause * 2) } else { PAUSE_MIN };
+        self.earliest = now + self.pause;
+        self.due = now + self.period.max(PERIOD_MAX.min(scan.took * SCAN_SHARE));
+        // The first failures may be races with the program that caused the drift.
+        if scan.failed && self.pause < self.period {
+            self.request(now);
+        }
+    }
+}
+
+/// Schedules work on request, for at most a tenth of the task's time.
+#[derive(Debug)]
+pub(super) struct Throttle {
+    due: Option<Instant>,
+    earliest: Instant,
+}
+
+impl Throttle {
+    pub(super) const fn new(now: Instant) -> Self {
+        Self { due: None, earliest: now }
+    }
+
+    pub(super) const fn due(&self) -> Option<Instant> {
+        self.due
+    }
+
+    pub(super) fn request(&mut self, now: Instant) {
+        self.due.get_or_insert(now.max(self.earliest));
+    }
+
+    pub(super) fn ran(&mut self, start: Instant, now: Instant) {
+        *self = Self::new(now + PAUSE_MIN.max((now - start) * 9));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PERIOD: Duration = Duration::from_secs(5);
+
+    #[test]
+    fn a_slow_scan_delays_neither_the_next_one_nor_a_repair_without_bound() {
+        let now = Instant::now();
+        let mut schedule = Schedule::new(PERIOD, now);
+        schedule.scanned(Scan { took: Duration::from_secs(4), failed: false }, now);
+        assert_eq!(schedule.due(), now + PERIOD_MAX);
+        schedule.request(now);
+        schedule.request(now + PERIOD);
+        assert_eq!(schedule.due(), now + PAUSE_MIN);
+    }
+
+    #[test]
+    fn failing_repairs_back_off_to_the_period() {
+        let now = Instant::now();
+        let mut schedule = Schedule::new(PERIOD, now);
+        let pauses = [true, true, true, true, true, true, false].map(|failed| {
+            schedule.scanned(Scan { took: Duration::ZERO, failed }, now);
+            schedule.request(now);
+            (schedule.due() - now).as_millis()
+        });
+        assert_eq!(pauses, [400, 800, 1600, 3200, 5000, 5000, 200]);
+    }
+}
