@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use weft_api::control::{
     Check, ControlError, EncryptedTunnel, MemberState, NetworkCreate, NetworkResource,
@@ -23,6 +24,8 @@ use crate::tunnels::ends::{self, EncryptedEnd};
 const AGREEING_MAX: Duration = Duration::from_secs(2);
 /// How long it counts what came of trying whether this host can encrypt.
 const TRIED_FOR: Duration = Duration::from_secs(30);
+/// Between two probes of the tunnels in use.
+const PROBE_INTERVAL: Duration = Duration::from_secs(20);
 /// Between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
@@ -95,16 +98,29 @@ impl Controller {
         Ok(request)
     }
 
-    /// Tells the data path who is at the other ends, when that changed, until `stop`.
+    /// Keeps the data path's WireGuard peers and their sessions current, until `stop`.
     pub(crate) async fn follow_tunnel_ends(&self, stop: CancellationToken) {
+        let mut probes = tokio::time::interval(PROBE_INTERVAL);
+        probes.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.tunnel_ends.notified() => {}
+                _ = probes.tick() => self.probe_encrypted_peers().await,
+                () = self.tunnel_ends.notified() => {
+                    if let Err(error) = self.renew_encryption().await {
+                        tracing::debug!(%error, "in no cluster there is nobody to encrypt for");
+                    }
+                }
             }
-            if let Err(error) = self.renew_encryption().await {
-                tracing::debug!(%error, "in no cluster there is nobody to encrypt for");
-            }
+        }
+    }
+
+    /// WireGuard ignores handshakes from a peer whose wall clock went back. Such a peer only gets a
+    /// session if this host initiates one, even when its containers have nothing to send.
+    async fn probe_encrypted_peers(&self) {
+        let peers = self.node(|node, _| others_in_encrypted(node)).await.unwrap_or_default();
+        if !peers.is_empty() {
+            self.greet_tunnels(peers.values().map(|peer| peer.key).collect()).await;
         }
     }
 

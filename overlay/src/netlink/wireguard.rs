@@ -6,7 +6,7 @@
 mod message;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::Path;
 use std::time::SystemTime;
@@ -24,6 +24,9 @@ use super::route::{self, Entry, MAIN, Onlink};
 use super::{address, link, sysctl};
 use crate::op::Route;
 use crate::wireguard::{DEVICE, Encryption, Found, KEYS_MAX, Peer, PublicKey, Wireguard};
+
+/// Destination port of probes. Nothing listens there.
+const DISCARD_PORT: u16 = 9;
 
 /// The namespace with the device, and the sockets in it.
 #[derive(Debug)]
@@ -91,7 +94,7 @@ pub(super) async fn ensure(
     route::replace(&mut place.connection, &way(index, *vtep)).await?;
     if is_new {
         // The others have keys that were agreed on with the one before it.
-        configurator.greet(encryption.peers.keys()).await?;
+        probe(&place.namespace, encryption.peers.values().map(|peer| peer.vtep))?;
     }
     Ok(())
 }
@@ -110,13 +113,16 @@ async fn create(host: &mut Connection, namespace: &Namespace) -> Result<(), Netl
     }
 }
 
-/// Everything that is sent in there leaves by the device.
-fn way(index: u32, vtep: IpAddr) -> Entry {
-    let nowhere: IpAddr = match vtep {
+fn unspecified(family: IpAddr) -> IpAddr {
+    match family {
         IpAddr::V4(_) => std::net::Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => std::net::Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let to = IpNetwork::new(nowhere, 0).expect("zero is a prefix length");
+    }
+}
+
+/// Everything that is sent in there leaves by the device.
+fn way(index: u32, vtep: IpAddr) -> Entry {
+    let to = IpNetwork::new(unspecified(vtep), 0).expect("zero is a prefix length");
     Entry { route: Route { to, via: None }, link: index, table: MAIN, onlink: Onlink::No }
 }
 
@@ -136,12 +142,11 @@ async fn configure(
     }
     for (key, peer) in &wanted.peers {
         let known = there.peers.get(key);
-        let is_same = known.is_some_and(|(state, preshared)| {
-            state.vtep == peer.vtep && *preshared == peer.preshared
-        });
+        let replace_address = known.is_none_or(|(state, _)| state.vtep != peer.vtep);
+        let is_rotated = known.is_none_or(|(_, preshared)| *preshared != peer.preshared);
         let seek = moved.contains(key) || known.is_none();
-        if !is_same || seek {
-            changes.push(PeerChange::Set { key: *key, peer: peer.clone(), seek });
+        if replace_address || is_rotated || seek {
+            changes.push(PeerChange::Set { key: *key, peer: peer.clone(), seek, replace_address });
         }
     }
     configurator.change(changes).await?;
@@ -152,12 +157,31 @@ async fn configure(
     Ok(())
 }
 
-/// Asks all of these peers for keys, by a packet that says nothing.
+/// Makes the kernel start a handshake with each of these peers that has no working session.
 pub(super) async fn greet(
     namespace: &Namespace,
     peers: &BTreeSet<PublicKey>,
 ) -> Result<(), NetlinkError> {
-    Configurator::open(namespace).await?.greet(peers).await
+    if peers.is_empty() {
+        return Ok(());
+    }
+    let known = self::peers(namespace).await?;
+    probe(namespace, peers.iter().filter_map(|key| Some(known.get(key)?.vtep)))
+}
+
+/// Sends an empty datagram through each tunnel. Unlike a keepalive, data that stays unanswered for
+/// 15 s makes WireGuard replace the session.
+fn probe(
+    namespace: &Namespace,
+    vteps: impl Iterator<Item = IpAddr> + Send,
+) -> Result<(), NetlinkError> {
+    namespace::run_in(namespace, || {
+        for vtep in vteps {
+            // A failure counts as a lost probe: callers look at the handshake, and probe again.
+            let _ = UdpSocket::bind((unspecified(vtep), 0))
+                .and_then(|socket| socket.send_to(&[], (vtep, DISCARD_PORT)));
+        }
+    })
 }
 
 /// Reads the device back; `None` while it is absent, down or does not lead out.

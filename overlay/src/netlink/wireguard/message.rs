@@ -81,6 +81,8 @@ pub(super) enum PeerChange {
         peer: Peer,
         /// It is looked for where its node says that it is.
         seek: bool,
+        /// The kernel drops the peer's packets for a moment while it replaces the allowed address.
+        replace_address: bool,
     },
 }
 
@@ -134,29 +136,6 @@ impl Configurator {
         self.set(vec![WireguardAttribute::ListenPort(port)]).await
     }
 
-    /// Lets the kernel send each peer a packet without content, for which it needs keys: it does so
-    /// when it is told to keep a peer awake. It is told to leave that again at once.
-    pub(super) async fn greet(
-        &mut self,
-        peers: impl IntoIterator<Item = &PublicKey>,
-    ) -> Result<(), NetlinkError> {
-        let peers: Vec<_> = peers.into_iter().collect();
-        for peers in peers.chunks(PEERS_A_MESSAGE) {
-            for seconds in [1, 0] {
-                let awake = |key: &&PublicKey| {
-                    WireguardPeer(vec![
-                        WireguardPeerAttribute::PublicKey(*key.as_bytes()),
-                        WireguardPeerAttribute::Flags(WireguardPeerFlags::UpdateOnly),
-                        WireguardPeerAttribute::PersistentKeepalive(seconds),
-                    ])
-                };
-                self.set(vec![WireguardAttribute::Peers(peers.iter().map(awake).collect())])
-                    .await?;
-            }
-        }
-        Ok(())
-    }
-
     pub(super) async fn change(&mut self, changes: Vec<PeerChange>) -> Result<(), NetlinkError> {
         let mut peers = changes.into_iter().map(encode).peekable();
         while peers.peek().is_some() {
@@ -199,7 +178,7 @@ fn encode(change: PeerChange) -> WireguardPeer {
             WireguardPeerAttribute::PublicKey(*key.as_bytes()),
             WireguardPeerAttribute::Flags(WireguardPeerFlags::RemoveMe),
         ]),
-        PeerChange::Set { key, peer, seek } => {
+        PeerChange::Set { key, peer, seek, replace_address } => {
             let (family, cidr) = match peer.vtep {
                 IpAddr::V4(_) => (WireguardAddressFamily::Ipv4, 32),
                 IpAddr::V6(_) => (WireguardAddressFamily::Ipv6, 128),
@@ -211,13 +190,16 @@ fn encode(change: PeerChange) -> WireguardPeer {
             ]);
             let mut attributes = vec![
                 WireguardPeerAttribute::PublicKey(*key.as_bytes()),
-                WireguardPeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps),
                 WireguardPeerAttribute::PresharedKey(*peer.preshared.as_bytes()),
             ];
             if seek {
                 attributes.push(WireguardPeerAttribute::Endpoint(peer.endpoint));
             }
-            attributes.push(WireguardPeerAttribute::AllowedIps(vec![allowed]));
+            if replace_address {
+                attributes
+                    .push(WireguardPeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps));
+                attributes.push(WireguardPeerAttribute::AllowedIps(vec![allowed]));
+            }
             WireguardPeer(attributes)
         }
     }
