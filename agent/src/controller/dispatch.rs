@@ -8,11 +8,13 @@ use tokio_util::sync::CancellationToken;
 use weft_api::NetworkId;
 use weft_api::discovery::{Discovery, NodeDiscoveryData};
 use weft_api::driver::{Driver, EventType};
-use weft_networkdb::{Cause, MemberEvent, TableEvent};
+use weft_networkdb::{Cause, Entry, MemberEvent, TableEvent};
+use weft_overlay::PEER_TABLE;
 
 use super::Controller;
 use crate::control::Answer;
 use crate::core::News;
+use crate::node::Node;
 use crate::node::endpoints::Endpoint;
 use crate::overlay_driver::Vanished;
 
@@ -86,6 +88,13 @@ impl Registrations {
     }
 }
 
+/// After an address change, such a record names the previous address until its endpoint has been
+/// restored. The overlay driver would take it for a remote endpoint and send local traffic there.
+fn is_local_peer_record(node: &Node, entry: &Entry) -> bool {
+    &*entry.table == PEER_TABLE
+        && entry.key.parse().is_ok_and(|id| node.endpoints().get(id).is_some())
+}
+
 impl Controller {
     /// Lets a driver hear of a table: what there is, then what changes.
     pub(super) async fn register_table(
@@ -106,8 +115,12 @@ impl Controller {
     async fn replay(&self, network: NetworkId, table: &str) -> Answer<()> {
         let _telling = self.registrations.telling.lock().await;
         let name = table.to_owned();
-        let entries: Vec<_> =
-            self.node(move |node, _| node.db().walk_counting(network, &name)).await?;
+        let entries = self.node(move |node, _| {
+            let mut entries = node.db().walk_counting(network, &name);
+            entries.retain(|entry| !is_local_peer_record(node, entry));
+            entries
+        });
+        let entries = entries.await?;
         let current: BTreeSet<String> = entries.iter().map(|entry| entry.key.to_string()).collect();
         let gone: Vec<String> = self.registrations.with(|all| {
             all.get(&(network, table.to_owned()))
