@@ -219,7 +219,7 @@ impl Source {
             }
         }
         if seen.answered < seen.sent {
-            seen.longest_gap = seen.longest_gap.max(Instant::now() - last_answer - grace);
+            seen.longest_gap = seen.longest_gap.max(last_answer.elapsed().saturating_sub(grace));
         }
         seen
     }
