@@ -142,6 +142,19 @@ impl Planner {
         }
     }
 
+    /// The IP addresses of an endpoint that is handed to a container engine.
+    #[cfg(feature = "netlink")]
+    pub(crate) fn addresses_of(
+        &self,
+        namespace: &str,
+        link: &crate::op::HandedLink,
+    ) -> Option<Vec<IpAddr>> {
+        let network = self.networks.values().find(|network| network.namespace == namespace)?;
+        let mut candidates = network.endpoints.iter().filter(|(_, e)| e.peer.mac == link.mac);
+        let (_, endpoint) = candidates.find(|(id, _)| names::port(**id) == link.port)?;
+        Some(endpoint.peer.addresses().collect())
+    }
+
     /// Takes this node's keys for encrypted networks, and the members that have some.
     pub fn set_encryption(&mut self, encryption: Encryption) {
         if self.encryption.as_ref() == Some(&encryption) {

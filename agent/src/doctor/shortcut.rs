@@ -4,7 +4,7 @@
 use weft_api::control::Check;
 use weft_overlay::netlink::shortcut::{Obstacle, Status};
 
-/// Judges how the shortcut is; `failure` says why there is none though it was asked for.
+/// Judges how the shortcut is; `failure` says why it is unavailable or restricted.
 pub fn shortcut(status: Option<&Status>, failure: Option<&str>) -> Check {
     let name = "shortcut";
     let Some(status) = status else {
@@ -18,7 +18,7 @@ pub fn shortcut(status: Option<&Status>, failure: Option<&str>) -> Check {
     let within = format!("in use by {} here, but not to other hosts", status.ports);
     let detail = match status.obstacle {
         None => taken,
-        Some(Obstacle::NoUplink) => format!("{within}: no interface has this one's address"),
+        Some(Obstacle::NoUplink) => format!("{within}: the uplink is not an Ethernet interface"),
         Some(Obstacle::Kernel) => format!("{within}: that needs Linux 6.1"),
         Some(Obstacle::Firewall) => {
             format!("{within}: this one's firewall has a rule for what tunnels send")
@@ -27,7 +27,12 @@ pub fn shortcut(status: Option<&Status>, failure: Option<&str>) -> Check {
             format!("{within}: this one has IPsec policies")
         }
     };
-    Check::ok(name, detail)
+    // Programs attached with tcx run before all tc filters, and only the counters show that.
+    let one_way = status.packets.to_hosts > 0 && status.packets.from_hosts == 0;
+    match failure.or(one_way.then_some("it has received no packet from other hosts")) {
+        Some(restriction) => Check::ok(name, format!("{detail}; {restriction}")),
+        None => Check::ok(name, detail),
+    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ mod claiming;
 mod connections;
 mod counting;
 mod entries;
+mod filtering;
 mod flooding;
 mod repair;
 mod shortcuts;
@@ -54,6 +55,7 @@ pub struct Executor {
     connections: Connections,
     ports: Ports,
     floods: Floods,
+    filtering: filtering::Filtering,
     counts: counting::Counts,
     /// This kernel has no rules for frames of bridges.
     unguarded: bool,
@@ -86,6 +88,7 @@ impl Executor {
             connections: Connections::new(host, pins),
             ports: Ports::default(),
             floods: Floods::default(),
+            filtering: filtering::Filtering::default(),
             counts: counting::Counts::default(),
             unguarded: false,
             untracked: None,
@@ -120,6 +123,7 @@ impl Executor {
                 let failed = failures[before..].iter().map(|(at, _)| at - position).collect();
                 self.flood_by_entries(&rest[..entries], &failed).await;
                 self.guard_by_entries(&rest[..entries], &failed).await;
+                self.filter_after_entries(&rest[..entries], &failed);
                 self.follow_entries(&rest[..entries], &failed).await;
                 position += entries;
                 continue;
@@ -137,6 +141,7 @@ impl Executor {
             }
             match done {
                 Ok(()) => {
+                    self.filter_after(&ops[position]).await;
                     self.untrack(&ops[position]).await;
                     self.follow(&ops[position]).await;
                 }
@@ -458,6 +463,7 @@ impl Executor {
             Ok(observed) => {
                 self.compare_floods(observed).await;
                 self.compare_tracking(observed).await;
+                self.reconcile_filter(observed).await;
                 self.compare_shortcut(observed).await;
             }
             Err(error) if error.lost_answers() => self.connections.reset(),

@@ -13,15 +13,15 @@ use netlink_packet_core::{
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{
     TcAction, TcActionAttribute, TcActionMirrorOption, TcActionOption, TcActionType, TcAttribute,
-    TcFilterU32Option, TcHandle, TcHeader, TcMessage, TcMirror, TcMirrorActionType, TcOption,
-    TcU32Key, TcU32Selector, TcU32SelectorFlags,
+    TcFilterU32Option, TcHandle, TcMessage, TcMirror, TcMirrorActionType, TcOption, TcU32Key,
+    TcU32Selector, TcU32SelectorFlags,
 };
-use nix::errno::Errno;
 use rtnetlink::LinkIfb;
 
 use super::connection::Connection;
-use super::error::{NetlinkError, Tolerate};
+use super::error::NetlinkError;
 use super::link;
+use super::tc::{self, Qdisc, header};
 use crate::op::{Limit, Limits};
 
 /// TCA_OPTIONS (linux/rtnetlink.h).
@@ -36,8 +36,6 @@ const ETHERNET: u8 = 1;
 const RATE_AT: usize = 8;
 /// The queue holds what passes in this share of a second, beyond the burst.
 const QUEUED_SHARE: u64 = 40;
-/// First priority, all protocols, in the order of the network.
-const ALL_FRAMES: u32 = 1 << 16 | 3_u16.to_be() as u32;
 
 /// Limits a port both ways, or one; what is limited already gets the new rate.
 ///
@@ -55,8 +53,6 @@ pub async fn ensure_limits(
     }
     let Some(limit) = limits.egress else { return Ok(()) };
     if link::find(network, shaper).await?.is_none() {
-        // What led to one that is gone would lead nowhere for ever.
-        remove_ingress(network, port, port_index).await?;
         let message = LinkIfb::new(shaper).build();
         link::create(network, || format!("create `{shaper}`"), message).await?;
     }
@@ -106,26 +102,16 @@ async fn lead_through(
     index: u32,
     shaper: u32,
 ) -> Result<(), NetlinkError> {
-    let message = ingress(index);
-    let request = (RouteNetlinkMessage::NewQueueDiscipline(message), NLM_F_CREATE | NLM_F_EXCL);
-    match network.change(|| format!("see what `{port}` takes in"), request.clone()).await {
-        Err(error) if error.is(Errno::EEXIST) => {
-            if led_to(network, index).await?.contains(&shaper) {
-                return Ok(());
-            }
-            remove_ingress(network, port, index).await?;
-            network.change(|| format!("see what `{port}` takes in"), request).await?;
-        }
-        made => made?,
+    tc::ensure_qdisc(network, index, Qdisc::Ingress).await?;
+    let filters = tc::filters(network, index).await?;
+    if !filters.iter().any(|f| tc::is_in(f, tc::LIMIT) && target_of(f) == Some(shaper)) {
+        // The qdisc stays, because the port filter is attached to it.
+        tc::detach(network, index, tc::LIMIT).await?;
+        let message = redirect(index, shaper);
+        let request = (RouteNetlinkMessage::NewTrafficFilter(message), NLM_F_CREATE | NLM_F_EXCL);
+        network.change(|| format!("redirect `{port}` to its shaper"), request).await?;
     }
-    let message = redirect(index, shaper);
-    let request = (RouteNetlinkMessage::NewTrafficFilter(message), NLM_F_CREATE | NLM_F_EXCL);
-    let made = network.change(|| format!("lead what `{port}` takes in"), request).await;
-    if made.is_err() {
-        // The first failure is what the caller has to know.
-        let _ = remove_ingress(network, port, index).await;
-    }
-    made
+    tc::detach(network, index, tc::OLD_LIMIT).await
 }
 
 /// A filter that every frame fits, which goes on as one that leaves by `shaper`.
@@ -150,43 +136,7 @@ fn redirect(index: u32, shaper: u32) -> TcMessage {
         TcAttribute::Kind("u32".to_owned()),
         TcAttribute::Options(options.into_iter().map(TcOption::U32).collect()),
     ];
-    let parent = TcHandle { major: u16::MAX, minor: 0 };
-    let header = TcHeader { info: ALL_FRAMES, ..header(index, parent) };
-    TcMessage::from_parts(header, attributes)
-}
-
-/// `tc qdisc del dev PORT ingress`, with its filters.
-async fn remove_ingress(
-    network: &mut Connection,
-    port: &str,
-    index: u32,
-) -> Result<(), NetlinkError> {
-    let request = (RouteNetlinkMessage::DelQueueDiscipline(ingress(index)), 0);
-    let removed = network.change(|| format!("see nothing of `{port}`"), request).await;
-    removed.tolerate(&[Errno::ENOENT, Errno::EINVAL])
-}
-
-fn ingress(index: u32) -> TcMessage {
-    let handle = TcHandle { major: u16::MAX, minor: 0 };
-    let header = TcHeader { handle, ..header(index, TcHandle::INGRESS) };
-    TcMessage::from_parts(header, vec![TcAttribute::Kind("ingress".to_owned())])
-}
-
-fn header(index: u32, parent: TcHandle) -> TcHeader {
-    TcHeader { index: index.cast_signed(), parent, ..TcHeader::default() }
-}
-
-/// Reads where frames that a link takes in are led: `tc filter show dev PORT ingress`.
-async fn led_to(network: &mut Connection, index: u32) -> Result<BTreeSet<u32>, NetlinkError> {
-    let parent = TcHandle { major: u16::MAX, minor: 0 };
-    let message = TcMessage::from_parts(header(index, parent), Vec::new());
-    let request = RouteNetlinkMessage::GetTrafficFilter(message);
-    let answers = network.dump(|| "list traffic filters".to_owned(), request).await?;
-    let targets = answers.iter().filter_map(|answer| match answer {
-        RouteNetlinkMessage::NewTrafficFilter(filter) => target_of(filter),
-        _ => None,
-    });
-    Ok(targets.collect())
+    TcMessage::from_parts(tc::filter(index, tc::LIMIT), attributes)
 }
 
 fn target_of(filter: &TcMessage) -> Option<u32> {
@@ -233,14 +183,18 @@ pub(crate) async fn list(network: &mut Connection) -> Result<Disciplines, Netlin
         });
         match kind {
             Some("tbf") => found.rates.extend(rate_of(&message).map(|rate| (index, rate))),
-            Some("ingress") => {
+            Some("ingress" | "clsact") => {
                 found.led.insert(index, BTreeSet::new());
             }
             _ => {}
         }
     }
+    if found.rates.is_empty() {
+        // Without a shaper, reading the filters of every port would find nothing.
+        return Ok(found);
+    }
     for (index, targets) in &mut found.led {
-        *targets = led_to(network, *index).await?;
+        *targets = tc::filters(network, *index).await?.iter().filter_map(target_of).collect();
     }
     Ok(found)
 }

@@ -9,7 +9,9 @@ mod earlier;
 mod hook;
 mod host;
 mod maps;
+mod reach;
 mod traffic;
+mod underlay;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,17 +20,16 @@ use weft_api::Mac;
 
 pub(crate) use self::earlier::{retire_inside, retire_passages, retire_uplink};
 pub(crate) use self::hook::Carries;
-use self::hook::Program;
 pub use self::maps::Packets;
 use self::maps::{Maps, Place, Programs, Settings, Use};
 pub(crate) use self::traffic::traffic;
 use super::connection::Connection;
 use super::error::NetlinkError;
 use super::roster::{Roster, Station};
+use super::tc::{self, Program};
 use super::traffic::Traffic;
 use super::way_out::Side;
-use super::{fdb, link, route, sysctl, veth};
-use crate::mtu;
+use super::{fdb, link, sysctl, veth};
 use crate::op::{FdbEntry, Origin, Vxlan};
 
 /// Link group of both ends of a passage ("ws").
@@ -50,6 +51,8 @@ pub(crate) struct Around {
     pub(crate) carries: Carries,
     /// The host's firewall has a rule for what tunnels send.
     pub(crate) watched: bool,
+    /// The host's firewall drops some outgoing packets.
+    pub(crate) filters_output: bool,
 }
 
 /// How the shortcut is.
@@ -70,7 +73,7 @@ pub struct Status {
 /// What keeps packets to other hosts from the shortcut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
-    /// No link has the host's address.
+    /// No Ethernet link has the host's address.
     NoUplink,
     /// The kernel is older than 6.1.
     Kernel,
@@ -90,6 +93,11 @@ pub(crate) struct Shortcut {
     uplink: Option<u32>,
     /// Packets from other hosts are seen there.
     attached: bool,
+    /// Why packets from other hosts may not reach the program on the uplink.
+    receive_restriction: Option<&'static str>,
+    filters_output: bool,
+    /// The host's firewall drops tunnel packets to some peer.
+    has_blocked_peers: bool,
     obstacle: Option<Obstacle>,
     /// The largest packet of an endpoint that fits into one of the uplink.
     mtu: u32,
@@ -142,6 +150,9 @@ impl Shortcut {
             maps,
             uplink: None,
             attached: false,
+            receive_restriction: None,
+            filters_output: false,
+            has_blocked_peers: false,
             obstacle: Some(Obstacle::NoUplink),
             mtu: 0,
             roster: Roster::default(),
@@ -156,77 +167,6 @@ impl Shortcut {
         };
         shortcut.follow_host(host, around).await?;
         Ok(shortcut)
-    }
-
-    /// Looks where packets to and from other hosts pass, and by which routes.
-    pub(crate) async fn follow_host(
-        &mut self,
-        host: &mut Side<'_>,
-        Around { carries, watched }: Around,
-    ) -> Result<(), NetlinkError> {
-        let found = host::look(host, self.own.address).await?;
-        let uplink = found.uplink.map(|uplink| uplink.index);
-        if let Some(before) = self.uplink.filter(|before| Some(*before) != uplink) {
-            hook::detach(host.connection, before).await?;
-        }
-        self.obstacle = found.obstacle(watched);
-        let settings = Settings {
-            own: self.own.address,
-            uplink: uplink.unwrap_or_default(),
-            port: self.own.port,
-            used: host::used(self.obstacle),
-            has_rules: found.has_rules,
-        };
-        self.maps.set_host(&settings)?;
-        let fits = found.uplink.map_or(u32::MAX, |uplink| uplink.mtu);
-        self.mtu = fits.saturating_sub(mtu::overhead(self.own.address, false));
-        if let Some(index) = uplink {
-            let was_attached = self.attached && self.uplink == uplink;
-            if !was_attached || !hook::is_attached(host.connection, index).await? {
-                // What somebody took away is put back at once.
-                self.repairs += u64::from(was_attached);
-                let carries = if was_attached { Carries::Nothing } else { carries };
-                let program =
-                    Program { name: "from_host", program: &self.programs.from_host, class: 0 };
-                self.attached = hook::attach(host.connection, (index, carries), &program).await?;
-            }
-        }
-        self.uplink = uplink;
-        // Routes may lead elsewhere by now. The copy is compared after this.
-        self.unproven.clear();
-        self.proven = self.beyond_uplink(host.connection, self.roster.hosts().collect()).await?;
-        Ok(())
-    }
-
-    /// Finds the hosts that the uplink leads to. Those beyond another link, such as a VPN's, are
-    /// reached the plain way. So are those to which full packets do not pass: the plain way
-    /// cuts them, or tells their senders.
-    async fn beyond_uplink(
-        &self,
-        host: &mut Connection,
-        members: BTreeSet<IpAddr>,
-    ) -> Result<BTreeSet<IpAddr>, NetlinkError> {
-        let mut found = BTreeSet::new();
-        let full = self.mtu.saturating_add(mtu::overhead(self.own.address, false));
-        for member in members {
-            if self.uplink.is_some() && route::link_to(host, member, full).await? == self.uplink {
-                found.insert(member);
-            }
-        }
-        Ok(found)
-    }
-
-    /// Looks for the hosts that nobody has looked for yet, and leads packets to those it finds.
-    pub(crate) async fn prove(&mut self, host: &mut Connection) -> Result<(), NetlinkError> {
-        let unproven = std::mem::take(&mut self.unproven);
-        let found = self.beyond_uplink(host, unproven).await?;
-        if found.is_empty() {
-            return Ok(());
-        }
-        let reached = self.roster.iter().filter(|(_, host)| found.contains(host));
-        let reached: Vec<Station> = reached.map(|(station, _)| station).collect();
-        self.proven.extend(found);
-        reached.into_iter().map(|station| self.copy(station)).fold(Ok(()), Result::and)
     }
 
     /// Leads all packets the plain way. Whoever comes next may be of a release that does not know
@@ -322,11 +262,12 @@ impl Shortcut {
         sysctl::write_all(network.namespace, &[silent(&inner)])?;
         let index = link::get(host.connection, &outer).await?.index;
         let program = Program { name: "to_host", program: &self.programs.to_host, class: 0 };
-        hook::attach(host.connection, (index, Carries::Nothing), &program).await?;
+        hook::attach(host.connection, (index, Carries::Nothing), tc::FAST_PATH, &program).await?;
         let inner_index = link::get(network.connection, &inner).await?.index;
         let program =
             Program { name: "to_endpoint", program: &self.programs.to_endpoint, class: number };
-        hook::attach(network.connection, (inner_index, Carries::Nothing), &program).await?;
+        hook::attach(network.connection, (inner_index, Carries::Nothing), tc::FAST_PATH, &program)
+            .await?;
         link::set_up(host.connection, &outer).await?;
         link::set_up(network.connection, &inner).await?;
         Ok(maps::Segment { vni, inner: inner_index, outer: index, mtu: mtu.min(self.mtu) })
@@ -383,7 +324,7 @@ impl Shortcut {
         let index = link::get(network, name).await?.index;
         let program =
             Program { name: "from_endpoint", program: &self.programs.from_endpoint, class: number };
-        if !hook::attach(network, (index, carries), &program).await? {
+        if !hook::attach(network, (index, carries), tc::FAST_PATH, &program).await? {
             return Ok(());
         }
         self.here.insert((number, mac), index);
@@ -432,7 +373,7 @@ impl Shortcut {
         self.remove_port(namespace, name)?;
         self.limited.insert((namespace.to_owned(), name.to_owned()));
         match link::find(network, name).await? {
-            Some(port) => hook::clear(network, port.index).await,
+            Some(port) => tc::detach(network, port.index, tc::FAST_PATH).await,
             None => Ok(()),
         }
     }
@@ -552,7 +493,7 @@ impl Shortcut {
                 self.remove_port(name, &port)?;
                 continue;
             };
-            if hook::is_attached(network.connection, found.index).await? {
+            if tc::is_attached(network.connection, found.index, tc::FAST_PATH).await? {
                 continue;
             }
             self.repairs += 1;

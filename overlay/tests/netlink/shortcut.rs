@@ -179,7 +179,10 @@ async fn it_outlives_the_agent_and_the_next_one_may_end_it() {
     host.executor.start_shortcut(None).await.unwrap();
     assert!(pings(&a.sandbox, b.v4));
     host.build().await;
-    sh(&host.network(), "! tc filter show dev p10 ingress | grep weft_; ! ip link | grep wt7777");
+    sh(
+        &host.network(),
+        "! tc filter show dev p10 ingress | grep weft_from && ! ip link | grep wt7777",
+    );
     sh(
         &host.namespace,
         "! tc filter show dev uplink ingress | grep weft_; ! ip link | grep ws7777",
@@ -318,6 +321,7 @@ async fn endpoints_of_an_earlier_release_lose_nothing_and_stay_on_the_plain_way(
     let (mut bed, endpoints) = scene(Underlay::V4).await;
     let host = &mut bed.hosts[0];
     // As it was before there was a shortcut.
+    host.restart().await;
     host.executor.start_shortcut(None).await.unwrap();
     sh(&host.network(), "tc qdisc del dev p10 clsact");
     sh(&host.namespace, "tc qdisc del dev uplink clsact");

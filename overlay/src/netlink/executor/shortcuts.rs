@@ -58,8 +58,10 @@ impl Executor {
     }
 
     async fn around(&mut self, carries: Carries, port: u16) -> Result<Around, NetlinkError> {
-        let watched = self.connections.outside().await?.1.watches_tunnels(port).await?;
-        Ok(Around { carries, watched })
+        let host = self.connections.host.try_clone()?;
+        let firewall = self.connections.outside().await?.1;
+        let watched = firewall.watches_tunnels(port).await?;
+        Ok(Around { carries, watched, filters_output: firewall.filters_output(&host).await? })
     }
 
     /// Leads all packets the plain way, for an agent that is stopped: the next one may be of a
@@ -78,9 +80,9 @@ impl Executor {
         self.shortcut.as_ref().map(|shortcut| shortcut.traffic(host)).unwrap_or_default()
     }
 
-    /// Why there is none, though it was asked for.
+    /// Why there is none, though it was asked for, or why it carries only some of the packets.
     pub fn shortcut_failure(&self) -> Option<&str> {
-        self.shortcut_failure.as_deref()
+        self.shortcut_failure.as_deref().or_else(|| self.shortcut.as_ref()?.restriction())
     }
 
     /// Takes out of the shortcut what an operation is about to remove or to limit.
@@ -139,7 +141,7 @@ impl Executor {
                 let connection = &mut both.network.connection;
                 let mut network = Side { connection, namespace: &both.network.namespace };
                 shortcut.ensure_segment(&mut host, (namespace, &mut network), vxlan).await?;
-                return shortcut.prove(host.connection).await;
+                return shortcut.prove(&mut host).await;
             }
             KernelOp::EnsureEndpoint { namespace, link } => {
                 (namespace, &link.port, &link.bridge, link.mac)
@@ -165,7 +167,9 @@ impl Executor {
 
     async fn prove_hosts(&mut self) -> Result<(), NetlinkError> {
         let Some(shortcut) = &mut self.shortcut else { return Ok(()) };
-        shortcut.prove(self.connections.host().await?).await
+        let namespace = self.connections.host.try_clone()?;
+        let connection = self.connections.host().await?;
+        shortcut.prove(&mut Side { connection, namespace: &namespace }).await
     }
 
     fn copy_entries(&mut self, ops: &[KernelOp], failed: &BTreeSet<usize>) {

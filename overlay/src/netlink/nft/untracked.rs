@@ -34,6 +34,10 @@ const EXPRESSIONS: u16 = 4;
 const STATES: [&[u8]; 3] = [b"ct\0", b"conntrack\0", b"state\0"];
 /// Those that give a packet another destination.
 const TRANSLATIONS: [&[u8]; 2] = [b"\0nat\0", b"\0DNAT\0"];
+/// Those that may drop a packet: the verdict `drop` as a nested attribute, rejections, and lookups,
+/// which can yield a verdict.
+const DROPS: [&[u8]; 4] =
+    [&[12, 0, 2, 0, 8, 0, 1, 0, 0, 0, 0, 0], b"reject\0", b"REJECT\0", b"lookup\0"];
 
 fn comment(port: u16) -> String {
     format!("weft tunnels {port}")
@@ -99,6 +103,17 @@ impl Firewall {
         self.any_rule(&[OUTPUT_HOOK, POSTROUTING_HOOK], is_such).await
     }
 
+    /// Whether the host's firewall may drop any packet that the host sends.
+    pub(crate) async fn filters_output(&mut self, host: &Namespace) -> Result<bool, NetlinkError> {
+        let hooks = [OUTPUT_HOOK, POSTROUTING_HOOK];
+        let by_policy = |chain: &Chain| chain.drops && hooks.map(Some).contains(&chain.hook);
+        let by_rule = |_: &Chain, rule: &[u8]| DROPS.iter().any(|drop| has(rule, drop));
+        if has_older_rules(host)? || self.chains().await?.iter().any(by_policy) {
+            return Ok(true);
+        }
+        self.any_rule(&hooks, by_rule).await
+    }
+
     /// Tells whether the host's firewall lets anything in or out by the state of connections.
     async fn minds_state(&mut self) -> Result<bool, NetlinkError> {
         let minds = |_: &Chain, rule: &[u8]| STATES.iter().any(|state| has(rule, state));
@@ -151,7 +166,7 @@ impl Firewall {
 }
 
 fn is_ours(table: &str) -> bool {
-    [super::TABLE, super::peers::TABLE, TABLE].contains(&table)
+    table == super::TABLE || table.starts_with("weft-")
 }
 
 fn has(expressions: &[u8], octets: &[u8]) -> bool {

@@ -1,17 +1,18 @@
 //! What an earlier start of the agent left of the shortcut, and how it is taken away.
 
-use super::{GROUP, hook};
+use super::GROUP;
 use crate::netlink::connection::Connection;
 use crate::netlink::error::NetlinkError;
-use crate::netlink::link;
+use crate::netlink::{link, tc};
 
 /// Lets packets that come from other hosts take the plain way, whatever an earlier start left. To
 /// be called before [`retire_inside`].
 pub(crate) async fn retire_uplink(host: &mut Connection) -> Result<(), NetlinkError> {
     let passages = passages(host).await?;
-    for link in hook::hooked(host).await? {
+    for link in tc::hooked(host).await? {
         if !passages.iter().any(|passage| passage.index == link) {
-            hook::detach(host, link).await?;
+            tc::detach(host, link, tc::UPLINK).await?;
+            tc::detach(host, link, tc::FAST_PATH).await?;
         }
     }
     Ok(())
@@ -20,9 +21,9 @@ pub(crate) async fn retire_uplink(host: &mut Connection) -> Result<(), NetlinkEr
 /// The same for packets of endpoints, in a network's namespace.
 pub(crate) async fn retire_inside(network: &mut Connection) -> Result<(), NetlinkError> {
     let passages = passages(network).await?;
-    for link in hook::hooked(network).await? {
+    for link in tc::hooked(network).await? {
         if !passages.iter().any(|passage| passage.index == link) {
-            hook::detach(network, link).await?;
+            tc::detach(network, link, tc::FAST_PATH).await?;
         }
     }
     Ok(())

@@ -11,7 +11,7 @@ use super::maps::{self, Use};
 use crate::netlink::error::NetlinkError;
 use crate::netlink::namespace::{Namespace, run_in};
 use crate::netlink::way_out::Side;
-use crate::netlink::{rule, uplink};
+use crate::netlink::{link, rule, uplink};
 
 /// NETLINK_XFRM (linux/netlink.h).
 const IPSEC: isize = 6;
@@ -28,6 +28,9 @@ const NUMBERS: std::ops::Range<usize> = 24..36;
 pub(super) struct Uplink {
     pub(super) index: u32,
     pub(super) mtu: u32,
+    /// It is a bridge or stacked on one. `br_netfilter` attaches the host's conntrack entry to
+    /// packets there, and older kernels carry that entry into the container, which breaks its NAT.
+    pub(super) bridged: bool,
 }
 
 /// What was found.
@@ -71,7 +74,13 @@ pub(super) async fn look(host: &mut Side<'_>, own: IpAddr) -> Result<Found, Netl
     // An address that no cable leads to is reached by whichever link the routes name.
     let leads_out = |kind: &str, name: &str| kind != "dummy" && name != "lo";
     let uplink = link.filter(|link| link.mac.is_some() && leads_out(&link.kind, &link.name));
-    let uplink = uplink.map(|link| Uplink { index: link.index, mtu: link.mtu });
+    let mut bridged = uplink.as_ref().is_some_and(|link| link.kind == "bridge");
+    let stacked = uplink.as_ref().filter(|link| link.peer_namespace.is_none());
+    if let Some(lower) = stacked.and_then(|link| link.peer) {
+        let links = link::list(host.connection).await?;
+        bridged |= links.iter().any(|link| link.index == lower && link.kind == "bridge");
+    }
+    let uplink = uplink.map(|link| Uplink { index: link.index, mtu: link.mtu, bridged });
     let has_rules = rule::has_others(host.connection).await?;
     Ok(Found {
         uplink,

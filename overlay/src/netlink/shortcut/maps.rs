@@ -5,18 +5,15 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
-use aya::maps::{
-    Array, DevMap, HashMap, Map, MapData, MapError, PerCpuArray, PerCpuHashMap, PerCpuValues,
-};
-use aya::programs::SchedClassifier;
+use aya::maps::{Array, DevMap, HashMap, MapData, PerCpuArray, PerCpuHashMap, PerCpuValues};
 use aya::util::nr_cpus;
-use aya::{Ebpf, EbpfLoader, Pod};
-use nix::errno::Errno;
+use aya::{EbpfLoader, Pod};
 use nix::sys::utsname::uname;
 use weft_api::Mac;
 
+use crate::netlink::bpf::{failed, program, take, tolerate_absence};
 use crate::netlink::error::NetlinkError;
 use crate::netlink::namespace::{Namespace, run_in};
 use crate::netlink::roster::Station;
@@ -119,10 +116,6 @@ impl fmt::Debug for Maps {
     }
 }
 
-fn failed(doing: &str, error: impl std::error::Error + Send + Sync + 'static) -> NetlinkError {
-    NetlinkError::io(doing, io::Error::other(error))
-}
-
 /// Loads everything: 7 ms.
 pub(super) fn load() -> Result<(Programs, Maps), NetlinkError> {
     let doing = "load the programs of the shortcut";
@@ -162,23 +155,6 @@ fn release(text: &str) -> Release {
 /// Tells whether packets to other hosts can take the shortcut on this kernel.
 pub(super) fn sends_to_hosts() -> Result<bool, NetlinkError> {
     Ok(kernel()? >= SENDS_TO_HOSTS)
-}
-
-fn program(loaded: &mut Ebpf, name: &str) -> Result<OwnedFd, NetlinkError> {
-    let doing = || format!("load `{name}` of the shortcut");
-    let found = loaded.program_mut(name).expect("the object has it");
-    let program: &mut SchedClassifier = found.try_into().map_err(|e| failed(&doing(), e))?;
-    program.load().map_err(|error| failed(&doing(), error))?;
-    let fd = program.fd().map_err(|error| failed(&doing(), error))?;
-    fd.as_fd().try_clone_to_owned().map_err(|error| NetlinkError::io(doing(), error))
-}
-
-fn take<T: TryFrom<Map, Error = MapError>>(
-    loaded: &mut Ebpf,
-    name: &str,
-) -> Result<T, NetlinkError> {
-    let map = loaded.take_map(name).expect("the object has it");
-    T::try_from(map).map_err(|error| failed(&format!("use map `{name}` of the shortcut"), error))
 }
 
 impl Maps {
@@ -277,19 +253,6 @@ fn remove<K: Pod, V: Pod>(
     key: &K,
 ) -> Result<(), NetlinkError> {
     tolerate_absence(map.remove(key))
-}
-
-/// What is not there is removed already.
-fn tolerate_absence(removed: Result<(), MapError>) -> Result<(), NetlinkError> {
-    match removed {
-        Ok(()) | Err(MapError::KeyNotFound) => Ok(()),
-        Err(MapError::SyscallError(error))
-            if error.io_error.raw_os_error() == Some(Errno::ENOENT as i32) =>
-        {
-            Ok(())
-        }
-        Err(error) => Err(failed("take something out of the shortcut", error)),
-    }
 }
 
 fn key((segment, mac): Station) -> StationKey {

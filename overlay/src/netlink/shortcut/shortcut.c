@@ -60,6 +60,7 @@ static long (*const send_by)(__u32 link, struct bpf_redir_neigh *, int length,
 // A port takes what is for others for somebody else's; whoever gets it drops that.
 #define FOR_THIS_HOST 0
 #define HAS_VNI BIG32(0x08000000)
+#define RESERVED_AFTER_VNI BIG32(0xff)
 #define CONGESTED 3
 #define FRAGMENTED BIG16(0x3fff)
 // Where outer packets come from tells the flows within apart (RFC 7348): the kernel's own range.
@@ -205,6 +206,12 @@ INLINE int is_discovery(struct __sk_buff *skb, __u32 at) {
   __u8 protocol, type;
   if (load(skb, at + 6, &protocol, 1) || protocol != IPPROTO_ICMPV6) return 0;
   return !load(skb, at + sizeof(struct ipv6hdr), &type, 1) && type >= 133 && type <= 137;
+}
+
+// A bridge drops frames whose source MAC is multicast or zero.
+INLINE int has_valid_source(const struct ethhdr *eth) {
+  const __u8 *mac = eth->h_source;
+  return !(mac[0] & 1) && (mac[0] | mac[1] | mac[2] | mac[3] | mac[4] | mac[5]);
 }
 
 INLINE struct station *station(__u32 segment, const __u8 *mac) {
@@ -402,7 +409,7 @@ SECTION("classifier") int from_endpoint(struct __sk_buff *skb) {
   if (!own || own->use == NOTHING || !eth || skb->vlan_present) return PLAIN_WAY;
   if (skb->protocol != BIG16(ETH_P_IP) && skb->protocol != BIG16(ETH_P_IPV6)) return PLAIN_WAY;
   struct station *to = station(number, eth->h_dest);
-  if (!to) return PLAIN_WAY;
+  if (!to || to->port == skb->ifindex || !has_valid_source(eth)) return PLAIN_WAY;
   if (skb->protocol == BIG16(ETH_P_IPV6) && is_discovery(skb, ETH_HLEN)) return PLAIN_WAY;
   struct segment *segment = standing(number);
   if (!segment || !fits(skb, segment->mtu)) return PLAIN_WAY;
@@ -447,8 +454,11 @@ INLINE int by_uplink(struct __sk_buff *skb, struct address *to) {
   if (!hop) return TC_ACT_SHOT;
   if (hop->tick == now.tick && hop->source_port == now.source_port && same(&hop->to, &now.to))
     return store(skb, 0, hop->macs, sizeof hop->macs, 0) ? TC_ACT_SHOT : send(own->uplink, 0);
-  // Weft's own rules are about other addresses, and would cost time.
-  long found = route(skb, &way, sizeof way, own->has_rules ? 0 : BPF_FIB_LOOKUP_DIRECT);
+  // Routing rules must see a packet that the host sends, not one that it forwards. Weft's own rules
+  // are about other addresses, and are skipped.
+  if (own->has_rules) way.ifindex = own->uplink;
+  long found =
+      route(skb, &way, sizeof way, own->has_rules ? BPF_FIB_LOOKUP_OUTPUT : BPF_FIB_LOOKUP_DIRECT);
   // The kernel does not tell where forwarding is off, and looks itself.
   if (found == BPF_FIB_LKUP_RET_FWD_DISABLED) return send_by(own->uplink, 0, 0, 0);
   // What has to be cut is: its link is known all the same. All else leads nowhere.
@@ -479,10 +489,26 @@ SECTION("classifier") int to_host(struct __sk_buff *skb) {
   return member ? counted(&member->sent, skb->len - added, verdict) : verdict;
 }
 
+// Whether the rest of a GSO packet is one TCP packet. Removing the outer headers leaves the
+// tunnel's GSO flags set. TCP ignores them, but UDP would be segmented as a tunnel and lost.
+INLINE int is_merged_tcp(struct __sk_buff *skb, __u32 at, __u16 protocol) {
+  if (protocol == BIG16(ETH_P_IP)) {
+    struct iphdr ip;
+    return !load(skb, at, &ip, sizeof ip) && ip.protocol == IPPROTO_TCP &&
+           at + BIG16(ip.tot_len) == skb->len;
+  }
+  struct ipv6hdr ip;
+  return !load(skb, at, &ip, sizeof ip) && ip.nexthdr == IPPROTO_TCP &&
+         at + sizeof ip + BIG16(ip.payload_len) == skb->len;
+}
+
 // Takes the outer headers off, and leads a packet to its segment's namespace.
 INLINE int to_segment(struct __sk_buff *skb, struct settings *own, struct address *from,
                       struct tunnel *tunnel, __s32 added) {
   if (tunnel->udp.dest != own->port || tunnel->flags != HAS_VNI) return PLAIN_WAY;
+  __u32 inner_length = skb->len - ETH_HLEN - added;
+  if (BIG16(tunnel->udp.len) != TUNNEL_BYTES + inner_length) return PLAIN_WAY;
+  if (tunnel->vni & RESERVED_AFTER_VNI || !has_valid_source(&tunnel->inner)) return PLAIN_WAY;
   __u32 vni = BIG32(tunnel->vni) >> 8;
   struct ethhdr inner = tunnel->inner;
   __u32 *number = lookup(&numbers, &vni);
@@ -492,6 +518,9 @@ INLINE int to_segment(struct __sk_buff *skb, struct settings *own, struct addres
   if (!to || !to->port || !member) return PLAIN_WAY;
   struct segment *segment = standing(*number);
   if (!segment || !segment->outer) return PLAIN_WAY;
+  if (skb->gso_size ? !is_merged_tcp(skb, ETH_HLEN + added, inner.h_proto)
+                    : inner_length > segment->mtu)
+    return PLAIN_WAY;
   if (inner.h_proto == BIG16(ETH_P_IPV6) && is_discovery(skb, ETH_HLEN + added)) return PLAIN_WAY;
   __u64 how = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET;
   if (inner.h_proto != skb->protocol) {
@@ -521,12 +550,15 @@ INLINE void *gather(struct __sk_buff *skb, __u32 length) {
 SECTION("classifier") int from_host(struct __sk_buff *skb) {
   struct settings *own = settings();
   if (!own || own->use < ALL_BUT_TO_HOSTS || skb->vlan_present) return PLAIN_WAY;
+  if (skb->pkt_type != FOR_THIS_HOST) return PLAIN_WAY;
   struct address from = {}, to = {};
   if (skb->protocol == BIG16(ETH_P_IP)) {
     struct iphdr *ip = gather(skb, ETH_HLEN + ADDED_BY_IPV4);
     if (!ip) return PLAIN_WAY;
     ip = (void *)ip + ETH_HLEN;
     if (ip->protocol != IPPROTO_UDP || ip->ihl != 5 || ip->frag_off & FRAGMENTED) return PLAIN_WAY;
+    if (ip->version != 4 || folded(sum_of(ip, sizeof *ip)) != 0xffff) return PLAIN_WAY;
+    if (BIG16(ip->tot_len) != skb->len - ETH_HLEN) return PLAIN_WAY;
     // The plain way tells the endpoint that routers are congested.
     if ((ip->tos & 3) == CONGESTED) return PLAIN_WAY;
     __builtin_memcpy(&from, &ip->saddr, sizeof ip->saddr);
@@ -539,6 +571,8 @@ SECTION("classifier") int from_host(struct __sk_buff *skb) {
     if (!ip) return PLAIN_WAY;
     ip = (void *)ip + ETH_HLEN;
     if (ip->nexthdr != IPPROTO_UDP || (ip->flow_lbl[0] >> 4 & 3) == CONGESTED) return PLAIN_WAY;
+    if (ip->version != 6 || BIG16(ip->payload_len) != skb->len - ETH_HLEN - sizeof *ip)
+      return PLAIN_WAY;
     __builtin_memcpy(&from, &ip->saddr, sizeof from);
     __builtin_memcpy(&to, &ip->daddr, sizeof to);
     if (!same(&to, &own->own)) return PLAIN_WAY;

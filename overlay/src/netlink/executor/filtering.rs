@@ -1,0 +1,104 @@
+//! Keeps the port filter in step with kernel operations. On a host without eBPF, endpoints work
+//! unfiltered, so no operation fails because of the filter.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::Executor;
+use crate::netlink::error::NetlinkError;
+use crate::netlink::port_filter::PortFilter;
+use crate::netlink::tc::Qdisc;
+use crate::observed::Observed;
+use crate::op::{KernelOp, Place};
+use crate::planner::Planner;
+
+#[derive(Debug, Default)]
+pub(super) struct Filtering {
+    filter: Option<PortFilter>,
+    load_attempted: bool,
+    /// Addresses for the next batch's `EnsureHanded` operations, by namespace and port.
+    handed: BTreeMap<(String, String), Vec<IpAddr>>,
+    /// Every scan retries, and a repeated error is logged once.
+    last_error: Option<String>,
+}
+
+impl Filtering {
+    fn report(&mut self, outcome: Result<(), NetlinkError>) {
+        let Err(error) = outcome else { return };
+        if self.last_error.replace(error.to_string()) != self.last_error {
+            tracing::warn!(%error, "port filter failed: containers can use each other's addresses");
+        }
+    }
+}
+
+impl Executor {
+    /// Looks up the IP addresses of the endpoints that `ops` hand to a container engine, which
+    /// [`KernelOp::EnsureHanded`] does not carry. Call it before [`Self::apply`]. Otherwise the
+    /// port filter ignores those endpoints.
+    pub fn note_addresses(&mut self, planner: &Planner, ops: &[KernelOp]) {
+        let handed = ops.iter().filter_map(|op| {
+            let KernelOp::EnsureHanded { namespace, link } = op else { return None };
+            Some(((namespace.clone(), link.port.clone()), planner.addresses_of(namespace, link)?))
+        });
+        self.filtering.handed = handed.collect();
+    }
+
+    pub(super) async fn filter_after(&mut self, op: &KernelOp) {
+        let outcome = self.try_filter_after(op).await;
+        self.filtering.report(outcome);
+    }
+
+    async fn try_filter_after(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
+        if !std::mem::replace(&mut self.filtering.load_attempted, true) {
+            // After a rollback, 0.2.0 without its fast path cannot limit a port that has `clsact`.
+            let qdisc = if self.shortcut.is_some() { Qdisc::Clsact } else { Qdisc::Ingress };
+            self.filtering.filter = Some(PortFilter::load(qdisc)?);
+        }
+        let Some(filter) = &mut self.filtering.filter else { return Ok(()) };
+        match op {
+            KernelOp::EnsureBridge { namespace, bridge } => {
+                let connection = &mut self.connections.network(namespace).await?.connection;
+                filter.ensure_bridge((namespace, connection), bridge).await
+            }
+            KernelOp::EnsureVxlan { namespace, vxlan } => {
+                let connection = &mut self.connections.network(namespace).await?.connection;
+                filter.ensure_vxlan((namespace, connection), vxlan).await
+            }
+            KernelOp::EnsureEndpoint { namespace, link } => {
+                let ips = link.addresses.iter().map(ipnetwork::IpNetwork::ip).collect();
+                let connection = &mut self.connections.network(namespace).await?.connection;
+                filter.ensure_port((namespace, connection), &link.port, (link.mac, ips)).await
+            }
+            KernelOp::EnsureHanded { namespace, link } => {
+                let key = (namespace.clone(), link.port.clone());
+                let Some(ips) = self.filtering.handed.get(&key).cloned() else { return Ok(()) };
+                let connection = &mut self.connections.network(namespace).await?.connection;
+                filter.ensure_port((namespace, connection), &link.port, (link.mac, ips)).await
+            }
+            KernelOp::RemoveLink { place: Place::Network(namespace), name } => {
+                filter.remove_port(namespace, name)
+            }
+            KernelOp::RemoveNamespace { name } => filter.remove_network(name),
+            _ => Ok(()),
+        }
+    }
+
+    /// Mirrors FDB and neighbour operations, except those that `failed`.
+    pub(super) fn filter_after_entries(&mut self, ops: &[KernelOp], failed: &BTreeSet<usize>) {
+        let Some(filter) = &mut self.filtering.filter else { return };
+        let done = ops.iter().enumerate().filter(|(at, _)| !failed.contains(at));
+        let outcome = done.map(|(_, op)| filter.follow_entry(op)).fold(Ok(()), Result::and);
+        self.filtering.report(outcome);
+    }
+
+    pub(super) async fn reconcile_filter(&mut self, observed: &Observed) {
+        for (name, there) in &observed.namespaces {
+            let Some(filter) = &mut self.filtering.filter else { return };
+            let outcome = match self.connections.network(name).await {
+                Ok(network) => filter.reconcile((name, &mut network.connection), there).await,
+                Err(error) => Err(error),
+            };
+            self.filtering.report(outcome);
+        }
+    }
+}

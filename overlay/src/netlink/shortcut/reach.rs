@@ -1,0 +1,82 @@
+//! Asks the host's routing and firewall how they treat tunnel packets to a peer. The fast path
+//! bypasses both, so it may only send what the host would send through the uplink.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+
+use netlink_packet_core::DefaultNla;
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType,
+};
+
+use super::Own;
+use crate::netlink::address::family;
+use crate::netlink::connection::Connection;
+use crate::netlink::error::NetlinkError;
+use crate::netlink::namespace::{Namespace, run_in};
+
+/// RTA_IP_PROTO and RTA_DPORT (linux/rtnetlink.h).
+const IP_PROTOCOL: u16 = 27;
+const DESTINATION_PORT: u16 = 29;
+const UDP: u8 = 17;
+
+/// The link of `ip route get PEER from OWN ipproto udp dport PORT`. `None` if there is no route, or
+/// if the route encapsulates packets or has an MTU below `size`.
+pub(super) async fn link_to(
+    host: &mut Connection,
+    (own, peer): (Own, IpAddr),
+    size: u32,
+) -> Result<Option<u32>, NetlinkError> {
+    let address = |ip| match ip {
+        IpAddr::V4(ip) => RouteAddress::Inet(ip),
+        IpAddr::V6(ip) => RouteAddress::Inet6(ip),
+    };
+    let mut message = RouteMessage::default();
+    message.header.address_family = family(peer);
+    message.header.destination_prefix_length = if peer.is_ipv4() { 32 } else { 128 };
+    message.header.source_prefix_length = message.header.destination_prefix_length;
+    message.attributes = vec![
+        RouteAttribute::Destination(address(peer)),
+        RouteAttribute::Source(address(own.address)),
+        RouteAttribute::Other(DefaultNla::new(IP_PROTOCOL, vec![UDP])),
+        RouteAttribute::Other(DefaultNla::new(DESTINATION_PORT, own.port.to_be_bytes().to_vec())),
+    ];
+    let request = (RouteNetlinkMessage::GetRoute(message), 0);
+    match host.request(|| format!("look up the route to {peer}"), request).await {
+        Err(NetlinkError::Refused { .. }) => Ok(None),
+        found => Ok(found?.iter().find_map(|answer| usable_link(answer, size))),
+    }
+}
+
+fn usable_link(answer: &RouteNetlinkMessage, size: u32) -> Option<u32> {
+    let RouteNetlinkMessage::NewRoute(route) = answer else { return None };
+    let is_narrow = |metric: &RouteMetric| matches!(metric, RouteMetric::Mtu(mtu) if *mtu < size);
+    let mut link = None;
+    for attribute in &route.attributes {
+        match attribute {
+            RouteAttribute::EncapType(_) => return None,
+            RouteAttribute::Metrics(metrics) if metrics.iter().any(is_narrow) => return None,
+            RouteAttribute::Oif(index) => link = Some(*index),
+            _ => {}
+        }
+    }
+    link.filter(|_| route.header.kind == RouteType::Unicast)
+}
+
+/// The peers to which the host's firewall drops tunnel packets. Each peer is sent an empty
+/// datagram, which its VXLAN socket discards. A local drop fails the send with EPERM.
+#[expect(clippy::disallowed_types, reason = "the executor does I/O")]
+pub(super) fn blocked(
+    host: &Namespace,
+    own: Own,
+    peers: &BTreeSet<IpAddr>,
+) -> Result<BTreeSet<IpAddr>, NetlinkError> {
+    // One socket per peer: datagrams that wait for a dead neighbour would fill a shared buffer.
+    let probe = |peer: IpAddr| -> io::Result<usize> {
+        let socket = std::net::UdpSocket::bind((own.address, 0))?;
+        socket.send_to(&[], (peer, own.port))
+    };
+    run_in(host, || peers.iter().copied().filter(|peer| probe(*peer).is_err()).collect())
+}

@@ -1,0 +1,123 @@
+//! Decides which traffic between hosts may take the fast path.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use super::host::{self, Uplink};
+use super::maps::Settings;
+use super::{Around, Carries, Shortcut, hook, reach};
+use crate::mtu;
+use crate::netlink::connection::Connection;
+use crate::netlink::error::NetlinkError;
+use crate::netlink::roster::Station;
+use crate::netlink::tc::{self, Program};
+use crate::netlink::way_out::Side;
+
+impl Shortcut {
+    /// Looks where packets to and from other hosts pass, and by which routes.
+    pub(crate) async fn follow_host(
+        &mut self,
+        host: &mut Side<'_>,
+        Around { carries, watched, filters_output }: Around,
+    ) -> Result<(), NetlinkError> {
+        let found = host::look(host, self.own.address).await?;
+        let uplink = found.uplink.map(|uplink| uplink.index);
+        if let Some(before) = self.uplink.filter(|before| Some(*before) != uplink) {
+            tc::detach(host.connection, before, tc::UPLINK).await?;
+            self.attached = false;
+        }
+        self.obstacle = found.obstacle(watched);
+        let settings = Settings {
+            own: self.own.address,
+            uplink: uplink.unwrap_or_default(),
+            port: self.own.port,
+            used: host::used(self.obstacle),
+            has_rules: found.has_rules,
+        };
+        self.maps.set_host(&settings)?;
+        let fits = found.uplink.map_or(u32::MAX, |uplink| uplink.mtu);
+        self.mtu = fits.saturating_sub(mtu::overhead(self.own.address, false));
+        self.uplink = uplink;
+        self.receive_restriction = match found.uplink {
+            Some(uplink) => self.receive_on(host.connection, uplink, carries).await?,
+            None => None,
+        };
+        (self.filters_output, self.has_blocked_peers) = (filters_output, false);
+        // Routes may lead elsewhere by now. The copy is compared after this.
+        self.unproven.clear();
+        self.proven = self.beyond_uplink(host, self.roster.hosts().collect()).await?;
+        Ok(())
+    }
+
+    /// Attaches the receiving program if that is safe. Returns what keeps packets from it.
+    async fn receive_on(
+        &mut self,
+        host: &mut Connection,
+        uplink: Uplink,
+        carries: Carries,
+    ) -> Result<Option<&'static str>, NetlinkError> {
+        if uplink.bridged {
+            return Ok(Some("not used for incoming packets, because the uplink is a bridge"));
+        }
+        let filters = tc::filters(host, uplink.index).await?;
+        if !self.attached || !filters.iter().any(|filter| tc::is_in(filter, tc::UPLINK)) {
+            // A filter that was deleted is restored at once.
+            self.repairs += u64::from(self.attached);
+            let link = (uplink.index, if self.attached { Carries::Nothing } else { carries });
+            let program =
+                Program { name: "from_host", program: &self.programs.from_host, class: 0 };
+            self.attached = hook::attach(host, link, tc::UPLINK, &program).await?;
+        }
+        if !self.attached {
+            return Ok(Some(
+                "not used for incoming packets, because the uplink has no clsact qdisc",
+            ));
+        }
+        let shared = filters.iter().any(|filter| !tc::is_in(filter, tc::UPLINK));
+        Ok(shared.then_some("other tc filters on the uplink can keep incoming packets from it"))
+    }
+
+    /// Why some packets between hosts take the bridge path, apart from an obstacle.
+    pub(crate) fn restriction(&self) -> Option<&'static str> {
+        let blocked = "this host's firewall drops VXLAN packets to some peers";
+        self.has_blocked_peers.then_some(blocked).or(self.receive_restriction)
+    }
+
+    /// Finds the hosts that the uplink leads to. Those beyond another link, such as a VPN's, are
+    /// reached the plain way. So are those to which full packets do not pass: the plain way
+    /// cuts them, or tells their senders.
+    async fn beyond_uplink(
+        &mut self,
+        host: &mut Side<'_>,
+        members: BTreeSet<IpAddr>,
+    ) -> Result<BTreeSet<IpAddr>, NetlinkError> {
+        let mut found = BTreeSet::new();
+        let full = self.mtu.saturating_add(mtu::overhead(self.own.address, false));
+        for member in members {
+            if self.uplink.is_some()
+                && reach::link_to(host.connection, (self.own, member), full).await? == self.uplink
+            {
+                found.insert(member);
+            }
+        }
+        if self.filters_output && self.obstacle.is_none() && !found.is_empty() {
+            let blocked = reach::blocked(host.namespace, self.own, &found)?;
+            self.has_blocked_peers |= !blocked.is_empty();
+            found.retain(|peer| !blocked.contains(peer));
+        }
+        Ok(found)
+    }
+
+    /// Looks for the hosts that nobody has looked for yet, and leads packets to those it finds.
+    pub(crate) async fn prove(&mut self, host: &mut Side<'_>) -> Result<(), NetlinkError> {
+        let unproven = std::mem::take(&mut self.unproven);
+        let found = self.beyond_uplink(host, unproven).await?;
+        if found.is_empty() {
+            return Ok(());
+        }
+        let reached = self.roster.iter().filter(|(_, host)| found.contains(host));
+        let reached: Vec<Station> = reached.map(|(station, _)| station).collect();
+        self.proven.extend(found);
+        reached.into_iter().map(|station| self.copy(station)).fold(Ok(()), Result::and)
+    }
+}

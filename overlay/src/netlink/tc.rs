@@ -1,0 +1,207 @@
+//! Ingress filters of `tc`, and the order in which they run. They outlive the agent.
+//!
+//! The kernel stops a link for some milliseconds when `clsact` comes or goes, and drops what the
+//! link should send. So it is added to links that carry nothing yet, and stays; only filters come
+//! and go.
+
+use std::collections::BTreeSet;
+use std::os::fd::{AsFd, AsRawFd};
+
+use netlink_packet_core::{
+    DefaultNla, Emitable, NLM_F_CREATE, NLM_F_ECHO, NLM_F_EXCL, NLM_F_REPLACE,
+};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::tc::{TcAttribute, TcHandle, TcHeader, TcMessage};
+use nix::errno::Errno;
+
+use crate::netlink::connection::Connection;
+use crate::netlink::error::{NetlinkError, Tolerate};
+
+/// TCA_OPTIONS (linux/rtnetlink.h).
+const OPTIONS: u16 = 2;
+/// TCA_BPF_CLASSID, TCA_BPF_FD, TCA_BPF_NAME and TCA_BPF_FLAGS (linux/pkt_cls.h).
+const CLASS: u16 = 3;
+const PROGRAM: u16 = 6;
+const NAME: u16 = 7;
+const FLAGS: u16 = 8;
+/// TCA_BPF_FLAG_ACT_DIRECT: the program says what becomes of the packet.
+const DIRECT: u32 = 1;
+/// The parent of ingress filters, with either qdisc.
+const FILTERS: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_INGRESS };
+
+/// The position of a filter. Lower priorities run first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Slot {
+    priority: u16,
+    /// 0 selects all filters of the priority.
+    handle: u16,
+}
+
+/// Where release 0.2.0 has [`LIMIT`].
+pub(super) const OLD_LIMIT: Slot = Slot { priority: 1, handle: 0 };
+pub(super) const PORT_FILTER: Slot = Slot { priority: 7900, handle: 1 };
+/// The redirect to a port's shaper. Redirected packets skip all later filters.
+pub(super) const LIMIT: Slot = Slot { priority: 7940, handle: 0 };
+/// The fast path on Weft's own links. Release 0.2.0 also uses it on the uplink.
+pub(super) const FAST_PATH: Slot = Slot { priority: 7950, handle: 1 };
+/// The fast path on the uplink: last, so that the host's mirrors and policers see tunnel packets.
+pub(super) const UPLINK: Slot = Slot { priority: 65_500, handle: 7950 };
+
+/// A qdisc that holds ingress filters. A link has at most one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Qdisc {
+    Clsact,
+    Ingress,
+}
+
+impl Qdisc {
+    const fn kind(self) -> &'static str {
+        match self {
+            Self::Clsact => "clsact",
+            Self::Ingress => "ingress",
+        }
+    }
+}
+
+/// A program, and what it is told.
+pub(super) struct Program<'a, F> {
+    pub(super) name: &'a str,
+    pub(super) program: &'a F,
+    /// The number of its segment or network, or 0.
+    pub(super) class: u16,
+}
+
+/// `tc qdisc add dev LINK KIND`, unless the link has either kind. Returns the link's qdisc.
+pub(super) async fn ensure_qdisc(
+    connection: &mut Connection,
+    link: u32,
+    wanted: Qdisc,
+) -> Result<Qdisc, NetlinkError> {
+    if let Some(present) = qdisc(connection, link).await? {
+        return Ok(present);
+    }
+    let handle = TcHandle { major: u16::MAX, minor: 0 };
+    let header = TcHeader { handle, ..header(link, TcHandle::INGRESS) };
+    let message = TcMessage::from_parts(header, vec![TcAttribute::Kind(wanted.kind().to_owned())]);
+    let request = (RouteNetlinkMessage::NewQueueDiscipline(message), NLM_F_CREATE | NLM_F_EXCL);
+    connection.change(|| format!("add qdisc `{}` to link {link}", wanted.kind()), request).await?;
+    Ok(wanted)
+}
+
+/// `tc filter replace dev LINK ingress prio PRIORITY handle HANDLE bpf da pinned PROGRAM classid
+/// NUMBER`, which is atomic.
+pub(super) async fn attach<F: AsFd>(
+    connection: &mut Connection,
+    link: u32,
+    slot: Slot,
+    wanted: &Program<'_, F>,
+) -> Result<(), NetlinkError> {
+    let mut options = vec![
+        DefaultNla::new(PROGRAM, wanted.program.as_fd().as_raw_fd().to_ne_bytes().to_vec()),
+        DefaultNla::new(NAME, format!("weft_{}\0", wanted.name).into_bytes()),
+        DefaultNla::new(FLAGS, DIRECT.to_ne_bytes().to_vec()),
+    ];
+    if wanted.class != 0 {
+        options.push(DefaultNla::new(CLASS, u32::from(wanted.class).to_ne_bytes().to_vec()));
+    }
+    let options = options.as_slice();
+    let mut bytes = vec![0; options.buffer_len()];
+    options.emit(&mut bytes);
+    let attributes = vec![
+        TcAttribute::Kind("bpf".to_owned()),
+        TcAttribute::Other(DefaultNla::new(OPTIONS, bytes)),
+    ];
+    let message = TcMessage::from_parts(filter(link, slot), attributes);
+    let request = (RouteNetlinkMessage::NewTrafficFilter(message), NLM_F_CREATE | NLM_F_REPLACE);
+    connection.change(|| format!("attach `{}` to link {link}", wanted.name), request).await
+}
+
+/// `tc filter show dev LINK ingress`.
+pub(super) async fn filters(
+    connection: &mut Connection,
+    link: u32,
+) -> Result<Vec<TcMessage>, NetlinkError> {
+    let message = TcMessage::from_parts(header(link, FILTERS), Vec::new());
+    let request = RouteNetlinkMessage::GetTrafficFilter(message);
+    let found = match connection.dump(|| "list traffic filters".to_owned(), request).await {
+        Err(error) if error.is(Errno::EINVAL) || error.is(Errno::ENODEV) => Vec::new(),
+        found => found?,
+    };
+    let filters = found.into_iter().filter_map(|answer| match answer {
+        RouteNetlinkMessage::NewTrafficFilter(filter) => Some(filter),
+        _ => None,
+    });
+    Ok(filters.collect())
+}
+
+pub(super) fn is_in(filter: &TcMessage, slot: Slot) -> bool {
+    filter.header.info >> 16 == u32::from(slot.priority)
+}
+
+pub(super) async fn is_attached(
+    connection: &mut Connection,
+    link: u32,
+    slot: Slot,
+) -> Result<bool, NetlinkError> {
+    Ok(filters(connection, link).await?.iter().any(|filter| is_in(filter, slot)))
+}
+
+/// `tc filter del dev LINK ingress prio PRIORITY handle HANDLE`; an absent one is a success.
+pub(super) async fn detach(
+    connection: &mut Connection,
+    link: u32,
+    slot: Slot,
+) -> Result<(), NetlinkError> {
+    let message = TcMessage::from_parts(filter(link, slot), Vec::new());
+    let request = (RouteNetlinkMessage::DelTrafficFilter(message), 0);
+    let removed = connection.change(|| format!("remove a filter of link {link}"), request).await;
+    removed.tolerate(&[Errno::ENOENT, Errno::EINVAL, Errno::ENODEV])
+}
+
+/// Links whose incoming packets programs may see: `tc qdisc show | grep clsact`.
+pub(super) async fn hooked(connection: &mut Connection) -> Result<BTreeSet<u32>, NetlinkError> {
+    let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+    let found = connection.dump(|| "list queueing disciplines".to_owned(), request).await?;
+    let found = found.iter().filter(|answer| kind(answer) == Some(Qdisc::Clsact));
+    Ok(found.filter_map(index).collect())
+}
+
+/// `tc qdisc show dev LINK ingress`.
+pub(super) async fn qdisc(
+    connection: &mut Connection,
+    link: u32,
+) -> Result<Option<Qdisc>, NetlinkError> {
+    let header = header(link, TcHandle::INGRESS);
+    let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::from_parts(header, vec![]));
+    let doing = || format!("look what sees the packets of link {link}");
+    // The answer is a notice, which goes to those who listen, and to who asks only with an echo.
+    match connection.request(doing, (request, NLM_F_ECHO)).await {
+        Err(error) if error.is(Errno::ENOENT) => Ok(None),
+        found => Ok(found?.iter().find_map(kind)),
+    }
+}
+
+fn kind(answer: &RouteNetlinkMessage) -> Option<Qdisc> {
+    let RouteNetlinkMessage::NewQueueDiscipline(message) = answer else { return None };
+    message.attributes.iter().find_map(|attribute| match attribute {
+        TcAttribute::Kind(kind) => {
+            [Qdisc::Clsact, Qdisc::Ingress].into_iter().find(|q| q.kind() == kind.as_str())
+        }
+        _ => None,
+    })
+}
+
+fn index(answer: &RouteNetlinkMessage) -> Option<u32> {
+    let RouteNetlinkMessage::NewQueueDiscipline(message) = answer else { return None };
+    Some(message.header.index.cast_unsigned())
+}
+
+/// The header of a filter for all protocols.
+pub(super) fn filter(link: u32, slot: Slot) -> TcHeader {
+    let info = u32::from(slot.priority) << 16 | u32::from(3_u16.to_be());
+    TcHeader { handle: TcHandle { major: 0, minor: slot.handle }, info, ..header(link, FILTERS) }
+}
+
+pub(super) fn header(link: u32, parent: TcHandle) -> TcHeader {
+    TcHeader { index: link.cast_signed(), parent, ..TcHeader::default() }
+}
