@@ -9,7 +9,9 @@
 mod announce;
 mod bed;
 mod entries;
+mod equivalence;
 mod features;
+mod frames;
 mod handed;
 mod idempotence;
 mod lookups;
@@ -17,6 +19,7 @@ mod multicast;
 mod overlay;
 mod own_routes;
 mod pins;
+mod port_filter;
 mod published;
 mod refusals;
 mod sandbox;
