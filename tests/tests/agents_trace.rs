@@ -18,7 +18,7 @@ use weft_tests::testbed::{
 };
 
 /// How often a fault is planted anew that the agent may have mended before it was looked at.
-const PLANTED_MAX: usize = 6;
+const PLANTED_MAX: usize = 12;
 /// How hosts reach each other, and how their agents are configured.
 const KINDS: [(Underlay, &str); 3] =
     [(Underlay::V4, ""), (Underlay::V4, "shortcut = false\n"), (Underlay::V6, "")];

@@ -153,7 +153,7 @@ pub(crate) async fn ensure(
 }
 
 /// Adds the host's routing and nftables rules. Returns the pools that were not masqueraded.
-pub(crate) async fn ensure_rules(
+async fn ensure_rules(
     host: &mut Connection,
     firewall: &mut Firewall,
     ways: &[&WayOut],
@@ -192,16 +192,42 @@ async fn complete(
         let entry = Entry { route, link: inner, table: MAIN, onlink: Onlink::Yes };
         route::replace(network.connection, &entry).await?;
     }
-    for pool in &way.pools {
-        let discard = Neighbour { ip: discard_hop(*pool), mac: DISCARD_MAC };
-        neigh::replace(host.connection, outer, &discard).await?;
-        for entry in pool_routes(*pool, outer) {
-            route::replace(host.connection, &entry).await?;
-        }
-    }
+    route_pools(host.connection, &way.pools, outer).await?;
     policy::remove_outdated(host.connection, &way.pools).await?;
     forward(host.namespace, &way.pools)?;
     Ok(restored)
+}
+
+async fn route_pools(
+    host: &mut Connection,
+    pools: &[IpNetwork],
+    outer: u32,
+) -> Result<(), NetlinkError> {
+    for pool in pools {
+        let discard = Neighbour { ip: discard_hop(*pool), mac: DISCARD_MAC };
+        neigh::replace(host, outer, &discard).await?;
+        for entry in pool_routes(*pool, outer) {
+            route::replace(host, &entry).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Restores the host's rules for several ways out, and the routes of those whose link is up.
+pub(crate) async fn restore(
+    host: &mut Connection,
+    firewall: &mut Firewall,
+    ways: &[&WayOut],
+) -> Result<(), NetlinkError> {
+    let restored = ensure_rules(host, firewall, ways).await?;
+    firewall.forget_unmasqueraded(host, &restored).await;
+    for way in ways {
+        let outer = link::find(host, &way.host_link).await?;
+        if let Some(outer) = outer.filter(|outer| outer.up && ours(outer).is_ok()) {
+            route_pools(host, &way.pools, outer.index).await?;
+        }
+    }
+    Ok(())
 }
 
 async fn set_end(

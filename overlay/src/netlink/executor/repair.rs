@@ -28,7 +28,7 @@ impl Executor {
         poll_fn(move |cx| self.connections.poll_notification(cx)).await
     }
 
-    /// Restores the host's rules for all operations of a repair at once, and returns the
+    /// Restores the host's rules and routes for a whole repair at once, and returns the
     /// operations that are left for [`Self::apply`]. Each of them would otherwise read all rules
     /// again while the remaining networks wait.
     pub async fn restore_rules(
@@ -68,8 +68,7 @@ impl Executor {
     ) -> Result<(), NetlinkError> {
         if !ways.is_empty() {
             let (host, firewall) = self.connections.outside().await?;
-            let restored = way_out::ensure_rules(host, firewall, ways).await?;
-            firewall.forget_unmasqueraded(host, &restored).await;
+            way_out::restore(host, firewall, ways).await?;
         }
         if published.is_empty() {
             return Ok(());

@@ -127,7 +127,8 @@ impl Monitor {
             }
             // A default route, by its prefix length.
             (Scope::Network, libc::RTM_DELROUTE) => *body.get(1)? == 0,
-            (Scope::Network, libc::RTM_DELADDR) => *body.get(3)? == libc::RT_SCOPE_UNIVERSE,
+            // IPv6 addresses also go whenever a link is set down, which is reported as such.
+            (Scope::Network, libc::RTM_DELADDR) => i32::from(*body.first()?) == libc::AF_INET,
             _ => false,
         };
         is_relevant.then(Notification::default)
