@@ -420,6 +420,7 @@ impl OverlayTask {
         if operations.is_empty() {
             return Vec::new();
         }
+        self.executor.note_addresses(&self.planner, &operations);
         let failures = self.executor.apply(operations).await;
         // What the kernel does not have it does not refuse, and whoever asked is told.
         let refused = failures.iter().filter(|(_, e)| !matches!(e, NetlinkError::NoWireguard));

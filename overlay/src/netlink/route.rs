@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric,
-    RouteProtocol, RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope,
+    RouteType,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::errno::Errno;
@@ -197,37 +197,6 @@ async fn look_up(
         Err(error) if UNREACHABLE.iter().any(|errno| error.is(*errno)) => Ok(Vec::new()),
         found => found,
     }
-}
-
-/// Asks by which link a host is reached: `ip route get ADDRESS`. `None` where no route leads there,
-/// or one that packs packets up.
-///
-/// # Errors
-/// When the kernel refuses for another reason.
-pub(crate) async fn link_to(
-    connection: &mut Connection,
-    ip: IpAddr,
-    size: u32,
-) -> Result<Option<u32>, NetlinkError> {
-    let found = look_up(connection, ip).await?;
-    Ok(found.into_iter().find_map(|answer| {
-        let RouteNetlinkMessage::NewRoute(route) = answer else { return None };
-        // The kernel has learnt, or was told, what the way carries.
-        let is_narrow =
-            |metric: &RouteMetric| matches!(metric, RouteMetric::Mtu(mtu) if *mtu < size);
-        let unfit = |attribute: &RouteAttribute| match attribute {
-            RouteAttribute::EncapType(_) => true,
-            RouteAttribute::Metrics(metrics) => metrics.iter().any(is_narrow),
-            _ => false,
-        };
-        if route.header.kind != RouteType::Unicast || route.attributes.iter().any(unfit) {
-            return None;
-        }
-        route.attributes.iter().find_map(|attribute| match attribute {
-            RouteAttribute::Oif(index) => Some(*index),
-            _ => None,
-        })
-    }))
 }
 
 /// By what a packet leaves.
