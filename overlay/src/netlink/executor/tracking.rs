@@ -12,7 +12,7 @@ use crate::wireguard::NAMESPACE;
 impl Executor {
     /// Does what belongs to an operation that was carried out.
     pub(super) async fn untrack(&mut self, op: &KernelOp) {
-        if let Err(error) = self.filter_after(op).await {
+        if let Err(error) = self.guard_after(op).await {
             tracing::warn!(%error, "the packet filter was not updated");
         }
         let done = match op {
@@ -25,7 +25,7 @@ impl Executor {
         report(done);
     }
 
-    async fn filter_after(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
+    async fn guard_after(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
         match op {
             KernelOp::EnsureVxlan { namespace, vxlan } => {
                 let network = self.connections.network(namespace).await?;
