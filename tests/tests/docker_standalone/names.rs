@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpStream, UdpSocket};
+use std::sync::Arc;
 use std::time::Duration;
 
 use simple_dns::rdata::{A, RData};
@@ -228,16 +229,18 @@ fn taken_for(container: &Container, name: &str) -> Option<IpAddr> {
     said.split(['(', ')']).nth(1)?.parse().ok()
 }
 
-/// Serves one name from within a container, on port 53.
-fn serve(container: &Container, known: &'static str, address: Ipv4Addr) {
+/// Serves one name from within a container, on port 53, until the returned socket is dropped.
+fn serve(container: &Container, known: &'static str, address: Ipv4Addr) -> Arc<UdpSocket> {
     let bind = || UdpSocket::bind("0.0.0.0:53");
     let socket = run_in(container.sandbox().namespace(), bind);
     let socket = socket.expect("the sandbox").expect("port 53 is free in it");
-    // It holds the sandbox: when nobody asks any more, it ends.
-    socket.set_read_timeout(Some(Duration::from_secs(6))).expect("a socket's setting");
+    socket.set_read_timeout(Some(Duration::from_millis(100))).expect("a socket's setting");
+    let socket = Arc::new(socket);
+    let weak = Arc::downgrade(&socket);
     std::thread::spawn(move || {
         let mut query = [0; 512];
-        while let Ok((length, from)) = socket.recv_from(&mut query) {
+        while let Some(socket) = weak.upgrade() {
+            let Ok((length, from)) = socket.recv_from(&mut query) else { continue };
             let packet = Packet::parse(&query[..length]).expect("a query");
             let mut answer = Packet::new_reply(packet.id());
             answer.questions.clone_from(&packet.questions);
@@ -252,6 +255,7 @@ fn serve(container: &Container, known: &'static str, address: Ipv4Addr) {
             socket.send_to(&answer, from).expect("an answer is sent");
         }
     });
+    socket
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -262,7 +266,7 @@ async fn name_servers_search_domains_and_links_of_a_container_are_its_engines() 
     }
     let server = docker.engines[0].run(&["--name=server", "--network=blue"]);
     let known = Ipv4Addr::new(192, 0, 2, 7);
-    serve(&server, "inside.example", known);
+    let serving = serve(&server, "inside.example", known);
     let address = server.addresses("blue")[0].to_string();
     let friend = docker.engines[1].run(&["--name=friend", "--network=blue"]);
     let more = ["--dns", &address, "--dns-search=example", "--link=friend:buddy"];
@@ -275,6 +279,7 @@ async fn name_servers_search_domains_and_links_of_a_container_are_its_engines() 
     for name in ["inside.example", "inside"] {
         assert_eq!(taken_for(&asks, name), Some(known.into()), "{name}");
     }
+    drop(serving);
     for container in [server, friend, asks] {
         container.remove();
     }
