@@ -211,7 +211,7 @@ impl Book {
     pub fn reached(&self, of: &[InNetwork], name: &str) -> Option<BTreeSet<IpAddr>> {
         let (view, identities) = (&View::implied(&[], of), &Identities::default());
         let search = Search { view, book: self, identities, engine_sets: &BTreeMap::new() };
-        search.find(name).map(|found| found.addresses)
+        search.find(name)?.addresses
     }
 
     /// Looks up a lower-case name in one network.

@@ -351,7 +351,7 @@ impl Directory {
         transport: Transport,
         chance: u64,
     ) -> Option<Vec<u8>> {
-        let addresses = |name: &str| Some(self.search(view).find(name)?.addresses);
+        let addresses = |name: &str| self.search(view).find(name)?.addresses;
         let name = |address| {
             let networks: Vec<_> = view.networks.iter().flat_map(ViewNetwork::by_name).collect();
             self.book.name(&networks, address)
@@ -363,9 +363,21 @@ impl Directory {
     /// that network and all later ones. An engine's answer outside them takes precedence.
     pub fn probe(&self, query: &[u8], view: &View) -> Option<(Vec<u8>, Vec<IpNetwork>)> {
         let name = asked_name(query)?;
-        let later = &view.networks[self.search(view).find(&name)?.position..];
+        let found = self.search(view).find(&name).filter(|found| found.addresses.is_some())?;
+        let later = &view.networks[found.position..];
         let subnets = later.iter().flat_map(|network| network.subnets.iter().copied());
         Some((crate::ask(0, &name)?, subnets.collect()))
+    }
+
+    /// Rewrites `query` to `NAME.NETWORK` if another driver's network answers it and a Weft network
+    /// knows the name too. The engine might otherwise pick the Weft network, of which it knows only
+    /// this host's containers. [`unqualify`](crate::unqualify) converts the response.
+    pub fn qualify(&self, query: &[u8], view: &View) -> Option<Vec<u8>> {
+        let name = asked_name(query)?;
+        let found = self.search(view).find(&name).filter(|found| found.addresses.is_none())?;
+        Search { engine_sets: &BTreeMap::new(), ..self.search(view) }.find(&name)?;
+        let network = view.networks[found.position].names.first()?;
+        crate::query::renamed(query, &format!("{name}.{network}"))
     }
 
     const fn search<'s>(&'s self, view: &'s View) -> Search<'s> {

@@ -14,5 +14,5 @@ mod view;
 pub use answer::{Asker, Transport, answer, deny, fail};
 pub use book::{Book, Called, InNetwork, Served, TASKS};
 pub use directory::{Behind, Directory, Host, Sandbox, Told, Update};
-pub use query::{addresses, ask};
+pub use query::{addresses, ask, unqualify};
 pub use view::{Inspection, View, ViewNetwork};

@@ -31,6 +31,21 @@ pub fn addresses(answer: &[u8]) -> Option<Vec<IpAddr>> {
     Some(addresses.collect())
 }
 
+/// Converts the response to a [qualified](crate::Directory::qualify) query into the response to the
+/// original `query`. `None` if it reports an error.
+pub fn unqualify(response: &[u8], query: &[u8]) -> Option<Vec<u8>> {
+    renamed(response, &crate::answer::asked_name(query)?)
+}
+
+/// Replaces the name of a message's question and answers.
+pub(crate) fn renamed(message: &[u8], name: &str) -> Option<Vec<u8>> {
+    let mut packet = Packet::parse(message).ok().filter(|one| one.rcode() == RCODE::NoError)?;
+    let name = Name::new(name).ok()?;
+    packet.answers.iter_mut().for_each(|record| record.name = name.clone());
+    packet.questions.first_mut()?.qname = name;
+    packet.build_bytes_vec_compressed().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use weft_api::{EndpointId, NetworkId};

@@ -49,16 +49,16 @@ pub(crate) struct Search<'s> {
     pub(crate) engine_sets: &'s BTreeMap<String, BTreeSet<String>>,
 }
 
-/// A name that a Weft network answers.
+/// The network that answers a name.
 pub(crate) struct Found {
     /// The network's position in the view.
     pub(crate) position: usize,
-    pub(crate) addresses: BTreeSet<IpAddr>,
+    /// `None` in a network of another driver, whose addresses only the engine knows.
+    pub(crate) addresses: Option<BTreeSet<IpAddr>>,
 }
 
 impl Search<'_> {
-    /// Returns `None` if the name is unknown or the engine resolves it. As in Docker, whole names
-    /// take precedence over `NAME.NETWORK`, and links over container names.
+    /// As in Docker, whole names take precedence over `NAME.NETWORK`, and links over containers.
     pub(crate) fn find(&self, name: &str) -> Option<Found> {
         let name = name.to_ascii_lowercase();
         for (is_whole, is_link) in [(true, true), (true, false), (false, true), (false, false)] {
@@ -73,7 +73,7 @@ impl Search<'_> {
                 let Some(id) = network.id else {
                     let set = self.engine_sets.get(&network.engine_set);
                     if set.is_some_and(|names| names.contains(name)) {
-                        return None;
+                        return Some(Found { position, addresses: None });
                     }
                     continue;
                 };
@@ -81,7 +81,7 @@ impl Search<'_> {
                 // `NAME.NETWORK` asks for that network's address, encrypted or not.
                 let may_switch = is_whole && !network.is_encrypted;
                 let encrypted = may_switch.then(|| self.encrypted(id, name, &selected)).flatten();
-                let addresses = encrypted.unwrap_or(selected.addresses);
+                let addresses = encrypted.or(Some(selected.addresses));
                 return Some(Found { position, addresses });
             }
         }

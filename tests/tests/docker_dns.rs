@@ -72,6 +72,10 @@ async fn the_engines_first_network_answers_from_the_first_instruction_on() {
     let pairs = [["proxy", "backend"], ["backend", "proxy"], ["proxy", "own"], ["admin", "proxy"]];
     let found = pairs.map(|pair| first_lookup(near, pair));
     assert_eq!(found.each_ref(), [&backend, &backend, &own, &proxy]);
+    // The engine's own DNS server would prefer this network, and omit other hosts' containers.
+    near.create_network("edge", &["--opt=gateway=weft"]);
+    database(near, "edge");
+    assert_eq!(first_lookup(near, ["edge", "own"]), own);
 
     let create = ["service", "create", "db", "--network", "proxy"];
     let service = docker.testbed.hosts[0].weft(&create).line().parse().unwrap();

@@ -55,7 +55,7 @@ impl Queries {
         match &self.engine {
             // Older engines would forward it to a name server on the host's loopback interface.
             Some(_) if is_internal && self.is_engine_endpoint => weft_names::deny(query),
-            Some(engine) => self.ask_engine(engine, query, transport).await.ok(),
+            Some(engine) => self.forward_to_engine(engine, query, transport).await,
             None => {
                 // The sandbox itself may have a route to a server, from another CNI plugin.
                 let from = is_internal.then_some(&self.namespace);
@@ -106,6 +106,23 @@ impl Queries {
             Some(!later.iter().any(|subnet| subnet.contains(address)))
         };
         timeout(PROBE_TIMEOUT, probe).await == Ok(Some(true))
+    }
+
+    async fn forward_to_engine(
+        &self,
+        engine: &Stock,
+        query: &[u8],
+        transport: Transport,
+    ) -> Option<Vec<u8>> {
+        let qualified =
+            self.known.view(self.namespace.inode(), |all, view| all.qualify(query, view))?;
+        if let Some(qualified) = qualified
+            && let Ok(response) = self.ask_engine(engine, &qualified, transport).await
+            && let Some(response) = weft_names::unqualify(&response, query)
+        {
+            return Some(response);
+        }
+        self.ask_engine(engine, query, transport).await.ok()
     }
 
     async fn ask_engine(
