@@ -67,11 +67,24 @@ impl Failure {
 
     /// Returns what goes to standard error: the sentence and, on its own line, the hint.
     pub fn report(&self) -> String {
-        match &self.hint {
+        let report = match &self.hint {
             Some(hint) => format!("weft: {}\nhint: {hint}", self.message),
             None => format!("weft: {}", self.message),
-        }
+        };
+        report.split('\n').map(abbreviate).collect::<Vec<_>>().join("\n")
     }
+}
+
+/// Cuts the middle out of an overlong line. Errors quote user input, which can have any length.
+fn abbreviate(line: &str) -> String {
+    const BYTES_MAX: usize = 4096;
+    const BYTES_AT_EACH_END: usize = 300;
+    if line.len() <= BYTES_MAX {
+        return line.to_owned();
+    }
+    let head = &line[..line.floor_char_boundary(BYTES_AT_EACH_END)];
+    let tail = &line[line.ceil_char_boundary(line.len() - BYTES_AT_EACH_END)..];
+    format!("{head}...{tail}")
 }
 
 impl fmt::Display for Failure {

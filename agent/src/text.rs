@@ -7,12 +7,15 @@ mod address;
 mod encoding;
 mod nearest;
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::Path;
 
 pub(crate) use address::{address, network, refuse_mapped};
 pub(crate) use encoding::{Decoded, EncodingError, Form, decode};
 pub(crate) use nearest::nearest;
+
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Says why a file has no text.
 #[derive(Debug, thiserror::Error)]
@@ -25,9 +28,16 @@ pub(crate) enum ReadError {
     Encoding(#[from] EncodingError),
 }
 
-/// Reads the text of a file.
+/// Reads the text of a file of at most 1 MiB.
 pub(crate) fn read(path: &Path) -> Result<Decoded, ReadError> {
-    Ok(decode(&std::fs::read(path)?)?)
+    // Devices and pipes report no size, so the read itself is limited.
+    let mut bytes = Vec::new();
+    let length = File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if length as u64 > FILE_BYTES_MAX {
+        let reason = "it is larger than the limit of 1 MiB";
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, reason).into());
+    }
+    Ok(decode(&bytes)?)
 }
 
 /// Takes white space and one pair of quotes off, as `docker run --env-file` leaves them on.

@@ -1,15 +1,26 @@
 //! `weft ui`.
 
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
 use weft_api::control::Secret;
 
 use crate::cli::UiArgs;
 use crate::client::Client;
 use crate::commands::output;
+use crate::control::{Bounds, drive, serve_each};
 use crate::failure::Failure;
 use crate::{identity, ui};
+
+/// Each connection may open another to the agent; both fit the usual limit of 1,024 descriptors.
+const BOUNDS: Bounds = Bounds { connections: 256, drain: Duration::ZERO };
+/// Idle connections are closed after this time, so that they cannot occupy every slot.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves the page until it is interrupted.
 pub(crate) async fn exec(args: UiArgs) -> Result<(), Failure> {
@@ -27,8 +38,17 @@ pub(crate) async fn exec(args: UiArgs) -> Result<(), Failure> {
     output::line(&format!("http://{at}/#token={token}"))?;
     output::say("open it in a browser of this host; Ctrl-C ends it");
     let page = ui::routes(client, &Secret::new(token));
+    let stop = CancellationToken::new();
+    let serve = |(stream, _)| {
+        let connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEADER_TIMEOUT)
+            .serve_connection(TokioIo::new(stream), TowerToHyperService::new(page.clone()));
+        Some(drive(connection, stop.clone()))
+    };
+    let server = serve_each("ui", |context| listener.poll_accept(context), BOUNDS, &stop, serve);
     tokio::select! {
-        served = axum::serve(listener, page).into_future() => served.map_err(failed),
+        _ = server => Ok(()),
         _ = tokio::signal::ctrl_c() => Ok(()),
     }
 }

@@ -21,8 +21,11 @@ impl Controller {
             Refusal::Claim(error) => self.claim_error(error).await,
             Refusal::Block(want, error) => refused_block(want, &error),
             Refusal::Address { network, asked, error } => {
+                let cause = error.clone();
+                let hint = self.node(move |node, _| exhaustion_hint(node, &cause)).await;
                 let error = crate::ipam_driver::refused(&self.core, error).await;
-                self.no_such_address(network, asked, error).await
+                let refused = self.no_such_address(network, asked, error).await;
+                ControlError { hint: hint.ok().flatten().or(refused.hint), ..refused }
             }
             refusal @ (Refusal::Leaving
             | Refusal::NoNetwork(_)
@@ -104,6 +107,33 @@ impl Controller {
     }
 }
 
+/// Returns the remedy for an exhausted pool, unless a retry may succeed.
+fn exhaustion_hint(node: &Node, error: &weft_ipam::Error) -> Option<String> {
+    let weft_ipam::Error::NoAvailableIps(shortage) = error else { return None };
+    if let Some(owner) = shortage.away.first() {
+        return Some(format!(
+            "start the agent on `{}`; if that host is gone for good, `weft forget {}` frees its \
+             addresses",
+            node.member_name(*owner),
+            owner.short()
+        ));
+    }
+    let full = "all addresses are in use; remove containers, or use a network with a larger subnet";
+    (shortage.silent.is_empty() && shortage.resting == 0).then(|| full.to_owned())
+}
+
+/// Returns the remedy for a name that a local endpoint already has.
+fn name_conflict_hint(node: &Node, network: NetworkId, name: &str) -> String {
+    if !node.endpoints().of(network).any(|endpoint| endpoint.name == name && endpoint.stale) {
+        return "take another --name; `weft endpoint ls` shows it".to_owned();
+    }
+    let endpoint = format!("{}/{name}", node.network_name(network));
+    format!(
+        "its namespace no longer exists; `weft endpoint join {endpoint} --netns PATH` reattaches \
+         it with the same addresses, and `weft detach {endpoint}` deletes it"
+    )
+}
+
 /// What only the node's own knowledge is needed for.
 fn words(node: &Node, refusal: &Refusal) -> ControlError {
     match refusal {
@@ -126,9 +156,9 @@ fn words(node: &Node, refusal: &Refusal) -> ControlError {
         Refusal::NoEndpoint(id) => {
             ControlError::not_found(format!("endpoint `{id}` does not exist any more"))
         }
-        Refusal::NameTaken(_, name, None) => {
+        Refusal::NameTaken(network, name, None) => {
             ControlError::conflict(format!("endpoint `{name}` exists already in this network"))
-                .with_hint("take another --name; `weft endpoint ls` shows it")
+                .with_hint(name_conflict_hint(node, *network, name))
         }
         Refusal::NameTaken(network, name, Some(owner)) => ControlError::conflict(format!(
             "endpoint `{name}` exists already in network `{}`, on node `{}`",

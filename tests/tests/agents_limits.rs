@@ -1,0 +1,96 @@
+//! Exhausted resources and oversized input: the error is short, and the command in its hint works.
+
+use std::io::Read;
+use std::net::TcpStream;
+use std::process::Command;
+use std::time::Duration;
+
+use weft_api::control::{EndpointState, MemberState};
+use weft_tests::testbed::{Page, Ran, Testbed, addresses, eventually, knows, weft_binary};
+
+/// Returns the arguments of the first `weft` command in an error's hint.
+fn hinted_command(failed: &Ran) -> Vec<&str> {
+    let (_, hint) = failed.stderr.split_once("hint: ").expect("a hint");
+    let command = hint.split('`').find_map(|part| part.strip_prefix("weft "));
+    command.expect("a command").split(' ').collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_subnet_is_reported_as_full() {
+    let testbed = Testbed::cluster(1).await;
+    let host = &testbed.hosts[0];
+    host.weft(&["network", "create", "tiny", "--subnet", "10.66.0.0/30"]).done();
+    host.weft(&["endpoint", "create", "tiny"]).done();
+    host.weft(&["endpoint", "create", "tiny"]).fails(1, "all addresses are in use");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_hint_frees_addresses_that_a_dead_node_owns() {
+    let mut testbed = Testbed::cluster(3).await;
+    testbed.hosts[2].weft(&["network", "create", "tiny", "--subnet", "10.66.0.0/30"]).done();
+    testbed.hosts[2].weft(&["endpoint", "create", "tiny"]).done();
+    knows(&testbed.hosts[0].client, "tiny").await;
+    testbed.hosts[2].kill();
+    for host in &testbed.hosts[..2] {
+        eventually("the owner has failed", async || {
+            let members = host.client.members().await.ok()?;
+            members.iter().any(|member| member.state == MemberState::Failed).then_some(())
+        })
+        .await;
+    }
+    let host = &testbed.hosts[0];
+    let create = || host.weft(&["endpoint", "create", "tiny"]);
+    let refused = create();
+    refused.fails(1, "weft forget");
+    host.weft(&hinted_command(&refused)).done();
+    eventually("the address is free", async || (create().code == 0).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_hint_reattaches_an_endpoint_whose_namespace_is_gone() {
+    let testbed = Testbed::cluster(1).await;
+    let host = &testbed.hosts[0];
+    host.weft(&["network", "create", "blue"]).done();
+    let (client, _) = testbed.attach(0, "blue", "client").await;
+    let (old, web) = testbed.attach(0, "blue", "web").await;
+    old.vanish();
+    eventually("the endpoint is stale", async || {
+        (host.client.endpoint(None, "web").await.ok()?.state == EndpointState::Stale).then_some(())
+    })
+    .await;
+    let new = testbed.sandbox("new");
+    let refused = host.weft(&["attach", "blue", "--name", "web", "--netns", new.text()]);
+    let mut command = hinted_command(&refused);
+    assert_eq!(command.pop(), Some("PATH"), "{refused:?}");
+    command.push(new.text());
+    host.weft(&command).done();
+    client.reaches(&addresses(&web)).await;
+}
+
+#[test]
+fn oversized_configuration_gets_a_short_error() {
+    let check = |path: &str| {
+        let script = r#"ulimit -v 2000000; "$0" agent --check --advertise 192.0.2.1 --config "$1""#;
+        let output = Command::new("sh").args(["-c", script]).arg(weft_binary()).arg(path).output();
+        let output = output.unwrap();
+        assert!(!output.status.success());
+        assert!(output.stderr.len() < 2000, "{} bytes of error text", output.stderr.len());
+        String::from_utf8(output.stderr).unwrap()
+    };
+    assert!(check("/dev/zero").contains("limit of 1 MiB"));
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for key in ["name", "advertise", "vxlan_port"] {
+        std::fs::write(&file, format!("{key} = \"{}\"", "x".repeat(100_000))).unwrap();
+        assert!(check(file.path().to_str().unwrap()).contains("hint: "));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_connections_do_not_block_the_web_ui() {
+    let testbed = Testbed::cluster(1).await;
+    let page = Page::of(&testbed.hosts[0]);
+    let mut idle: Vec<_> = (0..300).map(|_| TcpStream::connect(&page.at).unwrap()).collect();
+    assert!(page.asked("/api/status", &page.at, &page.token).starts_with("HTTP/1.1 200"));
+    idle[0].set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    idle[0].read_to_end(&mut Vec::new()).expect("the server closes an idle connection");
+}
