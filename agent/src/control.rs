@@ -120,7 +120,10 @@ pub trait ControlApi: Send + Sync + 'static {
     async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> Answer<()>;
 
     /// Lists the containers of networks, on all hosts.
-    async fn containers(&self, query: ContainerQuery) -> Answer<Vec<ContainerResource>>;
+    async fn containers(&self, query: ContainerQuery) -> Answer<Vec<ContainerResource>> {
+        drop(query);
+        Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot list containers"))
+    }
     /// Lists the services of one network, or of all.
     async fn services(&self, query: ServiceQuery) -> Answer<Vec<ServiceResource>> {
         let ServiceQuery { network: _ } = query;
@@ -221,14 +224,22 @@ pub trait ControlApi: Send + Sync + 'static {
     /// Deletes an entry.
     async fn delete_entry(&self, network: NetworkRef, table: String, key: String) -> Answer<()>;
     /// Counts who talks to whom.
-    async fn traffic(&self) -> Answer<TrafficReport>;
+    async fn traffic(&self) -> Answer<TrafficReport> {
+        Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot report traffic"))
+    }
     /// Lists what happened.
-    async fn events(&self, query: EventQuery) -> Answer<Vec<EventResource>>;
+    async fn events(&self, query: EventQuery) -> Answer<Vec<EventResource>> {
+        drop(query);
+        Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot list events"))
+    }
     /// Follows what happens: first what the query names, then each event.
     async fn follow_events(
         &self,
         query: EventQuery,
-    ) -> Answer<mpsc::Receiver<WatchLine<EventResource>>>;
+    ) -> Answer<mpsc::Receiver<WatchLine<EventResource>>> {
+        drop(query);
+        Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot follow events"))
+    }
     /// Follows a network's tables: first a create for each entry there is, then each change.
     ///
     /// The channel is bounded by the implementation; one that finds it full ends the watch with an

@@ -59,6 +59,7 @@ mod tunnels;
 mod turns;
 mod works;
 
+pub use crate::compat::inventory;
 pub use api::Api;
 pub(crate) use diagnosis::kernel;
 pub use dispatch::Dispatcher;

@@ -7,6 +7,8 @@ use weft_overlay::netlink::uplink;
 
 pub use weft_node::host_routes::*;
 
+#[expect(deprecated, reason = "released path")]
+pub use crate::compat::of_all;
 use crate::name_servers;
 
 /// Reads this host's routes and name servers, in the order of its fact.

@@ -5,6 +5,7 @@ pub mod cli;
 pub mod client;
 pub mod cni_plugin;
 pub mod commands;
+mod compat;
 pub mod config;
 pub mod control;
 pub mod controller;

@@ -13,6 +13,8 @@ use weft_api::ipam::{
     Capability as IpamCapability, Ipam, IpamError, PLUGIN_ENDPOINT_TYPE, Registerer,
 };
 
+#[expect(deprecated, reason = "released path")]
+pub use crate::compat::is_global;
 use crate::plugins::{Plugins, RemoteDriver, RemoteIpam};
 
 /// A registered network driver.

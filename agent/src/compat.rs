@@ -1,0 +1,29 @@
+//! Released items that the agent no longer uses. Each is re-exported at its released path.
+
+pub mod inventory;
+
+use ipnetwork::IpNetwork;
+use weft_api::driver::{Capability, Scope};
+use weft_node::{Node, host_routes};
+
+use crate::lab::{DEFAULT_NAME, Name};
+
+/// Returns the routes and DNS servers of all nodes that have not left.
+#[deprecated(note = "use `host_routes::of_members`")]
+pub fn of_all(node: &Node) -> Vec<IpNetwork> {
+    host_routes::of_members(node).into_iter().map(|route| route.to).collect()
+}
+
+/// Returns whether a driver's networks use the cluster's tables.
+#[deprecated(note = "compare `Capability::data_scope` with `Scope::Global`")]
+pub const fn is_global(capability: Capability) -> bool {
+    matches!(capability.data_scope, Scope::Global)
+}
+
+impl Name {
+    /// Returns the default lab name followed by the process id.
+    #[deprecated(note = "choose a name with `Name::new`")]
+    pub fn of_this_process() -> Self {
+        Self::new(&format!("{DEFAULT_NAME}-{}", std::process::id())).expect("a valid lab name")
+    }
+}
