@@ -253,6 +253,28 @@ async fn a_cluster_changes_its_packages_host_by_host_and_back_and_a_purge_leaves
     assert!(host.kernel().await.is_clean(), "{:?}", host.kernel().await);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn installation_respects_the_hosts_service_policy() {
+    let cluster = Cluster::boot().await;
+    let machine = &cluster.machines[0];
+    let shell = |script| machine.systemd.run(&["sh", "-ec", script]).done();
+    if is_rpm() {
+        shell("mkdir -p /etc/systemd/system-preset");
+        shell("echo 'disable *' >/etc/systemd/system-preset/00-none.preset");
+        machine.install(1);
+        assert_eq!(machine.state("is-enabled"), "disabled");
+        assert_eq!(machine.state("is-active"), "inactive");
+    } else {
+        machine.install_by_hand();
+        let before = machine.systemd.property("MainPID");
+        shell(r"printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d");
+        shell("chmod +x /usr/sbin/policy-rc.d");
+        machine.install(1);
+        assert_eq!(machine.systemd.property("MainPID"), before);
+        shell("dpkg --listfiles weft | grep changelog.Debian.gz");
+    }
+}
+
 #[test]
 fn the_tarball_runs_where_it_is_unpacked_and_has_no_folder_of_the_hosts() {
     let tarball = package("weft-", &format!("-linux-{ARCHITECTURE}.tar.gz"));
