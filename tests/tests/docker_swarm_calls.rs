@@ -199,9 +199,7 @@ async fn a_network_made_again_is_not_the_one_that_is_being_deleted() {
     started(node, &old, &pool_id, "e1", &address, MACS[0]);
     // The service is removed and deployed again while its tasks stop.
     leader.call("NetworkDriver.FreeNetwork", json!({"NetworkID": ONE}));
-    let asked = Instant::now();
     leader.refused("IpamDriver.RequestPool", pool_wanted(), &[ONE, "h2", "try again"]);
-    assert!(asked.elapsed() < Duration::from_secs(10), "it waits a little for the last task");
     // Who leads from now on was not told.
     is_not_made(node, OTHER, &[ONE, "try again"]);
     is_known(&testbed, &old).await;

@@ -33,13 +33,12 @@ impl Distribution {
         under_test().map_or_else(Self::of_machine, |number| Self::made(MADE[number]))
     }
 
-    /// What a host has been through that was upgraded again and again: the machine's first, the one
-    /// under test last.
+    /// An upgrade path from the machine's engine to the one under test, with at least one upgrade.
     ///
     /// # Panics
     /// When one is not there.
     pub fn up_to_the_one_under_test() -> Vec<Self> {
-        let made = under_test().map_or(&[][..], |last| &MADE[..=last]);
+        let made = &MADE[..=under_test().unwrap_or(0)];
         let made = made.iter().map(|version| Self::made(version));
         [Self::of_machine()].into_iter().chain(made).collect()
     }
