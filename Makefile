@@ -45,7 +45,7 @@ lint: ## format, clippy, docs, purity
 
 SEEDS ?= 0..10000
 sim: ## sweep the simulator of the whole cluster: SEEDS=0..10000, ARGS=--json (docs/TESTING.md)
-	@$(CARGO) run --release --locked --quiet -p weft-tests --bin sim -- --seeds $(SEEDS) $(ARGS)
+	@$(CARGO) run --release --locked --quiet -p weft-sim --bin sim -- --seeds $(SEEDS) $(ARGS)
 
 SCHEDULES ?= 100000
 ipam: ## sweep the schedules of address allocation: SCHEDULES=100000 (docs/TESTING.md)

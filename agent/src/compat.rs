@@ -27,3 +27,20 @@ impl Name {
         Self::new(&format!("{DEFAULT_NAME}-{}", std::process::id())).expect("a valid lab name")
     }
 }
+
+/// The released path of [`weft_node::dns_updates`].
+pub mod told {
+    use weft_names::Told;
+    use weft_networkdb::TableEvent;
+    use weft_node::{Node, dns_updates};
+
+    /// See [`dns_updates::present`].
+    pub fn present(node: &Node) -> Vec<Told> {
+        dns_updates::present(node)
+    }
+
+    /// See [`dns_updates::change`].
+    pub fn change(node: &Node, event: &TableEvent) -> Option<Told> {
+        dns_updates::change(node, event)
+    }
+}

@@ -34,7 +34,6 @@ pub mod seed;
 pub mod store;
 mod text;
 pub mod token;
-pub mod told;
 pub mod trace;
 pub mod tunnel_keys;
 pub mod tunnels;
@@ -42,6 +41,7 @@ pub mod ui;
 mod whereabouts;
 pub mod word;
 
+pub use compat::told;
 pub use weft_node as node;
 
 /// Runs the program under the name it was called by.

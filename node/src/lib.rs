@@ -10,6 +10,7 @@ mod bookings;
 mod codec;
 mod counters;
 mod definitions;
+pub mod dns_updates;
 pub mod endpoints;
 pub mod holders;
 pub mod host_routes;

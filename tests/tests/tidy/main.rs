@@ -231,7 +231,11 @@ fn arrows_between_crates_go_one_way() {
         ("weft-ipam", &["weft-api"]),
         ("weft-overlay", &["weft-api"]),
         ("weft-names", &["weft-api"]),
-        ("weft-node", &["weft-api", "weft-networkdb", "weft-ipam", "weft-overlay"]),
+        ("weft-node", &["weft-api", "weft-networkdb", "weft-ipam", "weft-overlay", "weft-names"]),
+        (
+            "weft-sim",
+            &["weft-api", "weft-networkdb", "weft-ipam", "weft-overlay", "weft-names", "weft-node"],
+        ),
         (
             "weft-agent",
             &[

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use weft_agent::node::Node;
-use weft_agent::node::endpoints::{Call, Endpoint};
-use weft_agent::told;
 use weft_api::{EndpointId, NetworkId, NodeId, Space, Vni, Write};
 use weft_names::{Directory, Told};
 use weft_networkdb::ClaimId;
+use weft_node::Node;
+use weft_node::dns_updates;
+use weft_node::endpoints::{Call, Endpoint};
 use weft_overlay::fake_kernel::FakeKernel;
 use weft_overlay::{Knowledge, Planner};
 
@@ -175,7 +175,7 @@ impl Process {
             deleted: BTreeSet::new(),
             directory: Directory::default(),
         };
-        for one in told::present(&process.node).into_iter().chain([Told::Whole]) {
+        for one in dns_updates::present(&process.node).into_iter().chain([Told::Whole]) {
             process.directory.hear(one);
         }
         process

@@ -4,10 +4,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use weft_agent::node::endpoints::{Done, Endpoint, Outcome, Taken, Work, WorkId};
 use weft_api::control::ControlError;
 use weft_api::driver::TableEntry;
 use weft_api::{EndpointId, Mac, NetworkId};
+use weft_node::endpoints::{Done, Endpoint, Outcome, Taken, Work, WorkId};
 use weft_overlay::{Addresses, DefaultRoute, Event as PeerEvent, PEER_TABLE, PlanError, Sandbox};
 
 use super::invariant::Invariant;

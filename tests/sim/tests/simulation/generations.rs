@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weft_api::{NodeId, Space, Write};
 use weft_networkdb::{FactKind, JoinRefusal, MemberState, Output};
-use weft_tests::cluster::Cluster;
+use weft_sim::cluster::Cluster;
 
 const LONG_GONE: u32 = 100_000;
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use rand::Rng;
-use weft_agent::node::{Node, NodeConfig};
 use weft_api::{Boot, NodeId};
 use weft_networkdb::{Key, KeyRing, StreamInput};
+use weft_node::{Node, NodeConfig};
 use weft_overlay::{Host as OverlayHost, Planner};
 
 use super::host::{Identity, Process};

@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_agent::node::endpoints::Endpoint;
-use weft_agent::node::{HOSTNAMES_TABLE, Hostnames, NAMES_TABLE};
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Space};
 use weft_names::InNetwork;
 use weft_networkdb::{FactKind, MemberState};
+use weft_node::endpoints::Endpoint;
+use weft_node::{HOSTNAMES_TABLE, Hostnames, NAMES_TABLE};
 use weft_overlay::op::{FdbEntry, Neighbour};
 use weft_overlay::{PEER_TABLE, names};
 

@@ -1,9 +1,9 @@
 //! Between the node, the planner and the fake kernel, as the agent's dispatch and executor are.
 
 use ipnetwork::IpNetwork;
-use weft_agent::node::tunnel_ends;
 use weft_api::{Definition, NetworkId, NodeId, Vni};
 use weft_networkdb::{Cause, Change, TableEvent};
+use weft_node::tunnel_ends;
 use weft_overlay::names;
 use weft_overlay::op::{KernelOp, Origin, Vxlan};
 use weft_overlay::wireguard::{Encryption, PublicKey, Secret};
@@ -194,7 +194,7 @@ impl Nodes {
         let route = IpNetwork::new(std::net::Ipv4Addr::new(10, 128, third % 16, 0).into(), 28);
         let routes = vec![route.expect("a prefix of IPv4")];
         let node = &mut self.process_mut(host).node;
-        if let Err(error) = weft_agent::host_routes::publish(node, &routes, now) {
+        if let Err(error) = weft_node::host_routes::publish(node, &routes, now) {
             let what = format!("host {host} cannot tell its routes: {error}");
             self.break_off(Invariant::NoFault, what);
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use weft_api::{Definition, NetworkId, Stamp, Subnet, Vni};
 use weft_networkdb::{ClaimError, ClaimId, Origin, Outcome, Output, Reason, RolledBackBy};
-use weft_tests::cluster::Cluster;
+use weft_sim::cluster::Cluster;
 
 const NET: NetworkId = NetworkId::from_bytes([1; 16]);
 const TABLE: &str = "peers";

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use weft_networkdb::{Output, StreamId, StreamInput};
-use weft_tests::cluster::Cluster;
+use weft_sim::cluster::Cluster;
 
 /// A cluster of two, and real datagrams from the second to the first that were delivered.
 fn tapped() -> (Cluster, Vec<Vec<u8>>) {

@@ -1,7 +1,7 @@
 //! The targets that the replicated store is measured by, in virtual time.
 //!
 //! Each scenario runs the production database in a simulated cluster, from a seed, and notes what
-//! it saw; judged are the notes of all seeds together. `cargo run --release -p weft-tests --bin
+//! it saw; judged are the notes of all seeds together. `cargo run --release -p weft-sim --bin
 //! targets` runs the whole sweep, `tests/targets.rs` a short one with the targets as assertions.
 
 mod bounds;

@@ -35,10 +35,10 @@ use std::time::{Duration, Instant};
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use weft_agent::node::Node;
-use weft_agent::node::endpoints::{Work, WorkId};
 use weft_api::ClusterId;
 use weft_networkdb::{MemberState, StreamInput};
+use weft_node::Node;
+use weft_node::endpoints::{Work, WorkId};
 
 use crate::cluster::Network;
 use crate::cluster::network::Connections;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weft_api::{NetworkId, NodeId};
 use weft_networkdb::{JoinRefusal, MemberEvent, MemberState, Outcome, Output, Reach, RolledBackBy};
-use weft_tests::cluster::Cluster;
+use weft_sim::cluster::Cluster;
 
 const NET: NetworkId = NetworkId::from_bytes([1; 16]);
 

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use ipnetwork::IpNetwork;
-use weft_agent::node::endpoints::Endpoint;
 use weft_api::{Definition, NetworkId, NodeId, Space, Vni, Write};
 use weft_ipam::read_ranges;
 use weft_networkdb::FactKind;
+use weft_node::endpoints::Endpoint;
 use weft_overlay::op::{KernelOp, Origin};
 
 use super::Nodes;

@@ -5,9 +5,9 @@ use std::io::{IsTerminal, Write};
 use std::ops::Range;
 use std::process::ExitCode;
 
-use weft_tests::nodes::Mutation;
-use weft_tests::nodes::schedule::{Knobs, Report, run};
-use weft_tests::nodes::sweep::{Sweep, sweep};
+use weft_sim::nodes::Mutation;
+use weft_sim::nodes::schedule::{Knobs, Report, run};
+use weft_sim::nodes::sweep::{Sweep, sweep};
 
 const USAGE: &str = "\
 usage: sim --seed N [options]       run one seed, and tell how it failed if it did

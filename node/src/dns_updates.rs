@@ -1,14 +1,13 @@
-//! What the tables tell a resolver of containers: who is called what, and who gets connections of
-//! services.
+//! Converts table entries into updates for the DNS server: container records and service backends.
 
 use weft_api::driver::EventType;
 use weft_api::{EndpointId, NetworkId};
 use weft_names::{Called, Told};
 use weft_networkdb::{Cause, TableEvent};
 
-use crate::node::{HOSTNAMES_TABLE, Hostnames, Node};
+use crate::{HOSTNAMES_TABLE, Hostnames, Node};
 
-/// Returns what the tables of all networks that a node takes part in tell now.
+/// Returns the current records of all of a node's networks.
 pub fn present(node: &Node) -> Vec<Told> {
     let present = node.db().own_attachments().into_iter().flat_map(|network| {
         let all = node.db().walk_counting(network, HOSTNAMES_TABLE).into_iter();
@@ -20,7 +19,7 @@ pub fn present(node: &Node) -> Vec<Told> {
     present.collect()
 }
 
-/// Returns what a change of the tables tells; nothing where it is of no container.
+/// Returns the update for a table event, if the event concerns a container.
 pub fn change(node: &Node, event: &TableEvent) -> Option<Told> {
     if &*event.table != HOSTNAMES_TABLE {
         return None;

@@ -8,7 +8,7 @@ use weft_networkdb::{
     ClaimError, ClaimId, Config, JoinRefusal, Key, KeyRing, KeyRole, Limits, NetworkDb, Outcome,
     Outdated, Output, Reach, RetireError, RolledBackBy, Timing,
 };
-use weft_tests::cluster::{Cluster, Commit, Crash};
+use weft_sim::cluster::{Cluster, Commit, Crash};
 
 const NET: NetworkId = NetworkId::from_bytes([1; 16]);
 const TABLE: &str = "peers";

@@ -1,10 +1,10 @@
 //! What operators and runtimes ask of an agent.
 
 use ipnetwork::IpNetwork;
-use weft_agent::node::endpoints::{End, Endpoint};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_ipam::{BlockPool, ClusterPools};
 use weft_networkdb::Reach;
+use weft_node::endpoints::{End, Endpoint};
 
 use super::Nodes;
 use super::calls::Wish;

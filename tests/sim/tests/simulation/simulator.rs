@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use weft_tests::nodes::schedule::{Faults, Knobs, run};
-use weft_tests::nodes::{Invariant, Mutation, Tally};
+use weft_sim::nodes::schedule::{Faults, Knobs, run};
+use weft_sim::nodes::{Invariant, Mutation, Tally};
 
 /// Seeds in which a mutation must show.
 const SEEDS: u64 = 40;
@@ -174,7 +174,7 @@ fn a_failure_tells_its_seed_what_was_done_and_draws_the_last_events() {
         sim(&["--seed", "1", "--calm", "--knob", "hosts=4", "--mutation", "ForgetsEntry"]);
     assert_eq!(code, Some(1));
     assert!(out.starts_with("seed 1: EntriesWhole: "), "{out}");
-    assert!(out.contains("replay: cargo run -p weft-tests --bin sim -- --seed 1"), "{out}");
+    assert!(out.contains("replay: cargo run -p weft-sim --bin sim -- --seed 1"), "{out}");
     assert!(out.contains("what was done before:"), "{out}");
     let diagram = out.split("the last events:\n").nth(1).expect("a diagram");
     assert!(diagram.lines().count() > 10, "{diagram}");

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use weft_api::NetworkId;
 use weft_networkdb::Reach;
-use weft_tests::nodes::schedule::Knobs;
-use weft_tests::nodes::sweep::sweep;
-use weft_tests::nodes::{Crash, Nodes};
+use weft_sim::nodes::schedule::Knobs;
+use weft_sim::nodes::sweep::sweep;
+use weft_sim::nodes::{Crash, Nodes};
 
 /// Seeds that every run of the tests goes through.
 const SEEDS: u64 = 1200;

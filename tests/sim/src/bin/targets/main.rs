@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use anyhow::Context;
-use weft_tests::targets::{Finding, SCENARIOS, Scenario, Tally, Verdict};
+use weft_sim::targets::{Finding, SCENARIOS, Scenario, Tally, Verdict};
 
 const USAGE: &str = "usage: targets [--only NAME]... [--seeds A..B] [--jobs N] [--json]
 names: quiet churn join burst cut loss stalls heal halves wide-area

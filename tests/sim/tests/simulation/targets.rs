@@ -1,7 +1,7 @@
 //! The targets of the replicated store as assertions, in virtual time, over few seeds. The whole
-//! sweep is `cargo run --release -p weft-tests --bin targets`.
+//! sweep is `cargo run --release -p weft-sim --bin targets`.
 
-use weft_tests::targets::{Finding, SCENARIOS, Tally, Verdict};
+use weft_sim::targets::{Finding, SCENARIOS, Tally, Verdict};
 
 /// Runs some seeds of a scenario; all its targets must be met.
 fn met(name: &str, seeds: std::ops::Range<u64>) {

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use weft_agent::host_routes::HostRoutesJoin;
-use weft_agent::node::endpoints::{Booking, Choice, Endpoint};
-use weft_agent::node::tunnel_ends::TunnelEndJoin;
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Space, Vni, Write};
 use weft_ipam::{Space as Addresses, join_allocations, join_ranges, read_ranges};
 use weft_networkdb::{FactKind, Join, Joined};
+use weft_node::endpoints::{Booking, Choice, Endpoint};
+use weft_node::host_routes::HostRoutesJoin;
+use weft_node::tunnel_ends::TunnelEndJoin;
 
 use super::invariant::{Check, Invariant, Violation, ensure};
 use super::tally::Tally;

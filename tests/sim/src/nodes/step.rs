@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use weft_agent::node::Output;
-use weft_agent::node::endpoints::Booking;
-use weft_agent::told;
 use weft_api::{NetworkId, Write};
 use weft_names::Told;
 use weft_networkdb::{FactKind, Member, MemberEvent, MemberState, RolledBackBy, TableEvent};
+use weft_node::Output;
+use weft_node::dns_updates;
+use weft_node::endpoints::Booking;
 use weft_overlay::Knowledge;
 
 use super::crash::{Doom, RECONCILE, REST};
@@ -367,7 +367,7 @@ impl Nodes {
     fn tell_resolver(&mut self, host: usize, event: &TableEvent) {
         let forgets = self.planted.is(Mutation::ForgetsGone);
         let process = self.process_mut(host);
-        let told = told::change(&process.node, event);
+        let told = dns_updates::change(&process.node, event);
         if let Some(told) = told.filter(|one| !forgets || !matches!(one, Told::Gone { .. })) {
             process.directory.hear(told);
         }

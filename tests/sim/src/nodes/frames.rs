@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use weft_agent::node::endpoints::Endpoint;
+use weft_node::endpoints::Endpoint;
 use weft_overlay::names;
 use weft_overlay::observed::Observed;
 

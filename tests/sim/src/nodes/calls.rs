@@ -7,15 +7,15 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
-use weft_agent::node::Book;
-use weft_agent::node::endpoints::{
-    AllocatedBy, Answer, Call, Container, End, EngineEndpoint, Make, Order, Place, PlacedBy,
-    Refusal, Reply, Unasked, Wanted,
-};
 use weft_api::control::AttachmentKey;
 use weft_api::{Definition, EndpointId, Mac, NetworkId, Stamp};
 use weft_ipam::Error as Short;
 use weft_networkdb::Outcome;
+use weft_node::Book;
+use weft_node::endpoints::{
+    AllocatedBy, Answer, Call, Container, End, EngineEndpoint, Make, Order, Place, PlacedBy,
+    Refusal, Reply, Unasked, Wanted,
+};
 
 use super::Nodes;
 use super::invariant::Invariant;
@@ -283,7 +283,7 @@ impl Nodes {
                 }),
             ) => {
                 let named = wish.named;
-                let is_taken = |node: &weft_agent::node::Node| {
+                let is_taken = |node: &weft_node::Node| {
                     named.is_some_and(|one| node.endpoints().has_address(wish.network, one))
                 };
                 // Its endpoint may not be on a disk yet, or be there no more.

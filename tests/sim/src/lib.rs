@@ -1,0 +1,5 @@
+//! Seeded simulators that run the production state machines in virtual time.
+
+pub mod cluster;
+pub mod nodes;
+pub mod targets;

@@ -1,0 +1,10 @@
+//! Simulated clusters in virtual time. Part of `make check`.
+
+mod generations;
+mod hostile;
+mod key_rotation;
+mod networkdb;
+mod simulator;
+mod tables;
+mod targets;
+mod whole_cluster;
