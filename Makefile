@@ -6,7 +6,7 @@ SHELL := /bin/bash
 
 CARGO ?= cargo
 
-.PHONY: help setup demo test bench ci lint image plugin dist compose sim ipam soak engines
+.PHONY: help setup demo check test bench ci lint image plugin dist compose sim ipam soak engines
 
 help: ## this list
 	@grep -E '^[a-z]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z]+):.*## /  make \1\t/' | expand -t 16
@@ -35,12 +35,14 @@ compose: ## three nodes in containers: four scenarios, and their outcome (ARGS=-
 	@scripts/setup image
 	@compose/run $(ARGS)
 
-test: setup ## everything CI runs: lint, all tests, the demo
-	@scripts/setup engine
-	@scripts/lint
+check: ## format, unit tests and simulators; needs no root and no packages
+	@scripts/check
+
+test: ## those, plus real agents in namespaces and CNI; needs root
+	@scripts/setup test
 	@scripts/test
 
-lint: ## format, clippy, docs, purity
+lint: ## format, clippy, docs, shellcheck, eBPF objects
 	@scripts/lint
 
 SEEDS ?= 0..10000
@@ -60,13 +62,17 @@ ENGINES ?= 26 28
 engines: setup ## all tests with engines, against others than the machine's: ENGINES="26 28"
 	@scripts/setup engine
 	scripts/engines $(ENGINES)
-	$(CARGO) build --locked --workspace --bins
+	$(CARGO) build --locked --workspace --bins --test docker
 	WEFT_PROFILE=dev scripts/plugin
 	for engine in $(ENGINES); do
-	  WEFT_TEST_ENGINE=$$engine $(CARGO) test --locked --workspace --test 'docker_*'
+	  WEFT_TEST_ENGINE=$$engine $(CARGO) test --locked --workspace --test docker
 	done
 
 bench: setup ## measure, and print ratios
 	@scripts/bench
 
-ci: test ## what CI runs
+ci: ## lint, `make test`, API check, engines, packages, browser and guests
+	@scripts/setup engine
+	@$(MAKE) --no-print-directory lint
+	@$(MAKE) --no-print-directory test
+	@scripts/ci
