@@ -7,16 +7,16 @@ permissions:
 jobs:
   ci:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    # The tests take engines and kernels from Debian 12's archive, and create namespaces.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --volume /tmp --volume /lib/modules:/lib/modules:ro
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-      - uses: actions/cache@v4
         with:
-          path: |
-            ~/.cargo/registry
-            target
-          key: ${{ runner.os }}-${{ hashFiles('Cargo.lock', 'rust-toolchain.toml') }}
-      - run: sudo -E env "PATH=$PATH" make ci
+          fetch-depth: 0 # earlier releases are built from history
+      - run: .ci/run
   deny:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
