@@ -10,10 +10,10 @@ use weft_names::Told;
 use weft_networkdb::{ClaimId, TableEvent, WatchFilter, WatchId};
 
 use super::{Core, WATCH_QUEUED_MAX, WORDS_QUEUED_MAX};
+use crate::node::dns_updates;
 use crate::node::endpoints::{Answer, Call, Outcome, WorkId};
 use crate::node::{AGENTS_CHANNEL, Node};
 use crate::store::{Record, StoreError};
-use crate::told;
 use crate::tunnel_keys::TunnelKeys;
 
 /// How ipam answers.
@@ -143,7 +143,7 @@ impl Core {
     /// Follows containers of all hosts, those of hosts that are away as well: what there is, then
     /// what changes. The channel ends as one of [`Self::watch`] does, or when another one follows.
     pub(crate) fn follow_containers(&mut self) -> Option<(Vec<Told>, mpsc::Receiver<Told>)> {
-        let present = told::present(self.node.as_ref()?);
+        let present = dns_updates::present(self.node.as_ref()?);
         let (sender, receiver) = mpsc::channel(WATCH_QUEUED_MAX);
         self.teller = Some(sender);
         Some((present, receiver))

@@ -5,7 +5,7 @@ use weft_networkdb::TableEvent;
 use super::calls::Decision;
 use super::{Core, News, Task};
 use crate::node::Output;
-use crate::told;
+use crate::node::dns_updates;
 
 impl Core {
     pub(super) fn carry_out(&mut self, effect: Output) {
@@ -94,7 +94,7 @@ impl Core {
     fn tell_of_container(&mut self, event: &TableEvent) {
         let (Some(teller), Some(node)) = (&self.teller, &self.node) else { return };
         // Too slow or gone: the channel's end tells that something was missed.
-        if told::change(node, event).is_some_and(|told| teller.try_send(told).is_err()) {
+        if dns_updates::change(node, event).is_some_and(|told| teller.try_send(told).is_err()) {
             self.teller = None;
         }
     }

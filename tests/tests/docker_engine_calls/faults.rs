@@ -1,7 +1,5 @@
 //! What people's engines came to with the plugin, and what they get now.
 
-use std::time::{Duration, Instant};
-
 use serde_json::{Value, json};
 use weft_tests::callers::{engine_id, plugins, start_again};
 

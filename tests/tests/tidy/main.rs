@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "what cannot be read here is a failure of the test")]
 
 mod pages;
+mod released_api;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
