@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use clap::CommandFactory;
-
 use super::{files, none, read, root, texts};
 
 /// Lines of the README: a front page leads on.
@@ -143,7 +141,7 @@ fn leaves(command: &clap::Command, name: &str, found: &mut BTreeSet<String>) {
 #[test]
 fn the_commands_page_lists_every_command_and_no_other() {
     let mut commands = BTreeSet::new();
-    leaves(&weft_agent::cli::Cli::command(), "weft", &mut commands);
+    leaves(&weft_agent::cli::definition(), "weft", &mut commands);
     let page = read("docs/COMMANDS.md");
     let listed: BTreeSet<String> = page
         .lines()
