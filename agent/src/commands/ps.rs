@@ -1,5 +1,8 @@
 //! `weft ps`.
 
+use std::collections::BTreeMap;
+
+use weft_api::NodeId;
 use weft_api::control::{ContainerQuery, ContainerResource};
 
 use crate::cli::PsArgs;
@@ -13,17 +16,34 @@ pub(crate) async fn exec(args: PsArgs) -> Result<(), Failure> {
     let containers = Client::new(args.connection.socket).containers(&query).await?;
     let now_s = output::now_s();
     let header = ["NAME", "NETWORK", "HOST", "ADDRESS", "SINCE", "ALSO"];
-    output::list(&args.output, &containers, &header, |container| row(container, now_s))
+    let hosts = host_labels(&containers);
+    output::list(&args.output, &containers, &header, |container| {
+        row(container, &hosts[&container.node], now_s)
+    })
 }
 
-fn row(container: &ContainerResource, now_s: u64) -> Vec<String> {
+/// Returns each node's name, followed by its short id if another listed node has the same name.
+fn host_labels(containers: &[ContainerResource]) -> BTreeMap<NodeId, String> {
+    let names: BTreeMap<_, _> = containers.iter().map(|c| (c.node, &c.host)).collect();
+    let mut uses = BTreeMap::<_, usize>::new();
+    for name in names.values() {
+        *uses.entry(*name).or_default() += 1;
+    }
+    let label = |node: NodeId, name: &String| match uses[name] {
+        1 => name.clone(),
+        _ => format!("{name} ({})", node.short()),
+    };
+    names.into_iter().map(|(node, name)| (node, label(node, name))).collect()
+}
+
+fn row(container: &ContainerResource, host: &str, now_s: u64) -> Vec<String> {
     let addresses: Vec<String> = container.addresses.iter().map(ToString::to_string).collect();
     let since = container.since_s.map(|since_s| age(now_s.saturating_sub(since_s)));
     let also = container.names.get(1..).unwrap_or_default().join(", ");
     vec![
         container.name.clone(),
         container.network.clone(),
-        container.host.clone(),
+        host.to_owned(),
         addresses.join(", "),
         output::or_dash(since),
         output::or_dash(Some(also).filter(|also| !also.is_empty())),
@@ -41,6 +61,26 @@ pub(crate) fn age(seconds: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn nodes_that_share_a_name_are_shown_with_their_ids() {
+        let containers =
+            [(1, "a"), (1, "a"), (2, "b"), (3, "b")].map(|(id, host)| ContainerResource {
+                name: String::new(),
+                names: Vec::new(),
+                network: String::new(),
+                network_id: weft_api::NetworkId::from_bytes([0; 16]),
+                endpoint: weft_api::EndpointId::from_bytes([0; 16]),
+                host: host.to_owned(),
+                node: NodeId::from_bytes([id; 16]),
+                addresses: Vec::new(),
+                since_s: None,
+                serves: Vec::new(),
+            });
+        let labels: Vec<_> = host_labels(&containers).into_values().collect();
+        assert_eq!(labels[0], "a");
+        assert!(labels[1].starts_with("b (0202") && labels[2].starts_with("b (0303"), "{labels:?}");
+    }
 
     #[test]
     fn an_age_has_the_largest_unit_that_tells_it() {
