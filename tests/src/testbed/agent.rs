@@ -47,6 +47,7 @@ pub struct Host {
     world: Option<World>,
     environment: Vec<(String, PathBuf)>,
     weft: PathBuf,
+    detects_address: bool,
 }
 
 impl Host {
@@ -71,6 +72,7 @@ impl Host {
             world: None,
             environment: Vec::new(),
             weft: program::weft_binary(),
+            detects_address: false,
         }
     }
 
@@ -130,7 +132,8 @@ impl Host {
         let mut command = program::command_of(&self.weft);
         command.arg("agent");
         for (flag, value) in usual {
-            if !more.contains(&flag) {
+            let is_detected = self.detects_address && flag == "--advertise";
+            if !is_detected && !more.contains(&flag) {
                 command.args([flag, &value]);
             }
         }
@@ -140,6 +143,11 @@ impl Host {
         // A group of its own: Ctrl-C ends the test, and the test ends the agents.
         command.args(more).stdin(Stdio::null()).process_group(0);
         command
+    }
+
+    /// Starts agents without `--advertise` from now on, so they use the default route's address.
+    pub fn detect_address(&mut self) {
+        self.detects_address = true;
     }
 
     /// Installs another `weft` here: for agents and commands that are started from now on.

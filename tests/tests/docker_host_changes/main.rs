@@ -1,0 +1,71 @@
+//! Host changes under traffic: a seeded sequence of changes to three hosts that have Docker, CNI
+//! and `weft attach` endpoints. After each step, every allowed flow has recovered, flows that the
+//! step does not concern have lost nothing, and no forbidden datagram has arrived.
+//!
+//! `WEFT_SEEDS=A..B` selects the seeds. Each seed has its own cluster, so it can be repeated alone.
+//! `WEFT_STEPS` replaces the steps, in the JSON form that a failure prints, to narrow it down.
+
+mod cluster;
+mod endpoints;
+mod plan;
+mod steps;
+mod traffic;
+
+use std::ops::Range;
+use std::sync::Mutex;
+use std::time::Instant;
+
+use cluster::{Cluster, HOSTS};
+use endpoints::{BLUE, Frontend};
+
+/// Seeds that run at the same time. A seed spends most of its time waiting.
+const WORKERS: usize = 3;
+
+fn seeds() -> Range<u64> {
+    let Ok(text) = std::env::var("WEFT_SEEDS") else { return 0..plan::SEEDS_PER_ROUND };
+    let range = text.split_once("..").and_then(|(a, b)| Some(a.parse().ok()?..b.parse().ok()?));
+    range.filter(|range| !range.is_empty()).expect("WEFT_SEEDS is a range such as 0..30")
+}
+
+fn steps_of(seed: u64) -> Vec<plan::Step> {
+    let Ok(text) = std::env::var("WEFT_STEPS") else { return plan::generate(seed) };
+    serde_json::from_str(&text).expect("WEFT_STEPS is a JSON list of steps")
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn run(seed: u64) {
+    let start = Instant::now();
+    let mut cluster = Cluster::create().await;
+    let mut since = cluster.traffic.recovers().await;
+    for step in steps_of(seed) {
+        eprintln!("seed {seed}, {} s: {step:?}", start.elapsed().as_secs());
+        cluster.apply(step).await;
+        cluster.converges().await;
+        let recovered = cluster.traffic.recovers().await;
+        cluster.traffic.lost_nothing(since..recovered, |flow| !step.may_interrupt(flow)).await;
+        since = recovered;
+    }
+    // Existing flows need no agent. New endpoints show that the control plane works too.
+    for host in 0..HOSTS {
+        cluster.add_endpoint(host, BLUE, Frontend::Attach).await;
+    }
+    cluster.traffic.recovers().await;
+    eprintln!("seed {seed}, {} s: passed", start.elapsed().as_secs());
+}
+
+#[test]
+fn allowed_flows_recover_from_host_changes_and_no_forbidden_datagram_arrives() {
+    let seeds = Mutex::new(seeds());
+    let next_seed = || seeds.lock().unwrap().next();
+    let failure = |seed: u64| {
+        let thread = std::thread::Builder::new().name(format!("seed {seed}"));
+        thread.spawn(move || run(seed)).unwrap().join().err()?;
+        let steps = serde_json::to_string(&steps_of(seed)).unwrap();
+        Some(format!("failed: WEFT_SEEDS={seed}..{} WEFT_STEPS='{steps}'\n", seed + 1))
+    };
+    let work = || std::iter::from_fn(next_seed).filter_map(failure).collect::<String>();
+    let failures = std::thread::scope(|scope| {
+        [(); WORKERS].map(|()| scope.spawn(work)).map(|worker| worker.join().unwrap()).concat()
+    });
+    assert!(failures.is_empty(), "{failures}");
+}

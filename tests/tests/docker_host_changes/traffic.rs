@@ -1,0 +1,266 @@
+//! Continuous traffic between all pairs of endpoints and the LAN, recorded at the receivers.
+//!
+//! Traffic is sent in numbered rounds. Sending and receiving sockets are separate, so no firewall
+//! can take a forbidden datagram for a reply.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::io::{Read, Write};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use nix::sys::socket::{setsockopt, sockopt};
+use serde::{Deserialize, Serialize};
+use weft_overlay::netlink::Namespace;
+use weft_overlay::netlink::namespace::run_in;
+use weft_tests::testbed::{PATIENCE, eventually};
+
+use super::endpoints::{Frontend, INTERNAL, NETWORKS, RED};
+
+const PORT: u16 = 7000;
+const BUFFER_BYTES: usize = 8 << 20;
+const INTERVAL: Duration = Duration::from_millis(250);
+/// Above every MTU, so the first fragment is as large as the sender's interface allows.
+const FRAGMENTED_BYTES: usize = 1600;
+
+/// A sender and receiver.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Party {
+    Lan,
+    Endpoint { id: usize, host: usize, network: usize, frontend: Frontend },
+}
+
+impl Party {
+    pub(super) fn host(self) -> Option<usize> {
+        if let Self::Endpoint { host, .. } = self { Some(host) } else { None }
+    }
+
+    fn network(self) -> Option<usize> {
+        if let Self::Endpoint { network, .. } = self { Some(network) } else { None }
+    }
+}
+
+impl fmt::Debug for Party {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self::Endpoint { id, host, network, frontend } = self else {
+            return f.write_str("LAN");
+        };
+        write!(f, "e{id} ({frontend:?}, {}, host {host})", NETWORKS[*network])
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Probe {
+    Udp4,
+    Udp6,
+    Fragmented,
+    /// A connection that stays open through all steps.
+    Tcp,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Flow {
+    pub(super) from: Party,
+    pub(super) to: Party,
+    pub(super) probe: Probe,
+}
+
+impl Flow {
+    /// The reference: a network reaches itself and, unless it is internal, the LAN.
+    fn is_allowed(&self) -> bool {
+        let from = self.from.network();
+        from == self.to.network() || (self.to == Party::Lan && from != Some(INTERNAL))
+    }
+
+    /// Egress through `docker_gwbridge` needs the engine's rules, which a flush removes for good.
+    fn belongs_to_docker(&self) -> bool {
+        self.to == Party::Lan
+            && matches!(self.from, Party::Endpoint { network: RED, frontend: Frontend::Docker, .. })
+    }
+}
+
+struct Sockets {
+    /// IPv4, then IPv6.
+    addresses: [IpAddr; 2],
+    sender: UdpSocket,
+    receiver: UdpSocket,
+}
+
+/// Carries one byte per round.
+struct Connection {
+    client: TcpStream,
+    server: TcpStream,
+    next_round: u32,
+}
+
+#[derive(Default)]
+struct State {
+    round: u32,
+    parties: BTreeMap<Party, Sockets>,
+    connections: BTreeMap<Flow, Connection>,
+    /// The rounds that arrived.
+    received: BTreeMap<Flow, BTreeSet<u32>>,
+}
+
+impl State {
+    fn datagram_flows(&self) -> Vec<Flow> {
+        let mut flows = Vec::new();
+        for &from in self.parties.keys() {
+            for &to in self.parties.keys().filter(|to| **to != from) {
+                let large = (from.network() == to.network()).then_some(Probe::Fragmented);
+                let probes = [Probe::Udp4, Probe::Udp6].into_iter().chain(large);
+                flows.extend(probes.map(|probe| Flow { from, to, probe }));
+            }
+        }
+        flows.retain(|flow| !flow.belongs_to_docker());
+        flows
+    }
+
+    /// Ignores errors: they show as missing rounds at the receiver.
+    fn send(&mut self) {
+        for flow in self.datagram_flows() {
+            let mut payload = serde_json::to_vec(&(flow, self.round)).expect("JSON");
+            if flow.probe == Probe::Fragmented {
+                payload.resize(FRAGMENTED_BYTES, b' ');
+            }
+            let to = self.parties[&flow.to].addresses[usize::from(flow.probe == Probe::Udp6)];
+            let _ = self.parties[&flow.from].sender.send_to(&payload, (to, PORT));
+        }
+        for connection in self.connections.values_mut() {
+            let _ = connection.client.write_all(&[0]);
+        }
+        self.round += 1;
+    }
+
+    fn receive(&mut self) {
+        let mut buffer = [0; FRAGMENTED_BYTES];
+        for (&to, sockets) in &self.parties {
+            while let Ok((length, source)) = sockets.receiver.recv_from(&mut buffer) {
+                let (sent, round): (Flow, u32) =
+                    serde_json::from_slice(&buffer[..length]).expect("an intact datagram");
+                let flow = Flow { to, ..sent };
+                let source = source.ip().to_canonical();
+                let sender = self.parties.get(&flow.from);
+                let is_masqueraded = sender.is_some_and(|from| !from.addresses.contains(&source));
+                // With the wrong source address, an allowed flow could get no reply.
+                if !flow.is_allowed() || is_masqueraded == (to == Party::Lan) {
+                    self.received.entry(flow).or_default().insert(round);
+                }
+            }
+        }
+        for (flow, connection) in &mut self.connections {
+            for _ in 0..connection.server.read(&mut buffer).unwrap_or_default() {
+                self.received.entry(*flow).or_default().insert(connection.next_round);
+                connection.next_round += 1;
+            }
+        }
+    }
+
+    fn forbidden(&self) -> String {
+        let forbidden = self.received.iter().filter(|(flow, _)| !flow.is_allowed());
+        forbidden.map(|(flow, rounds)| format!("{flow:?}: {}\n", rounds.len())).collect()
+    }
+
+    /// Lists the selected allowed flows that lack some of these rounds.
+    fn missing(&self, rounds: Range<u32>, select: impl Fn(&Flow) -> bool) -> String {
+        let flows = self.datagram_flows().into_iter().chain(self.connections.keys().copied());
+        let describe = |flow: Flow| {
+            let count = self.received.get(&flow).map_or(0, |all| all.range(rounds.clone()).count());
+            (count < rounds.len()).then(|| format!("{flow:?}: {count} of {}\n", rounds.len()))
+        };
+        flows.filter(|flow| flow.is_allowed() && select(flow)).filter_map(describe).collect()
+    }
+}
+
+/// Sends from a thread until it is dropped.
+pub(super) struct Traffic(Arc<Mutex<State>>);
+
+impl Traffic {
+    pub(super) fn start() -> Self {
+        let state = Arc::new(Mutex::new(State::default()));
+        let weak = Arc::downgrade(&state);
+        std::thread::spawn(move || {
+            while let Some(state) = weak.upgrade() {
+                std::thread::sleep(INTERVAL);
+                let Ok(mut state) = state.lock() else { return };
+                state.send();
+                state.receive();
+            }
+        });
+        Self(state)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().expect("the traffic thread has not panicked")
+    }
+
+    pub(super) fn add(&self, party: Party, namespace: &Namespace, addresses: [IpAddr; 2]) {
+        let bind = |port: u16| {
+            let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)).expect("a socket");
+            socket.set_nonblocking(true).expect("a socket option");
+            socket
+        };
+        let [sender, receiver] = run_in(namespace, || [0, PORT].map(bind)).expect("the namespace");
+        // Datagrams that wait for an unreachable neighbour must not block the other flows.
+        setsockopt(&sender, sockopt::SndBufForce, &BUFFER_BYTES).expect("a socket option");
+        setsockopt(&receiver, sockopt::RcvBufForce, &BUFFER_BYTES).expect("a socket option");
+        self.state().parties.insert(party, Sockets { addresses, sender, receiver });
+    }
+
+    pub(super) fn connect(&self, from: (Party, &Namespace), to: (Party, &Namespace)) {
+        let address = SocketAddr::new(self.state().parties[&to.0].addresses[0], 0);
+        let listener = run_in(to.1, || TcpListener::bind(address)).expect("the namespace");
+        let listener = listener.expect("a listener");
+        let address = listener.local_addr().expect("an address");
+        let client = run_in(from.1, || TcpStream::connect_timeout(&address, PATIENCE));
+        let client = client.expect("the namespace").expect("a connection");
+        let (server, _) = listener.accept().expect("a connection");
+        client.set_nodelay(true).and(server.set_nonblocking(true)).expect("socket options");
+        let mut state = self.state();
+        let connection = Connection { client, server, next_round: state.round };
+        state.connections.insert(Flow { from: from.0, to: to.0, probe: Probe::Tcp }, connection);
+    }
+
+    pub(super) fn remove_host(&self, host: usize) {
+        let mut state = self.state();
+        let stays = |party: &Party| party.host() != Some(host);
+        state.parties.retain(|party, _| stays(party));
+        state.connections.retain(|flow, _| stays(&flow.from) && stays(&flow.to));
+    }
+
+    /// Waits until `problems` is empty. Fails at once if a forbidden datagram has arrived.
+    async fn wait(&self, failure: &str, problems: impl Fn(&State) -> String) {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let problems = problems(&self.state());
+            let forbidden = self.state().forbidden();
+            assert!(forbidden.is_empty(), "forbidden datagrams arrived:\n{forbidden}");
+            if problems.is_empty() {
+                return;
+            }
+            assert!(Instant::now() < deadline, "{failure}:\n{problems}");
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    /// Waits until a few more rounds have been sent.
+    pub(super) async fn runs_for_a_while(&self) {
+        let end = self.state().round + 3;
+        eventually("traffic is sent", async || (self.state().round >= end).then_some(())).await;
+    }
+
+    /// Waits until two new rounds in a row arrive on all allowed flows. Returns the next round.
+    pub(super) async fn recovers(&self) -> u32 {
+        self.runs_for_a_while().await;
+        let missing = |state: &State| state.missing(state.round - 3..state.round - 1, |_| true);
+        self.wait("allowed flows did not recover", missing).await;
+        self.state().round
+    }
+
+    pub(super) async fn lost_nothing(&self, rounds: Range<u32>, select: impl Fn(&Flow) -> bool) {
+        let missing = |state: &State| state.missing(rounds.clone(), &select);
+        self.wait("unrelated flows lost datagrams", missing).await;
+    }
+}
