@@ -7,7 +7,7 @@ use std::thread;
 
 use weft_agent::control::Detail;
 use weft_api::control::ListFilter;
-use weft_tests::testbed::{Container, Docker, Host, eventually};
+use weft_tests::testbed::{Container, Docker, Engine, Host, eventually};
 
 /// Containers in all, unless `WEFT_CHURN` says how many.
 const CONTAINERS: usize = 100;
@@ -87,9 +87,29 @@ async fn used(docker: &Docker, host: usize) -> Vec<(String, u64)> {
     of_network.map(|pool| (pool.pool.clone(), pool.used)).collect()
 }
 
+/// Removes the network from an engine that has no endpoints in it.
+///
+/// Older engines keep an endpoint counter that loses concurrent updates, with any driver. They then
+/// refuse without calling Weft, and only count again when they start.
+async fn remove_network(engine: &mut Engine) {
+    let endpoints = ["network", "inspect", "--format", "{{json .Containers}}", NETWORK];
+    assert_eq!(engine.docker(&endpoints).line(), "{}", "endpoints of {}", engine.name);
+    let removal = engine.docker(&["network", "rm", NETWORK]);
+    if removal.code == 0 {
+        return;
+    }
+    removal.refuses(&["has active endpoints"]);
+    engine.stop();
+    engine.start(&["--log-level=info"]);
+    engine.answers().await;
+    let recounted = format!("Fixing inconsistent endpoint_cnt for network {NETWORK}");
+    assert!(engine.log().contains(&recounted), "the counter was not the cause of {removal:?}");
+    engine.remove_network(NETWORK);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hundred_containers_come_and_go_on_three_engines_and_leave_nothing() {
-    let docker = Docker::cluster(3).await;
+    let mut docker = Docker::cluster(3).await;
     for engine in &docker.engines {
         engine.create_network(NETWORK, &["--ipv6"]);
     }
@@ -126,8 +146,8 @@ async fn a_hundred_containers_come_and_go_on_three_engines_and_leave_nothing() {
     })
     .await;
     let network = docker.testbed.hosts[0].client.network(NETWORK, Detail::Plain).await;
-    for engine in &docker.engines {
-        engine.remove_network(NETWORK);
+    for engine in &mut docker.engines {
+        remove_network(engine).await;
     }
     docker.nothing_is_left_of(&network.expect("the network")).await;
     docker.nothing_is_left().await;
