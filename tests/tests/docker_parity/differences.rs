@@ -1,0 +1,152 @@
+//! The intended differences: one rule for each row of the table in docs/DOCKER.md.
+
+use super::check::{Check, Client, Flow, Target};
+use super::probe::NO_REPLY;
+use super::scenario::{Action, NetworkKind, Scenario, Step};
+
+const HEADING: &str = "## Differences from Docker's networks";
+
+/// A check with different results.
+pub(super) struct Mismatch<'m> {
+    pub(super) scenario: &'m Scenario,
+    pub(super) step: Option<Step>,
+    pub(super) check: &'m Check,
+    pub(super) bridge: &'m str,
+    pub(super) weft: &'m str,
+}
+
+impl Mismatch<'_> {
+    /// The kinds of a container's networks that are not internal.
+    fn gateways(&self, container: usize) -> Vec<NetworkKind> {
+        let networks = self.scenario.containers[container].networks.keys();
+        let kinds = networks.map(|network| self.scenario.networks[*network]);
+        kinds.filter(|kind| *kind != NetworkKind::Internal).collect()
+    }
+}
+
+type Rule = fn(&Mismatch<'_>) -> bool;
+
+/// The first cell of each row, and the mismatches that the row describes.
+pub(super) const ROWS: &[(&str, Rule)] = &[
+    ("Address after a restart", address_after_restart),
+    ("Host to container address", host_to_container),
+    ("LAN to container address", lan_to_container),
+    ("Published UDP port, from a container", published_udp_from_container),
+    ("Published port with only internal networks left", published_on_internal_networks),
+    ("Default route", default_route),
+    ("Name on both a bridge and a Weft network", bridge_answers_first),
+    ("Container to a user-defined bridge network", container_to_bridge),
+];
+
+pub(super) fn row_of(mismatch: &Mismatch<'_>) -> Option<&'static str> {
+    ROWS.iter().find(|(_, describes)| describes(mismatch)).map(|(row, _)| *row)
+}
+
+fn address_after_restart(one: &Mismatch<'_>) -> bool {
+    let Some(Step { container, action: Action::Restart | Action::Replace }) = one.step else {
+        return false;
+    };
+    let Check::Reuse(Flow { target: Target::Endpoint(to, _), protocol: "udp", .. }) = *one.check
+    else {
+        return false;
+    };
+    to == container && one.weft == NO_REPLY
+}
+
+fn host_to_container(one: &Mismatch<'_>) -> bool {
+    let (Check::Open(flow) | Check::Reuse(flow)) = *one.check else { return false };
+    let (Client::Host, Target::Endpoint(to, network)) = (flow.client, flow.target) else {
+        return false;
+    };
+    let is_promised = match one.scenario.networks[network] {
+        NetworkKind::LocalBridge => true,
+        NetworkKind::WeftGateway => {
+            one.scenario.containers[to].engine == 0
+                && one.gateways(to) == [NetworkKind::WeftGateway]
+        }
+        NetworkKind::EngineGateway | NetworkKind::Internal => false,
+    };
+    !is_promised && one.weft == NO_REPLY
+}
+
+fn lan_to_container(one: &Mismatch<'_>) -> bool {
+    let (Check::Open(flow) | Check::Reuse(flow)) = *one.check else { return false };
+    let (Client::Lan, Target::Endpoint(to, network)) = (flow.client, flow.target) else {
+        return false;
+    };
+    // The engine opens a bridge endpoint that has the default route.
+    let is_bridge = one.scenario.networks[network] == NetworkKind::LocalBridge;
+    one.scenario.containers[to].published_port.is_some() && (one.weft == NO_REPLY || is_bridge)
+}
+
+fn published_udp_from_container(one: &Mismatch<'_>) -> bool {
+    let Check::Open(Flow { client, target, protocol: "udp" }) = *one.check else { return false };
+    let (Client::Container(from), Target::Published(to)) = (client, target) else { return false };
+    !one.gateways(from).is_empty()
+        && one.bridge == NO_REPLY
+        && one.weft == format!("c{to} sees host")
+}
+
+fn published_on_internal_networks(one: &Mismatch<'_>) -> bool {
+    let (Check::Open(flow) | Check::Reuse(flow)) = *one.check else { return false };
+    matches!(flow.target, Target::Published(to) if one.gateways(to).is_empty())
+        && one.weft == NO_REPLY
+}
+
+fn default_route(one: &Mismatch<'_>) -> bool {
+    let (Some(step), Check::Reuse(flow)) = (one.step, one.check) else { return false };
+    let (Action::Connect(network, _) | Action::Disconnect(network)) = step.action else {
+        return false;
+    };
+    let is_egress = flow.client == Client::Container(step.container)
+        && !matches!(flow.target, Target::Endpoint(..));
+    let kind = one.scenario.networks[network];
+    let is_mixed = one.gateways(step.container).iter().any(|other| *other != kind);
+    // The new gateway drops source addresses of other networks.
+    let is_filtered =
+        kind == NetworkKind::WeftGateway && matches!(step.action, Action::Connect(..));
+    // A UDP flow to a published port has to follow the port.
+    let may_break = (is_mixed || is_filtered) && (is_egress || flow.protocol == "tcp");
+    (is_egress || flow.target == Target::Published(step.container))
+        && kind != NetworkKind::Internal
+        && (one.bridge == NO_REPLY || (may_break && one.weft == NO_REPLY))
+}
+
+fn bridge_answers_first(one: &Mismatch<'_>) -> bool {
+    let (Check::Resolve(client, ..) | Check::ResolveAtStartup(client)) = *one.check else {
+        return false;
+    };
+    let is_qualified = matches!(one.check, Check::Resolve(.., name) if name.contains('.'));
+    let is_from = |answer: &str, network: usize| {
+        answer.split(' ').all(|endpoint| endpoint.ends_with(&format!("@n{network}")))
+    };
+    !is_qualified
+        && one.scenario.containers[client].networks.keys().any(|&network| {
+            one.scenario.networks[network] == NetworkKind::LocalBridge
+                && is_from(one.weft, network)
+                && (0..network).any(|earlier| is_from(one.bridge, earlier))
+        })
+}
+
+fn container_to_bridge(one: &Mismatch<'_>) -> bool {
+    let Check::Open(flow) = *one.check else { return false };
+    let (Client::Container(from), Target::Endpoint(to, network)) = (flow.client, flow.target)
+    else {
+        return false;
+    };
+    one.scenario.networks[network] == NetworkKind::LocalBridge
+        && one.gateways(from).contains(&NetworkKind::WeftGateway)
+        && one.bridge == NO_REPLY
+        && one.weft == format!("c{to} sees host")
+}
+
+#[test]
+fn the_documented_differences_are_the_tolerated_ones() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/DOCKER.md");
+    let page = std::fs::read_to_string(path).unwrap();
+    let lines = page.split_once(HEADING).expect("the section").1.lines();
+    let table = lines.skip_while(|line| !line.starts_with('|')).skip(2);
+    let documented: Vec<&str> =
+        table.map_while(|line| line.split('|').nth(1)).map(str::trim).collect();
+    assert_eq!(documented, ROWS.iter().map(|(row, _)| *row).collect::<Vec<_>>());
+}
