@@ -114,7 +114,9 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
         testbed.hosts[host].install(weft);
         testbed.hosts[host].start(&[]);
         settled(testbed).await;
-        let is_back_after_kill = host == KILLED && weft != weft_binary();
+        // Later releases recreate the fast path under the same link names, and lose nothing.
+        let is_back_after_kill =
+            host == KILLED && testbed.hosts[host].weft(&["--version"]).line().contains(" 0.1.0");
         if is_back_after_kill {
             let has_looked = async || {
                 let links = testbed.hosts[host].kernel().await.links;
