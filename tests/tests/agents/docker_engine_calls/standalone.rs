@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 use weft_tests::callers::{plugins, start_again};
 
-use crate::engine::{Engine, Version, Wanted};
-use crate::nothing_is_left;
+use super::engine::{Engine, Version, Wanted};
+use super::nothing_is_left;
 
 const LOCAL: &str = "local";
 

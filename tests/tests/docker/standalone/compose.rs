@@ -94,7 +94,7 @@ async fn compose_uses_a_network_that_is_there_already() {
 
 /// What the documentation shows a user, on another of the cluster's networks.
 fn application() -> String {
-    let text = include_str!("../../../compose/app.yml");
+    let text = include_str!("../../../../compose/app.yml");
     let text = text.replace("weft-busybox:latest", IMAGE);
     text.replace("driver_opts: { network: blue }", "driver_opts: { network: composed }")
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use weft_tests::callers::{engine_id, plugins, start_again};
 
-use crate::engine::{Engine, Version, Wanted};
+use super::engine::{Engine, Version, Wanted};
 
 const LOCAL: &str = "local";
 const REQUEST: &str = "IpamDriver.RequestPool";

@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 use weft_tests::callers::{plugins, start_again};
 use weft_tests::transcript::Caller;
 
-use crate::engine::Version;
-use crate::nothing_is_left;
+use super::engine::Version;
+use super::nothing_is_left;
 
 const GLOBAL: &str = "global";
 const ID: &str = "l90db1umq2kdmpkbhk7z0gkzs";

@@ -1,0 +1,36 @@
+//! Real agents in network namespaces, CNI, and recorded Docker calls. Part of `make test`.
+
+mod address_change;
+mod attachments;
+mod bad_input;
+mod cleanup;
+mod cluster;
+mod cni_plugin;
+mod corpus;
+mod data_path;
+mod dns;
+mod docker_calls;
+mod docker_conformance;
+mod docker_engine_calls;
+mod docker_swarm_calls;
+mod encrypted;
+mod endpoints;
+mod events;
+mod fast_path;
+mod faults;
+mod firewall;
+mod forget;
+mod host;
+mod keys;
+mod limits;
+mod membership;
+mod names;
+mod networks;
+mod plugin_client;
+mod plugins;
+mod pod;
+mod restart;
+mod service_connections;
+mod strangers;
+mod trace;
+mod tunnels;

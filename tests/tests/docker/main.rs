@@ -1,0 +1,13 @@
+//! Real Docker Engines. Part of `make ci`.
+
+mod churn;
+mod data_path;
+mod dns;
+mod host_changes;
+mod managed;
+mod parity;
+mod port_upgrade;
+mod services;
+mod standalone;
+mod swarm;
+mod testbed;
