@@ -18,16 +18,19 @@ const OBJECT_TYPE: u32 = 7;
 /// CTA_TIMEOUT_TCP_FIN_WAIT and CTA_TIMEOUT_TCP_CLOSE_WAIT.
 const FIN_WAIT: u16 = 4;
 const CLOSE_WAIT: u16 = 5;
-/// The kernel's default for established connections.
-const TIMEOUT_SECONDS: u32 = 5 * 24 * 3600;
+/// For a FIN that is not acknowledged yet.
+const FIN_WAIT_SECONDS: u32 = 300;
+/// Longer than TCP's default keepalive time. Bounded, because clients that vanish without a FIN
+/// leave entries in the host's conntrack table.
+const CLOSE_WAIT_SECONDS: u32 = 7500;
 
 impl Firewall {
     /// Installs the timeout policy. A kernel without `CONFIG_NF_CONNTRACK_TIMEOUT` keeps its
     /// defaults.
     pub(super) async fn keep_half_closed(&mut self) {
         let timeouts = Attributes::default()
-            .number(FIN_WAIT, TIMEOUT_SECONDS)
-            .number(CLOSE_WAIT, TIMEOUT_SECONDS);
+            .number(FIN_WAIT, FIN_WAIT_SECONDS)
+            .number(CLOSE_WAIT, CLOSE_WAIT_SECONDS);
         // The kernel applies it to both families, and `nft` cannot load a saved `l3proto inet`.
         let policy = Attributes::default()
             .bytes(1, &(Family::Ip as u16).to_be_bytes())
