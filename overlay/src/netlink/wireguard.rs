@@ -3,6 +3,8 @@
 //! Its UDP socket stays in the host's namespace, where it was made; the device is alone in one of
 //! its own. VXLAN devices of encrypted networks send from there, and have no other way.
 
+#![expect(clippy::disallowed_types, reason = "the executor does I/O; only the planner is pure")]
+
 mod message;
 
 use std::collections::{BTreeMap, BTreeSet};
