@@ -9,7 +9,8 @@
 //! }
 //! ```
 //! On the host, a table of the same name drops what the bridges of container engines send to the
-//! VXLAN port. Masquerading would give such packets a member's address.
+//! VXLAN port. Masquerading would give such packets a member's address. It also keeps Weft's
+//! containers out of Docker's user-defined bridge networks.
 
 use ipnetwork::IpNetwork;
 use nix::errno::Errno;
@@ -42,6 +43,17 @@ fn is_exempt(name: &str, uplink: Option<&str>) -> bool {
 
 fn leaving() -> Expressions {
     Expressions::default().group(Meta::OutGroup, Is::Equal, GROUP)
+}
+
+/// Docker isolates its bridge networks only from each other. Published ports stay reachable.
+fn user_defined_bridges(links: &[&str], uplink: Option<&str>) -> Chain {
+    let egress = || Expressions::default().group(Meta::InGroup, Is::Equal, GROUP);
+    let exempt = links.iter().filter(|name| is_exempt(name, uplink)).map(|name| {
+        (format!("weft to {name}"), egress().link(Meta::OutName, name).verdict(Verdict::Accept))
+    });
+    let direct = egress().link_prefix(Meta::OutName, "br-").new_direct_connection();
+    let rules = exempt.chain([("weft to br-*".to_owned(), direct.verdict(Verdict::Drop))]);
+    Chain { name: "bridges", hook: Some(FORWARD_HOOK), rules: rules.collect() }
 }
 
 impl Firewall {
@@ -97,6 +109,7 @@ impl Firewall {
             Chain { name: BY_OUTPUT, hook: None, rules: by_output },
             Chain { name: "input", hook: Some(INPUT_HOOK), rules: vxlan(BY_INPUT) },
             Chain { name: "forward", hook: Some(FORWARD_HOOK), rules: vxlan(BY_OUTPUT) },
+            user_defined_bridges(links, uplink),
         ];
         self.ensure_guard(chains).await
     }

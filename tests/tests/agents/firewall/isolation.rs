@@ -141,3 +141,17 @@ async fn packets_for_an_encrypted_subnet_do_not_follow_the_default_route() {
     fixture.host().weft(&["network", "rm", "secret"]).done();
     arrives(&in_blue, &secret, &router).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn egress_reaches_the_operators_bridges_but_not_dockers() {
+    let fixture = Fixture::new().await;
+    let container = on_bridge(&fixture, "br-0123456789ab", 1);
+    let machine = on_bridge(&fixture, "br-lan", 2);
+    let [in_container, on_machine] =
+        [&container, &machine].map(|to| udp(to.namespace(), "::", PORT));
+    let sender = udp(fixture.blue.sandbox.namespace(), "::", 0);
+    arrives(&sender, &[[172, 30, 2, 2].into()], &on_machine).await;
+    never_arrives(&sender, &[[172, 30, 1, 2].into()], &in_container).await;
+    let host = udp(&fixture.host().namespace, "::", 0);
+    arrives(&host, &[[172, 30, 1, 2].into()], &in_container).await;
+}

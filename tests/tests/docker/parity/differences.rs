@@ -35,7 +35,6 @@ pub(super) const ROWS: &[(&str, Rule)] = &[
     ("Published port with only internal networks left", published_on_internal_networks),
     ("Default route", default_route),
     ("Name on both a bridge and a Weft network", bridge_answers_first),
-    ("Container to a user-defined bridge network", container_to_bridge),
 ];
 
 pub(super) fn row_of(mismatch: &Mismatch<'_>) -> Option<&'static str> {
@@ -126,18 +125,6 @@ fn bridge_answers_first(one: &Mismatch<'_>) -> bool {
                 && is_from(one.weft, network)
                 && (0..network).any(|earlier| is_from(one.bridge, earlier))
         })
-}
-
-fn container_to_bridge(one: &Mismatch<'_>) -> bool {
-    let Check::Open(flow) = *one.check else { return false };
-    let (Client::Container(from), Target::Endpoint(to, network)) = (flow.client, flow.target)
-    else {
-        return false;
-    };
-    one.scenario.networks[network] == NetworkKind::LocalBridge
-        && one.gateways(from).contains(&NetworkKind::WeftGateway)
-        && one.bridge == NO_REPLY
-        && one.weft == format!("c{to} sees host")
 }
 
 #[test]
