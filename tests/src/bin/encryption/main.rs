@@ -3,15 +3,23 @@
 //!
 //! An onlooker records each host's wire, and a plain network beside the encrypted one shows that he
 //! would see what leaks.
+//!
+//! Usage: `encryption [--long] [--set-clock] [CHECK...]`. `--long` keeps the agents down until
+//! session keys have been renewed. `--set-clock` adds the check that changes the system clock, and
+//! is meant for guests only.
 
+mod isolation;
+mod sessions;
 mod wire;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use weft_agent::control::Detail;
 use weft_api::Definition;
 use weft_api::control::{
@@ -75,10 +83,41 @@ fn encrypted(name: &str, subnets: &[&str]) -> NetworkCreate {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let is_long = std::env::args().any(|argument| argument == "--long");
+    let (flags, names): (Vec<_>, Vec<_>) =
+        std::env::args().skip(1).partition(|argument| argument.starts_with("--"));
+    let has_flag = |flag: &str| flags.iter().any(|given| given == flag);
+    let mut checks = vec![
+        ("lifecycle", lifecycle(has_flag("--long")).boxed_local()),
+        ("flush", isolation::endpoint_is_closed_to_the_lan_after_a_ruleset_flush().boxed_local()),
+        ("dns", isolation::dns_prefers_the_shared_encrypted_network().boxed_local()),
+        ("detach", isolation::encrypted_subnet_never_takes_the_default_route().boxed_local()),
+        ("rotation", sessions::peer_stays_routable_during_key_rotation().boxed_local()),
+    ];
+    if has_flag("--set-clock") {
+        checks.push(("clock", sessions::host_reconnects_after_its_clock_went_back().boxed_local()));
+    }
+    for name in &names {
+        assert!(checks.iter().any(|(known, _)| known == name), "unknown check `{name}`");
+    }
+    checks.retain(|(name, _)| names.is_empty() || names.iter().any(|given| given == name));
+    let mut code = ExitCode::SUCCESS;
+    for (name, check) in checks {
+        let start = Instant::now();
+        // Booting a guest is slow, so one run reports every failure.
+        if AssertUnwindSafe(check).catch_unwind().await.is_ok() {
+            eprintln!("encryption: {name}: ok in {} s", start.elapsed().as_secs());
+        } else {
+            eprintln!("encryption: {name}: FAILED");
+            code = ExitCode::FAILURE;
+        }
+    }
+    code
+}
+
+/// Takes one cluster through faults, restarts, address changes and a key rotation.
+async fn lifecycle(is_long: bool) {
     let start = Instant::now();
     let said = |what: &str| eprintln!("encryption: {what}, after {} s", start.elapsed().as_secs());
-    // A panic ends the program: what it says is the report.
     let mut testbed = Testbed::cluster(3).await;
     said("three hosts are one cluster");
     let [first, ..] = &testbed.hosts[..] else { panic!("three hosts") };
@@ -115,8 +154,6 @@ async fn main() -> ExitCode {
     said("it works over IPv6");
     let took = a_thousand_peers_are_set().await;
     said(&format!("a thousand peers are set in {} ms, over IPv6", took.as_millis()));
-    eprintln!("encryption: all went well");
-    ExitCode::SUCCESS
 }
 
 /// Sets as many peers as a large cluster has, reads them back, and returns how long the first took.
