@@ -50,6 +50,10 @@ impl Process {
     /// Sends a signal, and waits for the end.
     pub(super) fn end_by(&mut self, signal: Signal) -> ExitStatus {
         self.signal(signal);
+        if self.ended().is_none() {
+            // `nsenter` stops itself when its child is stopped, and does not resume with it.
+            kill(pid(self.child.id()), Signal::SIGCONT).expect("our own child");
+        }
         self.child.wait().expect("our own child")
     }
 
