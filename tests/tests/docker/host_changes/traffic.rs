@@ -25,6 +25,9 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// Above every MTU, so the first fragment is as large as the sender's interface allows.
 const FRAGMENTED_BYTES: usize = 1600;
 
+/// After an outage TCP may wait this long to retransmit (TCP_RTO_MAX), although the path works.
+const TCP_BACKOFF_MAX: Duration = Duration::from_secs(120);
+
 /// A sender and receiver.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Party {
@@ -231,8 +234,8 @@ impl Traffic {
     }
 
     /// Waits until `problems` is empty. Fails at once if a forbidden datagram has arrived.
-    async fn wait(&self, failure: &str, problems: impl Fn(&State) -> String) {
-        let deadline = Instant::now() + PATIENCE;
+    async fn wait(&self, failure: &str, timeout: Duration, problems: impl Fn(&State) -> String) {
+        let deadline = Instant::now() + timeout;
         loop {
             let problems = problems(&self.state());
             let forbidden = self.state().forbidden();
@@ -254,13 +257,16 @@ impl Traffic {
     /// Waits until two new rounds in a row arrive on all allowed flows. Returns the next round.
     pub(super) async fn recovers(&self) -> u32 {
         self.runs_for_a_while().await;
-        let missing = |state: &State| state.missing(state.round - 3..state.round - 1, |_| true);
-        self.wait("allowed flows did not recover", missing).await;
+        for (with_tcp, timeout) in [(false, PATIENCE), (true, TCP_BACKOFF_MAX)] {
+            let select = |flow: &Flow| with_tcp || flow.probe != Probe::Tcp;
+            let missing = |state: &State| state.missing(state.round - 3..state.round - 1, select);
+            self.wait("allowed flows did not recover", timeout, missing).await;
+        }
         self.state().round
     }
 
     pub(super) async fn lost_nothing(&self, rounds: Range<u32>, select: impl Fn(&Flow) -> bool) {
         let missing = |state: &State| state.missing(rounds.clone(), &select);
-        self.wait("unrelated flows lost datagrams", missing).await;
+        self.wait("unrelated flows lost datagrams", PATIENCE, missing).await;
     }
 }
