@@ -493,10 +493,15 @@ async fn entries_and_links_that_somebody_deletes_are_made_again_and_doctor_says_
     host.finds("repairs", "wayout wrong").await;
     all_reach_all(&places).await;
     places[1].sandbox.reaches(&testbed.hosts[0].addresses()).await;
-    for link in there.bridges.keys().chain(there.ports.keys()) {
+    // One kind at a time: the repair of a bridge also recreates a port that is deleted meanwhile.
+    for link in there.bridges.keys() {
         by_hand(&network, &format!("ip link del {link}"));
     }
     host.finds("repairs", "bridge missing").await;
+    all_reach_all(&places).await;
+    for link in there.ports.keys() {
+        by_hand(&network, &format!("ip link del {link}"));
+    }
     host.finds("repairs", "port missing").await;
     all_reach_all(&places).await;
     eventually("the kernel is as before", async || {
