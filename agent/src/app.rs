@@ -358,7 +358,7 @@ async fn redial_seeds(controller: Arc<Controller>, found: Found) {
     loop {
         if controller.misses_peers().await {
             let (addresses, errors) = found.resolve(seeds).await;
-            tracing::debug!(?addresses, ?errors, "dialling seeds");
+            tracing::debug!(seeds = addresses.len(), errors = errors.join("; "), "dialling seeds");
             controller.dial_seeds(addresses).await;
         }
         tokio::time::sleep(REDIAL_INTERVAL).await;

@@ -123,7 +123,7 @@ impl Cluster {
         self.last_number
     }
 
-    /// Starts an agent that has the other hosts as seeds. It detects its address, except behind NAT.
+    /// Starts an agent with the other hosts as seeds. It detects its address, except behind NAT.
     pub(super) async fn start_agent(&mut self, host: usize) {
         let Node { local, advertised, .. } = self.nodes[host];
         let mut config = Vec::new();
@@ -147,7 +147,7 @@ impl Cluster {
         machine.answers().await;
     }
 
-    /// Waits until all nodes see each other at their addresses, and checks that they kept their ids.
+    /// Waits until all nodes see each other at their addresses, and checks their ids.
     pub(super) async fn converges(&mut self) {
         let expected: BTreeSet<_> = self.nodes.iter().map(|node| node.advertised).collect();
         for host in 0..HOSTS {
