@@ -142,6 +142,12 @@ impl Planner {
         }
     }
 
+    /// The networks that have a NAT gateway on this host.
+    #[cfg(feature = "netlink")]
+    pub(crate) fn egress_networks(&self) -> impl Iterator<Item = &Network> {
+        self.networks.values().filter(|network| network.is_built() && network.way.is_some())
+    }
+
     /// The IP addresses of an endpoint that is handed to a container engine.
     #[cfg(feature = "netlink")]
     pub(crate) fn addresses_of(

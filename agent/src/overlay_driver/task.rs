@@ -268,6 +268,7 @@ impl OverlayTask {
         let mut planned = Vec::new();
         let mut next = Some(first);
         let mut taken = 0;
+        let joined_before = matches!(self.before, Before::Restored).then_some(self.joined.len());
         while let Some(request) = next.take() {
             taken += 1;
             let start = operations.len();
@@ -281,6 +282,12 @@ impl OverlayTask {
             }
         }
         let failures = self.apply(operations).await;
+        let endpoints_changed = joined_before != Some(self.joined.len())
+            || planned.iter().any(|done| matches!(done.then, Then::Join { .. }));
+        // During a restore, the exceptions of the previous run have to stay.
+        if endpoints_changed && matches!(self.before, Before::Restored) {
+            self.allow_multihoming().await;
+        }
         // Whoever looks for what vanished is to find everything else done.
         let looks = |then: &Then| matches!(then, Then::PublishAgain { .. } | Then::Look(..));
         planned.sort_by_key(|done| looks(&done.then));
@@ -432,6 +439,12 @@ impl OverlayTask {
             tracing::warn!(%error, "kernel operation refused");
         }
         failures
+    }
+
+    async fn allow_multihoming(&mut self) {
+        let sandboxes =
+            self.joined.iter().map(|(id, one)| (*id, one.sandbox_key.as_str())).collect();
+        self.executor.allow_multihoming(&self.planner, &sandboxes).await;
     }
 
     fn note_conflicts(&mut self) {

@@ -7,6 +7,7 @@ mod counting;
 mod entries;
 mod filtering;
 mod flooding;
+mod multihoming;
 mod repair;
 mod shortcuts;
 mod tracking;
@@ -56,6 +57,8 @@ pub struct Executor {
     ports: Ports,
     floods: Floods,
     filtering: filtering::Filtering,
+    /// Namespaces whose source check is known to have no exception for a multihomed container.
+    single_homed: BTreeSet<String>,
     counts: counting::Counts,
     /// This kernel has no rules for frames of bridges.
     unguarded: bool,
@@ -89,6 +92,7 @@ impl Executor {
             ports: Ports::default(),
             floods: Floods::default(),
             filtering: filtering::Filtering::default(),
+            single_homed: BTreeSet::new(),
             counts: counting::Counts::default(),
             unguarded: false,
             untracked: None,

@@ -4,13 +4,17 @@
 //!
 //! ```text
 //! table inet weft-guard {
-//!   chain sources { hook forward; ip saddr POOL accept; oifgroup OURS drop }
+//!   chain sources { hook forward; ip saddr POOL accept; jump multihomed; oifgroup OURS drop }
+//!   chain multihomed { ip saddr ADDRESS accept }
 //!   chain vxlan { hook forward; oifgroup OURS udp dport PORT drop }
 //! }
 //! ```
 //! On the host, a table of the same name drops what the bridges of container engines send to the
 //! VXLAN port. Masquerading would give such packets a member's address. It also keeps Weft's
 //! containers out of Docker's user-defined bridge networks.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use nix::errno::Errno;
@@ -23,6 +27,7 @@ use crate::netlink::error::{NetlinkError, Tolerate};
 use crate::publish::Protocol;
 
 pub(super) const TABLE: &str = "weft-guard";
+const MULTIHOMED: &str = "multihomed";
 /// Name prefixes of the bridges that Docker, Podman, nerdctl and CNI's `bridge` create.
 const ENGINE_BRIDGES: [&str; 5] = ["docker", "br-", "podman", "nerdctl", "cni"];
 
@@ -39,6 +44,15 @@ fn is_exempt(name: &str, uplink: Option<&str>) -> bool {
     let is_operators = name.strip_prefix("br-").is_some_and(|id| !is_network_id(id));
     let matches = ENGINE_BRIDGES.iter().any(|prefix| name.starts_with(prefix));
     is_operators || matches && uplink == Some(name)
+}
+
+fn accept_from(source: IpNetwork) -> (String, Expressions) {
+    let from = Expressions::default().address(Side::Source, Is::Equal, source);
+    (format!("weft from {source}"), from.verdict(Verdict::Accept))
+}
+
+fn chain_id(name: &str) -> ChainId {
+    ChainId { family: Family::Inet, table: TABLE.into(), chain: name.into() }
 }
 
 fn leaving() -> Expressions {
@@ -59,13 +73,25 @@ fn user_defined_bridges(links: &[&str], uplink: Option<&str>) -> Chain {
 impl Firewall {
     /// In a network's namespace: only packets from these pools may leave for the host.
     pub(crate) async fn guard_sources(&mut self, pools: &[IpNetwork]) -> Result<(), NetlinkError> {
-        let allowed = pools.iter().map(|pool| {
-            let from = Expressions::default().address(Side::Source, Is::Equal, *pool);
-            (format!("weft from {pool}"), from.verdict(Verdict::Accept))
-        });
+        let target = vec![
+            rule::add_table(Family::Inet, TABLE),
+            rule::add_called_chain(&chain_id(MULTIHOMED)),
+        ];
+        self.transact(|| format!("create chain `{MULTIHOMED}`"), target).await?;
+        let allowed = pools.iter().copied().map(accept_from);
+        let multihomed = ("weft multihomed".to_owned(), leaving().jump(MULTIHOMED));
         let forged = ("weft forged source".to_owned(), leaving().counter().verdict(Verdict::Drop));
-        let rules = allowed.chain([forged]).collect();
+        let rules = allowed.chain([multihomed, forged]).collect();
         self.ensure_guard(vec![Chain { name: "sources", hook: Some(FORWARD_HOOK), rules }]).await
+    }
+
+    /// In a network's namespace: sets the exceptions to [`Self::guard_sources`].
+    pub(crate) async fn allow_sources(
+        &mut self,
+        sources: &BTreeSet<IpAddr>,
+    ) -> Result<(), NetlinkError> {
+        let rules = sources.iter().map(|ip| accept_from((*ip).into())).collect();
+        self.ensure_guard(vec![Chain { name: MULTIHOMED, hook: None, rules }]).await
     }
 
     /// In a network's namespace: nothing for the VXLAN port may leave for the host.
@@ -125,7 +151,7 @@ impl Firewall {
     async fn ensure_guard(&mut self, chains: Vec<Chain>) -> Result<(), NetlinkError> {
         let mut changes = Vec::new();
         for Chain { name, hook, rules } in chains {
-            let id = ChainId { family: Family::Inet, table: TABLE.into(), chain: name.into() };
+            let id = chain_id(name);
             let present = self.rules(&id).await?;
             let comments = present.iter().map(|rule| rule.comment.as_ref());
             if comments.eq(rules.iter().map(|(comment, _)| Some(comment))) {

@@ -155,3 +155,23 @@ async fn egress_reaches_the_operators_bridges_but_not_dockers() {
     let host = udp(&fixture.host().namespace, "::", 0);
     arrives(&host, &[[172, 30, 1, 2].into()], &in_container).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_container_on_two_networks_may_use_both_addresses_until_it_is_detached() {
+    let mut fixture = Fixture::new().await;
+    let netns = fixture.blue.sandbox.text();
+    let attach = ["attach", "green", "--netns", netns, "--name", "second", "--ifname", "eth1"];
+    fixture.host().weft(&[&attach[..], &["--ip", "10.62.0.77"]].concat()).done();
+    let sender = udp(fixture.blue.sandbox.namespace(), "10.62.0.77", 0);
+    let host = [fixture.host().address()];
+    arrives(&sender, &host, &udp(&fixture.host().namespace, "::", PORT)).await;
+
+    fixture.testbed.hosts[0].kill();
+    fixture.testbed.hosts[0].start(&[]);
+    fixture.testbed.hosts[0].answers().await;
+    arrives(&sender, &host, &udp(&fixture.host().namespace, "::", PORT)).await;
+
+    fixture.host().detach("second").await;
+    sh(fixture.blue.sandbox.namespace(), "ip address add 10.62.0.77 dev lo");
+    never_arrives(&sender, &host, &udp(&fixture.host().namespace, "::", PORT)).await;
+}

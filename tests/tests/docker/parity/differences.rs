@@ -101,11 +101,8 @@ fn default_route(one: &Mismatch<'_>) -> bool {
         && !matches!(flow.target, Target::Endpoint(..));
     let kind = one.scenario.networks[network];
     let is_mixed = one.gateways(step.container).iter().any(|other| *other != kind);
-    // The new gateway drops source addresses of other networks.
-    let is_filtered =
-        kind == NetworkKind::WeftGateway && matches!(step.action, Action::Connect(..));
     // A UDP flow to a published port has to follow the port.
-    let may_break = (is_mixed || is_filtered) && (is_egress || flow.protocol == "tcp");
+    let may_break = is_mixed && (is_egress || flow.protocol == "tcp");
     (is_egress || flow.target == Target::Published(step.container))
         && kind != NetworkKind::Internal
         && (one.bridge == NO_REPLY || (may_break && one.weft == NO_REPLY))

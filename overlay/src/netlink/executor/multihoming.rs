@@ -1,0 +1,52 @@
+//! Exceptions to the gateway's source check for containers on several networks.
+//!
+//! Such a container has one default route, so packets from all its addresses use one gateway.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weft_api::EndpointId;
+
+use super::Executor;
+use crate::Planner;
+use crate::netlink::error::NetlinkError;
+use crate::netlink::nft::Firewall;
+
+impl Executor {
+    /// Lets each gateway accept the addresses that its containers have in other networks, except
+    /// internal ones. `sandboxes` maps each joined endpoint to its sandbox key.
+    pub async fn allow_multihoming(
+        &mut self,
+        planner: &Planner,
+        sandboxes: &BTreeMap<EndpointId, &str>,
+    ) {
+        let mut addresses = BTreeMap::<&str, Vec<IpAddr>>::new();
+        for (id, endpoint, _) in planner.egress_networks().flat_map(|network| network.joined()) {
+            if let Some(sandbox) = sandboxes.get(&id) {
+                addresses.entry(sandbox).or_default().extend(endpoint.peer.addresses());
+            }
+        }
+        let known = std::mem::take(&mut self.single_homed);
+        for network in planner.egress_networks() {
+            let all = network.joined().filter_map(|(id, ..)| addresses.get(sandboxes.get(&id)?));
+            let sources: BTreeSet<_> =
+                all.flatten().copied().filter(|ip| network.place(*ip).is_err()).collect();
+            let namespace = &network.namespace;
+            let unchanged = sources.is_empty() && known.contains(namespace);
+            if !unchanged && let Err(error) = self.allow_sources(namespace, &sources).await {
+                tracing::warn!(%error, namespace, "could not update the gateway's source check");
+            } else if sources.is_empty() {
+                self.single_homed.insert(namespace.clone());
+            }
+        }
+    }
+
+    async fn allow_sources(
+        &mut self,
+        namespace: &str,
+        sources: &BTreeSet<IpAddr>,
+    ) -> Result<(), NetlinkError> {
+        let network = self.connections.network(namespace).await?;
+        Firewall::open(&network.namespace).await?.allow_sources(sources).await
+    }
+}
