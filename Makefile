@@ -74,5 +74,9 @@ bench: setup ## measure, and print ratios
 ci: ## lint, `make test`, API check, engines, packages, browser and guests
 	@scripts/setup engine
 	@$(MAKE) --no-print-directory lint
+	# Tests with real agents mostly wait, so tools are built meanwhile.
+	@CARGO_TERM_QUIET=true nice -n 19 scripts/ci prepare &
+	@trap wait EXIT
 	@$(MAKE) --no-print-directory test
+	@wait $$!
 	@scripts/ci
