@@ -15,8 +15,8 @@ use weft_names::Update;
 use crate::docker::Containers;
 use crate::resolver::{self, Report};
 
-/// How long it is waited for the resolver where somebody may look a name up at once.
-const SERVED_PATIENCE: Duration = Duration::from_secs(1);
+/// How long an attachment waits for the DNS server. It succeeds without DNS after that.
+const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What is known of names here beside the tables, and who wants to hear of changes.
 #[derive(Debug, Default)]
@@ -52,7 +52,7 @@ impl Names {
     pub(crate) async fn serves(&self, sandbox: &str) {
         let mut settled = self.settled.subscribe();
         let served = settled.wait_for(|all| all.contains_key(sandbox));
-        if timeout(SERVED_PATIENCE, served).await.is_err() {
+        if timeout(READY_TIMEOUT, served).await.is_err() {
             tracing::debug!(sandbox, "its lookups are not answered yet");
         }
     }

@@ -111,7 +111,6 @@ impl Controller {
         let definition = self.definition(&NetworkRef::new(request.network.clone())).await?;
         let (create, join) = request.into_steps();
         let made = self.make_endpoint(&definition, Making::of(create), Some(join)).await?;
-        self.lookups_answered(&made).await;
         Ok(made.resource())
     }
 
@@ -137,7 +136,7 @@ impl Controller {
             Some(join) => Some(self.look_into(join, container.is_some()).await?),
             None => None,
         };
-        let (place, _turn) = entrance.unzip();
+        let (place, lock) = entrance.unzip();
         let make = Make {
             id: fresh_endpoint()?,
             network: definition.id,
@@ -149,7 +148,11 @@ impl Controller {
             container,
             place,
         };
-        self.ask_for_endpoint(move |node, call, now| node.make_endpoint(make, call, now)).await
+        let made = self.ask_for_endpoint(|node, call, now| node.make_endpoint(make, call, now));
+        let made = made.await?;
+        drop(lock);
+        self.lookups_answered(&made).await;
+        Ok(made)
     }
 
     /// Gives an order to an endpoint, and waits until it is carried out.

@@ -117,7 +117,8 @@ impl Controller {
                 // Without a cluster there are none.
                 resolver.tell(&changes).await?;
                 resolver.tell(&[Told::Whole.into()]).await?;
-                tokio::time::sleep(LOOK_EVERY).await;
+                // The first attachment after `weft init` or `weft join` must not wait for a poll.
+                let _ = tokio::time::timeout(LOOK_EVERY, self.names.moved.notified()).await;
                 continue;
             };
             resolver.tell(&self.with_identities(present).await).await?;

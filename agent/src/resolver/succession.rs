@@ -14,8 +14,10 @@ use weft_names::{Told, Update};
 
 use super::Known;
 
-/// How long the new one waits for what the old one knows, and for its last sandboxes.
+/// How long the new resolver waits for the old one's records.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// How long the new resolver may take to serve all sandboxes. With `PATIENCE`, below `LONGER`.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(7);
 /// How long the old one waits for the new one.
 const LONGER: Duration = Duration::from_secs(10);
 /// Says that the old one may end.
@@ -49,7 +51,7 @@ pub(super) async fn take_over(
 impl TakingOver {
     /// It is not to wait any longer for the last sandboxes.
     pub(super) fn has_waited(&self) -> bool {
-        self.begun.elapsed() > PATIENCE
+        self.begun.elapsed() > SETUP_TIMEOUT
     }
 
     /// Takes the place of the old one, and lets it end.

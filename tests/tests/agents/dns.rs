@@ -137,6 +137,18 @@ async fn the_first_attached_network_answers_also_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_first_query_after_a_cni_add_is_answered() {
+    // With `names_listen` the resolver starts before the cluster exists, otherwise on demand.
+    for config in [CONFIG, ""] {
+        let testbed = Testbed::configured(1, config).await;
+        let (runtime, sandbox) = (Runtime::on(&testbed, 0), testbed.sandbox("pod"));
+        let list = runtime.list("blue", "1.0.0", json!({}), &[]);
+        let added = runtime.added(&list, &pod("web", &sandbox));
+        assert_eq!(lookup(sandbox.namespace(), "web").addresses, [added.ips[0].address.ip()]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn internal_networks_forward_no_query_through_the_host() {
     let testbed = with_networks(&["open"]).await;
     let (host, runtime) = (&testbed.hosts[0], Runtime::on(&testbed, 0));

@@ -30,7 +30,8 @@ fn client_in(sandbox: &Sandbox) -> Client {
 /// Waits until a name means this and nothing else.
 async fn means(client: &Client, name: &str, expected: &[IpAddr]) {
     let what = format!("`{name}` is {expected:?}");
-    eventually(&what, async || (asked(client, name).addresses == expected).then_some(())).await;
+    let matches = async || (client.ask(name, PATIENCE).ok()??.addresses == expected).then_some(());
+    eventually(&what, matches).await;
 }
 
 async fn with_blue(hosts: usize) -> Testbed {
