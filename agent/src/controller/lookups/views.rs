@@ -105,7 +105,8 @@ fn view(endpoints: &[Joined], containers: &Containers) -> View {
     };
     let mut places: Vec<&Place> = reports.first().copied().unwrap_or_default().iter().collect();
     // The engine sends queries to `--dns` servers from inside the container.
-    let is_closed = |place: &&Place| place.is_internal && !place.has_dns && ours(place).is_some();
+    let is_closed =
+        |place: &&Place| !place.has_dns && ours(place).is_some_and(|one| one.is_internal);
     view.is_internal = places.iter().all(is_closed) && by_hand.iter().all(|one| one.is_internal);
     places.retain(|place| place.has_names());
     places.sort_by_key(|place| place.search_order(ours(place).is_some()));
