@@ -28,6 +28,16 @@ pub(crate) async fn exec(args: EvictArgs) -> Result<(), Failure> {
             node.id.short()
         ));
     }
+    // `--force` skips the agent's check for this.
+    for node in client.members().await?.iter().filter(|node| !node.state.is_gone()) {
+        if excluded.iter().any(|old| old.state.is_gone() && old.address == node.address) {
+            let (name, id) = (output::printable(&node.name), node.id.short());
+            output::say(&format!(
+                "{name} ({id}) has the address of an evicted node and is still in the cluster; if \
+                 it is the same host, run `weft evict {id}`"
+            ));
+        }
+    }
     output::say("existing join tokens no longer work; `weft token -o FILE` writes a new one");
     Ok(())
 }

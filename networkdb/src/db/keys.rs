@@ -291,6 +291,9 @@ impl NetworkDb {
     pub(super) fn on_key_refused(&mut self, stream: StreamId, now: Instant) {
         self.counters.streams_failed += 1;
         match self.streams.phase(stream) {
+            // An agent of this cluster listens there, which is all that a dial-back checks. A
+            // locked-out node refuses the current key until it has been admitted.
+            Some(Phase::Probing) => return self.on_probe_reply(stream, &[], now),
             // Another seed may have the key.
             Some(Phase::Opening(Target::Seed(_))) => self.wrong_key = true,
             Some(Phase::Opening(Target::Node(node))) if !self.outdated => {
@@ -305,7 +308,6 @@ impl NetworkDb {
                 | Phase::Greeting(_)
                 | Phase::Awaiting
                 | Phase::Held
-                | Phase::Probing
                 | Phase::Up(_),
             )
             | None => {}

@@ -291,6 +291,10 @@ impl NetworkDb {
         if self.is_fenced(node) {
             return self.drop_stream(stream, "an eviction is in progress", now);
         }
+        // The peer may be an evicted host, which must not receive the current key.
+        if self.keyring.lends_retired_key() {
+            return self.drop_stream(stream, "the token's key is retired", now);
+        }
         // It may be a clone. It is probed when it dials this node.
         let unexpected = target != Target::Node(node) && self.join == Joining::Idle;
         if unexpected && self.previous_address(&identity).is_some() {

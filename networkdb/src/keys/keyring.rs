@@ -242,6 +242,13 @@ impl Keyring {
         self.refresh();
     }
 
+    /// Whether the lent key may be one that this cluster has retired. A peer with a newer ring
+    /// ends the loan before it sends its welcome.
+    pub(crate) fn lends_retired_key(&self) -> bool {
+        let is_unknown = |key: &Key| !self.state.contains(key.fingerprint());
+        self.state.is_retired(0) && self.spare.as_ref().is_some_and(is_unknown)
+    }
+
     /// Brings what is held, what is on disk and what is used in line with what is in force.
     pub(crate) fn refresh(&mut self) {
         self.take_offers();

@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use weft_tests::testbed::{Host, Testbed, eventually};
 
-use super::fixture::{Pair, join, node_id, sees_failed, start, token_file};
+use super::fixture::{Pair, ip, join, node_id, sees_failed, start, token_file};
 
 async fn keys(host: &Host) -> Vec<String> {
     host.client.keys().await.expect("keys").into_iter().map(|key| key.id).collect()
@@ -80,4 +80,50 @@ async fn an_eviction_that_locks_out_an_absent_node_needs_force() {
     assert_eq!(keys(&testbed.hosts[2]).await, old_keys);
     assert_eq!(node_id(&testbed.hosts[1]).await, absent);
     pair.connects().await;
+}
+
+/// Kills the second host and evicts the third, which keeps running. Returns the old token.
+async fn evict_while_one_is_down(testbed: &mut Testbed) -> String {
+    let (absent, old_token) = (node_id(&testbed.hosts[1]).await, token_file(testbed, "old"));
+    testbed.hosts[1].kill();
+    sees_failed(&testbed.hosts[0], absent).await;
+    testbed.hosts[0].weft(&["evict", "h3", "--force"]).done();
+    old_token
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_join_with_the_old_token_does_not_send_the_new_key_to_the_evicted_host() {
+    let mut testbed = Testbed::cluster(3).await;
+    let old_keys = keys(&testbed.hosts[2]).await;
+    let old_token = evict_while_one_is_down(&mut testbed).await;
+    // As when provisioning repeats the command that first joined this host.
+    join(&testbed.hosts[0], &old_token, &testbed.hosts[2]).refuses(&["key is retired"]);
+    assert_eq!(keys(&testbed.hosts[2]).await, old_keys);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_locked_out_node_rejoins_from_a_new_address() {
+    let mut testbed = Testbed::cluster(3).await;
+    let absent = node_id(&testbed.hosts[1]).await;
+    evict_while_one_is_down(&mut testbed).await;
+    ip(&testbed.hosts[1], "-4 address flush dev eth0");
+    ip(&testbed.hosts[1], "address add 198.18.7.102/24 dev eth0");
+    start(&mut testbed.hosts[1], &["--advertise", "198.18.7.102"]).await;
+    join(&testbed.hosts[1], &token_file(&testbed, "new"), &testbed.hosts[0]).line();
+    testbed.hosts[0].is_one_of(2).await;
+    assert_eq!(node_id(&testbed.hosts[1]).await, absent);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forced_eviction_names_a_node_that_remains_at_the_same_address() {
+    let mut testbed = Testbed::cluster(2).await;
+    let old = node_id(&testbed.hosts[1]).await.short();
+    testbed.hosts[1].kill();
+    std::fs::remove_dir_all(testbed.hosts[1].data_dir()).unwrap();
+    start(&mut testbed.hosts[1], &[]).await;
+    join(&testbed.hosts[1], &token_file(&testbed, "token"), &testbed.hosts[0]).done();
+    testbed.hosts[0].weft(&["evict", &old]).refuses(&["has the same address as"]);
+    let forced = testbed.hosts[0].weft(&["evict", &old, "--force"]);
+    let remedy = format!("`weft evict {}`", node_id(&testbed.hosts[1]).await.short());
+    assert!(forced.code == 0 && forced.stderr.contains(&remedy), "{forced:?}");
 }
