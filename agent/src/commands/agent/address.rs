@@ -25,31 +25,38 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Notifications that are discarded at once.
 const DRAIN_MAX: usize = 1024;
 
-/// Waits until the host has lost `current` and `reload` selects another address that the host has.
+/// Waits until the host has lost `current` and `reload` selects another address of the same
+/// interface. An outage of the uplink must not move the agent to a backup link for good.
 pub(super) async fn changed(current: IpAddr, reload: impl Fn() -> Option<Config>) -> IpAddr {
     let notifications = subscribe()
         .inspect_err(|error| tracing::warn!(%error, "no address notifications; polling instead"));
-    let mut candidate = None;
+    let (mut uplink, mut candidate) = (None, None);
     loop {
         if SystemHost::lacks_address(current) {
             // A dual-stack host between two DHCP leases must not switch to IPv6.
             let found = reload().map(|config| config.local_address).filter(|new| {
                 *new != current
                     && new.is_ipv4() == current.is_ipv4()
-                    && !SystemHost::lacks_address(*new)
+                    && uplink.is_some()
+                    && interface_of(*new) == uplink
             });
             match found {
                 Some(new) if candidate == found => return new,
                 Some(_) | None => candidate = found,
             }
         } else {
-            candidate = None;
+            (uplink, candidate) = (interface_of(current).or(uplink), None);
             if let Ok(notifications) = &notifications {
                 notified(notifications).await;
             }
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
+}
+
+fn interface_of(address: IpAddr) -> Option<String> {
+    let mut all = SystemHost::addresses().ok()?.into_iter();
+    all.find_map(|(name, own)| (own == address).then_some(name))
 }
 
 /// Opens a netlink socket. Tokio's UDP type can receive from any datagram socket.

@@ -1,34 +1,18 @@
 //! Hosts whose address changes or cannot be reached.
 
-use std::process::{Child, Command};
+use std::time::Duration;
 
 use weft_api::control::NetworkCreate;
-use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::{Host, Testbed, eventually};
 
 use super::fixture::{Pair, hints, ip, join, node_id, start, token_file};
 
-/// An agent without `--advertise`; killed when dropped.
-struct AutoAddressAgent(Child);
-
-impl AutoAddressAgent {
-    fn start(host: &Host) -> Self {
-        let usual = host.agent_command(&[]);
-        let mut arguments: Vec<_> = usual.get_args().collect();
-        let at = arguments.iter().position(|word| *word == "--advertise").expect("the flag");
-        arguments.drain(at..at + 2);
-        let mut command = Command::new(usual.get_program());
-        command.args(arguments).env("WEFT_LOG", "error");
-        command.envs(usual.get_envs().filter_map(|(key, value)| Some((key, value?))));
-        Self(run_in(&host.namespace, || command.spawn()).expect("the namespace").expect("an agent"))
-    }
-}
-
-impl Drop for AutoAddressAgent {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+async fn restart_without_advertise(host: &mut Host) {
+    host.stop();
+    ip(host, "route add default dev eth0");
+    host.detect_address();
+    start(host, &[]).await;
+    host.is_one_of(2).await;
 }
 
 fn renumber(host: &Host, address: &str) {
@@ -40,11 +24,8 @@ fn renumber(host: &Host, address: &str) {
 async fn the_agent_follows_a_changed_address_and_keeps_its_endpoints() {
     let mut testbed = Testbed::cluster(2).await;
     let pair = Pair::attach(&testbed).await;
-    testbed.hosts[1].stop();
+    restart_without_advertise(&mut testbed.hosts[1]).await;
     let host = &testbed.hosts[1];
-    ip(host, "route add default dev eth0");
-    let mut agent = AutoAddressAgent::start(host);
-    host.is_one_of(2).await;
     let id = node_id(host).await;
     for address in ["198.18.7.102", "198.18.7.2"] {
         renumber(host, address);
@@ -56,7 +37,25 @@ async fn the_agent_follows_a_changed_address_and_keeps_its_endpoints() {
         .await;
         pair.connects().await;
     }
-    assert_eq!(agent.0.try_wait().unwrap(), None);
+    assert_eq!(testbed.hosts[1].ended(), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_uplink_outage_does_not_move_the_agent_to_a_backup_link() {
+    let mut testbed = Testbed::cluster(2).await;
+    let pair = Pair::attach(&testbed).await;
+    restart_without_advertise(&mut testbed.hosts[1]).await;
+    let host = &testbed.hosts[1];
+    ip(host, "link add lte up type bridge");
+    ip(host, "address add 198.18.99.2/24 dev lte");
+    ip(host, "route add default dev lte metric 700");
+    ip(host, "-4 address flush dev eth0");
+    // Several checks of the address.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    renumber(host, "198.18.7.2");
+    ip(host, "route replace default dev eth0");
+    pair.connects().await;
+    assert!(!host.log().contains("restarting the agent"), "{}", host.log());
 }
 
 #[tokio::test(flavor = "multi_thread")]
