@@ -11,6 +11,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use netlink_packet_route::route::RouteType;
+use nix::errno::Errno;
 
 use super::policy::{DISCARD_PRIORITY, lookup, own_routes_first};
 use crate::netlink::connection::Connection;
@@ -38,13 +39,18 @@ pub async fn set(
     let wanted: BTreeSet<Policy> = subnets.iter().copied().flat_map(rules).collect();
     let present = rule::policies(host).await?.into_iter();
     let present = present.filter(|rule| rules(rule.lookup.to).contains(rule)).collect();
+    let mut subnets = subnets.clone();
     for rule in wanted.difference(&present) {
-        rule::ensure_policy(host, rule).await?;
+        match rule::ensure_policy(host, rule).await {
+            // A kernel that runs without IPv6 sends no such packets.
+            Err(error) if error.is(Errno::EAFNOSUPPORT) => subnets.retain(IpNetwork::is_ipv4),
+            added => added?,
+        }
     }
     let spared = spared.iter().filter(|ip| subnets.iter().any(|subnet| subnet.contains(**ip)));
     let spared = spared.copied().map(IpNetwork::from).collect();
     route::set_all(host, TABLE, RouteType::Throw, &spared).await?;
-    route::set_all(host, TABLE, RouteType::Unreachable, &(subnets - &spared)).await?;
+    route::set_all(host, TABLE, RouteType::Unreachable, &(&subnets - &spared)).await?;
     for rule in present.difference(&wanted) {
         rule::remove_policy(host, rule).await?;
     }
