@@ -243,6 +243,10 @@ impl App {
             let (controller, stop) = (self.controller.clone(), rest_stop.clone());
             async move { controller.answer_probes(stop).await }
         });
+        rest.spawn({
+            let controller = self.controller.clone();
+            async move { controller.maintain_bridge_guard().await }
+        });
         rest.spawn(self.controller.clone().answer_agents(rest_stop.clone()));
         rest.spawn(self.controller.clone().tell_followers(rest_stop.clone()));
         rest.spawn({

@@ -27,6 +27,7 @@ mod added;
 mod api;
 mod attachments;
 mod backends;
+mod bridge_guard;
 mod clearance;
 mod cluster;
 mod containers;
@@ -113,7 +114,7 @@ pub struct Controller {
     turns: turns::Turns,
     registrations: dispatch::Registrations,
     foreign: foreign::Foreign,
-    /// Wakes whoever waits for a network to be defined, or for all that there are.
+    /// Notified when a network is defined or deleted, and when all definitions have been synced.
     defined: Notify,
     /// Wakes whoever cleans up behind engines.
     engines: Notify,

@@ -48,6 +48,8 @@ enum Request {
         far: FarEnd,
         answer: Answer<Vec<u8>>,
     },
+    /// Whether the cluster has an unencrypted network.
+    GuardBridges(bool),
     EncryptedPeers {
         greeted: BTreeSet<PublicKey>,
         answer: Answer<BTreeMap<PublicKey, PeerState>>,
@@ -129,6 +131,12 @@ impl OverlayDriver {
     /// Says that the uplink has another MTU, in bytes.
     pub async fn set_uplink_mtu(&self, mtu: u32) {
         self.tell(move |task| task.planner.set_uplink_mtu(mtu)).await;
+    }
+
+    /// Sets whether the VXLAN port is closed to the host's bridges even without a local endpoint.
+    pub(crate) async fn guard_bridges(&self, is_needed: bool) {
+        // The task is gone when the agent stops.
+        let _ = self.requests.send(Request::GuardBridges(is_needed)).await;
     }
 
     /// Takes this node's keys for encrypted networks, and the members that have some.

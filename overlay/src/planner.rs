@@ -120,6 +120,12 @@ impl Planner {
         &self.host
     }
 
+    /// The host's own address on the underlay.
+    #[cfg(feature = "netlink")]
+    pub(crate) fn local_address(&self) -> IpAddr {
+        self.local.unwrap_or(self.host.vtep)
+    }
+
     /// Says that others reach this host by an address that is translated to this one. To be called
     /// before there are networks.
     #[must_use]

@@ -203,7 +203,10 @@ impl Dispatcher {
         match news {
             News::Table(event) => self.table(event).await,
             News::Defined(_) => self.controller.defined.notify_waiters(),
-            News::Deleted(network) => self.deleted(network).await,
+            News::Deleted(network) => {
+                self.deleted(network).await;
+                self.controller.defined.notify_waiters();
+            }
             News::Member(event) => {
                 self.controller.note_member(&event).await;
                 self.member(event);

@@ -340,6 +340,14 @@ impl OverlayTask {
                 }
                 self.join((network, endpoint), sandbox_key, far, answer)
             }
+            Request::GuardBridges(is_needed) => {
+                if is_needed {
+                    self.executor.keep_bridge_guard(&self.planner).await;
+                } else {
+                    self.executor.release_bridge_guard().await;
+                }
+                None
+            }
             Request::EncryptedPeers { greeted, answer } => {
                 let peers = self.executor.wireguard_peers(&greeted).await;
                 drop(answer.send(peers.map_err(|error| netlink_error(&error).into())));

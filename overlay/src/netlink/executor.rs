@@ -1,6 +1,7 @@
 //! Carries kernel operations out, in order, and goes on after a failure.
 
 mod announcements;
+mod bridge_guard;
 mod claiming;
 mod connections;
 mod counting;
@@ -59,6 +60,8 @@ pub struct Executor {
     filtering: filtering::Filtering,
     /// Namespaces whose source check is known to have no exception for a multihomed container.
     single_homed: BTreeSet<String>,
+    /// Set while the host's bridges are guarded even without a local endpoint.
+    standing_guard: Option<bridge_guard::Target>,
     counts: counting::Counts,
     /// This kernel has no rules for frames of bridges.
     unguarded: bool,
@@ -93,6 +96,7 @@ impl Executor {
             floods: Floods::default(),
             filtering: filtering::Filtering::default(),
             single_homed: BTreeSet::new(),
+            standing_guard: None,
             counts: counting::Counts::default(),
             unguarded: false,
             untracked: None,

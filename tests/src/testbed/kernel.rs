@@ -71,7 +71,8 @@ impl Kernel {
         self.links.is_empty()
             && self.routes.is_empty()
             && self.rules.is_empty()
-            && self.tables.is_empty()
+            // Every node has this table for as long as the cluster has a network.
+            && self.tables.iter().all(|table| table == "weft-guard")
             && self.pins.is_empty()
     }
 }

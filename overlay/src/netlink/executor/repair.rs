@@ -10,7 +10,7 @@ use crate::netlink::error::NetlinkError;
 use crate::netlink::watch::Notification;
 use crate::netlink::way_out;
 use crate::observed::Observed;
-use crate::op::{KernelOp, Origin, WayOut};
+use crate::op::{KernelOp, WayOut};
 use crate::publish::PublishedPort;
 
 impl Executor {
@@ -36,13 +36,7 @@ impl Executor {
         observed: &Observed,
         mut ops: Vec<KernelOp>,
     ) -> Vec<KernelOp> {
-        let devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
-        let mut shapes = devices.map(|device| &device.shape);
-        if let Some(vxlan) = shapes.find(|shape| shape.origin == Origin::Host)
-            && let Err(error) = self.guard_engine_bridges(vxlan).await
-        {
-            tracing::warn!(%error, "containers on bridges can reach the VXLAN port");
-        }
+        self.restore_bridge_guard(observed).await;
         let (mut ways, mut published) = (Vec::new(), BTreeMap::new());
         for op in &ops {
             match op {

@@ -2,11 +2,12 @@
 //! conntrack, and the flows of published ports.
 
 use super::Executor;
+use super::bridge_guard::Target;
 use crate::netlink::error::NetlinkError;
+use crate::netlink::namespace;
 use crate::netlink::nft::Firewall;
-use crate::netlink::{address, link, namespace};
 use crate::observed::Observed;
-use crate::op::{KernelOp, Origin, Vxlan};
+use crate::op::{KernelOp, Origin};
 use crate::wireguard::NAMESPACE;
 
 impl Executor {
@@ -30,13 +31,11 @@ impl Executor {
             KernelOp::EnsureVxlan { namespace, vxlan } => {
                 let network = self.connections.network(namespace).await?;
                 Firewall::open(&network.namespace).await?.guard_vxlan_port(vxlan.port).await?;
-                if vxlan.origin == Origin::Host {
-                    self.guard_engine_bridges(vxlan).await?;
+                if let Some(target) = Target::of(vxlan) {
+                    self.ensure_bridge_guard(target).await?;
                 }
             }
-            KernelOp::RemoveNamespace { .. } if !self.has_networks()? => {
-                self.connections.outside().await?.1.remove_guard().await?;
-            }
+            KernelOp::RemoveNamespace { .. } => self.remove_unused_bridge_guard().await?,
             KernelOp::EnsurePublished { ports, .. } => {
                 let (host, firewall) = self.connections.outside().await?;
                 firewall.redirect_flows(host, ports).await;
@@ -44,17 +43,6 @@ impl Executor {
             _ => {}
         }
         Ok(())
-    }
-
-    /// Closes the port of an unencrypted tunnel to containers on the host's bridges.
-    pub(super) async fn guard_engine_bridges(&mut self, vxlan: &Vxlan) -> Result<(), NetlinkError> {
-        let (host, firewall) = self.connections.outside().await?;
-        let (links, addresses) = (link::list(host).await?, address::list(host).await?);
-        let local = addresses.iter().find(|(_, address)| address.ip() == vxlan.local);
-        let uplink = local.and_then(|(index, _)| links.iter().find(|link| link.index == *index));
-        let names: Vec<_> = links.iter().map(|link| link.name.as_str()).collect();
-        let uplink = uplink.map(|link| link.name.as_str());
-        firewall.guard_engine_bridges(vxlan.port, &names, uplink).await
     }
 
     /// Rules of ours that somebody took away are made again.

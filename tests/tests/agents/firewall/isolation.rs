@@ -112,6 +112,28 @@ async fn containers_cannot_send_into_another_network_by_vxlan() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_endpoints_closes_the_vxlan_port_to_its_bridges() {
+    let fixture = Fixture::new().await;
+    let (host, lan) = (fixture.host(), [fixture.lan().address()]);
+    let sandbox = on_bridge(&fixture, "docker0", 1);
+    let sender = udp(sandbox.namespace(), "::", 0);
+    let other_host = udp(&fixture.lan().namespace, "::", VXLAN_PORT);
+    for endpoint in ["blue", "green"] {
+        host.detach(endpoint).await;
+    }
+    let is_idle = async || host.kernel().await.pins.is_empty().then_some(());
+    eventually("the host has no tunnel", is_idle).await;
+    never_arrives(&sender, &lan, &other_host).await;
+    sh(&host.namespace, "nft delete table inet weft-guard");
+    let is_back = async || sh(&host.namespace, "nft list tables").find("weft-guard");
+    eventually("the guard is repaired", is_back).await;
+    never_arrives(&sender, &lan, &other_host).await;
+    host.weft(&["network", "rm", "blue"]).done();
+    host.weft(&["network", "rm", "green"]).done();
+    arrives(&sender, &lan, &other_host).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn packets_for_an_encrypted_subnet_do_not_follow_the_default_route() {
     let mut fixture = Fixture::new().await;
     route_by_default(fixture.host(), fixture.lan());
@@ -128,6 +150,10 @@ async fn packets_for_an_encrypted_subnet_do_not_follow_the_default_route() {
     fixture.host().weft(&create.split(' ').collect::<Vec<_>>()).done();
     let is_closed = async || exchange(&on_host, &secret, &router).await.is_empty().then_some(());
     eventually("the subnet is unreachable", is_closed).await;
+    for change in ["ip route flush table 7952", "ip rule del priority 7953"] {
+        sh(&fixture.host().namespace, change);
+        eventually(&format!("`{change}` is repaired"), is_closed).await;
+    }
     fixture.testbed.hosts[0].stop();
     for sender in [&on_host, &in_blue] {
         never_arrives(sender, &secret, &router).await;
@@ -163,15 +189,16 @@ async fn a_container_on_two_networks_may_use_both_addresses_until_it_is_detached
     let attach = ["attach", "green", "--netns", netns, "--name", "second", "--ifname", "eth1"];
     fixture.host().weft(&[&attach[..], &["--ip", "10.62.0.77"]].concat()).done();
     let sender = udp(fixture.blue.sandbox.namespace(), "10.62.0.77", 0);
+    let receiver = udp(&fixture.host().namespace, "::", PORT);
     let host = [fixture.host().address()];
-    arrives(&sender, &host, &udp(&fixture.host().namespace, "::", PORT)).await;
+    arrives(&sender, &host, &receiver).await;
 
     fixture.testbed.hosts[0].kill();
     fixture.testbed.hosts[0].start(&[]);
     fixture.testbed.hosts[0].answers().await;
-    arrives(&sender, &host, &udp(&fixture.host().namespace, "::", PORT)).await;
+    arrives(&sender, &host, &receiver).await;
 
     fixture.host().detach("second").await;
     sh(fixture.blue.sandbox.namespace(), "ip address add 10.62.0.77 dev lo");
-    never_arrives(&sender, &host, &udp(&fixture.host().namespace, "::", PORT)).await;
+    never_arrives(&sender, &host, &receiver).await;
 }

@@ -1,0 +1,32 @@
+//! Keeps the VXLAN port closed to the host's bridges while the cluster has an unencrypted network.
+
+use std::time::Duration;
+
+use weft_api::Definition;
+
+use super::Controller;
+
+/// Leaving a cluster drops its networks without a notification.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+impl Controller {
+    /// Runs until the agent stops, which leaves the guard as it is.
+    pub(crate) async fn maintain_bridge_guard(&self) {
+        let mut is_guarded = None;
+        loop {
+            let changed = self.defined.notified();
+            let is_needed = self.core(|core, _| {
+                core.node().is_some_and(|node| node.db().definitions().any(uses_host_vxlan))
+            });
+            let Ok(is_needed) = is_needed.await else { return };
+            if is_guarded.replace(is_needed) != Some(is_needed) {
+                self.overlay.guard_bridges(is_needed).await;
+            }
+            let _ = tokio::time::timeout(POLL_INTERVAL, changed).await;
+        }
+    }
+}
+
+fn uses_host_vxlan(network: &Definition) -> bool {
+    Definition::is_built_in(&network.driver) && !network.is_encrypted()
+}

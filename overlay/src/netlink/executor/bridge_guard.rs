@@ -1,0 +1,70 @@
+//! Keeps containers on the host's bridges from sending to the VXLAN port.
+//!
+//! The host masquerades them to a node's address, which other nodes trust. So every node needs the
+//! guard while the cluster has an unencrypted network, whether or not it has an endpoint there.
+
+use std::net::IpAddr;
+
+use super::Executor;
+use crate::Planner;
+use crate::netlink::error::NetlinkError;
+use crate::netlink::{address, link};
+use crate::observed::Observed;
+use crate::op::{Origin, Vxlan};
+
+/// The local address and UDP port of unencrypted tunnels.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Target {
+    local: IpAddr,
+    port: u16,
+}
+
+impl Target {
+    pub(super) fn of(vxlan: &Vxlan) -> Option<Self> {
+        (vxlan.origin == Origin::Host).then_some(Self { local: vxlan.local, port: vxlan.port })
+    }
+}
+
+impl Executor {
+    /// Guards the VXLAN port from now on, also while this host has no tunnel.
+    pub async fn keep_bridge_guard(&mut self, planner: &Planner) {
+        let port = planner.host().vxlan_port;
+        self.standing_guard = Some(Target { local: planner.local_address(), port });
+        self.restore_bridge_guard(&Observed::default()).await;
+    }
+
+    /// Undoes [`Self::keep_bridge_guard`]. The guard stays while this host has networks.
+    pub async fn release_bridge_guard(&mut self) {
+        self.standing_guard = None;
+        if let Err(error) = self.remove_unused_bridge_guard().await {
+            tracing::warn!(%error, "could not remove the table `weft-guard`");
+        }
+    }
+
+    pub(super) async fn restore_bridge_guard(&mut self, observed: &Observed) {
+        let mut devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
+        let in_use = || devices.find_map(|device| Target::of(&device.shape));
+        if let Some(target) = self.standing_guard.or_else(in_use)
+            && let Err(error) = self.ensure_bridge_guard(target).await
+        {
+            tracing::warn!(%error, "containers on bridges can reach the VXLAN port");
+        }
+    }
+
+    pub(super) async fn ensure_bridge_guard(&mut self, target: Target) -> Result<(), NetlinkError> {
+        let (host, firewall) = self.connections.outside().await?;
+        let (links, addresses) = (link::list(host).await?, address::list(host).await?);
+        let local = addresses.iter().find(|(_, address)| address.ip() == target.local);
+        let uplink = local.and_then(|(index, _)| links.iter().find(|link| link.index == *index));
+        let names: Vec<_> = links.iter().map(|link| link.name.as_str()).collect();
+        let uplink = uplink.map(|link| link.name.as_str());
+        firewall.guard_engine_bridges(target.port, &names, uplink).await
+    }
+
+    pub(super) async fn remove_unused_bridge_guard(&mut self) -> Result<(), NetlinkError> {
+        if self.standing_guard.is_some() || self.has_networks()? {
+            return Ok(());
+        }
+        self.connections.outside().await?.1.remove_guard().await
+    }
+}
