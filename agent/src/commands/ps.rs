@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use weft_api::NodeId;
-use weft_api::control::{ContainerQuery, ContainerResource};
+use weft_api::control::{ContainerQuery, ContainerResource, MemberState};
 
 use crate::cli::PsArgs;
 use crate::client::Client;
@@ -13,10 +13,14 @@ use crate::failure::Failure;
 /// Lists the containers of all hosts.
 pub(crate) async fn exec(args: PsArgs) -> Result<(), Failure> {
     let query = ContainerQuery { network: args.network, name: None };
-    let containers = Client::new(args.connection.socket).containers(&query).await?;
+    let client = Client::new(args.connection.socket);
+    let containers = client.containers(&query).await?;
     let now_s = output::now_s();
     let header = ["NAME", "NETWORK", "HOST", "ADDRESS", "SINCE", "ALSO"];
-    let hosts = host_labels(&containers);
+    let mut hosts = host_labels(&containers);
+    for node in client.members().await?.iter().filter(|node| node.state == MemberState::Failed) {
+        hosts.entry(node.id).and_modify(|label| label.push_str(" (unreachable)"));
+    }
     output::list(&args.output, &containers, &header, |container| {
         row(container, &hosts[&container.node], now_s)
     })

@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 
-use weft_api::control::ControlError;
+use weft_api::control::{ControlError, MemberState};
 use weft_api::ipam::IpamError;
-use weft_api::{Definition, NetworkId, Subnet};
+use weft_api::{Definition, NetworkId, NodeId, Subnet};
 use weft_ipam::{BlockWant, Purpose, Space};
 
 use super::{Controller, ipam_error, table_error};
@@ -134,6 +134,17 @@ fn name_conflict_hint(node: &Node, network: NetworkId, name: &str) -> String {
     )
 }
 
+/// Returns the remedy for a name that an endpoint on a peer already has.
+fn remote_name_conflict_hint(node: &Node, owner: NodeId) -> String {
+    if !node.db().members().any(|peer| peer.id == owner && peer.state == MemberState::Failed) {
+        return "take another --name".to_owned();
+    }
+    format!(
+        "that node is unreachable; if it will not return, `weft forget {}` frees the name",
+        owner.short()
+    )
+}
+
 /// What only the node's own knowledge is needed for.
 fn words(node: &Node, refusal: &Refusal) -> ControlError {
     match refusal {
@@ -165,7 +176,7 @@ fn words(node: &Node, refusal: &Refusal) -> ControlError {
             node.network_name(*network),
             node.member_name(*owner)
         ))
-        .with_hint("take another --name"),
+        .with_hint(remote_name_conflict_hint(node, *owner)),
         Refusal::Borrowed { network, address, holder } => ControlError::forbidden(format!(
             "address `{address}` of network `{}`: Address already in use by an endpoint on \
              `{holder}`",

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use weft_api::control::{EndpointState, MemberState};
-use weft_tests::testbed::{Page, Ran, Testbed, addresses, eventually, knows, weft_binary};
+use weft_tests::testbed::{Host, Page, Ran, Testbed, addresses, eventually, knows, weft_binary};
 
 /// Returns the arguments of the first `weft` command in an error's hint.
 fn hinted_command(failed: &Ran) -> Vec<&str> {
@@ -44,6 +44,25 @@ async fn the_hint_frees_addresses_that_a_dead_node_owns() {
     refused.fails(1, "weft forget");
     host.weft(&hinted_command(&refused)).done();
     eventually("the address is free", async || (create().code == 0).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_nodes_container_is_marked_and_the_hint_frees_its_name() {
+    let mut testbed = Testbed::cluster(3).await;
+    testbed.hosts[0].weft(&["network", "create", "blue"]).done();
+    knows(&testbed.hosts[1].client, "blue").await;
+    let _attached = [testbed.attach(0, "blue", "app").await, testbed.attach(1, "blue", "db").await];
+    let lists = |host: &Host, text: &str| host.weft(&["ps"]).stdout.find(text);
+    eventually("the container is listed", async || lists(&testbed.hosts[0], "h2")).await;
+    testbed.hosts[1].kill();
+    let (host, sandbox) = (&testbed.hosts[0], testbed.sandbox("new"));
+    eventually("its host is marked", async || lists(host, "h2 (unreachable)")).await;
+    let attach = || host.weft(&["attach", "blue", "--name", "db", "--netns", sandbox.text()]);
+    let refused = attach();
+    // The third host must also have declared the owner failed.
+    let forget = async || (host.weft(&hinted_command(&refused)).code == 0).then_some(());
+    eventually("the owner is forgotten", forget).await;
+    attach().done();
 }
 
 #[tokio::test(flavor = "multi_thread")]

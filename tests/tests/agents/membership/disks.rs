@@ -79,4 +79,5 @@ async fn commands_distinguish_a_reinstalled_host_from_its_old_node() {
     assert_eq!(ping.code, 0, "{ping:?}");
     let forgotten = testbed.hosts[0].weft(&["forget", "h3"]);
     assert!(forgotten.code == 0 && forgotten.stderr.contains(&old.short()), "{forgotten:?}");
+    assert!(forgotten.stderr.contains("still has the key"), "{forgotten:?}");
 }
