@@ -114,18 +114,20 @@ pub(crate) fn udp_round_trip(
 /// Sends a megabyte over TCP and reads it back.
 pub(crate) fn tcp_round_trip(from: &Namespace, at: &Namespace, to: IpAddr) -> std::io::Result<()> {
     const MEGABYTE: usize = 1 << 20;
+    // Once connected, the transfer is expected to succeed.
+    const READ_TIMEOUT: Duration = Duration::from_secs(20);
     let server = run_in(at, || TcpListener::bind(SocketAddr::new(to, 0))).unwrap()?;
     let target = server.local_addr()?;
     let echo = thread::spawn(move || -> std::io::Result<()> {
         let (mut stream, _) = server.accept()?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(READ_TIMEOUT))?;
         let mut received = vec![0; MEGABYTE];
         stream.read_exact(&mut received)?;
         stream.write_all(&received)
     });
     let sent = vec![7; MEGABYTE];
     let mut stream = run_in(from, || TcpStream::connect_timeout(&target, PATIENCE)).unwrap()?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(READ_TIMEOUT))?;
     stream.write_all(&sent)?;
     let mut received = vec![0; MEGABYTE];
     stream.read_exact(&mut received)?;

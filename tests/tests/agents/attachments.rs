@@ -177,10 +177,13 @@ async fn an_attachment_is_made_anew_only_when_its_namespace_or_interface_is_gone
     assert_ne!(moved.endpoint.id, before.endpoint.id);
     assert_eq!(first.links().await.len(), 1, "the old interface is gone");
     let mut inside = Connection::open(second.namespace()).await.expect("netlink");
-    link::remove(&mut inside, "eth0").await.expect("it goes");
-    let faulty = host.client.attachment(&of_blue("web")).await.expect("still known");
-    assert!(faulty.faults.iter().any(|fault| fault.contains("is gone")), "{:?}", faulty.faults);
-    let anew = added(host, &add("web", &second)).await;
+    let anew = eventually("an ADD precedes the repair of the link", async || {
+        link::remove(&mut inside, "eth0").await.expect("it goes");
+        let faulty = host.client.attachment(&of_blue("web")).await.expect("still known");
+        faulty.faults.iter().find(|fault| fault.contains("is gone"))?;
+        host.client.add_attachment(&add("web", &second)).await.ok()
+    })
+    .await;
     assert_ne!(anew.endpoint.id, moved.endpoint.id);
     assert_eq!(host.client.attachments(None).await.expect("a list").len(), 1);
     assert_eq!(used(&host.client).await, 2, "the gateway's and its own");

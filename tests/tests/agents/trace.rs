@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::process::Command;
+use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 use weft_api::Definition;
@@ -14,11 +15,9 @@ use weft_overlay::names;
 use weft_overlay::netlink::namespace::run_in;
 use weft_overlay::netlink::{Namespace, wireguard};
 use weft_tests::testbed::{
-    Cut, Host, Sandbox, Testbed, Underlay, addresses, eventually, knows, with_subnets,
+    Cut, Host, PATIENCE, Sandbox, Testbed, Underlay, addresses, eventually, knows, with_subnets,
 };
 
-/// How often a fault is planted anew that the agent may have mended before it was looked at.
-const PLANTED_MAX: usize = 12;
 /// How hosts reach each other, and how their agents are configured.
 const KINDS: [(Underlay, &str); 3] =
     [(Underlay::V4, ""), (Underlay::V4, "shortcut = false\n"), (Underlay::V6, "")];
@@ -124,7 +123,9 @@ impl Ground {
         self.is_mended().await;
         for (asked, from, to) in [(0, "near", "far"), (1, "far", "near")] {
             let mut said = Vec::new();
-            let is_named = (0..PLANTED_MAX).any(|_| {
+            // The agent may repair the fault before the trace sees it.
+            let deadline = Instant::now() + PATIENCE;
+            let is_named = (0..).take_while(|_| Instant::now() < deadline).any(|_| {
                 plant();
                 let (code, report) = trace(&self.testbed.hosts[asked], from, to);
                 let fault = report.fault.as_ref();

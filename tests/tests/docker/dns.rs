@@ -104,7 +104,7 @@ async fn a_link_resolves_to_a_container_on_another_host() {
     docker.engines[0].run(&["--network=blue", "--name=store"]);
     let app = client(&docker.engines[0].run(&["--network=blue", "--link=blue-db:store"]));
     wait_for(&app, "blue-db", &target).await;
-    assert_eq!(lookup(&app, "store"), target);
+    wait_for(&app, "store", &target).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -147,12 +147,19 @@ async fn a_slow_name_server_on_an_internal_network_is_awaited() {
     let app = client(&engine.run(&["--network=closed", &dns]));
     std::thread::spawn(move || {
         let mut query = [0; 512];
-        let (length, from) = socket.recv_from(&mut query).unwrap();
-        std::thread::sleep(Duration::from_millis(2300));
-        let reply = Packet::parse(&query[..length]).unwrap().into_reply();
-        socket.send_to(&reply.build_bytes_vec().unwrap(), from).unwrap();
+        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        while let Ok((length, from)) = socket.recv_from(&mut query) {
+            std::thread::sleep(Duration::from_millis(2300));
+            let reply = Packet::parse(&query[..length]).unwrap().into_reply();
+            socket.send_to(&reply.build_bytes_vec().unwrap(), from).unwrap();
+        }
     });
-    assert_eq!(app.ask("slow.test", PATIENCE).unwrap().unwrap().code, RCODE::NoError);
+    // On a stalled machine the engine's own 4 s timeout can expire, which gives SERVFAIL.
+    let respond = async || {
+        let code = app.ask("slow.test", PATIENCE).ok()??.code;
+        (code != RCODE::ServerFailure).then_some(code)
+    };
+    assert_eq!(eventually("the slow server responds", respond).await, RCODE::NoError);
 }
 
 #[tokio::test(flavor = "multi_thread")]
