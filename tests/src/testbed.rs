@@ -32,7 +32,7 @@ mod world;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::mount::{MntFlags, umount2};
@@ -55,7 +55,7 @@ pub use fault::{Cut, SmallDisk};
 pub use ground::{GOSSIP_PORT, Underlay};
 pub use kernel::Kernel;
 pub use page::Page;
-pub use program::{Ran, built, weft_binary};
+pub use program::{Ran, built, released_binary, weft_binary};
 pub use runtime::{Runtime, of, pod};
 pub use sandbox::{Sandbox, SteadyPing, addresses};
 pub use systemd::Systemd;
@@ -179,6 +179,16 @@ impl Testbed {
         }
     }
 
+    /// Replaces each host's agent with `program`, one after the other.
+    pub async fn upgrade_to(&mut self, program: &Path) {
+        for host in 0..self.hosts.len() {
+            self.hosts[host].stop();
+            self.hosts[host].install(program);
+            self.hosts[host].start(&[]);
+            self.settled().await;
+        }
+    }
+
     /// Makes a network namespace to attach.
     pub fn sandbox(&self, name: &str) -> Sandbox {
         Sandbox::make(self.directory.path().join(format!("ns-{name}")))
@@ -226,7 +236,7 @@ impl Drop for Testbed {
     }
 }
 
-fn mounts_below(directory: &std::path::Path) -> BTreeSet<PathBuf> {
+fn mounts_below(directory: &Path) -> BTreeSet<PathBuf> {
     let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     table
         .lines()

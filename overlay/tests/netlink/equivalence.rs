@@ -188,6 +188,8 @@ enum Expect {
     /// It passes, and the fast path carries some in each direction.
     Accelerated,
     Connected,
+    /// It passes, and the fast path takes nothing from the uplink.
+    ReceivedByBridge,
     Blocked,
 }
 
@@ -206,6 +208,9 @@ async fn compare(uplink: &str, change: &str, expect: Expect) {
             let after = packets();
             let used = after.to_hosts > before.to_hosts && after.from_hosts > before.from_hosts;
             assert!(used || !fast || expect != Expect::Accelerated, "not used: {scenario}");
+            if expect == Expect::ReceivedByBridge {
+                assert_eq!(after.from_hosts, before.from_hosts, "{scenario}");
+            }
         }
         assert_same(&scenario, &counts[0], &counts[1]);
     }
@@ -228,7 +233,8 @@ async fn uplink_with_software_segmentation_and_gro() {
 async fn bridge_uplink_with_conntrack() {
     let uplink = "ip link add lan type bridge; ip link set wire master lan; address lan
         nft 'table inet t { chain c { type filter hook forward priority 0; ct state new; }; }'";
-    compare(uplink, "", Expect::Connected).await;
+    // Only older kernels lose packets here, so the path is checked as well.
+    compare(uplink, "", Expect::ReceivedByBridge).await;
 }
 
 #[tokio::test]

@@ -25,6 +25,12 @@ pub fn weft_binary() -> PathBuf {
     })
 }
 
+/// Returns the previous release's program, which `WEFT_BEFORE` names. Without that variable it is
+/// today's program, and an upgrade is a plain restart.
+pub fn released_binary() -> PathBuf {
+    std::env::var_os("WEFT_BEFORE").map_or_else(weft_binary, Into::into)
+}
+
 /// Returns a directory that a script filled beside the test's own executable.
 ///
 /// # Panics

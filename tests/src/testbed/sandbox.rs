@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -15,7 +16,8 @@ use weft_overlay::netlink::{Connection, Namespace, sysctl};
 use super::PATIENCE;
 
 const PINGS: u16 = 1;
-const STREAM: u16 = 2;
+/// Each stream has its own ICMP identifier, because a raw socket receives all replies.
+static NEXT_STREAM: AtomicU16 = AtomicU16::new(2);
 /// How long a ping that must not be answered is tried.
 const SILENCE: Duration = Duration::from_millis(700);
 const PING_EVERY: Duration = Duration::from_millis(50);
@@ -147,7 +149,7 @@ impl Sandbox {
 
     /// Pings an address steadily until told to end.
     pub fn stream_to(&self, to: IpAddr) -> SteadyPing {
-        let source = self.source(STREAM);
+        let source = self.source(NEXT_STREAM.fetch_add(1, Ordering::Relaxed));
         let (end, ended) = oneshot::channel::<()>();
         let work = tokio::spawn(async move {
             let stop = async { drop(ended.await) };

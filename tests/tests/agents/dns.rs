@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::lookup::{Answer, Client, SERVER};
 use weft_tests::testbed::{
-    Host, PATIENCE, Runtime, Testbed, addresses, eventually, pod, weft_binary,
+    Host, PATIENCE, Runtime, Testbed, addresses, eventually, pod, released_binary, weft_binary,
 };
 
 const CONFIG: &str = "name_servers = \"127.0.0.1\"\nnames_listen = \"127.0.0.1:5354\"\n";
@@ -199,9 +199,9 @@ async fn a_stateful_firewall_in_the_container_passes_responses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_resolve_in_another_user_namespace_across_resolvers() {
+async fn names_and_services_work_in_another_user_namespace() {
     let mut testbed = with_networks(&["blue"]).await;
-    let (_sandbox, db) = testbed.attach(0, "blue", "db").await;
+    let (sandbox, db) = testbed.attach(0, "blue", "db").await;
     let mut command = Command::new("unshare");
     command.args(["--user", "--net", "sh", "-c", "echo; exec cat"]);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -217,6 +217,11 @@ async fn names_resolve_in_another_user_namespace_across_resolvers() {
     wait_on(&client, "db", &addresses(&db)).await;
     let response = over_tcp(&namespace, SERVER, &query("db"));
     assert_eq!(weft_names::addresses(&response), Some(addresses(&db)));
+    let _backend = run_in(sandbox.namespace(), || TcpListener::bind("0.0.0.0:80")).unwrap();
+    let service = testbed.hosts[0].weft(&["service", "create", "db", "--network", "blue"]).line();
+    let service = SocketAddr::new(service.parse().unwrap(), 80);
+    let connect = || TcpStream::connect_timeout(&service, Duration::from_millis(500));
+    eventually("the service accepts", async || run_in(&namespace, connect).ok()?.ok()).await;
     child.wait().unwrap();
 }
 
@@ -317,7 +322,6 @@ async fn nameserver_lines_may_have_comments_and_zones() {
     }
 }
 
-/// `WEFT_BEFORE` names the previous release's program. Without it, this is a plain restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_lookup_fails_in_a_rollback_and_an_upgrade() {
     let mut testbed = with_networks(&["blue"]).await;
@@ -330,8 +334,7 @@ async fn no_lookup_fails_in_a_rollback_and_an_upgrade() {
             assert_eq!(client.ask("app", PATIENCE).unwrap().unwrap().addresses, addresses(&app));
         }
     });
-    let before = std::env::var_os("WEFT_BEFORE").map_or_else(weft_binary, Into::into);
-    for (name, program) in [("rollback", before), ("upgrade", weft_binary())] {
+    for (name, program) in [("rollback", released_binary()), ("upgrade", weft_binary())] {
         let config = testbed.config();
         let host = &mut testbed.hosts[0];
         host.stop();

@@ -29,6 +29,7 @@ mod networks;
 mod plugin_client;
 mod plugins;
 mod pod;
+mod port_filter;
 mod restart;
 mod service_connections;
 mod strangers;

@@ -9,7 +9,8 @@ use socket2::{Domain, Socket, Type};
 use weft_overlay::netlink::namespace::run_in;
 use weft_overlay::netlink::sysctl;
 use weft_tests::testbed::{
-    PATIENCE, Sandbox, Testbed, eventually, eventually_within, with_subnets,
+    PATIENCE, Sandbox, Testbed, eventually, eventually_within, released_binary, weft_binary,
+    with_subnets,
 };
 
 const PORT: u16 = 80;
@@ -200,4 +201,18 @@ async fn services_return_after_a_container_flushes_its_ruleset() {
     assert_open(&fixture.connect([ANY_PORT; 2]).await);
     nft(&fixture.client, "flush ruleset");
     assert_open(&fixture.connect([ANY_PORT; 2]).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_survive_a_rollback_and_an_upgrade() {
+    let mut fixture = Fixture::new(&[]).await;
+    let mut connections = Vec::new();
+    for (name, program) in [("rollback", released_binary()), ("upgrade", weft_binary())] {
+        connections.extend(fixture.connect([ANY_PORT; 2]).await);
+        fixture.testbed.upgrade_to(&program).await;
+        // Returns once the new resolver, which writes the service rules, has started.
+        let _attached = fixture.testbed.attach(0, "blue", name).await;
+        connections.extend(fixture.connect([ANY_PORT; 2]).await);
+        assert_open(&connections);
+    }
 }

@@ -4,11 +4,10 @@
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};
-use std::path::PathBuf;
 
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
-use weft_tests::testbed::{Docker, PATIENCE, weft_binary};
+use weft_tests::testbed::{Docker, PATIENCE, released_binary, weft_binary};
 
 fn listen(namespace: &Namespace) -> TcpListener {
     run_in(namespace, || TcpListener::bind("0.0.0.0:80")).expect("the namespace").expect("a port")
@@ -30,7 +29,7 @@ fn transfer(mut from: &TcpStream, mut to: &TcpStream) {
 #[tokio::test(flavor = "multi_thread")]
 async fn published_and_egress_connections_survive_upgrade_and_rollback() {
     let today = weft_binary();
-    let before = std::env::var_os("WEFT_BEFORE").map_or_else(|| today.clone(), PathBuf::from);
+    let before = released_binary();
     let mut docker = Docker::hosts(1).await;
     docker.testbed.hosts[0].install(&before);
     docker.start_agent(0).await;

@@ -1,0 +1,74 @@
+//! What the port filter must not break: routers, floating addresses and hosts without eBPF.
+
+use std::net::IpAddr;
+use std::process::Command;
+
+use weft_overlay::netlink::namespace::run_in;
+use weft_tests::testbed::{Sandbox, Testbed, addresses, knows, released_binary, weft_binary};
+
+/// Taken by a container without being allocated to it.
+const FLOATING: &str = "10.71.0.200";
+/// Behind the router, outside the network's subnet.
+const ROUTED: &str = "192.0.2.50";
+
+fn sh(sandbox: &Sandbox, script: &str) {
+    let status = run_in(sandbox.namespace(), || Command::new("sh").args(["-ec", script]).status());
+    assert!(status.expect("the namespace").expect("sh starts").success(), "{script}");
+}
+
+/// A client on the first host, and a router that also has a floating address on the second.
+struct Fixture {
+    client: Sandbox,
+    targets: [IpAddr; 3],
+    _router: Sandbox,
+}
+
+impl Fixture {
+    async fn attach(testbed: &Testbed) -> Self {
+        let create = "network create blue --floating --subnet 10.71.0.0/24";
+        testbed.hosts[0].weft(&create.split(' ').collect::<Vec<_>>()).done();
+        knows(&testbed.hosts[1].client, "blue").await;
+        let (client, _) = testbed.attach(0, "blue", "client").await;
+        let (router, endpoint) = testbed.attach(1, "blue", "router").await;
+        let allocated = addresses(&endpoint)[0];
+        sh(&router, &format!("ip addr add {FLOATING}/24 dev eth0; ip addr add {ROUTED} dev lo"));
+        sh(&client, &format!("ip route add {ROUTED} via {allocated}"));
+        let [floating, routed] = [FLOATING, ROUTED].map(|ip| ip.parse().expect("an address"));
+        let targets = [allocated, floating, routed];
+        client.reaches(&targets).await;
+        Self { client, targets, _router: router }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routers_and_floating_addresses_lose_nothing_in_an_upgrade() {
+    let mut testbed = Testbed::cluster(2).await;
+    testbed.upgrade_to(&released_binary()).await;
+    let fixture = Fixture::attach(&testbed).await;
+    let streams = fixture.targets.map(|target| fixture.client.stream_to(target));
+    testbed.upgrade_to(&weft_binary()).await;
+    for stream in streams {
+        stream.lost_nothing().await;
+    }
+    // ARP has to pass the filter too.
+    sh(&fixture.client, "ip neigh flush all");
+    fixture.client.reaches(&fixture.targets).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn networks_and_bandwidth_limits_work_without_ebpf() {
+    let mut testbed = Testbed::cluster(2).await;
+    let (source, launcher) = (testbed.path("without_bpf.c"), testbed.path("weft"));
+    std::fs::write(&source, include_str!("port_filter/without_bpf.c")).unwrap();
+    let define = format!("-DWEFT=\"{}\"", weft_binary().display());
+    let compiled = Command::new("cc").args([&define, "-o"]).args([&launcher, &source]).status();
+    assert!(compiled.unwrap().success());
+    testbed.upgrade_to(&launcher).await;
+
+    let fixture = Fixture::attach(&testbed).await;
+    let (host, limited) = (&testbed.hosts[0], testbed.sandbox("limited"));
+    let limit = "weft.endpoint.egress_rate=20000000";
+    host.weft(&["attach", "blue", "--netns", limited.text(), "-o", limit]).done();
+    limited.reaches(&[fixture.targets[0], testbed.hosts[1].address()]).await;
+    assert!(host.log().contains("port filter"), "no warning: {}", host.log());
+}
