@@ -46,11 +46,11 @@ lint: ## format, clippy, docs, shellcheck, eBPF objects
 	@scripts/lint
 
 SEEDS ?= 0..10000
-sim: ## sweep the simulator of the whole cluster: SEEDS=0..10000, ARGS=--json (docs/TESTING.md)
+sim: ## sweep the simulator of the whole cluster: SEEDS=0..10000, ARGS=--json (docs/contributing/testing.md)
 	@$(CARGO) run --release --locked --quiet -p weft-sim --bin sim -- --seeds $(SEEDS) $(ARGS)
 
 SCHEDULES ?= 100000
-ipam: ## sweep the schedules of address allocation: SCHEDULES=100000 (docs/TESTING.md)
+ipam: ## sweep the schedules of address allocation: SCHEDULES=100000 (docs/contributing/testing.md)
 	@WEFT_IPAM_SCHEDULES=$(SCHEDULES) $(CARGO) test --release --locked -p weft-ipam --lib -- --nocapture no_schedule_binds_twice | tail -4
 
 MINUTES ?= 60

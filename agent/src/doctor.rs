@@ -108,7 +108,7 @@ pub fn alarms(alarms: impl IntoIterator<Item = (String, u64)>) -> Vec<Check> {
         .into_iter()
         .map(|(alarm, times)| {
             let detail = format!("{alarm} ({times} times)");
-            Check::fail("alarm", detail, "read docs/OPERATIONS.md, Alarms")
+            Check::fail("alarm", detail, "read docs/reference/diagnostics.md, Alarms")
         })
         .collect()
 }

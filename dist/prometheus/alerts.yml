@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. They expect agents to be scraped as the job `weft`.
-# docs/METRICS.md says how to load them; `promtool test rules alerts-test.yml` tries them.
+# docs/reference/metrics.md says how to load them; `promtool test rules alerts-test.yml` tries them.
 groups:
   - name: weft
     rules:

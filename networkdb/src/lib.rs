@@ -9,7 +9,7 @@
 //! definitions, address ranges, who left), and **entries** of tables, which belong to the node that
 //! wrote them and are held by the nodes attached to their network. What must be unique in the
 //! cluster is made by a claim that every member has to accept ([`NetworkDb::define`]). What members
-//! promise each other, and every message, is in `docs/PROTOCOL.md`.
+//! promise each other, and every message, is in `docs/design/protocol.md`.
 //!
 //! A sole member attaches to a network, writes an entry and reads it back:
 //!

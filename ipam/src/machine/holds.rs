@@ -2,7 +2,7 @@
 //!
 //! Only in a replay does another node write it, while the owner is away. That two write one fact is
 //! safe because its join is a total order, and what the owner may have written unheard was either
-//! the same allocation or lies behind [`HOLD_LEAP`]; `docs/PROTOCOL.md`, section 8, has each case.
+//! the same allocation or lies behind [`HOLD_LEAP`]; section 8 of the protocol has each case.
 
 use std::net::IpAddr;
 use std::time::Instant;

@@ -1,5 +1,5 @@
 //! Real agents and what goes wrong around them: traffic flows where it must, `weft doctor` says
-//! what happened, and nothing is left. docs/TESTING.md has the table.
+//! what happened, and nothing is left. docs/contributing/testing.md has the table.
 
 use std::net::IpAddr;
 use std::process::Command;

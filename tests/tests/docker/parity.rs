@@ -1,5 +1,5 @@
 //! Weft against Docker: each scenario runs on one engine with bridge networks and on two engines
-//! with Weft. Programs must observe the same, except for the differences in docs/DOCKER.md.
+//! with Weft. Programs must observe the same, except for the differences in docs/guides/docker.md.
 //!
 //! `WEFT_SEEDS=A..B` selects the scenarios.
 

@@ -87,7 +87,7 @@ fn labels_of(page: &str, name: &str) -> BTreeSet<String> {
 
 /// The metrics that the documentation lists, with their labels.
 fn documented() -> BTreeMap<String, BTreeSet<String>> {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/METRICS.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/metrics.md");
     let page = std::fs::read_to_string(page).expect("the page");
     let quoted = |cell: &str| {
         cell.split('`').skip(1).step_by(2).map(ToOwned::to_owned).collect::<BTreeSet<_>>()
@@ -191,7 +191,7 @@ async fn a_scrape_tells_what_is_true_and_promtool_has_nothing_to_add() {
     assert_eq!(documented.len(), ALL.len());
     for family in ALL {
         let labels = documented.get(family.name);
-        let labels = labels.unwrap_or_else(|| panic!("METRICS.md lacks {}", family.name));
+        let labels = labels.unwrap_or_else(|| panic!("metrics.md lacks {}", family.name));
         let is_there = !family.name.starts_with("weft_encrypted_");
         assert!(!is_there || *labels == labels_of(&page, family.name), "{}", family.name);
     }

@@ -71,7 +71,7 @@ fn every_test_that_a_document_names_exists() {
     };
     let mut found = Vec::new();
     for (path, text) in texts(&[".md"]) {
-        if path != "docs/PROTOCOL.md" && !path.starts_with("docs/adr/") {
+        if path != "docs/design/protocol.md" && !path.starts_with("docs/adr/") {
             continue;
         }
         for name in quoted(&text).filter(is_claim).filter(|name| !functions.contains(*name)) {
@@ -142,7 +142,7 @@ fn leaves(command: &clap::Command, name: &str, found: &mut BTreeSet<String>) {
 fn the_commands_page_lists_every_command_and_no_other() {
     let mut commands = BTreeSet::new();
     leaves(&weft_agent::cli::definition(), "weft", &mut commands);
-    let page = read("docs/COMMANDS.md");
+    let page = read("docs/reference/cli.md");
     let listed: BTreeSet<String> = page
         .lines()
         .filter(|line| line.starts_with("| `weft"))
@@ -153,8 +153,8 @@ fn the_commands_page_lists_every_command_and_no_other() {
 }
 
 #[test]
-fn the_operations_page_lists_every_configuration_key_and_no_other() {
-    let page = read("docs/OPERATIONS.md");
+fn the_reference_lists_every_configuration_key_and_no_other() {
+    let page = read("docs/reference/configuration.md");
     let listed: BTreeSet<&str> =
         cells(&page, "Configuration").into_iter().flat_map(quoted).collect();
     let keys: BTreeSet<&str> = weft_agent::config::Layer::KEYS.iter().copied().collect();
@@ -197,8 +197,8 @@ fn checks() -> BTreeSet<String> {
 }
 
 #[test]
-fn the_operations_page_lists_every_check_of_the_doctor_and_no_other() {
-    let page = read("docs/OPERATIONS.md");
+fn the_reference_lists_every_check_of_the_doctor_and_no_other() {
+    let page = read("docs/reference/diagnostics.md");
     let listed: BTreeSet<&str> =
         cells(&page, "Doctor").iter().flat_map(|cell| cell.split(", ")).collect();
     let checks = checks();
@@ -253,8 +253,8 @@ fn stands_for(listed: &str, counter: &str) -> bool {
 }
 
 #[test]
-fn the_operations_page_lists_every_counter_and_no_other() {
-    let page = read("docs/OPERATIONS.md");
+fn the_reference_lists_every_counter_and_no_other() {
+    let page = read("docs/reference/diagnostics.md");
     let mut listed: Vec<String> = Vec::new();
     for name in cells(&page, "Counters").into_iter().flat_map(quoted) {
         // `gossip_frames_in`, `_out`: the end of the name before is another one.

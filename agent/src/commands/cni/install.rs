@@ -361,7 +361,7 @@ mod tests {
 
     #[test]
     fn the_page_shows_a_configuration_that_works_with_every_portmap() {
-        let page = include_str!("../../../../docs/CNI.md");
+        let page = include_str!("../../../../docs/guides/cni.md");
         let blocks = page.split("```json\n").skip(1).filter_map(|rest| rest.split("```").next());
         let lists =
             blocks.filter_map(|block| cni::libcni::conf_list_from_bytes(block.as_bytes()).ok());

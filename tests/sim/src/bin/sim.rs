@@ -1,4 +1,4 @@
-//! Replays and sweeps random schedules of the whole cluster. docs/TESTING.md says what they are.
+//! Replays and sweeps random schedules of the whole cluster; see docs/contributing/testing.md.
 
 use std::fmt::Write as _;
 use std::io::{IsTerminal, Write};

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// What must hold. Where it is looked at is in docs/TESTING.md.
+/// What must hold. Where it is looked at is in docs/contributing/testing.md.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Invariant {
     /// No address is bound to two live endpoints.

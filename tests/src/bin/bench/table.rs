@@ -106,7 +106,7 @@ impl Table {
         text
     }
 
-    /// For docs/BENCHMARKS.md.
+    /// For docs/design/performance.md.
     pub(crate) fn markdown(&self) -> String {
         let mut text = format!("| {} |\n|{}\n", HEAD.join(" | "), " --- |".repeat(HEAD.len()));
         for row in &self.rows {

@@ -1,5 +1,5 @@
 //! Lets real agents live through hours of changes and faults, and looks whether what they hold
-//! stays the same. Needs root. docs/TESTING.md says what is done and what came out.
+//! stays the same. Needs root. docs/contributing/testing.md says what is done and what came out.
 //!
 //! It goes in rounds: a time of changes and faults, then all of it is taken back and all is looked
 //! at. So what is held at two looks can be compared, however wild it was in between.
