@@ -41,12 +41,10 @@ fn tests() -> BTreeSet<String> {
 
 #[test]
 fn every_invariant_names_tests_that_exist() {
-    let page = read("ARCHITECTURE.md");
-    let section = page.split("\n## Invariants\n").nth(1).unwrap();
-    let section = section.split("\n## ").next().unwrap();
+    let page = read("docs/contributing/invariants.md");
     let tests = tests();
     let mut found = Vec::new();
-    let invariants: Vec<&str> = section.split("\n- ").skip(1).collect();
+    let invariants: Vec<&str> = page.split("\n- ").skip(1).collect();
     for invariant in &invariants {
         let subject = invariant.lines().next().unwrap_or_default();
         let guards = invariant.split("\n\n").next().unwrap_or_default().split("Guard:").nth(1);
