@@ -31,6 +31,7 @@ mod bridge_guard;
 mod clearance;
 mod cluster;
 mod containers;
+mod default_routes;
 mod diagnosis;
 mod dispatch;
 mod encryption;

@@ -15,7 +15,7 @@ use weft_overlay::netlink::Namespace;
 use weft_overlay::{Addresses, DefaultRoute, FarEnd, HandOver, PEER_TABLE, names};
 
 use super::engine::now_s;
-use super::{Controller, driver_error};
+use super::{Controller, default_routes, driver_error};
 use crate::control::Answer;
 use crate::core::Task;
 use crate::doctor::encryption;
@@ -157,6 +157,9 @@ impl Controller {
         taken: Taken,
     ) -> Outcome {
         let is_ours = sandbox.placed_by == PlacedBy::Driver;
+        if taken == Taken::First && is_ours {
+            default_routes::choose(definition, endpoint, &mut sandbox).await?;
+        }
         let mut left = if taken == Taken::Again && is_ours { JOIN_ATTEMPTS } else { 1 };
         let mut pause = JOIN_RETRY;
         let value = loop {
@@ -175,14 +178,6 @@ impl Controller {
         };
         if !is_ours {
             sandbox.ifname = names::handed(endpoint.id);
-        }
-        if !definition.internal && sandbox.default_route {
-            let of = |address: Option<ipnetwork::IpNetwork>| {
-                let address = address?.ip();
-                definition.subnets.iter().find(|subnet| subnet.pool.contains(address))?.gateway
-            };
-            sandbox.gateway = of(endpoint.address);
-            sandbox.gateway_ipv6 = of(endpoint.address_ipv6);
         }
         if taken == Taken::First {
             sandbox.since_s = Some(self.attachment_time(&sandbox.key, now_s()).await);
@@ -243,7 +238,7 @@ fn far_end(sandbox: &Sandbox, taken: Taken) -> FarEnd {
             } else {
                 DefaultRoute::Elsewhere
             },
-            routes: Vec::new(),
+            routes: default_routes::of(sandbox),
         }),
     }
 }

@@ -8,6 +8,7 @@ mod cluster;
 mod cni_plugin;
 mod corpus;
 mod data_path;
+mod default_routes;
 mod dns;
 mod docker_calls;
 mod docker_conformance;

@@ -1,0 +1,36 @@
+//! A container has egress in each address family that one of its networks provides it for.
+
+use serde_json::json;
+use weft_api::control::NetworkCreate;
+use weft_tests::testbed::{Runtime, Testbed, pod};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_later_network_provides_the_default_routes_that_earlier_ones_lack() {
+    let mut testbed = Testbed::cluster(1).await;
+    let lan = testbed.add_host().await;
+    let (host, runtime) = (&testbed.hosts[0], Runtime::on(&testbed, 0));
+    let (by_hand, by_cni) = (testbed.sandbox("app"), testbed.sandbox("pod"));
+    let lan = testbed.hosts[lan].addresses();
+    let networks = [("closed", true, false), ("ipv4", false, false), ("dual", false, true)];
+    for (families, (name, internal, ipv6)) in networks.into_iter().enumerate() {
+        let request = NetworkCreate { internal, ipv6, ..NetworkCreate::named(name) };
+        host.client.create_network(&request).await.unwrap();
+        host.attach(name, "app", &by_hand).await;
+        let mut attachment = pod("pod", &by_cni);
+        attachment.if_name = name.to_owned();
+        let list = runtime.list(name, "1.0.0", json!({"internal": internal, "ipv6": ipv6}), &[]);
+        let added = runtime.added(&list, &attachment);
+        assert_eq!(added.routes.len(), usize::from(!internal), "one new default route: {added:?}");
+        runtime.check(&list, &attachment).unwrap();
+        for sandbox in [&by_hand, &by_cni] {
+            sandbox.reaches(&lan[..families]).await;
+            sandbox.reaches_none_of(&lan[families..]).await;
+        }
+    }
+    testbed.hosts[0].kill();
+    testbed.hosts[0].start(&[]);
+    testbed.settled().await;
+    for sandbox in [&by_hand, &by_cni] {
+        sandbox.reaches(&lan).await;
+    }
+}
