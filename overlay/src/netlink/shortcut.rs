@@ -91,6 +91,8 @@ pub(crate) struct Shortcut {
     programs: Programs,
     maps: Maps,
     uplink: Option<u32>,
+    /// The uplink was replaced, and has no program yet.
+    uplink_changed: bool,
     /// Packets from other hosts are seen there.
     attached: bool,
     /// Why packets from other hosts may not reach the program on the uplink.
@@ -149,6 +151,7 @@ impl Shortcut {
             programs,
             maps,
             uplink: None,
+            uplink_changed: false,
             attached: false,
             receive_restriction: None,
             filters_output: false,

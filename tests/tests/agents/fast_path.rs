@@ -1,5 +1,8 @@
-//! `weft doctor` gives the true reason why packets do not take the fast path.
+//! The fast path follows the uplink, and `weft doctor` gives the true reason where it cannot.
 
+use std::process::Command;
+
+use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::{Testbed, Underlay, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -23,4 +26,19 @@ async fn doctor_names_what_restricts_the_fast_path() {
         let check = eventually("doctor checks the fast path", find).await;
         assert!(check.detail.contains(reason), "{script}: {}", check.detail);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_fast_path_moves_to_a_new_uplink() {
+    let testbed = Testbed::cluster(1).await;
+    let host = &testbed.hosts[0];
+    host.weft(&["network", "create", "blue"]).done();
+    let _attached = testbed.attach(0, "blue", "app").await;
+    let script = "ip link add lan up link eth0 type macvlan
+        ip addr flush eth0; ip addr add $0/24 dev lan";
+    host.run("sh", &["-ec", script, &host.address().to_string()]);
+    let is_attached = "tc filter show dev lan ingress | grep -q from_host";
+    let check = || Command::new("sh").args(["-c", is_attached]).status().unwrap().success();
+    let look = async || run_in(&host.namespace, check).unwrap().then_some(());
+    eventually("the new uplink has the receiving program", look).await;
 }

@@ -24,7 +24,7 @@ impl Shortcut {
         let uplink = found.uplink.map(|uplink| uplink.index);
         if let Some(before) = self.uplink.filter(|before| Some(*before) != uplink) {
             tc::detach(host.connection, before, tc::UPLINK).await?;
-            self.attached = false;
+            (self.attached, self.uplink_changed) = (false, true);
         }
         self.obstacle = found.obstacle(watched);
         let settings = Settings {
@@ -63,7 +63,9 @@ impl Shortcut {
         if !self.attached || !filters.iter().any(|filter| tc::is_in(filter, tc::UPLINK)) {
             // A filter that was deleted is restored at once.
             self.repairs += u64::from(self.attached);
-            let link = (uplink.index, if self.attached { Carries::Nothing } else { carries });
+            // A new uplink has just interrupted the traffic, so its qdisc may do so too.
+            let may_stall = self.attached || std::mem::take(&mut self.uplink_changed);
+            let link = (uplink.index, if may_stall { Carries::Nothing } else { carries });
             let program =
                 Program { name: "from_host", program: &self.programs.from_host, class: 0 };
             self.attached = hook::attach(host, link, tc::UPLINK, &program).await?;
