@@ -25,7 +25,7 @@ pub(crate) async fn exec(args: ForgetArgs) -> Result<(), Failure> {
 
 fn what_happened(member: &MemberResource) -> String {
     format!(
-        "{} ({}) is forgotten: this node has its addresses now, which rest before they are used",
+        "{} ({}) is forgotten; its addresses become available after the reuse delay",
         output::printable(&member.name),
         member.id.short()
     )
