@@ -60,6 +60,7 @@ pub use trace::TraceArgs;
 pub use traffic::TrafficArgs;
 pub use ui::UiArgs;
 pub use value::KeyValue;
+pub use weft_agent_client::client::DEFAULT_SOCKET;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -175,9 +176,6 @@ pub struct ManArgs {
     #[arg(value_parser = value::path(), value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
     pub directory: PathBuf,
 }
-
-/// The control socket, unless another is named.
-pub const DEFAULT_SOCKET: &str = "/run/weft/weft.sock";
 
 /// How to reach the agent.
 #[derive(Debug, Args)]

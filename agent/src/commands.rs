@@ -43,11 +43,11 @@ use std::process::ExitCode;
 
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
+use weft_agent_client::config::Config;
+use weft_agent_client::failure::Failure;
+use weft_agent_client::token::may_be_token;
 
 use crate::cli::{Command, Invocation};
-use crate::config::Config;
-use crate::failure::Failure;
-use crate::token::may_be_token;
 
 pub use names::answer_shell;
 

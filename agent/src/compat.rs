@@ -6,8 +6,6 @@ use ipnetwork::IpNetwork;
 use weft_api::driver::{Capability, Scope};
 use weft_node::{Node, host_routes};
 
-use crate::lab::{DEFAULT_NAME, Name};
-
 /// Returns the routes and DNS servers of all nodes that have not left.
 #[deprecated(note = "use `host_routes::of_members`")]
 pub fn of_all(node: &Node) -> Vec<IpNetwork> {
@@ -18,14 +16,6 @@ pub fn of_all(node: &Node) -> Vec<IpNetwork> {
 #[deprecated(note = "compare `Capability::data_scope` with `Scope::Global`")]
 pub const fn is_global(capability: Capability) -> bool {
     matches!(capability.data_scope, Scope::Global)
-}
-
-impl Name {
-    /// Returns the default lab name followed by the process id.
-    #[deprecated(note = "choose a name with `Name::new`")]
-    pub fn of_this_process() -> Self {
-        Self::new(&format!("{DEFAULT_NAME}-{}", std::process::id())).expect("a valid lab name")
-    }
 }
 
 /// The released path of [`weft_node::dns_updates`].
@@ -43,4 +33,21 @@ pub mod told {
     pub fn change(node: &Node, event: &TableEvent) -> Option<Told> {
         dns_updates::change(node, event)
     }
+}
+
+/// The agent's last exit reason.
+pub mod last_end {
+    pub use weft_agent_client::exit_reason::LastEnd;
+}
+
+/// The stall detector.
+pub mod pulse {
+    pub use weft_agent_diagnostics::stall::{Pulse, Standstill};
+}
+
+/// Diagnostic messages between agents.
+pub mod word {
+    pub use weft_agent_diagnostics::peer_messages::{
+        EventsAsked, EventsTold, FarEnd, Pieces, Question, Received, Word, tell,
+    };
 }

@@ -1,47 +1,13 @@
-//! The daemon and command line `weft`, as a library so that tests and benches reach its parts.
+//! The program `weft`: its command line, and the public API of the agent's internal crates.
 
-pub mod app;
 pub mod cli;
-pub mod client;
-pub mod cni_plugin;
 pub mod commands;
 mod compat;
-pub mod config;
-pub mod control;
-pub mod controller;
-pub mod core;
-pub mod docker;
-pub mod doctor;
-pub mod failure;
-pub mod gossip;
-pub mod host_routes;
-pub mod identity;
-pub mod ipam_driver;
-pub mod journal;
-pub mod lab;
-pub mod last_end;
-pub mod logging;
-pub mod metrics;
-mod name_servers;
-mod names;
-pub mod overlay_driver;
-mod panics;
-pub mod plugins;
-pub mod pulse;
-pub mod registry;
-pub mod resolver;
-pub mod seed;
-pub mod store;
-mod text;
-pub mod token;
-pub mod trace;
-pub mod tunnel_keys;
-pub mod tunnels;
+mod exports;
 pub mod ui;
-mod whereabouts;
-pub mod word;
 
-pub use compat::told;
+pub use compat::{last_end, pulse, told, word};
+pub use exports::*;
 pub use weft_node as node;
 
 /// Runs the program under the name it was called by.
@@ -54,7 +20,7 @@ pub fn program() -> std::process::ExitCode {
         return cni_plugin::run();
     }
     if resolver::is_called_by(std::env::args_os().next().as_deref()) {
-        panics::exit_on_panic(|_| {});
+        weft_agent_daemon::panics::exit_on_panic(|_| {});
         return resolver::run();
     }
     commands::answer_shell();

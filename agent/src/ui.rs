@@ -12,12 +12,11 @@ use axum::{Json, Router};
 use futures_util::stream;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
+use weft_agent_client::client::{Client, ClientError};
+use weft_agent_daemon::control::{Refusal, Reply};
 use weft_api::control::{
     ContainerQuery, ControlError, EventQuery, ListFilter, Secret, TraceRequest,
 };
-
-use crate::client::{Client, ClientError};
-use crate::control::{Refusal, Reply};
 
 /// What the page may load: its own files, and nothing of anybody else.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
+use weft_agent_client::config::{Layer, LogFormat, MetricsAt};
 use weft_api::driver::Scope;
 
 use crate::cli::value::{address, path};
-use crate::config::{Layer, LogFormat, MetricsAt};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
+use weft_agent_client::seed::Seed;
 
 use crate::cli::value::{cidr, path};
 use crate::cli::{Connection, Output};
-use crate::seed::Seed;
 
 /// Makes a cluster: its id, its key, and this node as its first member.
 ///

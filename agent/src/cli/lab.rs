@@ -3,8 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-
-use crate::lab::DEFAULT_NAME;
+use weft_agent_lab::DEFAULT_NAME;
 
 /// A multi-host testbed in network namespaces of this one machine.
 ///

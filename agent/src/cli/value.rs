@@ -7,8 +7,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use ipnetwork::IpNetwork;
 use jiff::civil::{DateTime, Time};
 use jiff::{Span, Zoned};
-
-use crate::text;
+use weft_agent_client::text;
 
 /// `KEY=VALUE` of an option.
 #[derive(Debug, Clone, PartialEq, Eq)]

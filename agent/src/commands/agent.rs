@@ -5,12 +5,13 @@ mod check;
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
+use weft_agent_client::config::{Config, Layer, Sources, SystemHost};
+use weft_agent_client::exit_reason::LastEnd;
+use weft_agent_client::failure::Failure;
+use weft_agent_client::logging;
+use weft_agent_daemon::panics;
 
 use crate::cli::AgentArgs;
-use crate::config::{Config, Layer, Sources, SystemHost};
-use crate::failure::Failure;
-use crate::last_end::LastEnd;
-use crate::{logging, panics};
 
 /// Reads the configuration, starts logging, and serves until SIGTERM or SIGINT. What it came to
 /// when that was no good end is kept for `weft doctor`. With `--check` it only reads.

@@ -1,12 +1,12 @@
 //! `weft attach`.
 
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
 use weft_api::control::AttachRequest;
 
 use crate::cli::AttachArgs;
-use crate::client::Client;
 use crate::commands::progress::patiently;
 use crate::commands::{endpoint, network};
-use crate::failure::Failure;
 
 /// Puts a network namespace on a network and prints the endpoint.
 pub(crate) async fn exec(args: AttachArgs) -> Result<(), Failure> {

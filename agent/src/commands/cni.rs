@@ -2,8 +2,9 @@
 
 mod install;
 
+use weft_agent_client::failure::Failure;
+
 use crate::cli::CniCommand;
-use crate::failure::Failure;
 
 /// Installs the plugin.
 pub(crate) fn exec(command: CniCommand) -> Result<(), Failure> {

@@ -1,8 +1,9 @@
 //! `weft completions`.
 
+use weft_agent_client::failure::Failure;
+
 use crate::cli::{self, CompletionsArgs};
 use crate::commands::output;
-use crate::failure::Failure;
 
 /// Prints a completion script.
 pub(crate) fn exec(args: &CompletionsArgs) -> Result<(), Failure> {

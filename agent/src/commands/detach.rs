@@ -1,12 +1,12 @@
 //! `weft detach`.
 
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
 use weft_api::control::DetachRequest;
 
 use crate::cli::DetachArgs;
-use crate::client::Client;
 use crate::commands::output;
 use crate::commands::progress::patiently;
-use crate::failure::Failure;
 
 /// Takes endpoints off their networks.
 pub(crate) async fn exec(args: DetachArgs) -> Result<(), Failure> {

@@ -3,17 +3,17 @@
 use std::path::Path;
 use std::time::Duration;
 
+use weft_agent_client::client::{Client, ClientError};
+use weft_agent_client::exit_reason::LastEnd;
+use weft_agent_client::failure::Failure;
+use weft_agent_daemon::controller::kernel;
+use weft_agent_diagnostics::doctor;
 use weft_api::control::{Check, CheckStatus, DoctorReport};
 
 use crate::cli::DoctorArgs;
-use crate::client::{Client, ClientError};
 use crate::commands::output::{self, printable};
 use crate::commands::paint;
 use crate::commands::progress::patiently;
-use crate::controller::kernel;
-use crate::doctor;
-use crate::failure::Failure;
-use crate::last_end::LastEnd;
 
 /// How long an agent may take to look: many times of what it needs.
 const PATIENCE: Duration = Duration::from_secs(10);

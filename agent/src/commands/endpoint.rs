@@ -2,6 +2,9 @@
 
 use std::path::{Component, Path};
 
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
+use weft_agent_diagnostics::doctor;
 use weft_api::control::{
     EndpointCreate, EndpointJoin, EndpointResource, EndpointState, ListFilter,
 };
@@ -10,12 +13,9 @@ use crate::cli::{
     EndpointCommand, EndpointCreateArgs, EndpointInspectArgs, EndpointJoinArgs, EndpointLeaveArgs,
     EndpointLsArgs, EndpointRmArgs, Output, SandboxArgs,
 };
-use crate::client::Client;
 use crate::commands::network;
 use crate::commands::output::{self, or_dash};
 use crate::commands::progress::patiently;
-use crate::doctor;
-use crate::failure::Failure;
 
 /// Header of the rows that [`row`] makes.
 pub(crate) const HEADER: [&str; 8] =

@@ -2,13 +2,13 @@
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
 use weft_api::control::{EventQuery, EventResource};
 
 use crate::cli::EventsArgs;
-use crate::client::Client;
 use crate::commands::output::{self, or_dash, printable};
 use crate::commands::progress::patiently;
-use crate::failure::Failure;
 
 /// Shows what happened, and goes on where it is asked to.
 pub(crate) async fn exec(args: EventsArgs) -> Result<(), Failure> {

@@ -1,12 +1,12 @@
 //! `weft evict`.
 
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
 use weft_api::control::{ForgetRequest, MemberState};
 
 use crate::cli::EvictArgs;
-use crate::client::Client;
 use crate::commands::output;
 use crate::commands::progress::patiently;
-use crate::failure::Failure;
 
 pub(crate) async fn exec(args: EvictArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);

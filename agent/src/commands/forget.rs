@@ -1,12 +1,12 @@
 //! `weft forget`.
 
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
 use weft_api::control::{ForgetRequest, MemberResource};
 
 use crate::cli::ForgetArgs;
-use crate::client::Client;
 use crate::commands::output;
 use crate::commands::progress::patiently;
-use crate::failure::Failure;
 
 /// Lets the cluster forget members.
 pub(crate) async fn exec(args: ForgetArgs) -> Result<(), Failure> {

@@ -1,12 +1,12 @@
 //! `weft init`.
 
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
 use weft_api::control::InitRequest;
 
 use crate::cli::InitArgs;
-use crate::client::Client;
 use crate::commands::output;
 use crate::commands::progress::patiently;
-use crate::failure::Failure;
 
 /// Makes a cluster, prints its id, and says how others join.
 pub(crate) async fn exec(args: InitArgs) -> Result<(), Failure> {

@@ -1,11 +1,11 @@
 //! `weft ipam`.
 
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
 use weft_api::control::IpamPool;
 
 use crate::cli::{IpamCommand, IpamLsArgs};
-use crate::client::Client;
 use crate::commands::output::{self, or_dash};
-use crate::failure::Failure;
 
 /// Shows the pools.
 pub(crate) async fn exec(command: IpamCommand) -> Result<(), Failure> {

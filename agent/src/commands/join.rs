@@ -2,14 +2,14 @@
 
 use std::io::{self, IsTerminal};
 
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
+use weft_agent_client::token::{TokenSource, read_token};
 use weft_api::control::{ClusterResource, JoinRequest, MemberResource, Secret};
 
 use crate::cli::JoinArgs;
-use crate::client::Client;
 use crate::commands::output;
 use crate::commands::progress::patiently;
-use crate::failure::Failure;
-use crate::token::{TokenSource, read_token};
 
 /// Joins a cluster.
 pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {

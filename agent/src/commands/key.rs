@@ -1,12 +1,12 @@
 //! `weft key`.
 
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
 use weft_api::control::{KeyQuery, KeyResource, KeyRole, RotateRequest};
 
 use crate::cli::{KeyCommand, KeyLsArgs, KeyRmArgs, KeyRotateArgs};
-use crate::client::Client;
 use crate::commands::output::{self, or_dash};
 use crate::commands::progress::patiently;
-use crate::failure::Failure;
 
 /// Shows, rotates and removes keys.
 pub(crate) async fn exec(command: KeyCommand) -> Result<(), Failure> {

@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 
+use weft_agent_client::failure::Failure;
+use weft_agent_lab::{Inside, Name, Options, Progress, Size, Underlay};
+
 use crate::cli::{LabCommand, LabRunArgs, LabShape, LabUpArgs};
 use crate::commands::output;
-use crate::failure::Failure;
-use crate::lab::{self, Inside, Name, Options, Progress, Size, Underlay};
 
 /// Makes, measures and removes testbeds.
 pub(crate) async fn exec(command: LabCommand) -> Result<(), Failure> {
@@ -17,13 +18,13 @@ pub(crate) async fn exec(command: LabCommand) -> Result<(), Failure> {
 }
 
 async fn down(name: &str) -> Result<(), Failure> {
-    lab::down(&Name::new(name)?).await?;
+    weft_agent_lab::down(&Name::new(name)?).await?;
     output::say(&format!("lab `{name}` is removed"));
     Ok(())
 }
 
 async fn run(args: LabRunArgs) -> Result<(), Failure> {
-    let report = lab::run(&Name::new(&args.name)?, options(args.shape)?).await?;
+    let report = weft_agent_lab::run(&Name::new(&args.name)?, options(args.shape)?).await?;
     if args.json {
         output::json(&report)?;
     } else {
@@ -38,7 +39,7 @@ async fn run(args: LabRunArgs) -> Result<(), Failure> {
 }
 
 async fn up(args: LabUpArgs) -> Result<(), Failure> {
-    let standing = lab::up(&Name::new(&args.name)?, options(args.shape)?).await?;
+    let standing = weft_agent_lab::up(&Name::new(&args.name)?, options(args.shape)?).await?;
     output::bytes(standing.to_string().as_bytes())
 }
 

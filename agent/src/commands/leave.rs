@@ -1,12 +1,12 @@
 //! `weft leave`.
 
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
 use weft_api::control::LeaveRequest;
 
 use crate::cli::LeaveArgs;
-use crate::client::Client;
 use crate::commands::output;
 use crate::commands::progress::patiently;
-use crate::failure::Failure;
 
 /// Leaves the cluster.
 pub(crate) async fn exec(args: LeaveArgs) -> Result<(), Failure> {

@@ -2,8 +2,9 @@
 
 use std::fs;
 
+use weft_agent_client::failure::Failure;
+
 use crate::cli::{self, ManArgs};
-use crate::failure::Failure;
 
 /// Writes a page for each command.
 pub(crate) fn exec(args: &ManArgs) -> Result<(), Failure> {

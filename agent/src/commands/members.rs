@@ -1,12 +1,12 @@
 //! `weft members`.
 
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
 use weft_api::control::{MemberResource, MemberState};
 
 use crate::cli::MembersArgs;
-use crate::client::Client;
 use crate::commands::output::{self, or_dash};
 use crate::commands::tunnel;
-use crate::failure::Failure;
 
 /// Lists the members: for people those who are there or may be back, for programs all.
 pub(crate) async fn exec(args: MembersArgs) -> Result<(), Failure> {

@@ -8,10 +8,11 @@ use std::time::Duration;
 use clap::Arg;
 use clap_complete::{ArgValueCandidates, CompleteEnv, CompletionCandidate};
 use tokio::runtime::Builder;
+use weft_agent_client::client::DEFAULT_SOCKET;
+use weft_agent_client::client::{Client, ClientError};
 use weft_api::control::ListFilter;
 
-use crate::cli::{self, DEFAULT_SOCKET};
-use crate::client::{Client, ClientError};
+use crate::cli;
 
 /// The variable by which a shell asks; its value is the shell's name.
 const VARIABLE: &str = "WEFT_COMPLETE";

@@ -4,6 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
+use weft_agent_client::client::Client;
+use weft_agent_client::client::{Detail, HeldByEngine};
+use weft_agent_client::docker_names::is_engine_local;
+use weft_agent_client::failure::Failure;
+use weft_agent_client::network_options;
 use weft_api::Definition;
 use weft_api::control::{
     ControlError, ListFilter, NetworkCreate, NetworkDetail, NetworkOverlap, NetworkResource,
@@ -14,15 +19,10 @@ use weft_overlay::netlink::way_out::stands_for_default;
 use crate::cli::{
     KeyValue, NetworkCommand, NetworkCreateArgs, NetworkInspectArgs, NetworkLsArgs, NetworkRmArgs,
 };
-use crate::client::Client;
 use crate::commands::endpoint;
 use crate::commands::output::{self, or_dash};
 use crate::commands::progress::patiently;
 use crate::commands::tunnel;
-use crate::control::{Detail, HeldByEngine};
-use crate::docker::is_one_engines;
-use crate::failure::Failure;
-use crate::overlay_driver::options::asked;
 
 /// Makes, lists, shows and removes networks.
 pub(crate) async fn exec(command: NetworkCommand) -> Result<(), Failure> {
@@ -47,7 +47,7 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
         mtu: args.mtu,
     };
     if let Some(encrypted) = args.encrypted {
-        let by_option = asked::encryption_of(&request.options).map_err(misused)?;
+        let by_option = network_options::encryption_of(&request.options).map_err(misused)?;
         if by_option.is_some_and(|by_option| by_option != encrypted) {
             return Err(Failure::usage("--encrypted and an option say different things")
                 .with_hint("leave out one of them"));
@@ -59,7 +59,7 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
         request.options.insert(switch.to_owned(), "true".to_owned());
     }
     // Settled here, too: an agent that cannot encrypt does not know the driver.
-    asked::settle_encryption(&mut request).map_err(misused)?;
+    network_options::settle_encryption(&mut request).map_err(misused)?;
     let client = Client::new(args.connection.socket);
     let waiting = "waiting for the other members to accept";
     let network = if args.force {
@@ -72,7 +72,8 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
     }
     if Definition::is_built_in(&request.driver) {
         let unread = |(key, value): &(&String, &String)| {
-            !asked::is_read(key) && asked::encryption(key, value) == asked::Wish::Unsaid
+            !network_options::is_read(key)
+                && network_options::encryption(key, value) == network_options::Wish::Unsaid
         };
         for (key, _) in request.options.iter().filter(unread) {
             output::say(&format!("option `{key}` is kept, and changes nothing: it is not Weft's"));
@@ -223,7 +224,7 @@ fn row(network: &NetworkResource) -> Vec<String> {
         option(Definition::MULTICAST),
         option(Definition::FLOATING),
         (network.frozen, "frozen"),
-        (is_one_engines(&network.name), "one engine's alone"),
+        (is_engine_local(&network.name), "one engine's alone"),
     ];
     vec![
         network.name.clone(),

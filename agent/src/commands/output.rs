@@ -5,10 +5,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use comfy_table::{ContentArrangement, ContentLineStyle, LineStyle, Table, TableStyle};
 use serde::Serialize;
+use weft_agent_client::failure::Failure;
 
 use crate::cli::Output;
 use crate::commands::paint;
-use crate::failure::Failure;
 
 /// A header, a light line, rows; nothing at the sides.
 const STYLE: TableStyle = TableStyle::new()

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use serde::Serialize;
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
 use weft_api::control::{PingRequest, PingResource};
 
 use crate::cli::PingArgs;
-use crate::client::Client;
 use crate::commands::output::{self, printable};
 use crate::commands::progress::patiently;
-use crate::failure::Failure;
 
 /// Between an answer and the next packet.
 const PAUSE: Duration = Duration::from_millis(200);

@@ -12,9 +12,9 @@ mod status;
 mod verdict;
 
 use cni::libcni::CniConfig;
+use weft_agent_client::failure::Failure;
 
 use crate::cli::{PodCacheArgs, PodCommand, PodPluginArgs};
-use crate::failure::Failure;
 
 /// Runs plugins of CNI on namespaces.
 pub(crate) async fn exec(command: PodCommand) -> Result<(), Failure> {

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
 use weft_api::NodeId;
 use weft_api::control::{ContainerQuery, ContainerResource, MemberState};
 
 use crate::cli::PsArgs;
-use crate::client::Client;
 use crate::commands::output;
-use crate::failure::Failure;
 
 /// Lists the containers of all hosts.
 pub(crate) async fn exec(args: PsArgs) -> Result<(), Failure> {

@@ -1,11 +1,11 @@
 //! `weft resolve`.
 
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
 use weft_api::control::ContainerQuery;
 
 use crate::cli::ResolveArgs;
-use crate::client::Client;
 use crate::commands::output;
-use crate::failure::Failure;
 
 /// Prints the addresses that a name has.
 pub(crate) async fn exec(args: ResolveArgs) -> Result<(), Failure> {

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
 use weft_api::control::{ContainerQuery, ServiceCreate, ServiceQuery, ServiceResource};
 
 use crate::cli::{ServiceCommand, ServiceCreateArgs, ServiceLsArgs, ServiceRmArgs};
-use crate::client::Client;
 use crate::commands::output::{self, or_dash};
-use crate::failure::Failure;
 
 /// By when all hosts have told of their containers.
 const SETTLED_AFTER: Duration = Duration::from_millis(1500);

@@ -1,11 +1,11 @@
 //! `weft status`.
 
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
 use weft_api::control::{ClusterState, StatusResource};
 
 use crate::cli::StatusArgs;
-use crate::client::Client;
 use crate::commands::output::{self, or_dash};
-use crate::failure::Failure;
 
 /// Shows how this node is.
 pub(crate) async fn exec(args: StatusArgs) -> Result<(), Failure> {

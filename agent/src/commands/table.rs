@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
 use weft_api::control::{
     EntryCreate, EntryResource, EntryUpdate, TableEvent, TableEventKind, TableValue, WatchQuery,
 };
@@ -10,9 +12,7 @@ use weft_api::control::{
 use crate::cli::{
     TableCommand, TableDeleteArgs, TableGetArgs, TableLsArgs, TableWatchArgs, TableWriteArgs,
 };
-use crate::client::Client;
 use crate::commands::output::{self, or_dash, printable};
-use crate::failure::Failure;
 
 /// Bytes read as a value, at most; the agent's own bound is smaller and its own to name.
 const VALUE_BYTES_MAX: u64 = 1 << 20;

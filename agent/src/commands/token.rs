@@ -2,11 +2,12 @@
 
 use std::io::{self, IsTerminal};
 
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
+use weft_agent_client::token::write_token;
+
 use crate::cli::TokenArgs;
-use crate::client::Client;
 use crate::commands::output;
-use crate::failure::Failure;
-use crate::token::write_token;
 
 /// Prints the join token, or writes it into a file.
 pub(crate) async fn exec(args: TokenArgs) -> Result<(), Failure> {

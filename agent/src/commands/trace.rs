@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tokio::time::timeout;
+use weft_agent_client::client::{Client, ClientError};
+use weft_agent_client::failure::Failure;
+use weft_agent_client::runtime_info::Places;
+use weft_agent_daemon::controller::Alone;
 use weft_api::control::{HopState, TraceHop, TraceReport, TraceRequest};
 
 use crate::cli::{Output, TraceArgs};
-use crate::client::{Client, ClientError};
 use crate::commands::output::{self, printable};
 use crate::commands::progress::patiently;
-use crate::controller::Alone;
-use crate::failure::Failure;
-use crate::whereabouts::Places;
 
 /// How long an agent may take: many times of what it needs.
 const PATIENCE: Duration = Duration::from_secs(20);

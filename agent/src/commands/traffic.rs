@@ -1,12 +1,12 @@
 //! `weft traffic`.
 
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
 use weft_api::control::TrafficFlow;
 
 use crate::cli::TrafficArgs;
-use crate::client::Client;
 use crate::commands::output;
 use crate::commands::progress::patiently;
-use crate::failure::Failure;
 
 /// Hosts that are named because they do not count.
 const NAMED_MAX: usize = 12;

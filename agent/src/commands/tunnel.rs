@@ -1,10 +1,10 @@
 //! What is shown of encrypted tunnels.
 
+use weft_agent_client::failure::Failure;
 use weft_api::control::EncryptedTunnel;
 
 use crate::commands::output::{self, or_dash};
 use crate::commands::ps::age;
-use crate::failure::Failure;
 
 /// Writes a table of nodes, each with the tunnel to it where any of them has one.
 pub(crate) fn table<'t>(

@@ -8,14 +8,15 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
+use weft_agent_daemon::control::{Bounds, drive, serve_each};
+use weft_agent_daemon::identity;
 use weft_api::control::Secret;
 
 use crate::cli::UiArgs;
-use crate::client::Client;
 use crate::commands::output;
-use crate::control::{Bounds, drive, serve_each};
-use crate::failure::Failure;
-use crate::{identity, ui};
+use crate::ui;
 
 /// Each connection may open another to the agent; both fit the usual limit of 1,024 descriptors.
 const BOUNDS: Bounds = Bounds { connections: 256, drain: Duration::ZERO };

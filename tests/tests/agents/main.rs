@@ -24,6 +24,7 @@ mod forget;
 mod host;
 mod keys;
 mod limits;
+mod logging;
 mod membership;
 mod names;
 mod networks;

@@ -3,10 +3,11 @@
 
 #![expect(clippy::unwrap_used, reason = "what cannot be read here is a failure of the test")]
 
+mod layers;
 mod pages;
 mod released_api;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -221,47 +222,6 @@ fn metadata() -> Value {
 
 fn text<'a>(value: &'a Value, key: &str) -> &'a str {
     value[key].as_str().unwrap_or_default()
-}
-
-#[test]
-fn arrows_between_crates_go_one_way() {
-    let allowed: BTreeMap<&str, &[&str]> = BTreeMap::from([
-        ("weft-api", [].as_slice()),
-        ("weft-cni", &[]),
-        ("weft-networkdb", &["weft-api"]),
-        ("weft-ipam", &["weft-api"]),
-        ("weft-overlay", &["weft-api"]),
-        ("weft-names", &["weft-api"]),
-        ("weft-node", &["weft-api", "weft-networkdb", "weft-ipam", "weft-overlay", "weft-names"]),
-        (
-            "weft-sim",
-            &["weft-api", "weft-networkdb", "weft-ipam", "weft-overlay", "weft-names", "weft-node"],
-        ),
-        (
-            "weft-agent",
-            &[
-                "weft-api",
-                "weft-networkdb",
-                "weft-ipam",
-                "weft-overlay",
-                "weft-node",
-                "weft-names",
-                "weft-cni",
-            ],
-        ),
-    ]);
-    let metadata = metadata();
-    for package in metadata["packages"].as_array().unwrap() {
-        let Some(allowed) = allowed.get(text(package, "name")) else { continue };
-        for dependency in package["dependencies"].as_array().unwrap() {
-            let name = text(dependency, "name");
-            assert!(
-                !name.starts_with("weft-") || allowed.contains(&name),
-                "{} depends on {name}",
-                text(package, "name")
-            );
-        }
-    }
 }
 
 #[test]

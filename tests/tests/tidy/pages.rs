@@ -173,8 +173,11 @@ fn cells<'a>(page: &'a str, heading: &str) -> Vec<&'a str> {
 fn checks() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for (path, text) in texts(&[".rs"]) {
-        let judges =
-            ["agent/src/doctor", "agent/src/commands/doctor", "agent/src/controller/diagnosis"];
+        let judges = [
+            "agent/diagnostics/src/doctor",
+            "agent/src/commands/doctor",
+            "agent/daemon/src/controller/diagnosis",
+        ];
         if path.ends_with("tests.rs") || !judges.iter().any(|judge| path.starts_with(judge)) {
             continue;
         }
@@ -230,7 +233,9 @@ fn counters() -> BTreeSet<String> {
                 let fields = fields.split(',').map(str::trim).filter(|field| !field.is_empty());
                 found.extend(fields.map(|field| format!("{prefix}{field}")));
             }
-        } else if path.starts_with("agent/src/core") || path == "agent/src/controller/cluster.rs" {
+        } else if path.starts_with("agent/daemon/src/core")
+            || path == "agent/daemon/src/controller/cluster.rs"
+        {
             let names = text.split('"').skip(1).step_by(2).filter(is_name);
             found.extend(names.map(|name| match name.split_once('{') {
                 Some((stem, _)) => format!("{stem}*"),

@@ -16,9 +16,8 @@ use nix::sys::socket::{
 };
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use tokio::net::UdpSocket;
-
-use crate::config::{Config, SystemHost};
-use crate::failure::Failure;
+use weft_agent_client::config::{Config, SystemHost};
+use weft_agent_client::failure::Failure;
 
 /// Minimum time between two checks. A new address must be seen by two checks in a row.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

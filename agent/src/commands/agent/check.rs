@@ -4,13 +4,13 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 use serde_json::Value;
+use weft_agent_client::config::{Setting, Sources, StartUp, SystemHost, explain};
+use weft_agent_client::failure::Failure;
+use weft_agent_client::logging;
+use weft_agent_client::token::{TokenSource, read_token};
 
 use crate::cli::AgentArgs;
 use crate::commands::output;
-use crate::config::{Setting, Sources, StartUp, SystemHost, explain};
-use crate::failure::Failure;
-use crate::logging;
-use crate::token::{TokenSource, read_token};
 
 /// What the configuration comes to, for programs.
 #[derive(Debug, Serialize)]
@@ -77,9 +77,9 @@ fn rows(setting: &Setting) -> Vec<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use weft_agent_client::config::Source;
 
     use super::*;
-    use crate::config::Source;
 
     #[test]
     fn each_item_of_a_list_has_a_line() {

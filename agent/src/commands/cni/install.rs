@@ -8,12 +8,13 @@ use std::path::{Path, PathBuf};
 use cni::invoke::blocking::{RawExec, get_version_info};
 use serde::Serialize;
 use serde_json::{Value, json};
+use weft_agent_client::client::DEFAULT_SOCKET;
+use weft_agent_client::failure::Failure;
+use weft_agent_client::text;
+use weft_agent_cni_plugin::{MARK, NAME};
 
-use crate::cli::{CniInstallArgs, DEFAULT_SOCKET};
-use crate::cni_plugin::{MARK, NAME};
+use crate::cli::CniInstallArgs;
 use crate::commands::output;
-use crate::failure::Failure;
-use crate::text;
 
 /// Where runtimes look for plugins unless told otherwise.
 const BIN_DIR: &str = "/opt/cni/bin";

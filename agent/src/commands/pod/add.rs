@@ -3,6 +3,8 @@
 use cni::libcni::{Cni as _, CniConfig, NetworkConfigList, RuntimeConf};
 use cni::types::CniResult;
 use cni::types::v100::{Interface, IpConfig, Result as Added};
+use weft_agent_client::failure::Failure;
+use weft_agent_lab::interrupted;
 use weft_overlay::netlink::{Connection, Namespace, NetlinkError, link};
 
 use crate::cli::PodAddArgs;
@@ -10,8 +12,6 @@ use crate::commands::output;
 use crate::commands::pod::attachment::{self, Target};
 use crate::commands::pod::{configuration, refusal, runtime, waiting};
 use crate::commands::progress::patiently;
-use crate::failure::Failure;
-use crate::lab::interrupted;
 
 /// The interface that every namespace has.
 const LOOPBACK: &str = "lo";

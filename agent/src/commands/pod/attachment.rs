@@ -6,12 +6,12 @@ use cni::libcni::{Cni as _, CniConfig, NetworkAttachment, NetworkConfigList, Run
 use cni::types::v100;
 use serde::Serialize;
 use sha2::{Digest, Sha512};
+use weft_agent_client::failure::Failure;
 use weft_overlay::netlink::{Namespace, NetlinkError};
 
 use crate::cli::{PodNetworkArgs, PodTargetArgs, PodValueArgs};
 use crate::commands::endpoint;
 use crate::commands::pod::{configuration, refusal};
-use crate::failure::Failure;
 
 /// Bytes of the digest that a container id is made of.
 const DIGEST_BYTES: usize = 10;

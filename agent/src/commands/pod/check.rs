@@ -1,6 +1,7 @@
 //! `weft pod check`.
 
 use cni::libcni::Cni as _;
+use weft_agent_client::failure::Failure;
 
 use crate::cli::PodCheckArgs;
 use crate::commands::output;
@@ -8,7 +9,6 @@ use crate::commands::pod::attachment::{Known, Target};
 use crate::commands::pod::verdict::{self, Question};
 use crate::commands::pod::{runtime, waiting};
 use crate::commands::progress::patiently;
-use crate::failure::Failure;
 
 /// Asks whether an attachment is as it was made.
 pub(super) async fn exec(args: PodCheckArgs) -> Result<(), Failure> {

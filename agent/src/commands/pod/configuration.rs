@@ -7,11 +7,11 @@ use cni::libcni::{
     conf_list_from_conf,
 };
 use serde_json::Value;
+use weft_agent_client::failure::Failure;
+use weft_agent_client::text::{self, Form};
 
 use crate::cli::PodNetworkArgs;
 use crate::commands::output;
-use crate::failure::Failure;
-use crate::text::{self, Form};
 
 /// Names of other networks that a hint lists, at most.
 const NAMES_MAX: usize = 8;

@@ -1,13 +1,13 @@
 //! `weft pod del`.
 
 use cni::libcni::Cni as _;
+use weft_agent_client::failure::Failure;
 
 use crate::cli::PodDelArgs;
 use crate::commands::output;
 use crate::commands::pod::attachment::{Known, Presence, Target};
 use crate::commands::pod::{refusal, runtime, waiting};
 use crate::commands::progress::patiently;
-use crate::failure::Failure;
 
 /// Takes a namespace off a network.
 pub(super) async fn exec(args: PodDelArgs) -> Result<(), Failure> {

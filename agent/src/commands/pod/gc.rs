@@ -7,6 +7,7 @@ use std::path::Path;
 use cni::libcni::{Cni as _, CniConfig, GcArgs, NetworkAttachment, NetworkConfigList};
 use cni::types::GcAttachment;
 use serde::Serialize;
+use weft_agent_client::failure::Failure;
 
 use crate::cli::{PodGcArgs, PodNetworkArgs};
 use crate::commands::output;
@@ -14,7 +15,6 @@ use crate::commands::pod::attachment::{self, Presence};
 use crate::commands::pod::ls::{HEADER, Listed};
 use crate::commands::pod::{configuration, refusal, runtime, waiting};
 use crate::commands::progress::patiently;
-use crate::failure::Failure;
 
 /// How an entry that is being written begins.
 const UNFINISHED: char = '.';

@@ -2,12 +2,12 @@
 
 use cni::libcni::{CniConfig, NetworkAttachment};
 use serde::Serialize;
+use weft_agent_client::failure::Failure;
 
 use crate::cli::PodLsArgs;
 use crate::commands::output;
 use crate::commands::pod::attachment::{self, Presence};
 use crate::commands::pod::configuration::Directory;
-use crate::failure::Failure;
 
 /// Header of the rows of [`Listed::row`].
 pub(super) const HEADER: [&str; 6] =

@@ -2,9 +2,9 @@
 
 use cni::Error;
 use cni::types::Code;
+use weft_agent_client::failure::Failure;
 
 use crate::commands::output::printable;
-use crate::failure::Failure;
 
 /// Says why a call to a network's plugins failed.
 pub(super) fn of_plugins(network: &str, error: &Error) -> Failure {

@@ -2,13 +2,13 @@
 
 use cni::libcni::{Cni as _, CniConfig, NetworkConfigList};
 use cni::version::greater_than_or_equal_to;
+use weft_agent_client::failure::Failure;
 
 use crate::cli::PodStatusArgs;
 use crate::commands::output;
 use crate::commands::pod::verdict::{self, Question};
 use crate::commands::pod::{configuration, waiting};
 use crate::commands::progress::patiently;
-use crate::failure::Failure;
 
 /// The version of the specification that STATUS came with.
 const SINCE: &str = "1.1.0";

@@ -4,10 +4,10 @@ use cni::Error;
 use cni::libcni::{NetworkConfigList, RuntimeConf};
 use cni::types::PluginError;
 use serde::Serialize;
+use weft_agent_client::failure::Failure;
 
 use crate::commands::output;
 use crate::commands::pod::refusal;
-use crate::failure::Failure;
 
 /// The answer to CHECK or STATUS.
 #[derive(Debug, Serialize)]

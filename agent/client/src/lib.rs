@@ -1,0 +1,21 @@
+//! What a program needs to configure, find and call an agent: the control socket's client, the
+//! configuration, join tokens, and the files that an agent leaves beside its socket.
+//!
+//! This crate is internal. `weft-agent` re-exports the items that are released.
+
+pub mod client;
+pub mod config;
+pub mod docker_names;
+pub mod exit_reason;
+pub mod failure;
+pub mod logging;
+pub mod network_options;
+pub mod reference;
+pub mod runtime_info;
+pub mod seed;
+pub mod spool;
+pub mod text;
+pub mod token;
+
+/// The result of a control API operation.
+pub type Answer<T> = Result<T, weft_api::control::ControlError>;

@@ -1,0 +1,45 @@
+//! Log lines: to standard error, as text or as JSON.
+
+use std::io::{self, IsTerminal};
+
+use tracing_subscriber::EnvFilter;
+
+use crate::config::{Config, LogFormat};
+use crate::failure::Failure;
+
+/// Reads the filter.
+///
+/// # Errors
+/// When it cannot be understood.
+pub fn filter(config: &Config) -> Result<EnvFilter, Failure> {
+    EnvFilter::builder().parse(with_internal_crates(&config.log)).map_err(|error| {
+        Failure::usage(format!("the log filter `{}` cannot be understood: {error}", config.log))
+            .with_hint("a filter is a level, or levels by module: info,weft_agent=debug")
+    })
+}
+
+/// Repeats each directive for `weft_agent::MODULE` for the crates that may define that module.
+/// `weft_agent` alone needs no help, because a target matches by its prefix.
+fn with_internal_crates(filter: &str) -> String {
+    let modules = filter.split(',').filter_map(|directive| directive.strip_prefix("weft_agent::"));
+    let more = modules.flat_map(|module| {
+        ["client", "daemon", "diagnostics"].map(|name| format!(",weft_agent_{name}::{module}"))
+    });
+    filter.to_owned() + &more.collect::<String>()
+}
+
+/// Starts logging as configured.
+///
+/// # Errors
+/// When the filter cannot be understood.
+pub fn start(config: &Config) -> Result<(), Failure> {
+    let filter = filter(config)?;
+    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr);
+    // Reporting a failed write to the same full disk or closed pipe would panic.
+    let lines = lines.log_internal_errors(false);
+    let started = match config.log_format {
+        LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).try_init(),
+        LogFormat::Json => lines.json().flatten_event(true).try_init(),
+    };
+    started.map_err(|error| Failure::failed(format!("logging cannot be started: {error}")))
+}

@@ -1,0 +1,64 @@
+//! Texts that people write: files as their editors save them, and words as they are typed.
+//!
+//! Every file that an operator writes for Weft (token, configuration, CNI configuration) is read
+//! here, so that all of them may be saved in the same ways.
+
+mod address;
+mod encoding;
+mod nearest;
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+pub use address::{address, network, refuse_mapped};
+pub use encoding::{Decoded, EncodingError, Form, decode};
+pub use nearest::nearest;
+
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Says why a file has no text.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    /// The operating system does not give it.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// It is in no encoding that it could be told by.
+    #[error(transparent)]
+    Encoding(#[from] EncodingError),
+}
+
+/// Reads the text of a file of at most 1 MiB.
+pub fn read(path: &Path) -> Result<Decoded, ReadError> {
+    // Devices and pipes report no size, so the read itself is limited.
+    let mut bytes = Vec::new();
+    let length = File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if length as u64 > FILE_BYTES_MAX {
+        let reason = "it is larger than the limit of 1 MiB";
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, reason).into());
+    }
+    Ok(decode(&bytes)?)
+}
+
+/// Takes white space and one pair of quotes off, as `docker run --env-file` leaves them on.
+pub fn bare(text: &str) -> &str {
+    let text = text.trim();
+    let pairs = [('"', '"'), ('\'', '\''), ('\u{201c}', '\u{201d}'), ('\u{2018}', '\u{2019}')];
+    let inner =
+        pairs.iter().find_map(|(open, close)| text.strip_prefix(*open)?.strip_suffix(*close));
+    inner.map_or(text, str::trim)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotes_and_spaces_around_a_value_are_none_of_it() {
+        for text in ["7951", " 7951\r", "\"7951\"", " '7951' ", "\u{201c}7951\u{201d}"] {
+            assert_eq!(bare(text), "7951");
+        }
+        assert_eq!(bare("\""), "\"");
+        assert_eq!(bare("\"a"), "\"a");
+    }
+}

@@ -1,0 +1,98 @@
+//! Addresses and networks as people type and copy them.
+
+use std::net::{IpAddr, SocketAddr};
+
+use ipnetwork::IpNetwork;
+
+/// Reads an address. Spaces around it and a prefix length or a mask behind it, as `ip address` and
+/// `weft attach` print one, say nothing more.
+pub fn address(text: &str) -> Result<IpAddr, String> {
+    let text = text.trim();
+    if let Ok(socket) = text.parse::<SocketAddr>() {
+        return Err(format!("it has a port; the address alone is `{}`", socket.ip()));
+    }
+    let (bare, prefix) =
+        text.split_once('/').map_or((text, None), |(bare, rest)| (bare, Some(rest)));
+    let address: IpAddr =
+        bare.parse().map_err(|_| "an address looks like 10.1.0.9 or fd00:1::9".to_owned())?;
+    let longest = if address.is_ipv4() { 32 } else { 128 };
+    let is_length = |prefix: &str| {
+        prefix.parse::<u8>().is_ok_and(|length| length <= longest)
+            || prefix.parse::<IpAddr>().is_ok()
+    };
+    if prefix.is_some_and(|prefix| !is_length(prefix)) {
+        return Err(format!("what follows the slash is no prefix length; `{bare}` is the address"));
+    }
+    match address.to_canonical() {
+        canonical if canonical == address => Ok(address),
+        canonical => Err(format!("it is the IPv4 address `{canonical}`, written in IPv6")),
+    }
+}
+
+/// Reads a network: an address, a slash and a prefix length, host bits zero.
+pub fn network(text: &str) -> Result<IpNetwork, String> {
+    let text = text.trim();
+    let network: IpNetwork = match text.contains('/') {
+        true => text.parse().map_err(|_| "a network looks like 10.1.0.0/16 or fd00:1::/64")?,
+        false => return Err(format!("a prefix length is missing, as in {text}/24")),
+    };
+    refuse_mapped(network)?;
+    if network.ip() != network.network() {
+        return Err(format!(
+            "it has host bits set; {}/{} is the network",
+            network.network(),
+            network.prefix()
+        ));
+    }
+    Ok(network)
+}
+
+/// Refuses an IPv4 network that is written in IPv6: programs take its addresses for IPv4, so that
+/// nobody would reach them.
+pub fn refuse_mapped(network: IpNetwork) -> Result<(), String> {
+    let IpAddr::V4(canonical) = network.ip().to_canonical() else { return Ok(()) };
+    match network.prefix().checked_sub(96) {
+        Some(prefix) if network.is_ipv6() => {
+            Err(format!("`{network}` is the IPv4 network `{canonical}/{prefix}`, written in IPv6"))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_read_as_our_own_output_prints_it() {
+        for text in ["10.1.0.9", " 10.1.0.9 ", "10.1.0.9/20", "10.1.0.9/255.255.240.0\n"] {
+            assert_eq!(address(text), Ok(IpAddr::from([10, 1, 0, 9])), "{text}");
+        }
+        assert_eq!(address("fd00::9/64"), Ok("fd00::9".parse().unwrap()));
+        let rows = [
+            ("10.1.0.9:7950", "the address alone is `10.1.0.9`"),
+            ("[fd00::9]:7950", "the address alone is `fd00::9`"),
+            ("::ffff:10.1.0.9", "the IPv4 address `10.1.0.9`"),
+            ("10.1.0.9/33", "`10.1.0.9` is the address"),
+            ("10.1.0.9/", "`10.1.0.9` is the address"),
+            ("10.1.0", "looks like"),
+        ];
+        for (text, words) in rows {
+            assert!(address(text).unwrap_err().contains(words), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_network_is_read_or_refused_with_the_right_one() {
+        assert_eq!(network(" 10.9.1.0/24").unwrap().to_string(), "10.9.1.0/24");
+        let rows = [
+            ("::ffff:10.9.6.0/120", "`10.9.6.0/24`"),
+            ("10.9.1.1/24", "10.9.1.0/24 is the network"),
+            ("10.9.1.0", "10.9.1.0/24"),
+            ("10.9.1.0/33", "looks like"),
+        ];
+        for (text, words) in rows {
+            assert!(network(text).unwrap_err().contains(words), "{text}");
+        }
+    }
+}

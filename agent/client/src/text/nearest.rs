@@ -1,0 +1,77 @@
+//! The known word that a mistyped one was meant to be.
+
+/// Returns the known word that `word` was most likely meant to be; none where nothing is near.
+///
+/// Case, hyphens and underscores do not count. Near is one letter in four that is missing, added,
+/// wrong or swapped with the next, or a word that the other one goes on from (`token` and
+/// `token_file`).
+pub fn nearest<'a>(
+    word: &str,
+    known: impl IntoIterator<Item = &'a str> + Clone,
+) -> Option<&'a str> {
+    let plain = plain(word);
+    let bound = (plain.len() / 4).max(1);
+    let close = known
+        .clone()
+        .into_iter()
+        .map(|candidate| (distance(&plain, &self::plain(candidate)), candidate))
+        .filter(|(distance, candidate)| *distance <= bound && *distance < candidate.len())
+        .min_by_key(|(distance, _)| *distance);
+    let goes_on = |long: &str, short: &str| {
+        long.strip_prefix(short).is_some_and(|rest| rest.starts_with(['_', '-']))
+    };
+    let lower = word.to_lowercase();
+    let related = |candidate: &&'a str| goes_on(&lower, candidate) || goes_on(candidate, &lower);
+    close.map(|(_, candidate)| candidate).or_else(|| known.into_iter().find(related))
+}
+
+fn plain(word: &str) -> Vec<char> {
+    word.chars().filter(|letter| !"-_ ".contains(*letter)).flat_map(char::to_lowercase).collect()
+}
+
+/// Counts letters to add, drop, change or swap with the next until one word is the other.
+fn distance(one: &[char], other: &[char]) -> usize {
+    let mut before: Vec<usize> = Vec::new();
+    let mut last: Vec<usize> = (0..=other.len()).collect();
+    for (row, letter) in one.iter().enumerate() {
+        let mut next = vec![row + 1];
+        for (column, wanted) in other.iter().enumerate() {
+            let changed = last[column] + usize::from(letter != wanted);
+            let mut least = changed.min(last[column + 1] + 1).min(next[column] + 1);
+            let is_swapped =
+                row > 0 && column > 0 && one[row - 1] == *wanted && *letter == other[column - 1];
+            if is_swapped {
+                least = least.min(before[column - 1] + 1);
+            }
+            next.push(least);
+        }
+        before = std::mem::replace(&mut last, next);
+    }
+    last[other.len()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mistyped_word_finds_the_one_that_was_meant() {
+        let known = ["port", "vxlan_port", "token_file", "log_format", "log", "name", "subnet"];
+        let rows = [
+            ("prot", Some("port")),
+            ("Port", Some("port")),
+            ("vxlan-prt", Some("vxlan_port")),
+            ("vxlanport", Some("vxlan_port")),
+            ("token", Some("token_file")),
+            ("log_level", Some("log")),
+            ("subent", Some("subnet")),
+            ("subnets", Some("subnet")),
+            ("colour", None),
+            ("x", None),
+            ("", None),
+        ];
+        for (word, meant) in rows {
+            assert_eq!(nearest(word, known), meant, "{word}");
+        }
+    }
+}

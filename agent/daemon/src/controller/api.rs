@@ -1,0 +1,331 @@
+//! The control API's calls, each on a task of its own.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use tokio::sync::mpsc;
+use weft_api::control::{
+    AttachRequest, AttachmentAdd, AttachmentGc, AttachmentRef, AttachmentResource,
+    AttachmentStatus, AttachmentsGone, ClusterResource, ContainerQuery, ContainerResource,
+    ControlError, DetachRequest, DoctorReport, EndpointCreate, EndpointJoin, EndpointResource,
+    EntryCreate, EntryResource, EntryUpdate, EventQuery, EventResource, ForgetRequest, InitRequest,
+    IpamPool, JoinRequest, KeyQuery, KeyResource, LeaveRequest, ListFilter, MemberResource,
+    NamedAttachmentAdd, NetworkCreate, NetworkOverlap, NetworkResource, PingRequest, PingResource,
+    RotateRequest, SandboxId, ServiceCreate, ServiceQuery, ServiceResource, StatusResource,
+    TableResource, TokenResponse, TraceReport, TraceRequest, TrafficReport, WatchLine, WatchQuery,
+};
+use weft_node::endpoints::Endpoint;
+
+use super::Controller;
+use crate::control::{
+    Answer, ControlApi, Detail, EndpointRef, ErrorKind, HeldByEngine, NetworkRef,
+};
+
+/// The controller as the control socket's server calls it.
+#[derive(Debug, Clone)]
+pub struct Api(pub Arc<Controller>);
+
+impl Api {
+    /// Runs to its end even when the client goes away.
+    async fn run<T, F>(&self, work: impl FnOnce(Arc<Controller>) -> F) -> Answer<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Answer<T>> + Send + 'static,
+    {
+        tokio::spawn(work(self.0.clone())).await.unwrap_or_else(|error| {
+            Err(ControlError::internal(format!("the operation broke off: {error}"))
+                .with_hint("the agent's log says more; please report it"))
+        })
+    }
+}
+
+#[async_trait]
+impl ControlApi for Api {
+    async fn init(&self, request: InitRequest) -> Answer<ClusterResource> {
+        self.run(|c| async move { c.init_cluster(request).await }).await
+    }
+
+    async fn join(&self, request: JoinRequest) -> Answer<ClusterResource> {
+        self.run(|c| async move { c.join_cluster(request).await }).await
+    }
+
+    async fn leave(&self, request: LeaveRequest) -> Answer<()> {
+        self.run(|c| async move { c.leave_cluster(request).await }).await
+    }
+
+    async fn forget(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
+        self.run(|c| async move { c.forget_members(request).await }).await
+    }
+
+    async fn evict(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
+        self.run(|c| async move { c.evict(request).await }).await
+    }
+
+    async fn keys(&self) -> Answer<Vec<KeyResource>> {
+        self.0.list_keys().await
+    }
+
+    async fn rotate_key(&self, request: RotateRequest) -> Answer<Vec<KeyResource>> {
+        self.run(|c| async move { c.rotate_key(request).await }).await
+    }
+
+    async fn retire_key(&self, key: String, query: KeyQuery) -> Answer<()> {
+        self.run(|c| async move { c.retire_key(key, query).await }).await
+    }
+
+    async fn token(&self) -> Answer<TokenResponse> {
+        self.0.join_token().await
+    }
+
+    async fn members(&self) -> Answer<Vec<MemberResource>> {
+        let mut members = self.0.list_members().await?;
+        let mut tunnels = self.0.encrypted_tunnels().await;
+        members.iter_mut().for_each(|member| member.encrypted = tunnels.remove(&member.id));
+        Ok(members)
+    }
+
+    async fn status(&self) -> Answer<StatusResource> {
+        self.0.describe_status().await
+    }
+
+    async fn ping(&self, member: String, request: PingRequest) -> Answer<PingResource> {
+        self.run(|c| async move { c.ping(&member, request).await }).await
+    }
+
+    async fn trace(&self, request: TraceRequest) -> Answer<TraceReport> {
+        self.run(|c| async move { c.trace(request).await }).await
+    }
+
+    async fn doctor(&self) -> Answer<DoctorReport> {
+        self.0.diagnose().await
+    }
+
+    async fn ipam(&self) -> Answer<Vec<IpamPool>> {
+        self.0.list_ipam().await
+    }
+
+    async fn networks(&self, filter: ListFilter) -> Answer<Vec<NetworkResource>> {
+        self.0.list_networks(filter).await
+    }
+
+    async fn create_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
+        self.run(|c| async move { c.define_network(request).await }).await
+    }
+
+    async fn create_overlapping_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
+        self.run(|c| async move { c.define_overlapping_network(request).await }).await
+    }
+
+    async fn network_overlaps(&self, network: NetworkRef) -> Answer<Vec<NetworkOverlap>> {
+        self.0.overlaps_of(&network).await
+    }
+
+    async fn network(&self, network: NetworkRef, detail: Detail) -> Answer<NetworkResource> {
+        self.0.inspect_network(&network, detail).await
+    }
+
+    async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> Answer<()> {
+        self.run(|c| async move {
+            if held == HeldByEngine::Refuse {
+                return c.undefine_network(&network).await;
+            }
+            c.forget_holds(&network).await?;
+            c.undefine_network(&network).await.map_err(|mut error| {
+                if error.kind == ErrorKind::Forbidden {
+                    error.error.push_str("; what this host's engine had of it is ended");
+                }
+                error
+            })
+        })
+        .await
+    }
+
+    async fn containers(&self, query: ContainerQuery) -> Answer<Vec<ContainerResource>> {
+        self.0.list_containers(query).await
+    }
+
+    async fn services(&self, query: ServiceQuery) -> Answer<Vec<ServiceResource>> {
+        self.0.list_services(query).await
+    }
+
+    async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
+        self.run(|c| async move { c.create_service(request).await }).await
+    }
+
+    async fn delete_service(&self, network: NetworkRef, service: String) -> Answer<()> {
+        self.run(|c| async move { c.delete_service(&network, &service).await }).await
+    }
+
+    async fn endpoints(
+        &self,
+        network: Option<NetworkRef>,
+        filter: ListFilter,
+    ) -> Answer<Vec<EndpointResource>> {
+        Ok(self.0.name_containers(self.0.list_endpoints(network, filter).await?).await)
+    }
+
+    async fn create_endpoint(
+        &self,
+        network: NetworkRef,
+        request: EndpointCreate,
+    ) -> Answer<EndpointResource> {
+        self.run(|c| async move {
+            c.create_endpoint(&network, request).await.map(|endpoint| endpoint.resource())
+        })
+        .await
+    }
+
+    async fn endpoint(
+        &self,
+        network: Option<NetworkRef>,
+        endpoint: EndpointRef,
+    ) -> Answer<EndpointResource> {
+        let found = self.0.find_endpoint(network.as_ref(), &endpoint).await?;
+        let added = self.0.added_to(&found).await?;
+        let found = EndpointResource { added, ..found.resource() };
+        let named = self.0.name_containers(vec![found.clone()]).await;
+        Ok(named.into_iter().next().unwrap_or(found))
+    }
+
+    async fn delete_endpoint(&self, network: NetworkRef, endpoint: EndpointRef) -> Answer<()> {
+        self.run(|c| async move {
+            let found = c.find_endpoint(Some(&network), &endpoint).await?;
+            c.remove_endpoint(found.id).await
+        })
+        .await
+    }
+
+    async fn join_sandbox(
+        &self,
+        network: NetworkRef,
+        endpoint: EndpointRef,
+        request: EndpointJoin,
+    ) -> Answer<EndpointResource> {
+        self.run(|c| async move {
+            let found: Endpoint = c.find_endpoint(Some(&network), &endpoint).await?;
+            c.join_endpoint(found, request).await.map(|joined| joined.resource())
+        })
+        .await
+    }
+
+    async fn leave_sandbox(
+        &self,
+        network: NetworkRef,
+        endpoint: EndpointRef,
+        sandbox: Option<SandboxId>,
+    ) -> Answer<()> {
+        self.run(|c| async move {
+            let found = c.find_endpoint(Some(&network), &endpoint).await?;
+            c.leave_endpoint(found.id, sandbox).await
+        })
+        .await
+    }
+
+    async fn attach(&self, request: AttachRequest) -> Answer<EndpointResource> {
+        self.run(|c| async move { c.attach_endpoint(request).await }).await
+    }
+
+    async fn detach(&self, request: DetachRequest) -> Answer<()> {
+        self.run(|c| async move { c.detach_endpoint(request).await }).await
+    }
+
+    async fn add_attachment(&self, request: AttachmentAdd) -> Answer<AttachmentResource> {
+        let added = self.run(|c| async move { c.add_attachment(request, Vec::new()).await });
+        self.0.calls().cni("add", added).await
+    }
+
+    async fn add_named_attachment(
+        &self,
+        request: NamedAttachmentAdd,
+    ) -> Answer<AttachmentResource> {
+        let NamedAttachmentAdd { attachment, names } = request;
+        let added = self.run(|c| async move { c.add_attachment(attachment, names).await });
+        self.0.calls().cni("add", added).await
+    }
+
+    async fn attachments(&self, network: Option<String>) -> Answer<Vec<AttachmentResource>> {
+        self.0.list_attachments(network).await
+    }
+
+    async fn attachment(&self, of: AttachmentRef) -> Answer<AttachmentResource> {
+        self.0.calls().cni("check", self.0.inspect_attachment(&of)).await
+    }
+
+    async fn delete_attachment(&self, of: AttachmentRef) -> Answer<()> {
+        let ended = self.run(|c| async move { c.end_attachment(&of).await });
+        self.0.calls().cni("del", ended).await
+    }
+
+    async fn collect_attachments(&self, request: AttachmentGc) -> Answer<AttachmentsGone> {
+        let collected = self.run(|c| async move { c.collect_attachments(request).await });
+        self.0.calls().cni("gc", collected).await
+    }
+
+    async fn attachment_status(&self, network: Option<String>) -> Answer<AttachmentStatus> {
+        self.0.calls().cni("status", self.0.attachment_status(network)).await
+    }
+
+    async fn tables(&self, network: NetworkRef) -> Answer<Vec<TableResource>> {
+        self.0.list_tables(&network).await
+    }
+
+    async fn entries(&self, network: NetworkRef, table: String) -> Answer<Vec<EntryResource>> {
+        self.0.list_entries(&network, table).await
+    }
+
+    async fn create_entry(
+        &self,
+        network: NetworkRef,
+        table: String,
+        request: EntryCreate,
+    ) -> Answer<EntryResource> {
+        self.run(|c| async move { c.write_new_entry(&network, table, request).await }).await
+    }
+
+    async fn entry(
+        &self,
+        network: NetworkRef,
+        table: String,
+        key: String,
+    ) -> Answer<EntryResource> {
+        self.0.read_entry(&network, table, key).await
+    }
+
+    async fn update_entry(
+        &self,
+        network: NetworkRef,
+        table: String,
+        key: String,
+        request: EntryUpdate,
+    ) -> Answer<EntryResource> {
+        self.run(|c| async move { c.rewrite_entry(&network, table, key, request).await }).await
+    }
+
+    async fn delete_entry(&self, network: NetworkRef, table: String, key: String) -> Answer<()> {
+        self.run(|c| async move { c.remove_entry(&network, table, key).await }).await
+    }
+
+    async fn traffic(&self) -> Answer<TrafficReport> {
+        self.0.read_traffic().await
+    }
+
+    async fn events(&self, query: EventQuery) -> Answer<Vec<EventResource>> {
+        Ok(self.0.list_events(query).await)
+    }
+
+    async fn follow_events(
+        &self,
+        query: EventQuery,
+    ) -> Answer<mpsc::Receiver<WatchLine<EventResource>>> {
+        self.0.clone().watch_events(query).await
+    }
+
+    async fn watch(
+        &self,
+        network: NetworkRef,
+        query: WatchQuery,
+    ) -> Answer<mpsc::Receiver<WatchLine>> {
+        // A client that goes away meanwhile leaves no watch that nobody reads.
+        self.run(|c| async move { c.watch_network(&network, query).await }).await
+    }
+}

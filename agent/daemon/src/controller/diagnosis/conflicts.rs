@@ -1,0 +1,57 @@
+//! Addresses and MACs that two endpoints claim, in words: endpoints, hosts and networks by name.
+
+use std::net::IpAddr;
+
+use weft_api::EndpointId;
+use weft_node::{NAMES_TABLE, Node};
+use weft_overlay::{Claimant, Conflict, Subject};
+
+use crate::controller::Controller;
+
+impl Controller {
+    /// Says who claims what.
+    pub(super) async fn conflict_words(&self, conflicts: Vec<Conflict>) -> Vec<String> {
+        if conflicts.is_empty() {
+            return Vec::new();
+        }
+        let words = self.node(move |node, _| conflicts.iter().map(|c| words(node, c)).collect());
+        // A node that left its cluster meanwhile has none.
+        words.await.unwrap_or_default()
+    }
+}
+
+fn words(node: &Node, conflict: &Conflict) -> String {
+    let what = match conflict.subject {
+        Subject::Address(address) => address.to_string(),
+        Subject::Mac(mac) => format!("MAC {mac}"),
+    };
+    let name = |claimant: &Claimant| {
+        let endpoint = endpoint_name(node, conflict, claimant.endpoint);
+        format!("`{endpoint}` on `{}`", host_name(node, claimant.vtep))
+    };
+    let losers: Vec<String> = conflict.losers.iter().map(name).collect();
+    format!(
+        "{what} in network `{}` is that of {} and of {}; packets go to the first",
+        node.network_name(conflict.network),
+        name(&conflict.winner),
+        losers.join(" and of ")
+    )
+}
+
+/// One that is in no sandbox has its name in another table of its network; the id has to do for one
+/// without.
+fn endpoint_name(node: &Node, conflict: &Conflict, endpoint: EndpointId) -> String {
+    let id = endpoint.to_string();
+    if let Some(container) = node.container_name(conflict.network, &id) {
+        return container;
+    }
+    let names = node.db().walk_counting(conflict.network, NAMES_TABLE);
+    let entry = names.into_iter().find(|entry| *entry.value == *id.as_bytes());
+    entry.map_or_else(|| endpoint.short(), |entry| entry.key.to_string())
+}
+
+fn host_name(node: &Node, address: IpAddr) -> String {
+    let members = node.db().members().filter(|member| !member.state.is_gone());
+    let mut members = members.filter(|member| member.addr.ip() == address);
+    members.next().map_or_else(|| address.to_string(), |member| member.name.clone())
+}

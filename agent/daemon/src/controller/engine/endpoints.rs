@@ -1,0 +1,243 @@
+//! Endpoints an engine makes: their addresses are settled, and the engine places the interface.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use serde_json::Value;
+use weft_api::control::ControlError;
+use weft_api::{Definition, EndpointId, Mac};
+use weft_node::endpoints::{
+    End, Endpoint, EngineEndpoint, Leave, Make, Order, Place, PlacedBy, Sandbox, Unasked, Wanted,
+    WayOutBy,
+};
+
+use crate::control::Answer;
+use crate::controller::Controller;
+use crate::controller::endpoints::fresh_endpoint;
+use crate::controller::sandboxes::host_boot;
+
+/// Label of published ports, in options of endpoints and in what a driver tells of them.
+pub(crate) const PORT_MAP: &str = "com.docker.network.portmap";
+
+/// An endpoint to be made.
+#[derive(Debug, Clone)]
+pub(crate) struct EndpointWanted {
+    /// The engine's id of its network.
+    pub(crate) engine_network: String,
+    /// The engine's id of it.
+    pub(crate) engine_endpoint: String,
+    /// At most one of each family; none lets this node choose.
+    pub(crate) addresses: Vec<IpAddr>,
+    /// MAC; none lets the driver choose.
+    pub(crate) mac: Option<Mac>,
+    /// Driver options.
+    pub(crate) options: BTreeMap<String, String>,
+}
+
+/// What an engine needs to place an interface.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Handed {
+    /// Its name in the host's namespace.
+    pub(crate) src_name: String,
+    /// Default gateways, where Weft leads out.
+    pub(crate) gateway: Option<IpAddr>,
+    /// IPv6.
+    pub(crate) gateway_ipv6: Option<IpAddr>,
+    /// Routes to the network's other subnets: destination and next hop.
+    pub(crate) routes: Vec<(IpNetwork, IpAddr)>,
+}
+
+impl Controller {
+    /// Returns the endpoint an engine knows by this id.
+    pub(crate) async fn engine_endpoint(&self, engine_endpoint: &str) -> Answer<Option<Endpoint>> {
+        let id = engine_endpoint.to_owned();
+        self.endpoints(move |all| all.of_engine(&id).cloned()).await
+    }
+
+    /// Returns those of these endpoints that are in a sandbox, by the engine's ids.
+    pub(crate) async fn engine_endpoints_in_place(
+        &self,
+        engine_endpoints: Vec<String>,
+    ) -> Answer<BTreeMap<String, (Endpoint, Sandbox)>> {
+        self.endpoints(move |all| {
+            let found = engine_endpoints.into_iter().filter_map(|id| {
+                let endpoint = all.of_engine(&id)?.clone();
+                let sandbox = endpoint.sandbox.clone()?;
+                Some((id, (endpoint, sandbox)))
+            });
+            found.collect()
+        })
+        .await
+    }
+
+    /// Lets an endpoint have connections of virtual addresses, and of no others.
+    pub(crate) async fn serve(&self, endpoint: EndpointId, addresses: Vec<IpAddr>) -> Answer<()> {
+        self.order(endpoint, Order::Serve(addresses)).await.map(drop)
+    }
+
+    /// Returns the endpoints of engines that are in no sandbox.
+    pub(crate) async fn engine_endpoints_apart(&self) -> Answer<Vec<Endpoint>> {
+        let apart = |e: &&Endpoint| e.engine.is_some() && e.sandbox.is_none();
+        self.endpoints(move |all| all.all().filter(apart).cloned().collect()).await
+    }
+
+    /// Returns the endpoints of a network of an engine.
+    pub(crate) async fn engine_endpoints(&self, engine_network: &str) -> Answer<Vec<Endpoint>> {
+        let id = engine_network.to_owned();
+        let of = move |e: &&Endpoint| e.engine.as_ref().is_some_and(|of| of.engine_network == id);
+        self.endpoints(move |all| all.all().filter(of).cloned().collect()).await
+    }
+
+    /// Makes an endpoint; one that is there with the same addresses is returned.
+    pub(crate) async fn make_engine_endpoint(
+        &self,
+        definition: &Definition,
+        wanted: EndpointWanted,
+    ) -> Answer<Endpoint> {
+        let EndpointWanted { engine_network, engine_endpoint, addresses, mac, options } = wanted;
+        let unasked = if addresses.is_empty() { Unasked::LastResort } else { Unasked::LeftOut };
+        let make = Make {
+            id: fresh_endpoint()?,
+            network: definition.id,
+            // What the engine shows its user, cut as the engine cuts ids.
+            name: Some(engine_endpoint.chars().take(12).collect()),
+            addresses: Wanted::of(definition, &addresses, &[], unasked)?,
+            mac,
+            options,
+            engine: Some(EngineEndpoint {
+                engine_network,
+                engine_endpoint,
+                borrowed: Vec::new(),
+                named: Vec::new(),
+                published: None,
+            }),
+            container: None,
+            place: None,
+        };
+        self.ask_for_endpoint(move |node, call, now| node.make_endpoint(make, call, now)).await
+    }
+
+    /// Joins an endpoint to a sandbox that the engine places its interface in. A repeated call is
+    /// answered as the first one was; another sandbox takes the place of the one joined.
+    pub(crate) async fn hand_over(
+        &self,
+        endpoint: EndpointId,
+        definition: &Definition,
+        sandbox_key: &str,
+        way_out: WayOutBy,
+    ) -> Answer<Handed> {
+        let place = Place {
+            key: sandbox_key.to_owned(),
+            ifname: String::new(),
+            is_named: false,
+            default_route: false,
+            there: Vec::new(),
+            id: fresh_endpoint()?.to_string(),
+            boot: host_boot(),
+            placed_by: PlacedBy::Engine,
+        };
+        let order = Order::Join(Box::new(place));
+        let ask = move |node: &mut weft_node::Node, call, now| {
+            node.order(endpoint, order, Some(call), now);
+        };
+        let joined = self.ask_for_endpoint(ask).await?;
+        let sandbox = joined.sandbox.as_ref().ok_or_else(|| {
+            ControlError::unavailable(format!("endpoint `{}` has left its sandbox", joined.name))
+        })?;
+        Ok(handed(definition, &joined, sandbox, way_out))
+    }
+
+    /// Takes an endpoint out of its sandbox, if it is in one.
+    pub(crate) async fn take_back(&self, endpoint: EndpointId) -> Answer<()> {
+        self.order(endpoint, Order::Leave(Leave::Any)).await.map(drop)
+    }
+
+    /// Ends an endpoint, in a sandbox or not. Of one that is not there: nothing.
+    pub(crate) async fn end_engine_endpoint(&self, engine_endpoint: &str) -> Answer<()> {
+        let id = engine_endpoint.to_owned();
+        let end = move |node: &mut weft_node::Node, call, now| {
+            node.end_known_by(&id, End::Always, |_| true, call, now);
+        };
+        self.ask(end).await.map(drop)
+    }
+
+    /// Ends an endpoint that is in no sandbox and of which `is_left` holds. Both are judged in its
+    /// turn: one that is being made or joined meanwhile stays.
+    pub(crate) async fn end_endpoint_apart(
+        &self,
+        engine_endpoint: &str,
+        is_left: impl Fn(&Endpoint) -> bool + Send + 'static,
+    ) -> Answer<()> {
+        let id = engine_endpoint.to_owned();
+        let end = move |node: &mut weft_node::Node, call, now| {
+            node.end_known_by(&id, End::Forgotten, is_left, call, now);
+        };
+        self.ask(end).await.map(drop)
+    }
+
+    /// Notes what an engine calls the container of an endpoint. Others are passed over.
+    pub(crate) async fn rename_engine_endpoint(
+        &self,
+        engine_endpoint: &str,
+        names: Vec<String>,
+    ) -> Answer<()> {
+        match self.engine_endpoint(engine_endpoint).await? {
+            Some(endpoint) => {
+                let name = names.first().filter(|_| endpoint.hostnames().is_empty()).cloned();
+                self.order(endpoint.id, Order::Rename(names)).await?;
+                if let Some(name) = name {
+                    let before = endpoint.called();
+                    let renamed = Endpoint { name, ..endpoint };
+                    self.note_endpoint(&renamed, &format!("is the container of {before}"));
+                }
+                Ok(())
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Publishes ports of an endpoint on this host.
+    pub(crate) async fn publish_ports(&self, endpoint: EndpointId, ports: Value) -> Answer<()> {
+        self.order(endpoint, Order::Publish(ports)).await.map(drop)
+    }
+
+    /// Ends the publishing of an endpoint's ports.
+    pub(crate) async fn unpublish_ports(&self, endpoint: EndpointId) -> Answer<()> {
+        self.order(endpoint, Order::Unpublish).await.map(drop)
+    }
+}
+
+fn handed(
+    definition: &Definition,
+    endpoint: &Endpoint,
+    sandbox: &Sandbox,
+    way_out: WayOutBy,
+) -> Handed {
+    let mut handed = Handed {
+        src_name: sandbox.ifname.clone(),
+        gateway: None,
+        gateway_ipv6: None,
+        routes: Vec::new(),
+    };
+    for address in endpoint.address.into_iter().chain(endpoint.address_ipv6) {
+        let own = definition.subnets.iter().find(|s| s.pool.contains(address.ip()));
+        let Some((pool, gateway)) = own.and_then(|own| Some((own.pool, own.gateway?))) else {
+            continue;
+        };
+        match way_out {
+            WayOutBy::Weft if !definition.internal => {
+                let slot =
+                    if gateway.is_ipv4() { &mut handed.gateway } else { &mut handed.gateway_ipv6 };
+                *slot = Some(gateway);
+            }
+            WayOutBy::Weft | WayOutBy::Engine => {
+                let others = definition.subnets.iter().map(|other| other.pool);
+                let others =
+                    others.filter(|other| *other != pool && other.is_ipv4() == pool.is_ipv4());
+                handed.routes.extend(others.map(|other| (other, gateway)));
+            }
+        }
+    }
+    handed
+}

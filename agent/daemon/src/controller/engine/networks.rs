@@ -1,0 +1,199 @@
+//! Networks of the cluster, as calls of engines look for them.
+
+use std::time::Duration;
+
+use ipnetwork::IpNetwork;
+use weft_api::control::{ControlError, NetworkCreate};
+use weft_api::{Definition, NetworkId, NodeId};
+use weft_ipam::{Block, BlockWant, Fate, Purpose, Request, Space, Want};
+use weft_node::Node;
+use weft_node::endpoints::Reply;
+
+use crate::control::{Answer, ErrorKind, NetworkRef};
+use crate::controller::{Controller, ipam_error, no_cluster};
+use crate::ipam_driver;
+
+/// Members that take part in a network.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct TakingPart {
+    /// Those that run, as far as this node knows.
+    pub(crate) here: Vec<String>,
+    /// Those that do not: their part stays until they are back.
+    pub(crate) away: Vec<String>,
+}
+
+impl Controller {
+    /// Lists the networks in force.
+    pub(crate) async fn definitions(&self) -> Answer<Vec<Definition>> {
+        self.node(|node, _| node.db().definitions().cloned().collect()).await
+    }
+
+    /// Finds a network by its id.
+    pub(crate) async fn definition_of(&self, network: NetworkId) -> Answer<Option<Definition>> {
+        self.node(move |node, _| node.db().definition(network).cloned()).await
+    }
+
+    /// Finds a network by its name.
+    pub(crate) async fn definition_named(&self, name: &str) -> Answer<Option<Definition>> {
+        let name = name.to_owned();
+        self.node(move |node, _| node.db().definition_by_name(&name).cloned()).await
+    }
+
+    /// Finds the network that has exactly this subnet. Two have it where two halves of the cluster
+    /// met: then the one that this host's engine has goes first.
+    pub(crate) async fn definition_with(&self, pool: IpNetwork) -> Answer<Option<Definition>> {
+        self.node(move |node, _| {
+            let has = |d: &&Definition| d.subnets.iter().any(|subnet| subnet.pool == pool);
+            let is_held =
+                |d: &&Definition| node.endpoints().holds().any(|hold| hold.network == d.id);
+            node.db().definitions().filter(has).max_by_key(is_held).cloned()
+        })
+        .await
+    }
+
+    /// Finds a network, and waits for it where it was defined elsewhere a moment ago.
+    pub(crate) async fn awaited(
+        &self,
+        patience: Duration,
+        find: impl Fn(&Definition) -> bool + Send + Sync + Clone + 'static,
+    ) -> Answer<Option<Definition>> {
+        let look = || {
+            let find = find.clone();
+            self.node(move |node, _| node.db().definitions().find(|d| find(d)).cloned())
+        };
+        self.once_defined(patience, look).await
+    }
+
+    /// Makes a network, or joins the one of that name that agrees.
+    pub(crate) async fn get_or_create(&self, request: NetworkCreate) -> Answer<Definition> {
+        let made = self.define_network(request).await?;
+        self.definition(&NetworkRef::new(made.id.to_string())).await
+    }
+
+    /// Tells which members take part in a network, this one included.
+    pub(crate) async fn attached_members(&self, network: NetworkId) -> Answer<Vec<NodeId>> {
+        self.node(move |node, _| node.db().attached(network).into_iter().collect()).await
+    }
+
+    /// Tells by name which members take part in a network, this one included.
+    pub(crate) async fn taking_part(&self, network: NetworkId) -> Answer<TakingPart> {
+        self.node(move |node, _| {
+            let mut part = TakingPart::default();
+            for id in node.db().attached(network) {
+                let member = node.db().member(id);
+                let name = member.map_or_else(|| id.short(), |member| member.name.clone());
+                match member.map(|member| member.state) {
+                    Some(state) if state.is_live() => part.here.push(name),
+                    Some(_) | None => part.away.push(name),
+                }
+            }
+            part
+        })
+        .await
+    }
+
+    /// Deletes a network that nothing uses; `false` when it is in use, here or elsewhere.
+    pub(crate) async fn retire_network(&self, network: NetworkId) -> Answer<bool> {
+        if self.endpoints(move |all| all.in_use(network)).await? {
+            return Ok(false);
+        }
+        match self.undefine_network(&NetworkRef::new(network.to_string())).await {
+            Ok(()) => Ok(true),
+            Err(error) if error.kind == ErrorKind::NotFound => Ok(true),
+            Err(error) if error.kind == ErrorKind::Forbidden => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Takes a block of the default pools that overlaps none of `avoid` and nothing that members
+    /// have on their own links.
+    pub(crate) async fn reserve_pool(
+        &self,
+        want: BlockWant,
+        avoid: Vec<IpNetwork>,
+    ) -> Answer<IpNetwork> {
+        let reserve = move |node: &mut Node, call, now| node.reserve_pool(want, avoid, call, now);
+        let Reply::Block(Block::Pool(pool)) = self.ask(reserve).await? else {
+            return Err(ControlError::internal("a pool was asked for, and none was answered"));
+        };
+        Ok(pool)
+    }
+
+    /// Gives a block back that no network came to use.
+    pub(crate) async fn return_pool(&self, pool: IpNetwork) -> Answer<()> {
+        self.node(move |node, now| {
+            node.with_ipam(now, |ipam| ipam.return_block(Block::Pool(pool), Fate::Unused, now));
+        })
+        .await
+    }
+
+    /// Allocates an address that no endpoint has.
+    pub(crate) async fn allocate_held(
+        &self,
+        network: NetworkId,
+        pool: IpNetwork,
+        want: Want,
+        within: Option<IpNetwork>,
+        purpose: Purpose,
+    ) -> Answer<IpNetwork> {
+        let request = Request { space: Space::Subnet { network, pool }, want, within, purpose };
+        let allocated =
+            ipam_driver::allocate(&self.core, request).await.map_err(|_| no_cluster())?;
+        match (allocated, want) {
+            (Ok(address), _) => Ok(address),
+            (Err(error), Want::Exact(address) | Want::Replay(address)) => {
+                Err(self.address_refused(network, address, error).await)
+            }
+            (Err(error), Want::First | Want::Serial) => Err(ipam_error(error)),
+        }
+    }
+
+    /// Lists the addresses of a pool that are held for a purpose.
+    pub(crate) async fn held_for(
+        &self,
+        network: NetworkId,
+        pool: IpNetwork,
+        purpose: &Purpose,
+    ) -> Answer<Vec<std::net::IpAddr>> {
+        let held = self.allocations(network, pool).await?;
+        Ok(held.into_iter().filter(|(_, one)| one == purpose).map(|(address, _)| address).collect())
+    }
+
+    /// Lists the addresses of a pool that are set aside, each under its own text.
+    pub(crate) async fn set_aside(
+        &self,
+        network: NetworkId,
+        pool: IpNetwork,
+    ) -> Answer<Vec<std::net::IpAddr>> {
+        let held = self.allocations(network, pool).await?;
+        let under_own_text = held.into_iter().filter_map(|(address, purpose)| match purpose {
+            Purpose::Auxiliary(text) => (text == address.to_string()).then_some(address),
+            Purpose::Endpoint(_) | Purpose::Gateway | Purpose::Swarm => None,
+        });
+        Ok(under_own_text.collect())
+    }
+
+    async fn allocations(
+        &self,
+        network: NetworkId,
+        pool: IpNetwork,
+    ) -> Answer<Vec<(std::net::IpAddr, Purpose)>> {
+        let space = Space::Subnet { network, pool };
+        self.node(move |node, _| node.ipam().allocations(space)).await
+    }
+
+    /// Releases an address that no endpoint has, if it is held for this purpose.
+    pub(crate) async fn release_held(
+        &self,
+        network: NetworkId,
+        pool: IpNetwork,
+        address: std::net::IpAddr,
+        purpose: Purpose,
+    ) -> Answer<()> {
+        let space = Space::Subnet { network, pool };
+        self.node(move |node, now| {
+            node.with_ipam(now, |ipam| ipam.release(space, address, &purpose, now));
+        })
+        .await
+    }
+}

@@ -1,0 +1,195 @@
+//! Members that are forgotten: which ones are meant, and in which words it fails.
+
+use std::collections::BTreeSet;
+
+use weft_api::NodeId;
+use weft_api::control::{ControlError, ForgetRequest, MemberResource, MemberState};
+use weft_networkdb::{ClaimError, Outcome};
+use weft_node::Node;
+
+use super::Controller;
+use super::cluster::{Names, listed};
+use super::keys::reach;
+use crate::control::{Answer, ErrorKind, resolve};
+
+const FORCE: &str = "or `weft forget --force`, when it is certain that all who are named are \
+     stopped for good; addresses that an absent member has of them may then be given out twice";
+
+impl Controller {
+    /// Forgets members and lists them; those who left or were forgotten before are no error.
+    pub(super) async fn forget_members(
+        &self,
+        request: ForgetRequest,
+    ) -> Answer<Vec<MemberResource>> {
+        let members = self.list_members().await?;
+        let victims = named(&request.nodes, &members)?;
+        if !self.node(|node, _| node.ipam().knows_owners()).await? {
+            return Err(ControlError::unavailable("this node has not heard yet who owns what")
+                .with_hint("try again when `weft status` shows `ready`, or on another member"));
+        }
+        let reach = reach(request.force);
+        let named: Vec<NodeId> = victims.iter().copied().collect();
+        let forget = move |node: &mut Node, now| node.forget(named, reach, now);
+        match self.claim(forget).await? {
+            Outcome::Forgotten(nodes) => {
+                let named = members.iter().filter(|member| nodes.contains(&member.id));
+                let names: Vec<&str> = named.map(|member| member.name.as_str()).collect();
+                tracing::warn!(members = names.join(", "), "members forgotten");
+            }
+            Outcome::Refused(ClaimError::AlreadyGone { .. }) => {}
+            Outcome::Refused(error) => return Err(refused(&error, &self.node_names().await)),
+            Outcome::Defined(_)
+            | Outcome::Joined(_)
+            | Outcome::Deleted(_)
+            | Outcome::Rotated(_) => {
+                return Err(ControlError::internal("the claim of a forget ended as another one"));
+            }
+        }
+        let members = self.list_members().await?;
+        Ok(members.into_iter().filter(|member| victims.contains(&member.id)).collect())
+    }
+}
+
+/// Finds the nodes to forget. Among nodes with one name, the name selects the only failed one.
+fn named(wanted: &[String], members: &[MemberResource]) -> Answer<BTreeSet<NodeId>> {
+    if wanted.is_empty() {
+        return Err(ControlError::invalid("no member is named").with_hint("name at least one"));
+    }
+    let find = |text: &String| match only_named(text, members, |state| state == MemberState::Failed)
+    {
+        Some(failed) => Ok(failed.id),
+        None => find_member(text, members),
+    };
+    wanted.iter().map(find).collect()
+}
+
+/// Returns the node with this name and a matching state, if there is exactly one.
+pub(super) fn only_named<'a>(
+    name: &str,
+    members: &'a [MemberResource],
+    matches: fn(MemberState) -> bool,
+) -> Option<&'a MemberResource> {
+    let mut found = members.iter().filter(|member| member.name == name && matches(member.state));
+    found.next().filter(|_| found.next().is_none())
+}
+
+/// Finds a peer. One that is gone is selected only by its id, or if no other has the name.
+pub(super) fn find_member(text: &str, members: &[MemberResource]) -> Answer<NodeId> {
+    let gone = |member: &&MemberResource| {
+        matches!(member.state, MemberState::Left | MemberState::Forgotten)
+    };
+    let describe = |member: &&MemberResource| (member.id.to_string(), member.name.clone());
+    let present = members.iter().filter(|member| !gone(member));
+    let found = match resolve("member", text, present, describe) {
+        Err(error) if error.kind == ErrorKind::NotFound => {
+            resolve("member", text, members, describe)
+        }
+        found => found,
+    };
+    let member = found.map_err(|error| {
+        error.with_hint("`weft members` lists the members this node knows, with their ids")
+    })?;
+    if member.this {
+        return Err(ControlError::invalid(format!("`{text}` is the node that is asked"))
+            .with_hint("`weft leave` takes this node out of the cluster"));
+    }
+    Ok(member.id)
+}
+
+fn refused(error: &ClaimError, names: &Names) -> ControlError {
+    match error {
+        ClaimError::Answers { nodes } => {
+            ControlError::conflict(format!("member {} still answers", listed(nodes, names)))
+                .with_hint(
+                    "run `weft leave` there, or stop it; it is taken for failed some seconds later",
+                )
+        }
+        ClaimError::Unanswered { members } => ControlError::new(
+            ErrorKind::Unavailable,
+            format!(
+                "nothing is forgotten: no answer from {}, who must agree too",
+                listed(members, names)
+            ),
+        )
+        .with_hint(format!("start it and try again; name it too, if it is gone; {FORCE}")),
+        ClaimError::Half { named, members } => ControlError::forbidden(format!(
+            "{named} of {members} members are named; the others could forget this half likewise"
+        ))
+        .with_hint(format!("start some of them and try again, {FORCE}")),
+        ClaimError::Contended { node, .. } => ControlError::conflict(format!(
+            "{} is about to forget one of these members too",
+            listed(&[*node], names)
+        ))
+        .with_hint("try again in a few seconds"),
+        ClaimError::NoSuchMember(_) => ControlError::not_found(error.to_string())
+            .with_hint("`weft members` lists the members this node knows"),
+        ClaimError::Named { .. } => ControlError::invalid(error.to_string()),
+        ClaimError::NameTaken { .. }
+        | ClaimError::PoolOverlap { .. }
+        | ClaimError::VniTaken { .. }
+        | ClaimError::NoSuchNetwork(_)
+        | ClaimError::InUse { .. }
+        | ClaimError::IdUsed(_)
+        | ClaimError::Invalid { .. }
+        | ClaimError::AlreadyGone { .. }
+        | ClaimError::Rotated
+        | ClaimError::Rotating
+        | ClaimError::Full
+        | ClaimError::Leaving => {
+            ControlError::conflict(error.to_string()).with_hint("try again in a few seconds")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(n: u8, name: &str, state: MemberState) -> MemberResource {
+        MemberResource {
+            id: NodeId::from_bytes([n; 16]),
+            name: name.to_owned(),
+            address: ([192, 0, 2, n], 7950).into(),
+            state,
+            boot: 1,
+            this: n == 1,
+            encrypted: None,
+        }
+    }
+
+    fn members() -> Vec<MemberResource> {
+        vec![
+            member(1, "a", MemberState::Alive),
+            member(2, "b", MemberState::Forgotten),
+            member(3, "b", MemberState::Failed),
+            member(4, "c", MemberState::Left),
+        ]
+    }
+
+    #[test]
+    fn a_name_means_the_member_that_is_not_gone_and_an_id_any() {
+        let ids = |wanted: &[&str]| {
+            let wanted: Vec<String> = wanted.iter().map(|text| (*text).to_owned()).collect();
+            let found = named(&wanted, &members()).map_err(|error| error.kind)?;
+            Ok(found.into_iter().map(|id| id.as_bytes()[0]).collect::<Vec<_>>())
+        };
+        assert_eq!(ids(&["b"]), Ok(vec![3]));
+        assert_eq!(ids(&["0202", "c"]), Ok(vec![2, 4]));
+        assert_eq!(ids(&["0303", "b"]), Ok(vec![3]));
+        assert_eq!(ids(&["x"]), Err(ErrorKind::NotFound));
+        assert_eq!(ids(&["a"]), Err(ErrorKind::InvalidParameter));
+        assert_eq!(ids(&[]), Err(ErrorKind::InvalidParameter));
+    }
+
+    #[test]
+    fn who_is_waited_for_is_named_and_force_is_hinted() {
+        let away = vec![NodeId::from_bytes([3; 16])];
+        let names = members().into_iter().map(|member| (member.id, member.name)).collect();
+        let error = refused(&ClaimError::Unanswered { members: away }, &names);
+        assert!(error.error.contains("no answer from `b`"), "{error:?}");
+        let hint = |error: ControlError| error.hint.unwrap();
+        assert!(hint(error).contains("--force"));
+        let half = ClaimError::Half { named: 1, members: 2 };
+        assert!(hint(refused(&half, &names)).contains("--force"));
+    }
+}

@@ -1,0 +1,80 @@
+//! Containers by name: what the tables of the networks tell of all hosts.
+
+use std::collections::BTreeMap;
+
+use weft_api::control::{ContainerQuery, ContainerResource};
+use weft_api::{Definition, EndpointId};
+use weft_names::InNetwork;
+use weft_node::{HOSTNAMES_TABLE, Hostnames, Node};
+use weft_overlay::{PEER_TABLE, PeerRecord};
+
+use super::Controller;
+use crate::control::{Answer, NetworkRef};
+
+impl Controller {
+    /// Lists the containers of one network, or of all that this node takes part in.
+    pub(super) async fn list_containers(
+        &self,
+        query: ContainerQuery,
+    ) -> Answer<Vec<ContainerResource>> {
+        let only = match query.network {
+            Some(network) => Some(self.attached_definition(&NetworkRef::new(network)).await?.id),
+            None => None,
+        };
+        self.node(move |node, _| {
+            let attached = node.db().own_attachments().into_iter();
+            let networks = attached.filter(|id| only.is_none_or(|only| only == *id));
+            let definitions = networks.filter_map(|id| node.db().definition(id));
+            let mut found: Vec<_> = definitions.flat_map(|of| containers(node, of)).collect();
+            if let Some(name) = query.name {
+                let name = name.strip_suffix('.').unwrap_or(&name).to_ascii_lowercase();
+                found.retain(|one| is_called(one, &name));
+            }
+            found.sort_by(|one, other| {
+                (&one.network, &one.name, &one.host).cmp(&(
+                    &other.network,
+                    &other.name,
+                    &other.host,
+                ))
+            });
+            found
+        })
+        .await
+    }
+}
+
+pub(super) fn is_called(one: &ContainerResource, name: &str) -> bool {
+    let place = InNetwork { network: one.network_id, name: one.network.clone() };
+    place.meant(name).any(|meant| one.names.iter().any(|its| its.eq_ignore_ascii_case(meant)))
+}
+
+/// The containers of a network, those of hosts whose agent is away as well: they run on. Members of
+/// an earlier release tell addresses and no names.
+pub(super) fn containers(node: &Node, network: &Definition) -> Vec<ContainerResource> {
+    let entries = |table| node.db().walk_counting(network.id, table).into_iter();
+    let nameless = entries(PEER_TABLE).filter_map(|entry| {
+        let peer = PeerRecord::decode(&entry.value).ok()?;
+        let addresses = peer.v4.into_iter().chain(peer.v6).map(|address| address.ip()).collect();
+        let hostnames =
+            Hostnames { names: Vec::new(), addresses, since_s: None, serves: Vec::new() };
+        Some((entry.key.parse::<EndpointId>().ok()?, (entry.owner, hostnames)))
+    });
+    let named = entries(HOSTNAMES_TABLE).filter_map(|entry| {
+        let hostnames = Hostnames::decode(&entry.value)?;
+        Some((entry.key.parse::<EndpointId>().ok()?, (entry.owner, hostnames)))
+    });
+    let all: BTreeMap<_, _> = nameless.chain(named).collect();
+    let all = all.into_iter().map(|(endpoint, (owner, hostnames))| ContainerResource {
+        name: hostnames.names.first().cloned().unwrap_or_else(|| endpoint.short()),
+        names: hostnames.names,
+        network: network.name.clone(),
+        network_id: network.id,
+        endpoint,
+        host: node.member_name(owner),
+        node: owner,
+        addresses: hostnames.addresses,
+        since_s: hostnames.since_s,
+        serves: hostnames.serves,
+    });
+    all.collect()
+}

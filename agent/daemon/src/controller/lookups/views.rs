@@ -1,0 +1,125 @@
+//! Builds each sandbox's DNS view from its endpoints and the engine's report.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use weft_api::Stamp;
+use weft_names::{Behind, Inspection, Sandbox, View, ViewNetwork};
+use weft_node::Node;
+use weft_node::endpoints::{Endpoint, PlacedBy};
+
+use super::Serves;
+use crate::engine_api::{Containers, Place};
+
+/// Where `ip netns` has its namespaces.
+const NAMED_NAMESPACES: &str = "/run/netns";
+
+/// One endpoint in its sandbox.
+pub(super) struct Joined {
+    path: String,
+    id: String,
+    behind: Behind,
+    network: ViewNetwork,
+    is_internal: bool,
+    stamp: Stamp,
+    engine_endpoint: Option<String>,
+    netns: Option<String>,
+}
+
+impl Joined {
+    pub(super) fn of(node: &Node, endpoint: &Endpoint, serves: Serves) -> Option<Self> {
+        let sandbox = endpoint.sandbox.as_ref()?;
+        let (behind, id) = match sandbox.placed_by {
+            PlacedBy::Engine if serves == Serves::AllButEngines => (Behind::Swarm, String::new()),
+            PlacedBy::Engine => (Behind::Engine, String::new()),
+            PlacedBy::Driver => (Behind::Host, sandbox.id.clone()),
+        };
+        // A runtime gives its containers a file of their own.
+        let netns = Path::new(&sandbox.key).strip_prefix(NAMED_NAMESPACES).ok();
+        let netns = netns.filter(|_| endpoint.container.is_none()).and_then(Path::to_str);
+        let mut network = ViewNetwork::weft(endpoint.network, endpoint.network_name.clone());
+        let definition = node.db().definition(endpoint.network);
+        if let Some(definition) = definition {
+            network.is_encrypted = definition.is_encrypted();
+            network.subnets = definition.subnets.iter().map(|subnet| subnet.pool).collect();
+        }
+        // The engine's networks keep rank 0, before any that were attached by hand.
+        if behind == Behind::Host {
+            network.rank = sandbox.since_s.unwrap_or(1);
+        }
+        Some(Self {
+            path: sandbox.key.clone(),
+            id,
+            behind,
+            network,
+            is_internal: definition.is_none_or(|definition| definition.internal),
+            stamp: endpoint.stamp,
+            engine_endpoint: endpoint.engine.as_ref().map(|engine| engine.engine_endpoint.clone()),
+            netns: netns.map(ToOwned::to_owned),
+        })
+    }
+
+    /// Attachment order. For an engine, the best guess at its order before the inspection.
+    fn order(&self) -> impl Ord + use<> {
+        let by_engine = self.behind != Behind::Host;
+        let guess = by_engine.then(|| (self.is_internal, self.network.names.clone()));
+        (self.network.rank, guess, self.stamp)
+    }
+}
+
+/// Groups endpoints into sandboxes, by the path of the namespace.
+pub(super) fn build(
+    mut joined: Vec<Joined>,
+    containers: &Containers,
+) -> BTreeMap<String, (Sandbox, View)> {
+    joined.sort_by_cached_key(|one| (one.path.clone(), one.order()));
+    let sandboxes = joined.chunk_by(|one, other| one.path == other.path).map(|endpoints| {
+        let (first, view) = (&endpoints[0], view(endpoints, containers));
+        let of_engine = view.networks.iter().filter(|network| network.id.is_none());
+        let sandbox = Sandbox {
+            path: first.path.clone(),
+            id: first.id.clone(),
+            engine_told: view.inspection == Inspection::Done,
+            behind: first.behind,
+            networks: view.networks.iter().flat_map(ViewNetwork::by_name).collect(),
+            others: of_engine.map(|network| network.engine_set.clone()).collect(),
+            netns: first.netns.clone(),
+        };
+        (first.path.clone(), (sandbox, view))
+    });
+    sandboxes.collect()
+}
+
+fn view(endpoints: &[Joined], containers: &Containers) -> View {
+    let mut view = View::new(endpoints.iter().map(|one| one.network.clone()).collect());
+    let (by_engine, by_hand): (Vec<&Joined>, Vec<&Joined>) =
+        endpoints.iter().partition(|one| one.behind == Behind::Engine);
+    let reports = by_engine.iter().map(|one| containers.report(one.engine_endpoint.as_ref()?));
+    let Some(reports) = reports.collect::<Option<Vec<&[Place]>>>() else {
+        let is_unreadable = containers.is_unreadable;
+        view.inspection = if is_unreadable { Inspection::Unavailable } else { Inspection::Pending };
+        return view;
+    };
+    let ours = |place: &Place| {
+        by_engine.iter().find(|one| one.engine_endpoint.as_ref() == Some(&place.endpoint))
+    };
+    let mut places: Vec<&Place> = reports.first().copied().unwrap_or_default().iter().collect();
+    // The engine sends queries to `--dns` servers from inside the container.
+    let is_closed =
+        |place: &&Place| !place.has_dns && ours(place).is_some_and(|one| one.is_internal);
+    view.is_internal = places.iter().all(is_closed) && by_hand.iter().all(|one| one.is_internal);
+    places.retain(|place| place.has_names());
+    places.sort_by_key(|place| place.search_order(ours(place).is_some()));
+    let networks = places.into_iter().map(|place| {
+        let mut network = match ours(place) {
+            Some(joined) => joined.network.clone(),
+            None => ViewNetwork::engine(place.network.clone()),
+        };
+        network.names.push(place.network_name.clone());
+        network.names.dedup();
+        network.links.clone_from(&place.links);
+        network
+    });
+    view.networks = networks.chain(by_hand.iter().map(|one| one.network.clone())).collect();
+    view
+}

@@ -1,0 +1,306 @@
+//! Reads what the metrics say. Most of it is what `weft status`, `weft ipam ls` and `weft members`
+//! say, from the same place.
+
+use std::collections::BTreeMap;
+
+use weft_api::control::{ClusterState, EncryptedTunnel, EndpointState, IpamPool, StatusResource};
+use weft_api::{Definition, NetworkId, NodeId, Vni};
+use weft_networkdb::{Probing, Times};
+use weft_node::Node;
+use weft_overlay::netlink::traffic::{Traffic, Tunnelled};
+
+use super::Controller;
+use crate::control::Answer;
+use crate::metrics::families as f;
+use crate::metrics::{Calls, Page};
+
+const STATES: [(ClusterState, &str); 5] = [
+    (ClusterState::None, "none"),
+    (ClusterState::Joining, "joining"),
+    (ClusterState::Syncing, "syncing"),
+    (ClusterState::Ready, "ready"),
+    (ClusterState::Leaving, "leaving"),
+];
+const ENDPOINT_STATES: [(EndpointState, &str); 3] = [
+    (EndpointState::Created, "created"),
+    (EndpointState::Joined, "joined"),
+    (EndpointState::Stale, "stale"),
+];
+
+/// What only the node knows.
+struct Known {
+    /// Networks, as people call them.
+    networks: BTreeMap<NetworkId, String>,
+    segments: Vec<(NetworkId, Vec<Vni>)>,
+    peers: BTreeMap<NodeId, String>,
+    endpoints: BTreeMap<(NetworkId, EndpointState), u64>,
+    probing: Probing,
+    write_spread: Times,
+}
+
+impl Known {
+    fn read(node: &Node) -> Self {
+        let db = node.db();
+        let networks = db.definitions().map(|network| (network.id, network.name.clone()));
+        let segments = db.definitions().filter(|network| Definition::is_built_in(&network.driver));
+        let vnis = |network: &Definition| network.subnets.iter().map(|subnet| subnet.vni).collect();
+        let mut endpoints = BTreeMap::new();
+        for endpoint in node.endpoints().all() {
+            *endpoints.entry((endpoint.network, endpoint.state())).or_default() += 1;
+        }
+        Self {
+            networks: told_apart(networks.collect(), NetworkId::short),
+            segments: segments.map(|network| (network.id, vnis(network))).collect(),
+            peers: told_apart(
+                db.members().map(|member| (member.id, member.name.clone())).collect(),
+                NodeId::short,
+            ),
+            endpoints,
+            probing: db.probing().clone(),
+            write_spread: db.write_spread().clone(),
+        }
+    }
+}
+
+/// Where two have one name, each has the beginning of its id beside it.
+fn told_apart<I: Ord + Copy>(
+    mut names: BTreeMap<I, String>,
+    short: impl Fn(&I) -> String,
+) -> BTreeMap<I, String> {
+    let mut count: BTreeMap<String, usize> = BTreeMap::new();
+    names.values().for_each(|name| *count.entry(name.clone()).or_default() += 1);
+    for (id, name) in &mut names {
+        if count[name] > 1 {
+            *name = format!("{name} ({})", short(id));
+        }
+    }
+    names
+}
+
+#[expect(clippy::cast_precision_loss, reason = "Prometheus has no other numbers")]
+const fn number(count: u64) -> f64 {
+    count as f64
+}
+
+impl Controller {
+    /// Who notes how long calls take.
+    pub(crate) const fn calls(&self) -> &Calls {
+        &self.calls
+    }
+
+    /// Reads all metrics.
+    pub(crate) async fn read_metrics(&self) -> Answer<Page> {
+        let mut page = Page::default();
+        let path = self.overlay.status().await.unwrap_or_default();
+        let status = self.describe_status_with(Some(&path)).await?;
+        let (alarms, known) = self
+            .core(|core, _| (core.alarms().values().sum(), core.node().map(Known::read)))
+            .await?;
+        let name = [status.name.clone(), status.version.clone()];
+        page.each(&f::NODE_INFO, ["name", "version"], [(name, 1.0)]);
+        page.one(&f::START_TIME, self.started_at.as_secs_f64());
+        let states = STATES.map(|(one, name)| ([name.to_owned()], f64::from(one == status.state)));
+        page.each(&f::NODE_STATE, ["state"], states);
+        page.one(&f::ALARMS, number(alarms));
+        tell_members(&mut page, &status);
+        tell_counters(&mut page, &status.counters);
+        page.one(&f::CONFLICTS, number(path.conflicts.len() as u64));
+        self.calls.tell(&mut page);
+        // In no cluster there is nothing more.
+        if let Some(known) = known {
+            tell_known(&mut page, &known);
+            let traffic = self.overlay.tunnel_traffic(known.segments.clone());
+            let (pools, traffic, peers, encrypted) = tokio::join!(
+                self.list_ipam(),
+                traffic,
+                self.traffic_by_member(),
+                self.encrypted_tunnels()
+            );
+            tell_pools(&mut page, &pools?, &known.networks);
+            let traffic = traffic.unwrap_or_else(|error| {
+                tracing::warn!(%error, "the tunnels' counters were not read");
+                BTreeMap::new()
+            });
+            tell_traffic(&mut page, &named(&known.networks, traffic));
+            tell_peers(&mut page, &named(&known.peers, peers.unwrap_or_default()));
+            tell_encrypted(&mut page, &named(&known.peers, encrypted));
+        }
+        Ok(page)
+    }
+}
+
+/// Puts names in the place of ids.
+fn named<I: Ord, T>(names: &BTreeMap<I, String>, of: BTreeMap<I, T>) -> Vec<(String, T)> {
+    of.into_iter().filter_map(|(id, value)| Some((names.get(&id)?.clone(), value))).collect()
+}
+
+fn tell_traffic(page: &mut Page, networks: &[(String, Tunnelled)]) {
+    let by_path = networks.iter().flat_map(|(name, tunnelled)| {
+        let both = [("device", Some(tunnelled.device)), ("shortcut", tunnelled.shortcut)];
+        both.into_iter().filter_map(move |(path, traffic)| Some((name, path, traffic?)))
+    });
+    let by_path: Vec<(&String, &str, Traffic)> = by_path.collect();
+    let mut tell = |family, read: fn(&Traffic) -> u64| {
+        let counts = by_path.iter().map(|(name, path, traffic)| {
+            ([(*name).clone(), (*path).to_owned()], number(read(traffic)))
+        });
+        page.each(family, ["network", "path"], counts);
+    };
+    tell(&f::TUNNEL_RECEIVED_BYTES, |traffic| traffic.received.bytes);
+    tell(&f::TUNNEL_SENT_BYTES, |traffic| traffic.sent.bytes);
+    tell(&f::TUNNEL_RECEIVED, |traffic| traffic.received.packets);
+    tell(&f::TUNNEL_SENT, |traffic| traffic.sent.packets);
+    let dropped = by_path.iter().flat_map(|(name, path, traffic)| {
+        [("received", traffic.received), ("sent", traffic.sent)].map(|(way, flow)| {
+            ([(*name).clone(), (*path).to_owned(), way.to_owned()], number(flow.dropped))
+        })
+    });
+    page.each(&f::TUNNEL_DROPPED, ["network", "path", "direction"], dropped);
+}
+
+fn tell_peers(page: &mut Page, peers: &[(String, Traffic)]) {
+    let mut tell = |family, read: fn(&Traffic) -> u64| {
+        let counts = peers.iter().map(|(name, traffic)| ([name.clone()], number(read(traffic))));
+        page.each(family, ["peer"], counts);
+    };
+    tell(&f::PEER_RECEIVED_BYTES, |traffic| traffic.received.bytes);
+    tell(&f::PEER_SENT_BYTES, |traffic| traffic.sent.bytes);
+    tell(&f::PEER_RECEIVED, |traffic| traffic.received.packets);
+    tell(&f::PEER_SENT, |traffic| traffic.sent.packets);
+    let dropped = peers.iter().flat_map(|(name, traffic)| {
+        [("received", traffic.received), ("sent", traffic.sent)]
+            .map(|(way, flow)| ([name.clone(), way.to_owned()], number(flow.dropped)))
+    });
+    page.each(&f::PEER_DROPPED, ["peer", "direction"], dropped);
+}
+
+fn tell_encrypted(page: &mut Page, peers: &[(String, EncryptedTunnel)]) {
+    let mut tell = |family, read: fn(&EncryptedTunnel) -> Option<u64>| {
+        let known = peers.iter().filter_map(|(name, peer)| Some((name, read(peer)?)));
+        page.each(family, ["peer"], known.map(|(name, count)| ([name.clone()], number(count))));
+    };
+    tell(&f::ENCRYPTED_RECEIVED_BYTES, |peer| Some(peer.received_bytes));
+    tell(&f::ENCRYPTED_SENT_BYTES, |peer| Some(peer.sent_bytes));
+    tell(&f::ENCRYPTED_HANDSHAKE, |peer| peer.last_handshake_s);
+}
+
+fn tell_members(page: &mut Page, status: &StatusResource) {
+    let members = [
+        ("alive", status.members.alive),
+        ("suspect", status.members.suspect),
+        ("failed", status.members.failed),
+    ];
+    let members = members.map(|(state, count)| ([state.to_owned()], number(count)));
+    page.each(&f::MEMBERS, ["state"], members);
+    page.one(&f::NETWORKS, number(status.networks));
+}
+
+fn tell_known(page: &mut Page, known: &Known) {
+    page.one(&f::PROBES, number(known.probing.sent));
+    page.one(&f::PROBES_FAILED, number(known.probing.missed));
+    page.times(&f::PROBE_ROUND_TRIP, &known.probing.round_trips);
+    page.times(&f::WRITE_SPREAD, &known.write_spread);
+    let endpoints = known.networks.iter().flat_map(|(id, name)| {
+        ENDPOINT_STATES.map(|(state, word)| {
+            let count = known.endpoints.get(&(*id, state)).copied().unwrap_or_default();
+            ([name.clone(), word.to_owned()], number(count))
+        })
+    });
+    page.each(&f::ENDPOINTS, ["network", "state"], endpoints);
+}
+
+fn tell_pools(page: &mut Page, pools: &[IpamPool], networks: &BTreeMap<NetworkId, String>) {
+    let network = |pool: &IpamPool| {
+        let name = pool.network.and_then(|id| networks.get(&id));
+        name.cloned().unwrap_or_default()
+    };
+    let addresses = pools.iter().flat_map(|pool| {
+        [("used", pool.used), ("resting", pool.resting), ("free", pool.free)].map(
+            |(state, count)| ([network(pool), pool.pool.clone(), state.to_owned()], number(count)),
+        )
+    });
+    page.each(&f::POOL_ADDRESSES, ["network", "pool", "state"], addresses);
+}
+
+/// Puts the counters of `weft status` where they belong.
+fn tell_counters(page: &mut Page, counters: &BTreeMap<String, u64>) {
+    let mut rest = counters.clone();
+    let mut take = |name: &str| number(rest.remove(name).unwrap_or_default());
+    let carriers = ["datagram", "stream"].map(|carrier| [carrier.to_owned()]);
+    let mut by_carrier = |family, [datagrams, frames]: [&str; 2]| {
+        let counts = [take(datagrams), take(frames)];
+        page.each(family, ["carrier"], carriers.clone().into_iter().zip(counts));
+    };
+    by_carrier(&f::GOSSIP_RECEIVED, ["gossip_datagrams_in", "gossip_frames_in"]);
+    by_carrier(&f::GOSSIP_SENT, ["gossip_datagrams_out", "gossip_frames_out"]);
+    by_carrier(&f::GOSSIP_SENT_BYTES, ["gossip_datagram_bytes_out", "gossip_frame_bytes_out"]);
+    page.one(&f::RECORDS_RECEIVED, take("sync_records_in"));
+    page.one(&f::KERNEL_FAILURES, take("kernel_operations_failed"));
+    let ways = ["within_host", "to_hosts", "from_hosts"];
+    let packets = ways.map(|way| ([way.to_owned()], take(&format!("shortcut_{way}"))));
+    page.each(&f::SHORTCUT_PACKETS, ["way"], packets);
+    let mut repairs = BTreeMap::from([("missing", 0), ("wrong", 0), ("stray", 0)]);
+    rest.retain(|name, count| {
+        let fault = name.strip_prefix("repaired_").and_then(|name| name.rsplit('_').next());
+        let sum = fault.and_then(|fault| repairs.get_mut(fault));
+        sum.map(|sum| *sum += *count).is_none()
+    });
+    let repairs = repairs.into_iter().map(|(fault, count)| ([fault.to_owned()], number(count)));
+    page.each(&f::REPAIRS, ["fault"], repairs);
+    let rest = rest.into_iter().map(|(name, count)| ([name], number(count)));
+    page.each(&f::INCIDENTS, ["counter"], rest);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_of_one_name_are_told_apart() {
+        let names = [(1, "blue"), (2, "red"), (3, "blue")];
+        let names = names.map(|(id, name)| (id, name.to_owned())).into();
+        let told = told_apart(names, |id| format!("0{id}"));
+        assert_eq!(told.into_values().collect::<Vec<_>>(), ["blue (01)", "red", "blue (03)"]);
+    }
+
+    #[test]
+    fn encrypted_tunnels_are_told_by_peer_and_keys_once_there_are_some() {
+        let peer = |last_handshake_s| EncryptedTunnel {
+            endpoint: None,
+            last_handshake_s,
+            received_bytes: 5,
+            sent_bytes: 7,
+        };
+        let mut page = Page::default();
+        let peers = [("a".to_owned(), peer(Some(9))), ("b".to_owned(), peer(None))];
+        tell_encrypted(&mut page, &peers);
+        let text = page.text().unwrap();
+        let values: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
+        let expected = [
+            r#"weft_encrypted_tunnel_received_bytes_total{peer="a"} 5"#,
+            r#"weft_encrypted_tunnel_received_bytes_total{peer="b"} 5"#,
+            r#"weft_encrypted_tunnel_sent_bytes_total{peer="a"} 7"#,
+            r#"weft_encrypted_tunnel_sent_bytes_total{peer="b"} 7"#,
+            r#"weft_encrypted_tunnel_handshake_timestamp_seconds{peer="a"} 9"#,
+        ];
+        assert_eq!(values, expected);
+    }
+
+    #[test]
+    fn each_counter_is_told_once() {
+        let names = ["repaired_fdb_missing", "repaired_port_missing", "gossip_frames_in", "news"];
+        let counters = names.map(|name| (name.to_owned(), 3)).into();
+        let mut page = Page::default();
+        tell_counters(&mut page, &counters);
+        let text = page.text().unwrap();
+        for line in [
+            r#"weft_repairs_total{fault="missing"} 6"#,
+            r#"weft_repairs_total{fault="wrong"} 0"#,
+            r#"weft_gossip_received_messages_total{carrier="stream"} 3"#,
+            r#"weft_incidents_total{counter="news"} 3"#,
+        ] {
+            assert!(text.lines().any(|l| l == line), "{line} is not in {text}");
+        }
+        assert_eq!(text.matches("weft_incidents_total{").count(), 1);
+    }
+}

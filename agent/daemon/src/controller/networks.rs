@@ -1,0 +1,340 @@
+//! Networks: made and deleted by claims, listed from the facts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weft_agent_client::network_options;
+use weft_agent_diagnostics::doctor::overlap;
+use weft_api::control::{
+    AttachedNode, ControlError, ListFilter, NetworkCreate, NetworkDetail, NetworkPeer,
+    NetworkResource, SubnetRequest,
+};
+use weft_api::driver::Scope;
+use weft_api::{Definition, NetworkId, Vni};
+use weft_networkdb::Outcome;
+use weft_node::Node;
+use weft_node::endpoints::{Endpoint, Reply};
+use weft_overlay::{PEER_TABLE, PeerRecord};
+
+use super::{Controller, foreign, random};
+use crate::control::{Answer, Detail, ErrorKind, NetworkRef};
+use crate::overlay_driver::options::VXLAN_IDS;
+use crate::registry::IpamDriver;
+
+/// Longest name of a network, in bytes.
+const NAME_BYTES_MAX: usize = 128;
+
+/// How often a definition is tried that another node's may be ahead of.
+const DEFINITIONS_RACED_MAX: usize = 1;
+
+impl Controller {
+    pub(super) async fn list_networks(&self, filter: ListFilter) -> Answer<Vec<NetworkResource>> {
+        let listed = self.node(move |node, _| {
+            let definitions = node.db().definitions();
+            let matching = definitions
+                .filter(|definition| filter.matches(&definition.id.to_string(), &definition.name));
+            matching.map(|definition| resource(node, definition)).collect::<Vec<_>>()
+        });
+        let mut networks = listed.await?;
+        networks.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(networks)
+    }
+
+    pub(super) async fn inspect_network(
+        &self,
+        network: &NetworkRef,
+        detail: Detail,
+    ) -> Answer<NetworkResource> {
+        let definition = self.definition(network).await?;
+        let is_encrypted = definition.is_encrypted();
+        let mut network = self
+            .node(move |node, _| {
+                let is_verbose = detail == Detail::Verbose;
+                let detail = is_verbose.then(|| network_detail(node, definition.id));
+                NetworkResource { detail, ..resource(node, &definition) }
+            })
+            .await?;
+        if let Some(detail) = network.detail.as_mut().filter(|_| is_encrypted) {
+            let mut tunnels = self.encrypted_tunnels().await;
+            detail.nodes.iter_mut().for_each(|node| node.encrypted = tunnels.remove(&node.id));
+        }
+        Ok(network)
+    }
+
+    /// Makes a network that is clear of what members have on their own links, or joins the one of
+    /// that name that agrees.
+    pub(super) async fn define_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
+        // A node that has just joined may not have told them yet.
+        self.publish_host_routes().await;
+        self.check_clearance(&request).await?;
+        self.define_overlapping_network(request).await
+    }
+
+    /// Makes a network wherever it is asked for.
+    pub(super) async fn define_overlapping_network(
+        &self,
+        request: NetworkCreate,
+    ) -> Answer<NetworkResource> {
+        let request = self.settle_encryption(request).await?;
+        validate(&request)?;
+        self.check_mtu(&request)?;
+        self.check_releases(&request).await?;
+        let driver = self.registry.network(&request.driver).await;
+        let scope = driver.map_err(|error| foreign::no_driver(&error, self))?.capability.data_scope;
+        let ipam = self.ipam_driver(&request.ipam).await;
+        let ipam = ipam.map_err(|error| foreign::no_driver(&error, self))?;
+        for _ in 0..DEFINITIONS_RACED_MAX {
+            let defined = self.define_with_pools(request.clone(), &ipam, scope).await;
+            match defined {
+                // Another node made it meanwhile, with pools of its own: those count.
+                Err(error) if error.kind == ErrorKind::Conflict && !ipam.driver.is_built_in() => {}
+                settled => return settled,
+            }
+        }
+        self.define_with_pools(request, &ipam, scope).await
+    }
+
+    async fn define_with_pools(
+        &self,
+        request: NetworkCreate,
+        ipam: &IpamDriver,
+        scope: Scope,
+    ) -> Answer<NetworkResource> {
+        let id = NetworkId::from_bytes(random()?);
+        let _turn = self.pools_turn(id).await;
+        let defined = match self.ask_for_pools(id, request, ipam, scope).await {
+            Ok(request) => self.claim_definition(id, request).await,
+            Err(error) => Err(error),
+        };
+        self.settle_pools_in_turn(id).await;
+        defined
+    }
+
+    async fn claim_definition(
+        &self,
+        id: NetworkId,
+        request: NetworkCreate,
+    ) -> Answer<NetworkResource> {
+        let vnis = explicit_vnis(&request.options)?;
+        let define = move |node: &mut Node, call, now| {
+            node.define_network(id, request, vnis, call, now);
+        };
+        let Reply::Network(definition) = self.ask(define).await? else {
+            return Err(ControlError::internal("a network was asked for, and none was answered"));
+        };
+        if definition.id == id {
+            tracing::info!(network = %id, name = definition.name, "network created");
+            self.note_network(&definition.name, "was created");
+        }
+        self.node(move |node, _| resource(node, &definition)).await
+    }
+
+    fn check_mtu(&self, request: &NetworkCreate) -> Answer<()> {
+        let maximum = self.largest_mtu(&request.driver);
+        let is_encrypted = request.driver == Definition::ENCRYPTED_OVERLAY;
+        let around = if is_encrypted { "VXLAN and WireGuard" } else { "VXLAN" };
+        match request.mtu {
+            Some(mtu) if mtu > maximum => Err(ControlError::invalid(format!(
+                "MTU `{mtu}` is more than this host's uplink carries inside {around}"
+            ))
+            .with_hint(format!("use at most {maximum}, or leave --mtu out"))),
+            Some(mtu) if mtu < 68 => {
+                Err(ControlError::invalid(format!("MTU `{mtu}` is too small for IPv4"))
+                    .with_hint("use at least 68, or 1280 with IPv6"))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// What endpoints of a network with this driver can send: the uplink's MTU less what tunnels
+    /// put around.
+    pub(super) fn largest_mtu(&self, driver: &str) -> u32 {
+        let is_encrypted = driver == Definition::ENCRYPTED_OVERLAY;
+        let around = weft_overlay::mtu::overhead(self.settings.advertise.ip(), is_encrypted);
+        self.uplink_mtu().saturating_sub(around)
+    }
+
+    pub(super) async fn undefine_network(&self, network: &NetworkRef) -> Answer<()> {
+        let definition = self.definition(network).await?;
+        let id = definition.id;
+        self.ask(move |node, call, now| node.abandon_network(id, call, now)).await?;
+        let _pools = self.pools_turn(definition.id).await;
+        self.foreign_pools_end(&definition).await?;
+        let outcome = self.claim_deletion(&definition).await;
+        self.settle_pools_in_turn(definition.id).await;
+        outcome
+    }
+
+    async fn claim_deletion(&self, definition: &Definition) -> Answer<()> {
+        let network = definition.id;
+        let delete = move |node: &mut Node, now| node.with_db(now, |db| db.undefine(network, now));
+        match self.claim(delete).await? {
+            Outcome::Deleted(_) => {
+                tracing::info!(network = %definition.id, name = definition.name, "network deleted");
+                self.note_network(&definition.name, "was deleted");
+                Ok(())
+            }
+            Outcome::Refused(error) => Err(self.claim_error(error).await),
+            Outcome::Defined(_)
+            | Outcome::Joined(_)
+            | Outcome::Forgotten(_)
+            | Outcome::Rotated(_) => {
+                Err(ControlError::internal("the claim of a deletion ended as another one"))
+            }
+        }
+    }
+}
+
+/// Everything about a request that needs no state.
+fn validate(request: &NetworkCreate) -> Answer<()> {
+    let name = &request.name;
+    if name.is_empty() || name.len() > NAME_BYTES_MAX {
+        return Err(ControlError::invalid(format!(
+            "network name `{name}` has {} bytes",
+            name.len()
+        ))
+        .with_hint(format!("use 1 to {NAME_BYTES_MAX} bytes")));
+    }
+    let fits = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
+    if !name.chars().all(fits) || !name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+        return Err(ControlError::invalid(format!("network name `{name}` is not allowed"))
+            .with_hint("use letters, digits, `_`, `.` and `-`, and begin with a letter or digit"));
+    }
+    explicit_vnis(&request.options)?;
+    if Definition::is_built_in(&request.driver) {
+        network_options::check(&request.options)?;
+    }
+    if request.options.contains_key(foreign::CHOICE) {
+        return Err(ControlError::invalid(format!(
+            "option `{}` is the agent's own",
+            foreign::CHOICE
+        ))
+        .with_hint("options of an IPAM driver are given with --ipam-opt"));
+    }
+    for (index, subnet) in request.subnets.iter().enumerate() {
+        validate_subnet(subnet)?;
+        let mut before = request.subnets[..index].iter();
+        let overlapping = before.find(|other| overlap(other.pool, subnet.pool));
+        if let Some(other) = overlapping {
+            return Err(ControlError::invalid(format!(
+                "subnets `{}` and `{}` overlap",
+                other.pool, subnet.pool
+            )));
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn validate_subnet(subnet: &SubnetRequest) -> Answer<()> {
+    let pool = subnet.pool;
+    if pool.ip() != pool.network() {
+        return Err(ControlError::invalid(format!("subnet `{pool}` has host bits set"))
+            .with_hint(format!("did you mean {}/{}?", pool.network(), pool.prefix())));
+    }
+    weft_agent_client::text::refuse_mapped(pool).map_err(ControlError::invalid)?;
+    let longest = if pool.is_ipv4() { 30 } else { 126 };
+    let shortest = if pool.is_ipv4() { 8 } else { 48 };
+    if pool.prefix() > longest || pool.prefix() < shortest {
+        return Err(ControlError::invalid(format!("subnet `{pool}` has no usable size"))
+            .with_hint(format!("use a prefix length from {shortest} to {longest}")));
+    }
+    let first = pool.network();
+    if first.is_multicast() || first.is_loopback() || first.is_unspecified() {
+        return Err(ControlError::invalid(format!("subnet `{pool}` is not for hosts")));
+    }
+    let host = |what: &str, address: IpAddr| {
+        let broadcast = pool.is_ipv4() && address == pool.broadcast();
+        if !pool.contains(address) || address == pool.network() || broadcast {
+            return Err(ControlError::invalid(format!(
+                "{what} `{address}` is no host address of subnet `{pool}`"
+            )));
+        }
+        Ok(())
+    };
+    if let Some(gateway) = subnet.gateway {
+        host("gateway", gateway)?;
+    }
+    let mut taken = BTreeSet::new();
+    for (name, address) in &subnet.auxiliary {
+        host(&format!("auxiliary address `{name}`"), *address)?;
+        if Some(*address) == subnet.gateway || !taken.insert(*address) {
+            return Err(ControlError::invalid(format!(
+                "auxiliary address `{name}` `{address}` is named twice"
+            )));
+        }
+    }
+    match subnet.range {
+        Some(range)
+            if range.is_ipv4() != pool.is_ipv4()
+                || range.prefix() < pool.prefix()
+                || !pool.contains(range.ip()) =>
+        {
+            Err(ControlError::invalid(format!("range `{range}` is not inside subnet `{pool}`")))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+fn explicit_vnis(options: &BTreeMap<String, String>) -> Answer<Vec<Vni>> {
+    let Some(list) = options.get(VXLAN_IDS) else { return Ok(Vec::new()) };
+    list.split(',')
+        .map(|part| {
+            part.trim().parse::<u32>().ok().and_then(|number| Vni::new(number).ok()).ok_or_else(
+                || {
+                    ControlError::invalid(format!("option `{VXLAN_IDS}` has no VNI in `{part}`"))
+                        .with_hint("use numbers from 1 to 16777215, separated by commas")
+                },
+            )
+        })
+        .collect()
+}
+
+/// A network with its endpoints on this node.
+fn resource(node: &Node, definition: &Definition) -> NetworkResource {
+    let definition = definition.clone();
+    NetworkResource {
+        frozen: node.db().is_frozen(definition.id),
+        endpoints: node.endpoints().of(definition.id).map(Endpoint::resource).collect(),
+        name: definition.name,
+        id: definition.id,
+        driver: definition.driver,
+        ipam: definition.ipam,
+        subnets: definition.subnets,
+        options: definition.options,
+        mtu: definition.mtu,
+        internal: definition.internal,
+        creator: definition.stamp.node,
+        detail: None,
+    }
+}
+
+fn network_detail(node: &Node, id: NetworkId) -> NetworkDetail {
+    let db = node.db();
+    let nodes = db
+        .attached(id)
+        .into_iter()
+        .map(|node| {
+            let member = db.member(node);
+            AttachedNode {
+                id: node,
+                name: member.map(|member| member.name.clone()).unwrap_or_default(),
+                address: member.map(|member| member.addr.ip()),
+                encrypted: None,
+            }
+        })
+        .collect();
+    let peers = db
+        .walk(id, PEER_TABLE)
+        .filter_map(|entry| {
+            let record = PeerRecord::decode(&entry.value).ok()?;
+            Some(NetworkPeer {
+                endpoint: entry.key.parse().ok()?,
+                addresses: record.v4.into_iter().chain(record.v6).collect(),
+                mac: Some(record.mac),
+                vtep: Some(record.vtep),
+                node: entry.owner,
+            })
+        })
+        .collect();
+    NetworkDetail { nodes, peers }
+}

@@ -1,0 +1,316 @@
+//! What the node refuses, in words that say what to do.
+
+use std::net::IpAddr;
+
+use weft_api::control::{ControlError, MemberState};
+use weft_api::ipam::IpamError;
+use weft_api::{Definition, NetworkId, NodeId, Subnet};
+use weft_ipam::{BlockWant, Purpose, Space};
+use weft_node::endpoints::{Endpoint, Refusal};
+use weft_node::services::ServiceName;
+use weft_node::{Node, holders};
+
+use super::{Controller, ipam_error, table_error};
+
+impl Controller {
+    /// Puts a refusal into words.
+    pub(super) async fn refused(&self, refusal: Refusal) -> ControlError {
+        match refusal {
+            Refusal::Driver(error) => error,
+            Refusal::Table(error) => table_error(error),
+            Refusal::Claim(error) => self.claim_error(error).await,
+            Refusal::Block(want, error) => refused_block(want, &error),
+            Refusal::Address { network, asked, error } => {
+                let cause = error.clone();
+                let hint = self.node(move |node, _| exhaustion_hint(node, &cause)).await;
+                let error = crate::ipam_driver::refused(&self.core, error).await;
+                let refused = self.no_such_address(network, asked, error).await;
+                ControlError { hint: hint.ok().flatten().or(refused.hint), ..refused }
+            }
+            refusal @ (Refusal::Leaving
+            | Refusal::NoNetwork(_)
+            | Refusal::Frozen(_)
+            | Refusal::NoSubnet(..)
+            | Refusal::NoEndpoint(_)
+            | Refusal::NameTaken(..)
+            | Refusal::Borrowed { .. }
+            | Refusal::Mac { .. }
+            | Refusal::Joined(..)
+            | Refusal::NotJoined(_)
+            | Refusal::Elsewhere(..)
+            | Refusal::Differs(_)
+            | Refusal::InUse(..)) => {
+                self.node(move |node, _| words(node, &refusal)).await.unwrap_or_else(|e| e)
+            }
+        }
+    }
+
+    /// Says why an IPAM driver, of others or the built-in one, gives no address.
+    pub(super) async fn no_such_address(
+        &self,
+        network: NetworkId,
+        asked: Option<IpAddr>,
+        error: IpamError,
+    ) -> ControlError {
+        match asked {
+            Some(address) => self.address_refused(network, address, error).await,
+            None => self.no_address(network, error).await,
+        }
+    }
+
+    /// Says why no address of a network could be had.
+    async fn no_address(&self, network: NetworkId, error: IpamError) -> ControlError {
+        let is_full = matches!(error, IpamError::NoAvailableIps);
+        let may_pass = error.kind() == weft_api::Kind::Unavailable;
+        let refused = ipam_error(error);
+        let name = self.node(move |node, _| node.network_name(network)).await.unwrap_or_default();
+        let refused =
+            ControlError { error: format!("network `{name}`: {}", refused.error), ..refused };
+        match refused.hint {
+            Some(_) => refused,
+            None if is_full => {
+                refused.with_hint("detach endpoints, or use a network with a larger pool")
+            }
+            None if may_pass => {
+                refused.with_hint("try again in a moment; `weft doctor` says what is wrong")
+            }
+            None => refused,
+        }
+    }
+
+    /// Says why an address that was asked for is refused.
+    pub(super) async fn address_refused(
+        &self,
+        network: NetworkId,
+        address: IpAddr,
+        error: IpamError,
+    ) -> ControlError {
+        let is_taken = error == IpamError::IpAlreadyAllocated;
+        let found = self.node(move |node, _| {
+            let holder = is_taken.then(|| holder_of(node, network, address));
+            (node.network_name(network), holder)
+        });
+        let (name, holder) = found.await.unwrap_or_default();
+        let subject = format!("address `{address}` of network `{name}`");
+        if let Some(Holder { what, hint }) = holder {
+            return ControlError::forbidden(format!("{subject}: {error}{what}")).with_hint(hint);
+        }
+        let is_away = error.kind() == weft_api::Kind::Unavailable;
+        let refused = ipam_error(error);
+        let refused = ControlError { error: format!("{subject}: {}", refused.error), ..refused };
+        if is_away && refused.hint.is_none() {
+            return refused.with_hint(
+                "`weft members` shows who is away; another address can be had meanwhile",
+            );
+        }
+        refused
+    }
+}
+
+/// Returns the remedy for an exhausted pool, unless a retry may succeed.
+fn exhaustion_hint(node: &Node, error: &weft_ipam::Error) -> Option<String> {
+    let weft_ipam::Error::NoAvailableIps(shortage) = error else { return None };
+    if let Some(owner) = shortage.away.first() {
+        return Some(format!(
+            "start the agent on `{}`; if that host is gone for good, `weft forget {}` frees its \
+             addresses",
+            node.member_name(*owner),
+            owner.short()
+        ));
+    }
+    let full = "all addresses are in use; remove containers, or use a network with a larger subnet";
+    (shortage.silent.is_empty() && shortage.resting == 0).then(|| full.to_owned())
+}
+
+/// Returns the remedy for a name that a local endpoint already has.
+fn name_conflict_hint(node: &Node, network: NetworkId, name: &str) -> String {
+    if !node.endpoints().of(network).any(|endpoint| endpoint.name == name && endpoint.stale) {
+        return "take another --name; `weft endpoint ls` shows it".to_owned();
+    }
+    let endpoint = format!("{}/{name}", node.network_name(network));
+    format!(
+        "its namespace no longer exists; `weft endpoint join {endpoint} --netns PATH` reattaches \
+         it with the same addresses, and `weft detach {endpoint}` deletes it"
+    )
+}
+
+/// Returns the remedy for a name that an endpoint on a peer already has.
+fn remote_name_conflict_hint(node: &Node, owner: NodeId) -> String {
+    if !node.db().members().any(|peer| peer.id == owner && peer.state == MemberState::Failed) {
+        return "take another --name".to_owned();
+    }
+    format!(
+        "that node is unreachable; if it will not return, `weft forget {}` frees the name",
+        owner.short()
+    )
+}
+
+/// What only the node's own knowledge is needed for.
+fn words(node: &Node, refusal: &Refusal) -> ControlError {
+    match refusal {
+        Refusal::Leaving => ControlError::unavailable("this node is leaving its cluster")
+            .with_hint("do this on another node"),
+        Refusal::NoNetwork(network) => {
+            let name = node.network_name(*network);
+            ControlError::not_found(format!("network `{name}` does not exist any more"))
+        }
+        Refusal::Frozen(network) => ControlError::forbidden(format!(
+            "network `{}` is frozen: another network has its name or pool since two halves of \
+             the cluster met",
+            node.network_name(*network)
+        ))
+        .with_hint("use the other network, or delete one of the two; `weft doctor` names them"),
+        Refusal::NoSubnet(network, pool) => {
+            let name = node.network_name(*network);
+            ControlError::not_found(format!("network `{name}` has no subnet `{pool}`"))
+        }
+        Refusal::NoEndpoint(id) => {
+            ControlError::not_found(format!("endpoint `{id}` does not exist any more"))
+        }
+        Refusal::NameTaken(network, name, None) => {
+            ControlError::conflict(format!("endpoint `{name}` exists already in this network"))
+                .with_hint(name_conflict_hint(node, *network, name))
+        }
+        Refusal::NameTaken(network, name, Some(owner)) => ControlError::conflict(format!(
+            "endpoint `{name}` exists already in network `{}`, on node `{}`",
+            node.network_name(*network),
+            node.member_name(*owner)
+        ))
+        .with_hint(remote_name_conflict_hint(node, *owner)),
+        Refusal::Borrowed { network, address, holder } => ControlError::forbidden(format!(
+            "address `{address}` of network `{}`: Address already in use by an endpoint on \
+             `{holder}`",
+            node.network_name(*network)
+        ))
+        .with_hint("`weft network inspect --verbose` shows the endpoints"),
+        Refusal::Mac { network, mac, holder } => ControlError::forbidden(format!(
+            "MAC address `{mac}` of network `{}` is in use by {holder}",
+            node.network_name(*network)
+        ))
+        .with_hint("take another MAC address, or leave it out to get one of its own"),
+        Refusal::Joined(name, sandbox) => {
+            ControlError::forbidden(format!("endpoint `{name}` is joined to sandbox `{sandbox}`"))
+                .with_hint("`weft endpoint leave` first, or `weft detach` to do both")
+        }
+        Refusal::NotJoined(name) => {
+            ControlError::forbidden(format!("endpoint `{name}` is joined to no sandbox"))
+        }
+        Refusal::Elsewhere(name, sandbox) => ControlError::not_found(format!(
+            "endpoint `{name}` is not joined to sandbox `{sandbox}`"
+        )),
+        Refusal::Differs(id) => {
+            ControlError::conflict(format!("endpoint `{id}` exists already with other addresses"))
+                .with_hint("delete it first; `weft endpoint ls` shows it")
+        }
+        Refusal::InUse(network, endpoints) => ControlError::forbidden(format!(
+            "network `{}` has {endpoints} endpoint(s) on this node",
+            node.network_name(*network)
+        ))
+        .with_hint("`weft endpoint ls` shows them; `weft detach` ends one"),
+        Refusal::Address { error, .. } | Refusal::Block(_, error) => {
+            ControlError::unavailable(error.to_string())
+        }
+        Refusal::Claim(error) => ControlError::conflict(error.to_string()),
+        Refusal::Table(error) => table_error(error.clone()),
+        Refusal::Driver(error) => error.clone(),
+    }
+}
+
+fn refused_block(want: BlockWant, error: &weft_ipam::Error) -> ControlError {
+    match (want, error) {
+        (BlockWant::ExactVni(vni), weft_ipam::Error::IpOutOfRange) => ControlError::invalid(
+            format!("VNI {vni} is not one that this cluster gives to its networks"),
+        )
+        .with_hint(
+            "`weft ipam ls` shows the range in the line `vni`; `vni_first` and `vni_last` set it",
+        ),
+        (BlockWant::ExactVni(vni), weft_ipam::Error::IpAlreadyAllocated) => {
+            ControlError::forbidden(format!("VNI {vni} is another network's, or was once"))
+                .with_hint(
+                    "a VNI is one network's for ever, even of one that was refused; take another",
+                )
+        }
+        (BlockWant::Vni | BlockWant::ExactVni(_), error) => {
+            ControlError::unavailable(error.to_string()).with_hint("see `weft ipam ls`")
+        }
+        (BlockWant::Default4 | BlockWant::Default6, error) => {
+            ControlError::unavailable(error.to_string())
+                .with_hint("name a pool with --subnet, or see `weft ipam ls`")
+        }
+    }
+}
+
+/// What has an address, and what helps.
+struct Holder {
+    what: String,
+    hint: &'static str,
+}
+
+fn holder_of(node: &Node, network: NetworkId, address: IpAddr) -> Holder {
+    let other = |what: String| Holder { what, hint: "take another address, or end that one" };
+    let Some(definition) = node.db().definition(network) else { return other(String::new()) };
+    let Definition { subnets, .. } = definition;
+    let subnet = subnets.iter().find(|subnet| subnet.pool.contains(address));
+    if let Some(holder) = subnet.and_then(|subnet| set_aside(subnet, address)) {
+        return holder;
+    }
+    if let Some(name) = endpoint_here(node, network, address) {
+        let of = node.member_name(node.id());
+        return other(format!(" by endpoint `{name}` on node `{of}`"));
+    }
+    let space = subnet.map(|subnet| Space::Subnet { network, pool: subnet.pool });
+    let held = space.and_then(|space| node.ipam().allocation(space, address));
+    if let Some(purpose) = held {
+        return held_for(&purpose);
+    }
+    let elsewhere = holders::endpoint_elsewhere(node, network, address);
+    let by = elsewhere.or_else(|| {
+        let owner = node.db().member(node.ipam().owner(space?, address)?)?;
+        Some(format!("an endpoint on node `{}`", owner.name))
+    });
+    other(by.map_or_else(String::new, |by| format!(" by {by}")))
+}
+
+/// Names the endpoint of this node that has an address, or that it waits for.
+fn endpoint_here(node: &Node, network: NetworkId, address: IpAddr) -> Option<String> {
+    let endpoints = node.endpoints();
+    let there = endpoints.of(network).find(|endpoint| endpoint.has(address));
+    let coming = || endpoints.booking(network, address).map(|booking| booking.endpoint.short());
+    there.map(Endpoint::called).or_else(coming)
+}
+
+/// What no endpoint of a subnet may have.
+fn set_aside(subnet: &Subnet, address: IpAddr) -> Option<Holder> {
+    let pool = subnet.pool;
+    let is_point_to_point = pool.prefix() + 1 >= if pool.is_ipv4() { 32 } else { 128 };
+    let hint = "take another address of the subnet";
+    let what = if subnet.gateway == Some(address) {
+        let hint = "take another address; whoever makes a network moves its gateway by `--gateway`";
+        return Some(Holder { what: ": it is the gateway of the network".to_owned(), hint });
+    } else if let Some((name, _)) = subnet.auxiliary.iter().find(|(_, aside)| **aside == address) {
+        format!(": it is set aside as auxiliary address `{name}`")
+    } else if is_point_to_point {
+        return None;
+    } else if address == pool.network() {
+        ": it is the network address of its subnet".to_owned()
+    } else if address == pool.broadcast() && pool.is_ipv4() {
+        ": it is the broadcast address of its subnet".to_owned()
+    } else {
+        return None;
+    };
+    Some(Holder { what, hint })
+}
+
+/// What the cluster has allocated without an endpoint.
+fn held_for(purpose: &Purpose) -> Holder {
+    let what = match purpose {
+        Purpose::Gateway => ": it is the gateway of the network".to_owned(),
+        Purpose::Auxiliary(name) => match ServiceName::of(purpose) {
+            Some(service) => format!(": it is the address of service `{}`", service.name),
+            None => format!(": it is set aside as auxiliary address `{name}`"),
+        },
+        Purpose::Swarm => ": a Swarm has allocated it".to_owned(),
+        Purpose::Endpoint(endpoint) => format!(" by endpoint `{}`", endpoint.short()),
+    };
+    Holder { what, hint: "take another address of the subnet" }
+}

@@ -1,0 +1,188 @@
+//! `/services`: addresses that lead to all containers of a name, on all hosts.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use weft_api::Definition;
+use weft_api::control::{
+    ContainerResource, ControlError, ServiceCreate, ServiceQuery, ServiceResource,
+};
+use weft_ipam::Want;
+use weft_names::TASKS;
+use weft_networkdb::MemberState;
+use weft_node::services::{Service, ServiceName, of_network};
+use weft_node::{IPAM, Node};
+
+use super::Controller;
+use super::hostnames::containers;
+use crate::control::{Answer, ErrorKind, NetworkRef};
+
+impl Controller {
+    /// Sets an address of each family aside for a name.
+    pub(super) async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
+        let definition = self.definition(&NetworkRef::new(request.network)).await?;
+        let name = ServiceName { name: request.name.to_ascii_lowercase(), port: request.port };
+        if !name.is_valid() {
+            return Err(ControlError::invalid(format!("`{}` cannot be looked up", request.name))
+                .with_hint(
+                    "take the name that the containers have: letters, digits, `-` and `_`",
+                ));
+        }
+        if request.port == Some(0) {
+            return Err(ControlError::invalid("no container takes connections at port 0"));
+        }
+        if !Definition::is_built_in(&definition.driver) || definition.ipam != IPAM {
+            let network = &definition.name;
+            return Err(ControlError::invalid(format!("`{network}` is a network of a plugin"))
+                .with_hint("services are for networks of Weft's own drivers"));
+        }
+        let standing = self.services_named(&definition, &name.name).await?;
+        if let Some(other) = standing.iter().find(|service| service.name.port != name.port) {
+            let (name, network) = (&name.name, &definition.name);
+            let port = other.name.port.map_or("no port".to_owned(), |port| format!("port {port}"));
+            let text = format!("service `{name}` of `{network}` is there, with {port}");
+            let hint = format!("`weft service rm {name} --network {network}` first");
+            return Err(ControlError::new(ErrorKind::Conflict, text).with_hint(hint));
+        }
+        for v6 in [false, true] {
+            let mut subnets = definition.subnets.iter();
+            let Some(subnet) = subnets.find(|subnet| subnet.pool.is_ipv6() == v6) else { continue };
+            let (network, purpose) = (definition.id, name.purpose());
+            let set_aside =
+                self.allocate_held(network, subnet.pool, Want::First, subnet.range, purpose).await;
+            if let Err(error) = set_aside {
+                if standing.is_empty() {
+                    self.release_service(&definition, &name.name).await?;
+                }
+                return Err(error);
+            }
+        }
+        self.names.moved.notify_one();
+        if standing.is_empty() {
+            self.note_network(&definition.name, &format!("got the service `{}`", name.name));
+        }
+        let query = ServiceQuery { network: Some(definition.id.to_string()) };
+        let mut made = self.list_services(query).await?.into_iter();
+        made.find(|service| service.name == name.name).ok_or_else(|| {
+            ControlError::unavailable(format!("service `{}` was removed meanwhile", name.name))
+        })
+    }
+
+    /// Makes the service that the label of an engine's container asks for, where that is in a
+    /// network of ours. Nobody waits for an answer, so a refusal is an event. False where it is
+    /// to be tried again.
+    pub(crate) async fn create_labelled_service(&self, engine_endpoint: &str, label: &str) -> bool {
+        let Ok(Some(endpoint)) = self.engine_endpoint(engine_endpoint).await else { return true };
+        let made = async {
+            let label = label.trim();
+            let (name, port) = label.split_once(':').map_or((label, None), |(n, p)| (n, Some(p)));
+            let port = port.map(|port| port.trim().parse()).transpose();
+            let port = port.map_err(|_| ControlError::invalid("write `NAME` or `NAME:PORT`"))?;
+            if !endpoint.hostnames().iter().any(|its| its.eq_ignore_ascii_case(name)) {
+                return Err(ControlError::invalid("give a name or an alias that it has there"));
+            }
+            let network = endpoint.network.to_string();
+            self.create_service(ServiceCreate { name: name.to_owned(), network, port }).await
+        };
+        let Err(error) = made.await else { return true };
+        if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Timeout) {
+            return false;
+        }
+        tracing::warn!(endpoint = %endpoint.id, label, %error, "its label makes no service");
+        self.note_endpoint(&endpoint, &format!("gets no service `{label}`: {error}"));
+        true
+    }
+
+    /// Gives the addresses of a service back.
+    pub(super) async fn delete_service(&self, network: &NetworkRef, name: &str) -> Answer<()> {
+        let definition = self.definition(network).await?;
+        if self.release_service(&definition, &name.to_ascii_lowercase()).await? {
+            self.names.moved.notify_one();
+            self.note_network(&definition.name, &format!("has the service `{name}` no more"));
+            return Ok(());
+        }
+        let text = format!("`{}` has no service `{name}`", definition.name);
+        Err(ControlError::not_found(text).with_hint("`weft service ls` lists them"))
+    }
+
+    async fn release_service(&self, definition: &Definition, name: &str) -> Answer<bool> {
+        let standing = self.services_named(definition, name).await?;
+        for service in &standing {
+            for address in &service.addresses {
+                let mut subnets = definition.subnets.iter();
+                let of = subnets.find(|subnet| subnet.pool.contains(*address));
+                let Some(pool) = of.map(|subnet| subnet.pool) else { continue };
+                self.release_held(definition.id, pool, *address, service.name.purpose()).await?;
+            }
+        }
+        Ok(!standing.is_empty())
+    }
+
+    async fn services_named(&self, definition: &Definition, name: &str) -> Answer<Vec<Service>> {
+        let definition = definition.clone();
+        let mut services = self.node(move |node, _| of_network(node, &definition)).await?;
+        services.retain(|service| service.name.name == name);
+        Ok(services)
+    }
+
+    /// Lists the services of one network, or of all.
+    pub(super) async fn list_services(&self, query: ServiceQuery) -> Answer<Vec<ServiceResource>> {
+        let only = match query.network {
+            Some(network) => Some(self.definition(&NetworkRef::new(network)).await?.id),
+            None => None,
+        };
+        self.node(move |node, _| {
+            let networks = node.db().definitions().filter(|d| only.is_none_or(|only| only == d.id));
+            let mut all: Vec<_> = networks.flat_map(|network| services(node, network)).collect();
+            all.sort_by(|one, other| (&one.network, &one.name).cmp(&(&other.network, &other.name)));
+            all
+        })
+        .await
+    }
+
+    /// Lists services without a container, in the networks whose containers this node knows.
+    pub(super) async fn unserved(&self) -> Answer<Vec<ServiceResource>> {
+        self.node(|node, _| {
+            let attached = node.db().own_attachments().into_iter();
+            let networks = attached.filter_map(|id| node.db().definition(id));
+            let all = networks.flat_map(|network| services(node, network));
+            all.filter(|service| service.containers.is_empty()).collect()
+        })
+        .await
+    }
+}
+
+/// The services of a network, and those that a Swarm has there.
+fn services(node: &Node, network: &Definition) -> Vec<ServiceResource> {
+    let mut behind: BTreeMap<IpAddr, Vec<ContainerResource>> = BTreeMap::new();
+    let is_away = |container: &ContainerResource| {
+        let member = node.db().member(container.node);
+        member.is_some_and(|member| member.state == MemberState::Failed)
+    };
+    for container in containers(node, network).into_iter().filter(|one| !is_away(one)) {
+        for address in &container.serves {
+            behind.entry(*address).or_default().push(container.clone());
+        }
+    }
+    let service = |name, port, addresses, containers| ServiceResource {
+        name,
+        network: network.name.clone(),
+        network_id: network.id,
+        addresses,
+        port,
+        containers,
+    };
+    let own = of_network(node, network).into_iter().map(|Service { name, addresses, .. }| {
+        let its = addresses.iter().filter_map(|address| behind.remove(address));
+        // Who has both addresses is behind both.
+        let its = its.max_by_key(Vec::len).unwrap_or_default();
+        service(name.name, name.port, addresses, its)
+    });
+    let mut all: Vec<ServiceResource> = own.collect();
+    all.extend(behind.into_iter().filter_map(|(address, its)| {
+        let names = &its.first()?.names;
+        let name = names.iter().find_map(|name| name.strip_prefix(TASKS))?.to_owned();
+        Some(service(name, None, vec![address], its))
+    }));
+    all
+}

@@ -1,0 +1,174 @@
+//! Probes of the tunnels to other members: for `weft doctor`, for `weft ping`, and answered.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+use weft_agent_diagnostics::doctor::encryption;
+use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, Tried, Way};
+use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
+use weft_api::control::{
+    Check, ControlError, MemberResource, MemberState, NetworkResource, PingRequest, PingResource,
+};
+use weft_api::{Definition, NodeId};
+use weft_networkdb::MemberState as Standing;
+
+use super::Controller;
+use crate::control::{Answer, ErrorKind, resolve};
+
+/// Members that are probed at once: with full packets, a hundred kilobytes are on their way.
+const AT_ONCE: usize = 64;
+/// Octets of the largest packet that can be asked for, with room for what is around it.
+const SIZE_MAX: u32 = 65_000;
+/// How long a doctor probes. Whom it has not reached by then it says.
+const PROBING_MAX: Duration = Duration::from_secs(6);
+
+impl Controller {
+    /// Answers other members' probes until `stop`.
+    pub(crate) async fn answer_probes(&self, stop: CancellationToken) {
+        self.tunnels.run(|| self.member_addresses(), stop).await;
+    }
+
+    async fn member_addresses(&self) -> BTreeMap<NodeId, IpAddr> {
+        let addresses = self.node(|node, _| {
+            let members = node.db().members();
+            let present = members
+                .filter(|member| !matches!(member.state, Standing::Left | Standing::Forgotten));
+            present.map(|member| (member.id, member.addr.ip())).collect()
+        });
+        // In no cluster nobody is answered.
+        addresses.await.unwrap_or_default()
+    }
+
+    /// Octets of the largest packet that containers of these networks send. Encryption makes its
+    /// own as large again.
+    fn full_size(&self, networks: &[NetworkResource]) -> u32 {
+        let largest = self.largest_mtu(Definition::OVERLAY);
+        let sizes = networks.iter().map(|network| network.mtu.unwrap_or(largest).min(largest));
+        sizes.max().unwrap_or(largest)
+    }
+
+    pub(super) async fn way(&self, size: u32) -> Way {
+        let uplink = self.uplink().await;
+        Way { size, port: self.tunnels.port(), uplink: uplink.map(|link| link.name) }
+    }
+
+    /// Sends a full packet to each member that answers, and judges what came of it.
+    pub(super) async fn tunnel_checks(
+        &self,
+        members: &[MemberResource],
+        networks: &[NetworkResource],
+    ) -> Answer<Vec<Check>> {
+        let way = self.way(self.full_size(networks)).await;
+        if let Some(why) = self.tunnels.broken() {
+            return Ok(vec![tunnels::broken(&why)]);
+        }
+        let (asker, ports) = self.node(|node, _| (node.id(), ends::ports(node))).await?;
+        let deadline = Instant::now() + PROBING_MAX;
+        let size = way.size;
+        let mut alive = members.to_vec();
+        alive.retain(|member| !member.this && member.state == MemberState::Alive);
+        let explored = stream::iter(alive).map(|member| {
+            let port = ports.get(&member.id).copied();
+            let peer = Peer { asker, address: member.address.ip() };
+            async move {
+                let outcome = self.try_path(peer, port, size, deadline).await;
+                Tried { id: member.id, name: member.name, outcome }
+            }
+        });
+        let mut tried: Vec<Tried> = explored.buffer_unordered(AT_ONCE).collect().await;
+        if tried.iter().any(|tried| matches!(tried.outcome, Outcome::Path(Path::Blocked(_)))) {
+            // One that went away meanwhile is another check's.
+            let now = self.list_members().await?;
+            let is_there = |tried: &Tried| {
+                now.iter().any(|m| m.id == tried.id && m.state == MemberState::Alive)
+            };
+            tried.retain(is_there);
+        }
+        if !networks.is_empty() && networks.iter().all(encryption::is_encrypted) {
+            // Nobody needs this port, and it may be closed.
+            tried.retain(|tried| !matches!(tried.outcome, Outcome::Path(Path::Blocked(_))));
+            if tried.is_empty() {
+                return Ok(vec![tunnels::unneeded(way.port)]);
+            }
+        }
+        tried.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(tunnels::judge(&way, &tried))
+    }
+
+    pub(super) async fn try_path(
+        &self,
+        peer: Peer,
+        port: Option<u16>,
+        size: u32,
+        deadline: Instant,
+    ) -> Outcome {
+        match port {
+            None => return Outcome::Older,
+            Some(port) if port != self.tunnels.port() => return Outcome::OtherPort(port),
+            Some(_) => {}
+        }
+        let explored = self.tunnels.explore(peer, size as usize);
+        timeout_at(deadline, explored).await.map_or(Outcome::Late, Outcome::Path)
+    }
+
+    /// Sends one packet to a member and waits for its answer.
+    pub(super) async fn ping(&self, member: &str, request: PingRequest) -> Answer<PingResource> {
+        let members = self.list_members().await?;
+        let describe = |member: &MemberResource| (member.id.to_string(), member.name.clone());
+        let present = members
+            .iter()
+            .filter(|m| !matches!(m.state, MemberState::Left | MemberState::Forgotten));
+        // A reinstalled host shares its name with its failed predecessor.
+        let live = super::forget::only_named(member, &members, MemberState::is_live);
+        let member = live.map_or_else(|| member.to_owned(), |live| live.id.to_string());
+        let member = resolve("member", &member, present.cloned(), describe).map_err(|error| {
+            if error.kind == ErrorKind::NotFound {
+                return error.with_hint("`weft members` lists the members");
+            }
+            error
+        })?;
+        if member.this {
+            let error = format!("`{}` is this node: no tunnel leads there", member.name);
+            return Err(ControlError::invalid(error).with_hint("`weft members` shows the others"));
+        }
+        if let Some(why) = self.tunnels.broken() {
+            let error = format!("no probe can arrive at this node: {why}");
+            return Err(ControlError::unavailable(error).with_hint("`weft doctor` says more"));
+        }
+        let (asker, ports) = self.node(|node, _| (node.id(), ends::ports(node))).await?;
+        let size = match request.size {
+            Some(size) => size,
+            None => self.full_size(&self.list_networks(Default::default()).await?),
+        };
+        if size > SIZE_MAX {
+            let error = format!("a packet of {size} bytes is more than IP has room for");
+            return Err(ControlError::invalid(error).with_hint(format!("at most {SIZE_MAX}")));
+        }
+        let peer = Peer { asker, address: member.address.ip() };
+        let mut ping = PingResource {
+            node: member.id,
+            name: member.name.clone(),
+            address: SocketAddr::new(peer.address, self.tunnels.port()),
+            size,
+            time_us: None,
+            problem: None,
+            hint: None,
+        };
+        let time = if request.explain {
+            let deadline = Instant::now() + PROBING_MAX;
+            let port = ports.get(&member.id).copied();
+            let outcome = self.try_path(peer, port, size, deadline).await;
+            let tried = Tried { id: member.id, name: member.name, outcome };
+            (ping.problem, ping.hint) = tunnels::explain(&self.way(size).await, &tried);
+            if let Outcome::Path(Path::Whole(time)) = tried.outcome { Some(time) } else { None }
+        } else {
+            self.tunnels.ask(peer, size as usize).await.ok()
+        };
+        ping.time_us = time.and_then(|time| u64::try_from(time.as_micros()).ok());
+        Ok(ping)
+    }
+}

@@ -1,0 +1,244 @@
+//! Carries out what the node asks of drivers, and tells it what came of it: the overlay driver's
+//! part by typed calls, that of others by libnetwork's contract (`foreign/`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use weft_agent_diagnostics::doctor::encryption;
+use weft_api::control::ControlError;
+use weft_api::driver::{DriverError, TableEntry};
+use weft_api::{Definition, EndpointId, Kind, NetworkId};
+use weft_node::endpoints::{Done, Endpoint, Outcome, PlacedBy, Sandbox, Taken, Work};
+use weft_overlay::netlink::Namespace;
+use weft_overlay::{Addresses, DefaultRoute, FarEnd, HandOver, PEER_TABLE, names};
+
+use super::engine::now_s;
+use super::{Controller, default_routes, driver_error};
+use crate::control::Answer;
+use crate::core::Task;
+use crate::overlay_driver::options::limits_of;
+use crate::overlay_driver::portmap;
+
+/// Attempts to join a sandbox that is there, at start.
+const JOIN_ATTEMPTS: u32 = 5;
+/// First pause between two of them; doubles.
+const JOIN_RETRY: Duration = Duration::from_millis(200);
+
+impl Controller {
+    /// Works until `stop`. What comes together is done together; what a membership left is gone
+    /// before the next one begins.
+    pub(crate) async fn work(
+        self: Arc<Self>,
+        mut tasks: mpsc::UnboundedReceiver<Task>,
+        stop: CancellationToken,
+    ) {
+        let mut under_way = JoinSet::new();
+        loop {
+            let task = tokio::select! {
+                () = stop.cancelled() => return,
+                Some(_) = under_way.join_next() => continue,
+                task = tasks.recv() => task,
+            };
+            match task {
+                None => return,
+                Some(Task::Work { membership, id, work }) => {
+                    let controller = self.clone();
+                    under_way.spawn(async move {
+                        let outcome = controller.clone().perform_whole(*work).await;
+                        let told = move |core: &mut crate::core::Core, now| {
+                            core.worked(membership, id, outcome, now);
+                        };
+                        // The agent stops; the next start finds out by itself.
+                        let _ = controller.core.call(told).await;
+                        controller.names.moved.notify_one();
+                    });
+                }
+                Some(Task::Clear) => {
+                    self.names.whole.send_replace(false);
+                    self.overlay.set_synced(false).await;
+                    while under_way.join_next().await.is_some() {}
+                    self.registrations.clear();
+                    self.overlay.clear().await;
+                    self.foreign.wake();
+                    self.names.moved.notify_one();
+                }
+            }
+        }
+    }
+
+    /// Tells also of work that broke off: the node waits for it.
+    async fn perform_whole(self: Arc<Self>, work: Work) -> Outcome {
+        let mut one = JoinSet::new();
+        one.spawn(async move { self.perform(work).await });
+        let ended = one.join_next().await.and_then(Result::ok);
+        ended.unwrap_or_else(|| Err(ControlError::internal("the operation broke off")))
+    }
+
+    async fn perform(&self, work: Work) -> Outcome {
+        match work {
+            Work::MakeNetwork(definition) => self.make_network(definition).await?,
+            Work::EndNetwork(network) => self.end_network(network).await,
+            Work::LetGo(network) => self.overlay.let_go(network).await,
+            Work::Allocate { definition, endpoint, wanted, mac } => {
+                return self.allocate_foreign(&definition, endpoint, *wanted, mac).await;
+            }
+            Work::MakeEndpoint { definition, endpoint, taken } => {
+                if !Definition::is_built_in(&definition.driver) {
+                    return self.make_foreign(&definition, &endpoint, taken).await;
+                }
+                self.introduce(&endpoint).await?;
+                return Ok(Done::Made(endpoint.mac));
+            }
+            Work::EndEndpoint { network, endpoint } => {
+                if !self.foreign.drives(endpoint)
+                    && let Err(error) = self.overlay.end_endpoint(network, endpoint).await
+                {
+                    // One that was not taken up after a restart is not known.
+                    tracing::debug!(%endpoint, %error, "endpoint was not ended");
+                }
+                self.end_foreign(endpoint).await;
+            }
+            Work::Join { definition, endpoint, sandbox, is_named, taken } => {
+                if !Definition::is_built_in(&definition.driver) {
+                    return self
+                        .join_foreign(&definition, &endpoint, *sandbox, is_named, taken)
+                        .await;
+                }
+                return self.join(&definition, &endpoint, *sandbox, taken).await;
+            }
+            Work::Leave { network, endpoint, keep } => self.leave(network, endpoint, keep).await,
+            Work::Publish { endpoint, ports } => return self.publish(&endpoint, ports).await,
+            Work::Unpublish { network, endpoint } => {
+                self.overlay.unpublish(network, endpoint).await.map_err(driver_error)?;
+            }
+        }
+        Ok(Done::Whole)
+    }
+
+    async fn make_network(&self, definition: Box<Definition>) -> Answer<()> {
+        if !Definition::is_built_in(&definition.driver) {
+            return self.make_foreign_network(&definition).await;
+        }
+        let (id, driver) = (definition.id, self.driver_of(&definition).await?.driver);
+        self.overlay.make_network(definition).await.map_err(driver_error)?;
+        self.register_table(id, PEER_TABLE, driver).await
+    }
+
+    async fn end_network(&self, network: NetworkId) {
+        self.registrations.remove(network);
+        if self.foreign.may_know(network) {
+            self.end_foreign_network(network).await;
+        } else if let Err(error) = self.overlay.end_network(network).await {
+            tracing::warn!(%network, %error, "something of the network was left");
+        }
+    }
+
+    async fn introduce(&self, endpoint: &Endpoint) -> Answer<()> {
+        let Endpoint { id, network, address: v4, address_ipv6: v6, stamp, .. } = endpoint;
+        let mac = endpoint.mac.ok_or_else(|| {
+            ControlError::internal(format!("endpoint `{}` has no MAC address", endpoint.name))
+        })?;
+        let limits = limits_of(&endpoint.options).map_err(|error| driver_error(error.into()))?;
+        let addresses = Addresses { v4: *v4, v6: *v6, mac, stamp: *stamp, replaces: None };
+        self.overlay.make_endpoint(*network, *id, addresses, limits).await.map_err(driver_error)
+    }
+
+    /// Joins a sandbox. What fails after a restart while the namespace is there is tried again: an
+    /// endpoint is not given up for a kernel that was busy.
+    async fn join(
+        &self,
+        definition: &Definition,
+        endpoint: &Endpoint,
+        mut sandbox: Sandbox,
+        taken: Taken,
+    ) -> Outcome {
+        let is_ours = sandbox.placed_by == PlacedBy::Driver;
+        if taken == Taken::First && is_ours {
+            default_routes::choose(definition, endpoint, &mut sandbox).await?;
+        }
+        let mut left = if taken == Taken::Again && is_ours { JOIN_ATTEMPTS } else { 1 };
+        let mut pause = JOIN_RETRY;
+        let value = loop {
+            let (key, far) = (sandbox.key.clone(), far_end(&sandbox, taken));
+            let entered = self.overlay.enter(endpoint.network, endpoint.id, key, far).await;
+            left -= 1;
+            match entered {
+                Ok(record) => break record,
+                Err(error) if left > 0 && Namespace::open(&sandbox.key).is_ok() => {
+                    tracing::warn!(endpoint = %endpoint.id, %error, "sandbox not joined yet");
+                    tokio::time::sleep(pause).await;
+                    pause *= 2;
+                }
+                Err(error) => return Err(in_words(definition, error)),
+            }
+        };
+        if !is_ours {
+            sandbox.ifname = names::handed(endpoint.id);
+        }
+        if taken == Taken::First {
+            sandbox.since_s = Some(self.attachment_time(&sandbox.key, now_s()).await);
+        }
+        sandbox.mtu = Some(definition.mtu.unwrap_or_else(|| self.largest_mtu(&definition.driver)));
+        if taken == Taken::First {
+            let at: Vec<_> = endpoint.addresses().map(|address| address.ip().to_string()).collect();
+            self.note_endpoint(endpoint, &format!("joined at {}", at.join(", ")));
+        }
+        let (table, key) = (PEER_TABLE.to_owned(), endpoint.id.to_string());
+        Ok(Done::Joined(Box::new(sandbox), vec![TableEntry { table, key, value }]))
+    }
+
+    async fn leave(&self, network: NetworkId, endpoint: EndpointId, keep: bool) {
+        let known = self.endpoints(move |all| all.get(endpoint).cloned()).await;
+        if let Ok(Some(known)) = known {
+            self.note_endpoint(&known, "left");
+        }
+        if self.foreign.drives(endpoint) {
+            return self.leave_foreign_endpoint(endpoint).await;
+        }
+        if keep {
+            self.overlay.keep(network).await;
+        }
+        if let Err(error) = self.overlay.exit(network, endpoint).await {
+            tracing::warn!(%endpoint, %error, "something of the endpoint was left in its sandbox");
+        }
+    }
+
+    /// Publishes ports, and returns them as they were settled.
+    async fn publish(&self, endpoint: &Endpoint, ports: Value) -> Outcome {
+        let (network, id) = (endpoint.network, endpoint.id);
+        let bindings = portmap::bindings_of(&ports).map_err(|error| driver_error(error.into()))?;
+        self.overlay.publish(network, id, bindings).await.map_err(driver_error)?;
+        let published = self.overlay.published(network, id).await.map_err(driver_error)?;
+        let settled = if published.is_empty() { ports } else { portmap::to_value(&published) };
+        Ok(Done::Published(settled))
+    }
+}
+
+/// Says what to do where this host cannot encrypt.
+fn in_words(definition: &Definition, error: DriverError) -> ControlError {
+    let lacks = definition.is_encrypted() && error.kind() == Kind::Forbidden;
+    let control = driver_error(error);
+    let hint = lacks.then(|| encryption::remedy(&control.error, &super::encryption::release()));
+    ControlError { hint: hint.or(control.hint), ..control }
+}
+
+fn far_end(sandbox: &Sandbox, taken: Taken) -> FarEnd {
+    match (sandbox.placed_by, taken) {
+        (PlacedBy::Engine, Taken::First) => FarEnd::Handed(HandOver::First),
+        (PlacedBy::Engine, Taken::Again) => FarEnd::Handed(HandOver::Adopted),
+        (PlacedBy::Driver, _) => FarEnd::Placed(weft_overlay::Sandbox {
+            path: sandbox.key.clone().into(),
+            ifname: sandbox.ifname.clone(),
+            default_route: if sandbox.default_route {
+                DefaultRoute::Gateway
+            } else {
+                DefaultRoute::Elsewhere
+            },
+            routes: default_routes::of(sandbox),
+        }),
+    }
+}

@@ -1,0 +1,167 @@
+//! What a call costs the core, with its real disk.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::net::UdpSocket;
+use tokio::sync::{mpsc, oneshot};
+use weft_api::control::{EntryCreate, EntryUpdate, TableValue};
+use weft_api::{Definition, NetworkId, Stamp, Subnet, Vni};
+use weft_ipam::{BlockPool, ClusterPools};
+use weft_networkdb::Outcome;
+use weft_overlay::netlink::{Executor, namespace};
+use weft_overlay::{Host, Planner};
+
+use super::{Core, Ends, Inputs};
+use crate::control::{Answer, ControlApi, NetworkRef};
+use crate::controller::{self, Api, Controller};
+use crate::core::Settings;
+use crate::gossip::streams::SharedSecrets;
+use crate::overlay_driver::OverlayDriver;
+use crate::registry::Registry;
+use crate::store::Store;
+
+/// A core that takes one call at a time, and the control API in front of it.
+struct Bed {
+    directory: tempfile::TempDir,
+    core: Core,
+    inputs: Inputs,
+    api: Api,
+}
+
+fn pools() -> ClusterPools {
+    let block = |pool: &str, block_prefix| BlockPool { pool: pool.parse().unwrap(), block_prefix };
+    ClusterPools {
+        vnis: 1_000..=2_000,
+        default4: block("10.200.0.0/16", 24),
+        default6: block("fd00:77::/48", 64),
+    }
+}
+
+fn definition() -> Definition {
+    let subnet = Subnet {
+        pool: "10.131.0.0/16".parse().unwrap(),
+        gateway: Some(IpAddr::from([10, 131, 0, 1])),
+        range: None,
+        auxiliary: Default::default(),
+        vni: Vni::new(77).unwrap(),
+    };
+    Definition {
+        id: NetworkId::from_bytes([5; 16]),
+        name: "blue".to_owned(),
+        driver: "overlay".to_owned(),
+        ipam: "weft".to_owned(),
+        subnets: vec![subnet],
+        options: Default::default(),
+        mtu: None,
+        internal: false,
+        stamp: Stamp::default(),
+    }
+}
+
+impl Bed {
+    /// The only member of a cluster that has the network `blue`.
+    async fn new() -> Self {
+        let whole = tempfile::tempdir().unwrap();
+        let directory = whole.path();
+        let udp = UdpSocket::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).await.unwrap();
+        let (name, advertise) = ("one".to_owned(), udp.local_addr().unwrap());
+        let settings = Settings { name: name.clone(), advertise, rest: Duration::from_secs(60) };
+        let store = Store::open(&directory.join("weft.redb")).unwrap();
+        let (_, incoming) = mpsc::channel(1);
+        let now = Instant::now();
+        let (mut core, inputs, Ends { handle, .. }) =
+            Core::new(settings, store, udp, SharedSecrets::default(), incoming, now).unwrap();
+        core.init(&pools(), now).unwrap();
+        let (answer, mut defined) = oneshot::channel();
+        let define = |node: &mut weft_node::Node, now| {
+            node.with_db(now, |db| db.define(definition(), Vec::new(), now))
+        };
+        core.claim(define, answer, now);
+        let decision = loop {
+            core.take_due();
+            core.drain().unwrap();
+            match defined.try_recv() {
+                Err(oneshot::error::TryRecvError::Empty) => tokio::task::yield_now().await,
+                decided => break decided.unwrap(),
+            }
+        };
+        assert!(matches!(decision.outcome, Outcome::Defined(_)), "{decision:?}");
+        let local = IpAddr::V4(Ipv4Addr::LOCALHOST);
+        let host = Host { node: Default::default(), vtep: local, vxlan_port: 1, uplink_mtu: 1_500 };
+        let executor = Executor::new(directory).unwrap();
+        let (vanished, _) = mpsc::channel(1);
+        let (driver, _) =
+            OverlayDriver::new(Planner::new(host), executor, Duration::from_secs(1), vanished);
+        let settings = controller::Settings {
+            name,
+            advertise,
+            local_address: local,
+            pools: pools(),
+            vxlan_port: 1,
+            wireguard_port: 2,
+            encrypted: false,
+            uplink_mtu: 1_500,
+            data_dir: directory.to_owned(),
+            run_dir: directory.to_owned(),
+            socket: directory.join("weft.sock"),
+            names: Default::default(),
+            docker: None,
+            journal: crate::journal::Journal::default(),
+        };
+        let registry = Arc::new(Registry::default());
+        let controller = Controller::new(settings, handle, registry, driver, now);
+        Self { directory: whole, core, inputs, api: Api(Arc::new(controller)) }
+    }
+
+    /// Lets a call come to its end; returns how many turns of the core it took.
+    async fn turns<T: Send + 'static>(
+        &mut self,
+        call: impl Future<Output = Answer<T>> + Send + 'static,
+    ) -> (Answer<T>, usize) {
+        let mut call = tokio::spawn(call);
+        let mut turns = 0;
+        loop {
+            tokio::select! {
+                answer = &mut call => return (answer.unwrap(), turns),
+                Some(job) = self.inputs.calls.recv() => {
+                    job(&mut self.core, Instant::now());
+                    self.core.drain().unwrap();
+                    turns += 1;
+                }
+            }
+        }
+    }
+}
+
+impl Drop for Bed {
+    fn drop(&mut self) {
+        // What stays mounted keeps the directory from being removed.
+        let _ = namespace::release_directory(self.directory.path().join("netns"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_and_its_answer_are_one_turn_of_the_core() {
+    let mut bed = Bed::new().await;
+    let blue = || NetworkRef::new("blue");
+    let (table, value) = ("t".to_owned(), || TableValue::Text("v".to_owned()));
+    let create = EntryCreate { key: "k".to_owned(), value: value() };
+
+    let (api, of) = (bed.api.clone(), table.clone());
+    let (made, turns) = bed.turns(async move { api.create_entry(blue(), of, create).await }).await;
+    let made = made.unwrap();
+    assert_eq!((&*made.key, made.owner_name.as_deref(), turns), ("k", Some("one"), 1));
+
+    let (api, of) = (bed.api.clone(), table.clone());
+    let update = EntryUpdate { value: value() };
+    let call = async move { api.update_entry(blue(), of, "k".to_owned(), update).await };
+    let (changed, turns) = bed.turns(call).await;
+    assert_eq!((changed.unwrap().value, turns), (value(), 1));
+
+    let api = bed.api.clone();
+    let call = async move { api.delete_entry(blue(), table, "k".to_owned()).await };
+    let (gone, turns) = bed.turns(call).await;
+    assert_eq!((gone.unwrap(), turns), ((), 1));
+}

@@ -1,0 +1,407 @@
+//! What the engine itself is asked: which containers run, and what they are called. It is read and
+//! never changed.
+
+mod containers;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
+use hyper::{Request, Response, StatusCode, header};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use weft_agent_client::client::{Lines, Unsent, exchange, segment};
+use weft_agent_client::docker_names::SHORT_ID_LENGTH;
+use weft_names::TASKS;
+
+pub(crate) use containers::{Containers, Place};
+
+/// Bytes of an answer, at most: some thousand containers fit.
+const ANSWER_BYTES_MAX: usize = 64 << 20;
+/// The events that change a container's names, networks or health.
+const EVENTS: &str = concat!(
+    r#"{"type":["container","network"],"event":["start","die","rename","connect","disconnect","#,
+    r#""pause","unpause","health_status"]}"#
+);
+/// The size of the cache of network properties.
+const CACHED_NETWORKS_MAX: usize = 1024;
+/// The label of a container that a Swarm runs for a service.
+const SERVICE: &str = "com.docker.swarm.service.name";
+/// The label by which a container asks for a service of ours.
+const LABEL: &str = "weft.service";
+
+/// Why the engine tells nothing.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EngineError {
+    /// Nobody listens, or this agent may not speak there.
+    #[error("socket `{path}`: {source}", path = .path.display())]
+    Socket {
+        /// The socket.
+        path: PathBuf,
+        /// What the operating system said.
+        source: io::Error,
+    },
+    /// It knows nothing of what was asked about.
+    #[error("the engine at `{path}` does not know it", path = .path.display())]
+    Absent {
+        /// The socket.
+        path: PathBuf,
+    },
+    /// What came is no answer of an engine.
+    #[error("odd answer of the engine at `{path}`: {reason}", path = .path.display())]
+    Answer {
+        /// The socket.
+        path: PathBuf,
+        /// What was wrong.
+        reason: String,
+    },
+}
+
+/// The engine's own socket.
+#[derive(Debug, Clone)]
+pub(crate) struct EngineApi {
+    socket: PathBuf,
+    /// The prefix of request paths, such as `/v1.41`. Empty before the negotiation.
+    version: String,
+    /// Whether networks are internal, by id. That never changes.
+    internal: Arc<Mutex<BTreeMap<String, bool>>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Listed {
+    id: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Container {
+    id: String,
+    name: String,
+    #[serde(default)]
+    config: Configured,
+    #[serde(default)]
+    host_config: HostConfig,
+    #[serde(default)]
+    state: State,
+    network_settings: NetworkSettings,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct HostConfig {
+    dns: Option<Vec<String>>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct State {
+    paused: bool,
+    health: Option<Health>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct Health {
+    status: String,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase")]
+struct Configured {
+    #[serde(default)]
+    labels: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct NetworkSettings {
+    #[serde(default)]
+    networks: Option<BTreeMap<String, InNetwork>>,
+}
+
+/// A container in one network.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct InNetwork {
+    #[serde(rename = "EndpointID", default)]
+    endpoint_id: String,
+    #[serde(rename = "NetworkID", default)]
+    network_id: String,
+    #[serde(default)]
+    gw_priority: i64,
+    #[serde(rename = "IPAddress", default)]
+    ipv4: String,
+    #[serde(rename = "GlobalIPv6Address", default)]
+    ipv6: String,
+    /// `CONTAINER:ALIAS`.
+    #[serde(default)]
+    links: Option<Vec<String>>,
+    #[serde(default)]
+    aliases: Option<Vec<String>>,
+    /// All names, from engine 25 on.
+    #[serde(rename = "DNSNames", default)]
+    dns_names: Option<Vec<String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Network {
+    #[serde(default)]
+    internal: bool,
+    #[serde(default)]
+    services: Option<BTreeMap<String, Service>>,
+}
+
+#[derive(Deserialize)]
+struct Service {
+    /// Empty without one.
+    #[serde(rename = "VIP", default)]
+    vip: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Event {
+    #[serde(default)]
+    action: String,
+    actor: Actor,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Actor {
+    #[serde(rename = "ID")]
+    id: String,
+    #[serde(default)]
+    attributes: BTreeMap<String, String>,
+}
+
+impl EngineApi {
+    pub(crate) fn new(socket: &Path) -> Self {
+        Self { socket: socket.to_owned(), version: String::new(), internal: Arc::default() }
+    }
+
+    /// Negotiates the API version, because requests without one are deprecated.
+    pub(crate) async fn connect(socket: &Path) -> Result<Self, EngineError> {
+        let engine = Self::new(socket);
+        let response = engine.get("/_ping").await?;
+        let version = response.headers().get("api-version").and_then(|value| value.to_str().ok());
+        let version = version.map(|version| format!("/v{version}")).unwrap_or_default();
+        Ok(Self { version, ..engine })
+    }
+
+    /// Tells whether the engine can be asked.
+    ///
+    /// # Errors
+    /// It cannot.
+    pub(crate) async fn check(&self) -> Result<(), EngineError> {
+        self.get("/_ping").await.map(drop)
+    }
+
+    /// Lists the ids of the containers that run.
+    pub(crate) async fn containers(&self) -> Result<Vec<String>, EngineError> {
+        let listed: Vec<Listed> = self.read("/containers/json").await?;
+        Ok(listed.into_iter().map(|container| container.id).collect())
+    }
+
+    /// Reads where a container is, and what it is called there. One that ended is nowhere.
+    pub(crate) async fn places(&self, id: &str) -> Result<Vec<Place>, EngineError> {
+        let mut places = match self.read(&format!("/containers/{}/json", segment(id))).await {
+            Err(EngineError::Absent { .. }) => Vec::new(),
+            read => places_of(read?),
+        };
+        for place in places.iter_mut().filter(|place| place.service.is_none()) {
+            // A socket proxy may allow only containers and events. Names must work there too.
+            place.is_internal = self.is_internal(&place.network).await.unwrap_or_else(|error| {
+                tracing::debug!(network = place.network, %error, "cannot inspect the network");
+                false
+            });
+        }
+        Ok(places)
+    }
+
+    async fn is_internal(&self, id: &str) -> Result<bool, EngineError> {
+        let cache = || self.internal.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = cache().get(id).copied();
+        if let Some(is_internal) = cached {
+            return Ok(is_internal);
+        }
+        let network: Network = self.read(&format!("/networks/{}", segment(id))).await?;
+        let mut cache = cache();
+        if cache.len() >= CACHED_NETWORKS_MAX {
+            cache.clear();
+        }
+        cache.insert(id.to_owned(), network.internal);
+        Ok(network.internal)
+    }
+
+    /// Reads the virtual addresses that services of a Swarm have in a network, by their names;
+    /// nothing where one has none.
+    pub(crate) async fn virtual_addresses(
+        &self,
+        network: &str,
+    ) -> Result<BTreeMap<String, Option<IpAddr>>, EngineError> {
+        let path = format!("/networks/{}?verbose=true", segment(network));
+        let network: Network = self.read(&path).await?;
+        let services = network.services.unwrap_or_default().into_iter();
+        Ok(services.map(|(name, its)| (name, its.vip.parse().ok())).collect())
+    }
+
+    /// Follows the containers whose names may be others now.
+    pub(crate) async fn events(&self) -> Result<Events, EngineError> {
+        let response = self.get(&format!("/events?filters={}", segment(EVENTS))).await?;
+        Ok(Events { engine: self.clone(), lines: Lines::new(response.into_body()) })
+    }
+
+    async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T, EngineError> {
+        let body = self.get(path).await?.into_body();
+        let read = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+        let bytes = read.map_err(|error| self.odd(error))?.to_bytes();
+        serde_json::from_slice(&bytes).map_err(|error| self.odd(error))
+    }
+
+    async fn get(&self, path: &str) -> Result<Response<Incoming>, EngineError> {
+        let request =
+            Request::get(format!("{}{path}", self.version)).header(header::HOST, "docker");
+        let request = request.body(Full::new(Bytes::new())).map_err(|error| self.odd(error))?;
+        let response = exchange(&self.socket, request).await.map_err(|error| match error {
+            Unsent::Socket(source) => EngineError::Socket { path: self.socket.clone(), source },
+            Unsent::Broken(error) => self.odd(error),
+        })?;
+        if response.status().is_success() {
+            return Ok(response);
+        }
+        if response.status() == StatusCode::NOT_FOUND {
+            return Err(EngineError::Absent { path: self.socket.clone() });
+        }
+        Err(self.odd(format!("status {}", response.status())))
+    }
+
+    fn odd(&self, reason: impl ToString) -> EngineError {
+        EngineError::Answer { path: self.socket.clone(), reason: reason.to_string() }
+    }
+}
+
+/// Engines before 25 tell aliases, and find a container by its name and its short id besides. What
+/// finds the tasks of a service no engine tells.
+fn places_of(container: Container) -> Vec<Place> {
+    let name = container.name.trim_start_matches('/').to_owned();
+    let short: String = container.id.chars().take(SHORT_ID_LENGTH).collect();
+    let mut labels = container.config.labels.unwrap_or_default();
+    let service = labels.remove(SERVICE);
+    // A task's service is its Swarm's.
+    let label = labels.remove(LABEL).filter(|_| service.is_none());
+    let of_service = service.clone().map(|service| [format!("{TASKS}{service}"), service]);
+    let of_service: Vec<String> = of_service.into_iter().flatten().collect();
+    let State { paused, health } = container.state;
+    let is_unhealthy = paused || health.is_some_and(|health| health.status == "unhealthy");
+    let has_dns = container.host_config.dns.is_some_and(|servers| !servers.is_empty());
+    let places = container.network_settings.networks.unwrap_or_default().into_iter();
+    let places = places.map(|(network_name, its)| {
+        let others = its.dns_names.or(its.aliases).unwrap_or_default();
+        let names = [name.clone()].into_iter().chain(others).chain([short.clone()]);
+        let links = its.links.unwrap_or_default();
+        Place {
+            network: its.network_id,
+            network_name,
+            endpoint: its.endpoint_id,
+            names: names.chain(of_service.clone()).collect(),
+            links: links.iter().filter_map(|link| parse_link(link)).collect(),
+            priority: its.gw_priority,
+            is_internal: false,
+            is_dual_stack: !its.ipv4.is_empty() && !its.ipv6.is_empty(),
+            has_dns,
+            is_unhealthy,
+            service: service.clone(),
+            label: label.clone(),
+        }
+    });
+    places.filter(|place| !place.endpoint.is_empty()).collect()
+}
+
+/// Parses `TARGET:ALIAS` or `/TARGET:/CONTAINER/ALIAS` into alias and target.
+fn parse_link(link: &str) -> Option<(String, String)> {
+    let (target, alias) = link.rsplit_once(':')?;
+    let name = |path: &str| path.rsplit('/').next().map(str::to_ascii_lowercase);
+    name(alias).zip(name(target))
+}
+
+/// What an event says about a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Change {
+    Exited,
+    /// It left the network with this id.
+    Disconnected(String),
+    /// It has to be inspected.
+    Other,
+}
+
+/// The engine's events, one container after the other.
+pub(crate) struct Events {
+    engine: EngineApi,
+    lines: Lines,
+}
+
+impl Events {
+    /// Waits for the next container; none when the engine stops. Nothing is lost when the wait is
+    /// given up.
+    pub(crate) async fn next(&mut self) -> Result<Option<(String, Change)>, EngineError> {
+        let next = self.lines.next().await.map_err(|reason| self.engine.odd(reason))?;
+        let Some(line) = next else { return Ok(None) };
+        let event: Event = serde_json::from_slice(&line).map_err(|error| self.engine.odd(error))?;
+        let Actor { id, mut attributes } = event.actor;
+        let change = match event.action.as_str() {
+            "die" => Change::Exited,
+            "disconnect" => Change::Disconnected(id.clone()),
+            _ => Change::Other,
+        };
+        // An event of a network names the container beside it.
+        Ok(Some((attributes.remove("container").unwrap_or(id), change)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn places(container: &str) -> Vec<Place> {
+        places_of(serde_json::from_str(container).unwrap())
+    }
+
+    fn texts(texts: &[&str]) -> Vec<String> {
+        texts.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn names_are_those_that_the_engine_answers_to() {
+        let old = r#"{"Id": "0123456789abcdef", "Name": "/shop-web-1", "NetworkSettings":
+            {"Networks": {"blue": {"EndpointID": "e1", "NetworkID": "n1", "Aliases": ["web"],
+            "Links": ["shop-db-1:db", "odd"]}, "red": {"EndpointID": "e2", "Aliases": null},
+            "off": {"EndpointID": ""}}}}"#;
+        let [blue, red] = <[Place; 2]>::try_from(places(old)).unwrap();
+        assert_eq!(blue.names, texts(&["shop-web-1", "web", "0123456789ab"]));
+        assert_eq!((&*blue.network, &*blue.network_name, &*blue.endpoint), ("n1", "blue", "e1"));
+        assert_eq!(blue.links, BTreeMap::from([("db".to_owned(), "shop-db-1".to_owned())]));
+        assert!(red.links.is_empty());
+        assert_eq!(red.names, texts(&["shop-web-1", "0123456789ab"]));
+        let new = r#"{"Id": "0123456789abcdef", "Name": "/one", "NetworkSettings": {"Networks":
+            {"blue": {"EndpointID": "e1", "Aliases": ["a"], "DNSNames": ["one", "a", "host"]}}}}"#;
+        assert_eq!(places(new)[0].names, texts(&["one", "one", "a", "host", "0123456789ab"]));
+        assert!(places(r#"{"Id": "0", "Name": "", "NetworkSettings": {}}"#).is_empty());
+    }
+
+    #[test]
+    fn a_task_is_found_by_its_service() {
+        let task = r#"{"Id": "0123456789abcdef", "Name": "/web.1.x",
+            "Config": {"Labels": {"com.docker.swarm.service.name": "web"}},
+            "NetworkSettings": {"Networks": {"blue": {"EndpointID": "e1"}}}}"#;
+        let names = texts(&["web.1.x", "0123456789ab", "tasks.web", "web"]);
+        assert_eq!(places(task)[0].names, names);
+    }
+}

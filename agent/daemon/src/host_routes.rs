@@ -1,0 +1,24 @@
+//! What this host reaches without Weft, read from its kernel.
+
+use ipnetwork::IpNetwork;
+use weft_overlay::netlink::connection::Connection;
+use weft_overlay::netlink::namespace::Namespace;
+use weft_overlay::netlink::uplink;
+
+pub use weft_node::host_routes::*;
+
+use weft_agent_dns::name_servers;
+
+/// Reads this host's routes and name servers, in the order of its fact.
+pub async fn read() -> Vec<IpNetwork> {
+    let reach = async {
+        let mut connection = Connection::open(&Namespace::current()?).await?;
+        uplink::reach(&mut connection).await
+    };
+    let uplink::Reach { mut on_link, routed } = reach.await.unwrap_or_else(|error| {
+        tracing::warn!(%error, "host routes were not read");
+        uplink::Reach::default()
+    });
+    on_link.extend(name_servers::read().into_iter().map(IpNetwork::from));
+    in_order(on_link, routed)
+}

@@ -1,0 +1,24 @@
+//! The daemon behind `weft agent`. [`app::App`] creates and runs its components.
+//!
+//! This crate is internal. `weft-agent` re-exports the items that are released.
+
+pub mod app;
+pub mod control;
+pub mod controller;
+pub mod core;
+pub mod docker;
+mod engine_api;
+pub mod gossip;
+pub mod host_routes;
+pub mod identity;
+pub mod ipam_driver;
+pub mod journal;
+pub mod metrics;
+mod metrics_server;
+mod names;
+pub mod overlay_driver;
+pub mod panics;
+pub mod plugins;
+pub mod registry;
+pub mod store;
+pub mod tunnel_keys;

@@ -1,0 +1,55 @@
+//! What the kernel has of one network, beside what it should have, for whoever looks for a fault.
+
+use tokio::sync::oneshot;
+use weft_agent_diagnostics::trace::side::Kernel;
+use weft_api::NetworkId;
+use weft_api::driver::DriverError;
+use weft_api::error::Error;
+use weft_overlay::names;
+use weft_overlay::op::KernelOp;
+
+use super::{Before, OverlayTask, netlink_error};
+
+/// Who waits for it.
+pub(in crate::overlay_driver) type Looker = oneshot::Sender<Result<Kernel, DriverError>>;
+
+impl OverlayTask {
+    /// Reads the kernel and changes nothing. All that was asked for before is carried out: what
+    /// differs from the plan was changed by somebody else.
+    pub(super) async fn look(&mut self, network: NetworkId) -> Result<Kernel, DriverError> {
+        if matches!(self.before, Before::Restoring(_)) {
+            return Err(Error::unavailable("the agent is starting").into());
+        }
+        let mut observed = self.executor.observe().await.map_err(|e| netlink_error(&e))?;
+        let mut amiss = self.planner.reconcile(&observed, self.knowledge).ops;
+        let name = names::namespace(network);
+        amiss.retain(|op| concerns(op, &name));
+        let there = observed.namespaces.remove(&name).unwrap_or_default();
+        Ok(Kernel { there, amiss, is_unattended: false })
+    }
+}
+
+/// Tells whether an operation makes something that packets of a network pass.
+fn concerns(op: &KernelOp, network: &str) -> bool {
+    match op {
+        KernelOp::EnsureNamespace { name: namespace }
+        | KernelOp::EnsureBridge { namespace, .. }
+        | KernelOp::EnsureVxlan { namespace, .. }
+        | KernelOp::EnsureEndpoint { namespace, .. }
+        | KernelOp::EnsureHanded { namespace, .. }
+        | KernelOp::EnsureLimits { namespace, .. }
+        | KernelOp::EnsureWayOut { namespace, .. }
+        | KernelOp::ReplaceFdb { namespace, .. }
+        | KernelOp::ReplaceNeighbour { namespace, .. } => namespace == network,
+        KernelOp::EnsureWireguard { .. } => true,
+        KernelOp::RemoveNamespace { .. }
+        | KernelOp::RemoveWireguard
+        | KernelOp::RemoveWayOut { .. }
+        | KernelOp::EnsurePublished { .. }
+        | KernelOp::RemovePublished { .. }
+        | KernelOp::RemoveLink { .. }
+        | KernelOp::RemoveFdb { .. }
+        | KernelOp::RemoveNeighbour { .. }
+        | KernelOp::Announce { .. } => false,
+    }
+}

@@ -1,0 +1,107 @@
+//! Checks for hosts that changed: a lost address, a reinstall, a duplicate name, an eviction.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weft_api::control::{Check, MemberResource, MemberState};
+use weft_api::{ClusterId, NodeId};
+
+use crate::foreign_hosts::ForeignHost;
+
+/// Reports that no interface has the node's address.
+pub fn lost_address(address: IpAddr) -> Check {
+    Check::fail(
+        "address",
+        format!("this node's address {address} is on no interface of the host"),
+        "restore the address, or set `advertise` (behind NAT, `local_address`) to the new one and \
+         restart the agent; without these keys the agent follows the default route's address",
+    )
+}
+
+/// Returns the live node that has a failed node's name and address, as after a lost disk.
+fn replacement<'a>(
+    old: &MemberResource,
+    members: &'a [MemberResource],
+) -> Option<&'a MemberResource> {
+    members.iter().find(|new| {
+        old.state == MemberState::Failed
+            && new.state.is_live()
+            && (&new.name, new.address) == (&old.name, old.address)
+    })
+}
+
+/// Explains why a peer is failed, as far as the member list and recent handshakes show it.
+pub(super) fn failed_peer(
+    peer: &MemberResource,
+    members: &[MemberResource],
+    foreign: &[ForeignHost],
+) -> Check {
+    let check = format!("peer {}", peer.name);
+    let (address, id) = (peer.address, peer.id.short());
+    if let Some(new) = replacement(peer, members) {
+        return Check::fail(
+            check,
+            format!("node {id} does not answer: node {} replaced it at {address}", new.id.short()),
+            format!("`weft forget {id}` releases the old node's addresses and endpoint names"),
+        );
+    }
+    if foreign.iter().any(|host| host.address == address.ip()) {
+        return Check::fail(
+            check,
+            format!("the agent at {address} is in another cluster"),
+            format!(
+                "if the host was reinstalled with `init = true`, remove that key and run `weft \
+                 leave` and `weft join` there; then run `weft forget {id}`"
+            ),
+        );
+    }
+    Check::fail(check, format!("{address} does not answer"), super::reach_hint(address))
+}
+
+/// Names other clusters that dial this node. Clusters also dial hosts that they have forgotten, so
+/// this is a warning only on a node without peers.
+pub fn other_clusters(foreign: &[ForeignHost], members: &[MemberResource]) -> Vec<Check> {
+    let mut clusters: BTreeMap<ClusterId, Vec<String>> = BTreeMap::new();
+    for host in foreign {
+        if let Some(cluster) = host.cluster {
+            clusters.entry(cluster).or_default().push(host.address.to_string());
+        }
+    }
+    let describe = |(cluster, hosts): (ClusterId, Vec<String>)| {
+        let detail =
+            format!("another cluster, {cluster}, dials this node from {}", hosts.join(", "));
+        if members.len() > 1 {
+            return Check::ok("cluster", detail);
+        }
+        let hint = "a host reinstalled with `init = true` creates a second cluster; to return to \
+                    the first, remove that key, then run `weft leave` and `weft join ADDR`";
+        Check::warn("cluster", detail, hint)
+    };
+    clusters.into_iter().map(describe).collect()
+}
+
+pub(super) fn duplicate_names(members: &[MemberResource]) -> Vec<Check> {
+    let mut by_name: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for member in members.iter().filter(|member| member.state.is_live()) {
+        let node = format!("{} at {}", member.id.short(), member.address);
+        by_name.entry(&member.name).or_default().push(node);
+    }
+    let describe = |(name, nodes): (&str, Vec<String>)| {
+        Check::warn(
+            format!("peer {name}"),
+            format!("{} nodes have this name: {}", nodes.len(), nodes.join(", ")),
+            "give each host its own hostname or `name`, and restart its agent",
+        )
+    };
+    by_name.into_iter().filter(|(_, nodes)| nodes.len() > 1).map(describe).collect()
+}
+
+/// Reports an eviction that must be resumed.
+pub fn unfinished_eviction(evicted: &BTreeSet<NodeId>) -> Check {
+    let ids: Vec<String> = evicted.iter().map(|node| node.short()).collect();
+    Check::warn(
+        "cluster",
+        "an eviction is not finished, so no node can join",
+        format!("run `weft evict {}` to finish it", ids.join(" ")),
+    )
+}

@@ -1,0 +1,11 @@
+//! The rules of `weft doctor` and `weft trace`, and the probes that they send.
+//!
+//! This crate is internal. `weft-agent` re-exports the items that are released.
+
+pub mod doctor;
+pub mod foreign_hosts;
+pub mod peer_messages;
+pub mod ping;
+pub mod stall;
+pub mod trace;
+pub mod tunnels;

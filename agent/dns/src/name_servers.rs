@@ -1,0 +1,94 @@
+//! The name servers of this host, as a Docker Engine finds them: a subnet that holds one of them it
+//! does not take.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+use nix::net::if_::if_nametoindex;
+
+/// Where the name servers stand.
+const RESOLV: &str = "etc/resolv.conf";
+/// Where systemd-resolved writes those it asks itself.
+const RESOLVED: &str = "run/systemd/resolve/resolv.conf";
+/// systemd-resolved; where it is the only name server, an engine reads its file instead.
+const STUB: &str = "127.0.0.53";
+/// Where the host's files are: its own, and those that the managed plugin sees.
+const ROOTS: [&str; 2] = ["/", "/host"];
+
+/// Reads the name servers that an engine on this host avoids, loopback ones left out.
+pub fn read() -> Vec<IpAddr> {
+    read_below(&ROOTS.map(Path::new))
+}
+
+/// Reads the name servers that programs of this host ask.
+pub(crate) fn asked() -> Vec<SocketAddr> {
+    let files = [RESOLV, RESOLVED].into_iter().flat_map(|file| ROOTS.map(|root| (root, file)));
+    let texts =
+        files.filter_map(|(root, file)| std::fs::read_to_string(Path::new(root).join(file)).ok());
+    texts.map(|text| servers(&text)).find(|servers| !servers.is_empty()).unwrap_or_default()
+}
+
+fn read_below(roots: &[&Path]) -> Vec<IpAddr> {
+    let text =
+        |name: &str| roots.iter().find_map(|root| std::fs::read_to_string(root.join(name)).ok());
+    let mut servers = servers(&text(RESOLV).unwrap_or_default());
+    if matches!(servers[..], [only] if STUB.parse() == Ok(only.ip()))
+        && let Some(resolved) = text(RESOLVED)
+    {
+        servers = self::servers(&resolved);
+    }
+    servers.iter().map(SocketAddr::ip).filter(|server| !server.is_loopback()).collect()
+}
+
+fn servers(resolv: &str) -> Vec<SocketAddr> {
+    resolv.lines().filter_map(server).collect()
+}
+
+/// Parses `nameserver ADDRESS[%ZONE]`, and ignores the rest of the line as glibc does.
+fn server(line: &str) -> Option<SocketAddr> {
+    let rest = line.trim().strip_prefix("nameserver")?;
+    let word = rest.split(['#', ';']).next()?.split_whitespace().next()?;
+    let mut parts = word.split('%');
+    let mut server = SocketAddr::new(parts.next()?.parse().ok()?, 53);
+    if let (SocketAddr::V6(server), Some(zone)) = (&mut server, parts.next()) {
+        server.set_scope_id(if_nametoindex(zone).or_else(|_| zone.parse()).unwrap_or(0));
+    }
+    Some(server)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The servers found where the files of a host say this.
+    fn found(files: &[(&str, &str)]) -> Vec<String> {
+        let host = tempfile::tempdir().unwrap();
+        for (name, text) in files {
+            let path = host.path().join(name);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        }
+        let roots = [host.path(), &host.path().join("host")];
+        read_below(&roots).iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn name_servers_are_read_without_comments_zones_and_loopback() {
+        let text = "# nameserver 9.9.9.9\nnameserver 10.7.0.2\nnameserver 127.0.0.53\n\
+                    search example\nnameserver fe80::1%eth0\n";
+        assert_eq!(found(&[(RESOLV, text)]), ["10.7.0.2", "fe80::1"]);
+    }
+
+    #[test]
+    fn behind_systemd_resolved_are_those_that_it_asks() {
+        let stub = (RESOLV, "nameserver 127.0.0.53\noptions edns0\n");
+        let asked = "nameserver 10.128.0.2\n";
+        assert_eq!(found(&[stub, (RESOLVED, asked)]), ["10.128.0.2"]);
+        // As the managed plugin sees it.
+        assert_eq!(found(&[stub, ("host/run/systemd/resolve/resolv.conf", asked)]), ["10.128.0.2"]);
+        assert_eq!(found(&[stub]), [""; 0]);
+        // An engine reads it for that one server alone.
+        let two = (RESOLV, "nameserver 127.0.0.53\nnameserver 10.7.0.2\n");
+        assert_eq!(found(&[two, (RESOLVED, asked)]), ["10.7.0.2"]);
+    }
+}

@@ -1,0 +1,289 @@
+//! The library's public items that are defined in the internal crates below `agent/`.
+//!
+//! Each item is listed by name, so that nothing becomes public by accident.
+
+/// The daemon.
+pub mod app {
+    pub use weft_agent_daemon::app::App;
+}
+
+/// The client of the control socket.
+pub mod client {
+    pub use weft_agent_client::client::{Called, Client, ClientError, WatchStream};
+}
+
+/// The CNI plugin `weft-cni`.
+pub mod cni_plugin {
+    pub use weft_agent_cni_plugin::{MARK, NAME, VERSIONS, is_called_by, run};
+}
+
+/// The agent's configuration.
+pub mod config {
+    pub use weft_agent_client::config::{
+        AdvertiseError, Config, ConfigError, DEFAULT_FILE, Docker, Host, Layer, LogFormat,
+        MetricsAt, Names, NeitherError, Pools, Setting, Source, Sources, StartUp, SystemHost,
+        choose_advertise, explain,
+    };
+}
+
+/// The control API and its server.
+pub mod control {
+    pub use weft_agent_daemon::control::{
+        Answer, BindError, ControlApi, ControlError, Detail, EndpointRef, ErrorKind, HeldByEngine,
+        NetworkRef, Server, ServerLimits, resolve,
+    };
+}
+
+/// This node's networks and endpoints.
+pub mod controller {
+    pub use weft_agent_daemon::controller::{
+        Api, Controller, Dispatcher, RestoreOutcome, Settings,
+    };
+
+    pub use crate::compat::inventory;
+}
+
+/// The task that owns replicated and durable state.
+pub mod core {
+    pub use weft_agent_daemon::core::{
+        Core, CoreHandle, Ends, Inputs, News, Settings, Stopped, Task,
+    };
+
+    /// Requests to the core task.
+    pub mod calls {
+        pub use weft_agent_daemon::core::calls::{Decision, Grant};
+    }
+
+    /// Cluster membership.
+    pub mod cluster {
+        pub use weft_agent_daemon::core::cluster::MembershipError;
+    }
+}
+
+/// The Docker network and IPAM plugin.
+pub mod docker {
+    pub use weft_agent_daemon::docker::{Plugin, PluginServer};
+}
+
+/// The checks of `weft doctor`.
+pub mod doctor {
+    pub use weft_agent_diagnostics::doctor::{
+        PortHolder, absent, added_addresses, alarms, announcements, clock, data_path, disk,
+        endpoints, firewalld, frozen, kernel, lookups, mtu, neighbour_tables, obstacle,
+        open_forwarding, overlaps, peers, pins, port, privileges, probes, repairs, services,
+        unserved,
+    };
+
+    /// Checks of encrypted networks.
+    pub mod encryption {
+        pub use weft_agent_diagnostics::doctor::encryption::{
+            ability, is_encrypted, misled, no_keys, remedy,
+        };
+    }
+
+    /// Checks of the Docker Engine.
+    pub mod engine {
+        pub use weft_agent_diagnostics::doctor::engine::{
+            Answers, EngineNetwork, EngineNetworks, names, networks, plugin,
+        };
+    }
+
+    /// Checks of the host.
+    pub mod host {
+        pub use weft_agent_diagnostics::doctor::host::{
+            firewalld, neighbour_tables, open_forwarding,
+        };
+    }
+
+    /// The check of the eBPF fast path.
+    pub mod shortcut {
+        pub use weft_agent_diagnostics::doctor::shortcut::shortcut;
+    }
+
+    /// Checks of tunnels.
+    pub mod tunnels {
+        pub use weft_agent_diagnostics::doctor::tunnels::{
+            Outcome, Tried, Way, broken, explain, judge, unneeded,
+        };
+    }
+}
+
+/// Errors of commands, with hints and exit codes.
+pub mod failure {
+    pub use weft_agent_client::failure::Failure;
+}
+
+/// The gossip transport.
+pub mod gossip {
+
+    /// The Noise handshake and framing.
+    pub mod noise {
+        pub use weft_agent_daemon::gossip::noise::{
+            FRAME_BYTES_MAX, HANDSHAKE_TIMEOUT, NoiseError, Reader, Secrets, VERSION,
+            WRITE_TIMEOUT, Writer, accept, connect,
+        };
+    }
+
+    /// TCP streams between agents.
+    pub mod streams {
+        pub use weft_agent_daemon::gossip::streams::{
+            Incoming, Life, SharedSecrets, Streams, listen,
+        };
+    }
+}
+
+/// The host's routes and name servers.
+pub mod host_routes {
+    pub use weft_agent_daemon::host_routes::read;
+    pub use weft_node::host_routes::*;
+
+    #[expect(deprecated, reason = "released path")]
+    pub use crate::compat::of_all;
+}
+
+/// The node's stored identity.
+pub mod identity {
+    pub use weft_agent_daemon::identity::{Identity, random};
+}
+
+/// The built-in IPAM driver.
+pub mod ipam_driver {
+    pub use weft_agent_daemon::ipam_driver::{
+        AUXILIARY, ENDPOINT, GLOBAL_SPACE, LOCAL_SPACE, MAC_ADDRESS, NAME, PoolId, RANGE, WeftIpam,
+    };
+}
+
+/// The event journal.
+pub mod journal {
+    pub use weft_agent_daemon::journal::{Journal, Scribe};
+}
+
+/// Simulated hosts on one machine.
+pub mod lab {
+    pub use weft_agent_lab::{
+        DEFAULT_ENDPOINTS, DEFAULT_NAME, DEFAULT_NETWORKS, DEFAULT_NODES, FAILURES_MAX, Inside,
+        Name, Options, Progress, Quantiles, Report, Size, Standing, StandingEndpoint, StandingHost,
+        Underlay, down, milliseconds, run, up,
+    };
+
+    /// Pings from other network namespaces.
+    pub mod ping {
+        pub use weft_agent_diagnostics::ping::{
+            Answer, Families, Pace, PingError, Probe, Source, Stream,
+        };
+    }
+}
+
+/// Log output.
+pub mod logging {
+    pub use weft_agent_client::logging::start;
+}
+
+/// Prometheus metrics.
+pub mod metrics {
+
+    /// The definition of each metric.
+    pub mod families {
+        pub use weft_agent_daemon::metrics::families::{
+            ALARMS, ALL, CNI_CALLS, CNI_REFUSED, CONFLICTS, ENCRYPTED_HANDSHAKE,
+            ENCRYPTED_RECEIVED_BYTES, ENCRYPTED_SENT_BYTES, ENDPOINTS, ENGINE_CALLS,
+            ENGINE_REFUSED, Family, GOSSIP_RECEIVED, GOSSIP_SENT, GOSSIP_SENT_BYTES, INCIDENTS,
+            KERNEL_FAILURES, Kind, MEMBERS, NETWORKS, NODE_INFO, NODE_STATE, PEER_DROPPED,
+            PEER_RECEIVED, PEER_RECEIVED_BYTES, PEER_SENT, PEER_SENT_BYTES, POOL_ADDRESSES,
+            PROBE_ROUND_TRIP, PROBES, PROBES_FAILED, RECORDS_RECEIVED, REPAIRS, SHORTCUT_PACKETS,
+            START_TIME, TUNNEL_DROPPED, TUNNEL_RECEIVED, TUNNEL_RECEIVED_BYTES, TUNNEL_SENT,
+            TUNNEL_SENT_BYTES, WRITE_SPREAD,
+        };
+    }
+}
+
+/// The built-in network driver.
+pub mod overlay_driver {
+    pub use weft_agent_daemon::overlay_driver::{
+        DataPathStatus, NETWORK_TYPE, OverlayDriver, OverlayTask, Vanished,
+    };
+
+    /// Network and endpoint options.
+    pub mod options {
+        pub use weft_agent_daemon::overlay_driver::options::{
+            ADOPT, DEFAULT_ROUTE, EGRESS_BURST, EGRESS_RATE, HANDOVER, IFNAME, INGRESS_BURST,
+            INGRESS_RATE, INTERNAL, MTU, STAMP, VXLAN_IDS, definition_from, far_end_from,
+            limits_from, limits_of, options_of, stamp_from,
+        };
+    }
+
+    /// Published ports.
+    pub mod portmap {
+        pub use weft_agent_daemon::overlay_driver::portmap::{
+            PORT_MAP, PortBinding, bindings_from, bindings_of, to_value,
+        };
+    }
+
+    /// The task that owns the data path.
+    pub mod task {
+        pub use weft_agent_daemon::overlay_driver::task::{DataPathStatus, OverlayTask, Vanished};
+    }
+}
+
+/// Third-party network and IPAM plugins.
+pub mod plugins {
+    pub use weft_agent_client::config::Directories;
+    pub use weft_agent_daemon::plugins::{Patience, Plugins, RemoteDriver, RemoteIpam};
+}
+
+/// Drivers by name.
+pub mod registry {
+    pub use weft_agent_daemon::registry::{IpamDriver, NetworkDriver, Registry};
+
+    #[expect(deprecated, reason = "released path")]
+    pub use crate::compat::is_global;
+}
+
+/// The DNS server process.
+pub mod resolver {
+    pub use weft_agent_dns::{is_called_by, run};
+}
+
+/// Seed addresses.
+pub mod seed {
+    pub use weft_agent_client::seed::{DEFAULT_PORT, ParseSeedError, Seed};
+}
+
+/// The state file.
+pub mod store {
+    pub use weft_agent_daemon::store::{FORMAT, Record, Store, StoreError};
+}
+
+/// Join tokens.
+pub mod token {
+    pub use weft_agent_client::token::{Token, TokenError, TokenSource, read_token, write_token};
+}
+
+/// The rules of `weft trace`.
+pub mod trace {
+    pub use weft_agent_diagnostics::trace::{Loss, Ping, Side};
+
+    /// Combines the hosts' observations.
+    pub mod report {
+        pub use weft_agent_diagnostics::trace::report::{
+            Part, apart, is_hasty, report, unattended,
+        };
+    }
+
+    /// One host's observations.
+    pub mod side {
+        pub use weft_agent_diagnostics::trace::side::{
+            Elsewhere, Far, Inside, Interface, Kernel, Lookup, Outside, Seen, Underlay, judge,
+        };
+    }
+}
+
+/// The node's WireGuard keys.
+pub mod tunnel_keys {
+    pub use weft_agent_daemon::tunnel_keys::TunnelKeys;
+}
+
+/// Tunnel probes.
+pub mod tunnels {
+    pub use weft_agent_diagnostics::tunnels::{Fault, Path, Peer, Tunnels, ends};
+}

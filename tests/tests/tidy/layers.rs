@@ -1,0 +1,99 @@
+//! Imports go one way: between crates, and between the top-level modules of the agent's crates.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{metadata, text, texts};
+
+/// A crate may depend only on crates in earlier rows. The names omit the prefix `weft-`.
+const LAYERS: [&[&str]; 7] = [
+    &["api", "cni"],
+    &["networkdb", "ipam", "overlay", "names"],
+    &["node"],
+    &["agent-client", "agent-dns"],
+    &["agent-diagnostics", "agent-cni-plugin"],
+    &["agent-daemon", "agent-lab"],
+    &["agent"],
+];
+
+type Imports = BTreeMap<String, BTreeSet<String>>;
+
+fn layer(package: &str) -> Option<usize> {
+    // The simulator must not wait for the agent to compile.
+    let name = package.strip_prefix("weft-")?.replace("sim", "agent-client");
+    LAYERS.iter().position(|layer| layer.contains(&name.as_str()))
+}
+
+#[test]
+fn arrows_between_crates_go_one_way() {
+    for package in metadata()["packages"].as_array().unwrap() {
+        let name = text(package, "name");
+        if !name.starts_with("weft-") || name == "weft-tests" {
+            continue;
+        }
+        let own = layer(name).unwrap_or_else(|| panic!("{name} is in no layer"));
+        let dependencies = package["dependencies"].as_array().unwrap().iter();
+        for dependency in dependencies.map(|dependency| text(dependency, "name")) {
+            let is_below = layer(dependency).is_some_and(|other| other < own);
+            assert!(is_below || !dependency.starts_with("weft-"), "{name} depends on {dependency}");
+        }
+    }
+}
+
+/// Returns the first segment of each path that follows `prefix`, also within braces.
+fn first_segments(code: &str, prefix: &str) -> Vec<String> {
+    let name = |path: &str| {
+        path.trim_start().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
+    };
+    let paths = code.split(prefix).skip(1).flat_map(|rest| match rest.strip_prefix('{') {
+        Some(group) => group.split('}').next().unwrap_or_default().split(',').collect(),
+        None => vec![rest],
+    });
+    paths.map(name).collect()
+}
+
+/// Returns the imports between top-level modules, without tests, for each crate below `agent`.
+fn module_imports() -> BTreeMap<String, Imports> {
+    let mut crates = BTreeMap::<String, Imports>::new();
+    for (path, source) in texts(&[".rs"]) {
+        let Some((directory, file)) = path.split_once("/src/") else { continue };
+        if !directory.starts_with("agent") || file.contains("tests") || file == "lib.rs" {
+            continue;
+        }
+        let production = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        let lines = production.lines().filter(|line| !line.trim_start().starts_with("//"));
+        let code = lines.collect::<Vec<_>>().join("\n");
+        let module = file.split(['/', '.']).next().unwrap_or_default();
+        let root = "super::".repeat(file.split('/').count());
+        let imported = [first_segments(&code, "crate::"), first_segments(&code, &root)].concat();
+        let imports = crates.entry(directory.to_owned()).or_default();
+        let others = imported.into_iter().filter(|other| other != module);
+        imports.entry(module.to_owned()).or_default().extend(others);
+    }
+    crates
+}
+
+/// Removes modules that cannot be on a cycle, until only cycles are left.
+fn cycles(mut imports: Imports) -> Imports {
+    loop {
+        let before = imports.clone();
+        imports.retain(|module, imported| {
+            imported.retain(|other| before.contains_key(other));
+            !imported.is_empty() && before.values().any(|of| of.contains(module))
+        });
+        if imports == before {
+            return imports;
+        }
+    }
+}
+
+#[test]
+fn the_agents_top_level_modules_form_no_cycle() {
+    let crates = module_imports();
+    assert!(crates["agent/daemon"]["app"].contains("controller"), "imports are found");
+    for (directory, imports) in &crates {
+        assert_eq!(cycles(imports.clone()), Imports::new(), "import cycle in {directory}");
+    }
+    let mut planted = crates["agent/daemon"].clone();
+    planted.get_mut("store").unwrap().insert("controller".to_owned());
+    assert!(cycles(planted).contains_key("store"));
+}
