@@ -6,11 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config::{Config, Pools, StartUp};
 use weft_agent_client::exit_reason::LastEnd;
@@ -25,18 +23,21 @@ use weft_overlay::netlink::shortcut::Own;
 use weft_overlay::netlink::{Executor, namespace::Namespace, uplink};
 use weft_overlay::{Host, Planner};
 
+use crate::api::Handlers;
 use crate::control::{Server, ServerLimits};
-use crate::controller::{Api, Controller, Dispatcher, RestoreOutcome, Serves};
+use crate::controller::{Controller, Dispatcher, RestoreOutcome};
 use crate::core::{Core, Ends, Inputs, Task};
+use crate::diagnostics::{Diagnostics, MetricsServer};
+use crate::discovery::{DnsSync, HealthChecker, Serves};
 use crate::docker::{Plugin, PluginServer};
 use crate::gossip::streams::{self, SharedSecrets};
 use crate::ipam_driver::{self, WeftIpam};
 use crate::journal::{Journal, Scribe};
-use crate::metrics_server::MetricsServer;
 use crate::overlay_driver::{OverlayDriver, OverlayTask};
 use crate::plugins::{Patience, Plugins};
 use crate::registry::Registry;
 use crate::store::Store;
+use crate::supervisor::{Supervisor, TaskGroup};
 
 /// Streams that peers opened and the core has not taken yet.
 const INCOMING_QUEUED_MAX: usize = 64;
@@ -50,8 +51,6 @@ const RECONCILE_EVERY: Duration = Duration::from_secs(5);
 const JOIN_RETRY: Duration = Duration::from_secs(1);
 /// How often a node with unreachable peers dials its configured seeds.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(5);
-/// How long each part may take to stop.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Everything bound and nothing running yet.
 #[derive(Debug)]
@@ -194,139 +193,108 @@ impl App {
     /// # Errors
     /// The disk refused to keep state.
     pub async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
-        let (core_stop, rest_stop) = (CancellationToken::new(), CancellationToken::new());
-        let mut core = tokio::spawn(self.core.run(self.inputs, core_stop.clone()));
-        let mut rest = JoinSet::new();
-        let data_path = tokio::spawn(self.overlay.run(rest_stop.clone()));
-        rest.spawn(self.dispatcher.run(rest_stop.clone()));
-        let scribe_stop = CancellationToken::new();
-        let scribe = tokio::spawn(self.scribe.run(scribe_stop.clone()));
-        rest.spawn(self.controller.clone().work(self.works, rest_stop.clone()));
-        rest.spawn(streams::listen(self.listener, self.secrets, self.incoming));
-        let server_stop = CancellationToken::new();
+        let (config, controller) = (self.config, self.controller);
+        let diagnostics = Arc::new(Diagnostics::new(controller.clone()));
+        let mut tasks = Supervisor::start(|stop| self.core.run(self.inputs, stop));
+        tasks.data_path.spawn(|stop| self.overlay.run(stop));
+        tasks.journal.spawn(|stop| self.scribe.run(stop));
+        tasks.background.spawn(|stop| self.dispatcher.run(stop));
+        tasks.background.spawn_on(&controller, |this, stop| this.work(self.works, stop));
+        tasks.background.spawn(|_| streams::listen(self.listener, self.secrets, self.incoming));
         let (started, starting) = watch::channel(false);
-        let mut servers = JoinSet::new();
-        let api = Arc::new(Api(self.controller.clone()));
-        servers.spawn(self.server.run(api, starting, server_stop.clone()));
-        // A clone must not bring up the original's endpoints or use its WireGuard key.
-        self.controller.move_verified().await;
-        // Without a cluster there is nobody to encrypt for yet.
-        drop(self.controller.renew_encryption().await);
-        match self.controller.restore().await {
-            Ok(RestoreOutcome { endpoints, stale }) => {
-                tracing::info!(endpoints, stale, "endpoints restored");
-            }
-            // Without a cluster there is nothing to restore.
-            Err(error) if error.kind == ErrorKind::Unavailable => {}
-            Err(error) => {
-                // With endpoints unknown the reconciler would take their data paths for strays.
-                core_stop.cancel();
-                drop(core.await);
-                servers.shutdown().await;
-                rest.shutdown().await;
-                anyhow::bail!("endpoints were not restored: {error}");
-            }
+        let api = Handlers { controller: controller.clone(), diagnostics: diagnostics.clone() };
+        tasks.servers.spawn(|stop| self.server.run(Arc::new(api), starting, stop));
+        if let Err(error) = restore(&controller).await {
+            // The reconciler would delete the data paths of endpoints that it does not know.
+            tasks.abort().await;
+            anyhow::bail!("endpoints were not restored: {error}");
         }
-        rest.spawn({
-            let (controller, stop) = (self.controller.clone(), rest_stop.clone());
-            async move { controller.settle_with_plugins(stop).await }
-        });
-        rest.spawn({
-            let (controller, stop) = (self.controller.clone(), rest_stop.clone());
-            async move { controller.beat(stop).await }
-        });
-        rest.spawn({
-            let (controller, stop) = (self.controller.clone(), rest_stop.clone());
-            async move { controller.follow_host_routes(stop).await }
-        });
-        rest.spawn({
-            let (controller, stop) = (self.controller.clone(), rest_stop.clone());
-            async move { controller.answer_probes(stop).await }
-        });
-        rest.spawn({
-            let controller = self.controller.clone();
-            async move { controller.maintain_bridge_guard().await }
-        });
-        rest.spawn(self.controller.clone().answer_agents(rest_stop.clone()));
-        rest.spawn(self.controller.clone().tell_followers(rest_stop.clone()));
-        rest.spawn({
-            let (controller, stop) = (self.controller.clone(), rest_stop.clone());
-            async move { controller.follow_host(stop).await }
-        });
-        rest.spawn({
-            let (controller, stop) = (self.controller.clone(), rest_stop.clone());
-            async move { controller.follow_tunnel_ends(stop).await }
-        });
-        self.controller.begin_reconciling().await;
-        rest.spawn({
-            let (controller, stop) = (self.controller.clone(), rest_stop.clone());
-            async move { controller.end_detached_until(stop).await }
-        });
+        diagnostics.start(&mut tasks.background);
+        start_controller(&controller, &mut tasks.background).await;
         started.send_replace(true);
-        LastEnd::forget(&self.config.socket);
-        runtime_info::expect_no_more(&self.config.socket);
+        LastEnd::forget(&config.socket);
+        runtime_info::expect_no_more(&config.socket);
         if let Some(metrics) = self.metrics {
-            servers.spawn(metrics.run(self.controller.clone(), server_stop.clone()));
+            tasks.servers.spawn(|stop| metrics.run(diagnostics, stop));
         }
-        let mut discovered = None;
-        rest.spawn({
-            let (controller, stop) = (self.controller.clone(), rest_stop.clone());
-            let serves = match self.docker.as_ref().map(|(_, plugin)| plugin.scope()) {
-                Some(Scope::Local) => Serves::All,
-                Some(Scope::Global) | None => Serves::AllButEngines,
-            };
-            async move { controller.keep_resolver(serves, stop).await }
-        });
-        rest.spawn({
-            let (controller, stop) = (self.controller.clone(), rest_stop.clone());
-            async move { controller.keep_backends(stop).await }
-        });
-        if let Some((server, plugin)) = self.docker {
-            if let Err(error) = plugin.restore().await {
-                tracing::error!(%error, "the Docker plugin begins with empty records");
-            }
-            discovered = Some(plugin.discovered());
-            rest.spawn(plugin.clone().run_chores(rest_stop.clone()));
-            rest.spawn(plugin.clone().follow_names(rest_stop.clone()));
-            servers.spawn(server.run(plugin, server_stop.clone()));
-        } else {
-            let (controller, stop) = (self.controller.clone(), rest_stop.clone());
-            rest.spawn(async move { controller.expire_until(stop).await });
-        }
-        let found = Found { configured: self.config.start_up, port: self.config.port, discovered };
-        rest.spawn(redial_seeds(self.controller.clone(), found.clone()));
-        rest.spawn(start_up(self.controller, found, rest_stop.clone()));
+        let scope = self.docker.as_ref().map(|(_, plugin)| plugin.scope());
+        start_discovery(&controller, scope, &mut tasks.background);
+        let discovered = start_docker(self.docker, &controller, &mut tasks).await;
+        let found = Found { configured: config.start_up, port: config.port, discovered };
+        tasks.background.spawn_on(&controller, |this, _| redial_seeds(this, found.clone()));
+        tasks.background.spawn_on(&controller, |this, stop| start_up(this, found, stop));
         if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
             tracing::debug!(%error, "service manager was not told");
         }
-        tracing::info!(name = self.config.name, "agent ready");
+        tracing::info!(name = config.name, "agent ready");
         let note = |text| self.journal.note(EventKind::Agent, None, "the agent", text);
         note("started");
-        let early = tokio::select! {
-            () = stop.cancelled() => None,
-            ended = &mut core => Some(ended),
-        };
+        tasks.wait(&stop).await;
         tracing::info!("agent stopping");
         note("is stopping");
-        runtime_info::expect(&self.config.socket);
-        server_stop.cancel();
-        let served = async { while servers.join_next().await.is_some() {} };
-        drop(tokio::time::timeout(STOP_TIMEOUT, served).await);
-        rest_stop.cancel();
-        core_stop.cancel();
-        let ended = match early {
-            Some(ended) => ended,
-            None => core.await,
-        };
-        // What it is about has to come to its end: the next agent may be of another release.
-        if tokio::time::timeout(STOP_TIMEOUT, data_path).await.is_err() {
-            tracing::warn!("the kernel did not answer in time: the data path is left as it is");
-        }
-        rest.shutdown().await;
-        scribe_stop.cancel();
-        drop(scribe.await);
-        ended.context("the core broke off")?.context("state could not be kept")
+        runtime_info::expect(&config.socket);
+        tasks.shut_down().await
     }
+}
+
+/// Restores the endpoints of the previous run.
+async fn restore(controller: &Arc<Controller>) -> crate::control::Answer<()> {
+    // A clone must not bring up the original's endpoints or use its WireGuard key.
+    controller.move_verified().await;
+    // Fails outside a cluster, where there are no peers to encrypt for.
+    drop(controller.renew_encryption().await);
+    match controller.restore().await {
+        Ok(RestoreOutcome { endpoints, stale }) => {
+            tracing::info!(endpoints, stale, "endpoints restored");
+            Ok(())
+        }
+        // Without a cluster there is nothing to restore.
+        Err(error) if error.kind == ErrorKind::Unavailable => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+async fn start_controller(controller: &Arc<Controller>, tasks: &mut TaskGroup) {
+    tasks.spawn_on(controller, |this, stop| async move { this.settle_with_plugins(stop).await });
+    tasks.spawn_on(controller, |this, stop| async move { this.follow_host_routes(stop).await });
+    tasks.spawn_on(controller, |this, _| async move { this.maintain_bridge_guard().await });
+    tasks.spawn_on(controller, |this, stop| async move { this.follow_host(stop).await });
+    tasks.spawn_on(controller, |this, stop| async move { this.follow_tunnel_ends(stop).await });
+    controller.begin_reconciling().await;
+    tasks.spawn_on(controller, |this, stop| async move { this.end_detached_until(stop).await });
+}
+
+/// `scope` is the Docker plugin's, if there is one.
+fn start_discovery(controller: &Arc<Controller>, scope: Option<Scope>, tasks: &mut TaskGroup) {
+    let serves = match scope {
+        Some(Scope::Local) => Serves::All,
+        Some(Scope::Global) | None => Serves::AllButEngines,
+    };
+    let (dns, health) = (DnsSync::new(controller.clone()), HealthChecker::new(controller.clone()));
+    tasks.spawn(|stop| async move { dns.run(serves, stop).await });
+    tasks.spawn(|stop| async move { health.run(stop).await });
+}
+
+/// Serves the Docker plugin, if there is one. Returns the Swarm nodes that the engine reports.
+async fn start_docker(
+    docker: Option<(PluginServer, Arc<Plugin>)>,
+    controller: &Arc<Controller>,
+    tasks: &mut Supervisor,
+) -> Option<watch::Receiver<BTreeSet<IpAddr>>> {
+    let Some((server, plugin)) = docker else {
+        // Reservations of an earlier plugin still have to expire.
+        let expire = |this: Arc<Controller>, stop| async move { this.expire_until(stop).await };
+        tasks.background.spawn_on(controller, expire);
+        return None;
+    };
+    if let Err(error) = plugin.restore().await {
+        tracing::error!(%error, "the Docker plugin begins with empty records");
+    }
+    let discovered = plugin.discovered();
+    tasks.background.spawn_on(&plugin, Plugin::run_chores);
+    tasks.background.spawn_on(&plugin, Plugin::follow_names);
+    tasks.servers.spawn(|stop| server.run(plugin, stop));
+    Some(discovered)
 }
 
 /// What leads into a cluster at start.

@@ -6,7 +6,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 use weft_api::control::ControlError;
@@ -22,16 +22,12 @@ use crate::core::{Core, CoreHandle, Stopped};
 use crate::overlay_driver::OverlayDriver;
 use crate::registry::Registry;
 
-mod added;
-mod api;
 mod attachments;
-mod backends;
 mod bridge_guard;
 mod clearance;
 mod cluster;
 mod containers;
 mod default_routes;
-mod diagnosis;
 mod dispatch;
 mod encryption;
 mod endpoints;
@@ -43,29 +39,20 @@ mod forget;
 mod host;
 mod hostnames;
 mod keys;
-mod lookups;
-mod metrics;
+mod locks;
 mod networks;
-mod questions;
 mod refusals;
 mod refused_claims;
 mod releases;
 mod restore;
 mod sandboxes;
-mod services;
 mod tables;
-mod trace;
-mod traffic;
-mod tunnels;
-mod turns;
 mod works;
 
-pub use api::Api;
-pub use diagnosis::kernel;
 pub use dispatch::Dispatcher;
-pub use lookups::Serves;
+pub(crate) use forget::only_named;
+pub(crate) use hostnames::{containers, is_called};
 pub use restore::RestoreOutcome;
-pub use trace::alone::Alone;
 
 /// How long the news of a network that another node has just made may take to come here.
 const NEWS_UNDER_WAY_MAX: Duration = Duration::from_millis(200);
@@ -110,7 +97,7 @@ pub struct Controller {
     core: CoreHandle,
     registry: Arc<Registry>,
     overlay: OverlayDriver,
-    turns: turns::Turns,
+    locks: locks::KeyedLocks,
     registrations: dispatch::Registrations,
     foreign: foreign::Foreign,
     /// Notified when a network is defined or deleted, and when all definitions have been synced.
@@ -124,13 +111,8 @@ pub struct Controller {
     /// Held while this node coordinates an eviction.
     evicting: tokio::sync::Mutex<()>,
     started: Instant,
-    /// The same since 1970.
-    started_at: Duration,
     calls: crate::metrics::Calls,
-    pulse: weft_agent_diagnostics::stall::Pulse,
     names: crate::names::Names,
-    tunnels: weft_agent_diagnostics::tunnels::Tunnels,
-    questions: questions::Questions,
     uplink_mtu: host::UplinkMtu,
 }
 
@@ -143,17 +125,13 @@ impl Controller {
         overlay: OverlayDriver,
         now: Instant,
     ) -> Self {
-        let tunnels = weft_agent_diagnostics::tunnels::Tunnels::new(
-            settings.local_address,
-            settings.vxlan_port,
-        );
         let uplink_mtu = host::UplinkMtu::new(settings.uplink_mtu);
         Self {
             settings,
             core,
             registry,
             overlay,
-            turns: turns::Turns::default(),
+            locks: locks::KeyedLocks::default(),
             registrations: dispatch::Registrations::default(),
             foreign: foreign::Foreign::default(),
             defined: Notify::new(),
@@ -162,12 +140,8 @@ impl Controller {
             lack_of_encryption: tokio::sync::Mutex::default(),
             evicting: tokio::sync::Mutex::default(),
             started: now,
-            started_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
             calls: crate::metrics::Calls::default(),
-            pulse: weft_agent_diagnostics::stall::Pulse::default(),
             names: crate::names::Names::default(),
-            tunnels,
-            questions: questions::Questions::default(),
             uplink_mtu,
         }
     }
@@ -177,8 +151,21 @@ impl Controller {
         &self.names
     }
 
+    pub(crate) const fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    pub(crate) const fn overlay(&self) -> &OverlayDriver {
+        &self.overlay
+    }
+
+    /// The latency recorder for Docker and CNI calls.
+    pub(crate) const fn calls(&self) -> &crate::metrics::Calls {
+        &self.calls
+    }
+
     /// Runs work on the core.
-    async fn core<T: Send + 'static>(
+    pub(crate) async fn core<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Core, Instant) -> T + Send + 'static,
     ) -> Answer<T> {
@@ -186,7 +173,7 @@ impl Controller {
     }
 
     /// Runs work on the node, which must be in a cluster.
-    async fn node<T: Send + 'static>(
+    pub(crate) async fn node<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Node, Instant) -> T + Send + 'static,
     ) -> Answer<T> {
@@ -198,7 +185,7 @@ impl Controller {
     /// Finds a network by id, prefix or name. What a node that has just started does not know may
     /// have been made while it was away, and the news of one that another node made a moment ago
     /// may be under way.
-    async fn definition(&self, network: &NetworkRef) -> Answer<Definition> {
+    pub(crate) async fn definition(&self, network: &NetworkRef) -> Answer<Definition> {
         let unknown = match self.definition_known(network).await {
             Err(error) if error.kind == ErrorKind::NotFound => error,
             known => return known,

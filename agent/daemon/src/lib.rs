@@ -2,10 +2,14 @@
 //!
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 
+mod api;
 pub mod app;
+pub mod compat;
 pub mod control;
 pub mod controller;
 pub mod core;
+pub mod diagnostics;
+mod discovery;
 pub mod docker;
 mod engine_api;
 pub mod gossip;
@@ -14,11 +18,11 @@ pub mod identity;
 pub mod ipam_driver;
 pub mod journal;
 pub mod metrics;
-mod metrics_server;
 mod names;
 pub mod overlay_driver;
 pub mod panics;
 pub mod plugins;
 pub mod registry;
 pub mod store;
+mod supervisor;
 pub mod tunnel_keys;

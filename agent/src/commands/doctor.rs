@@ -6,7 +6,7 @@ use std::time::Duration;
 use weft_agent_client::client::{Client, ClientError};
 use weft_agent_client::exit_reason::LastEnd;
 use weft_agent_client::failure::Failure;
-use weft_agent_daemon::controller::kernel;
+use weft_agent_daemon::diagnostics::kernel;
 use weft_agent_diagnostics::doctor;
 use weft_api::control::{Check, CheckStatus, DoctorReport};
 

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use weft_agent_client::client::{Client, ClientError};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::runtime_info::Places;
-use weft_agent_daemon::controller::Alone;
+use weft_agent_daemon::diagnostics::Alone;
 use weft_api::control::{HopState, TraceHop, TraceReport, TraceRequest};
 
 use crate::cli::{Output, TraceArgs};

@@ -45,7 +45,8 @@ async fn nothing_is_left_on_any_host_when_the_last_network_goes() {
     }
     for host in &testbed.hosts {
         eventually(&format!("nothing is left on {}", host.name), async || {
-            host.kernel().await.is_clean().then_some(())
+            let kernel = host.kernel().await;
+            (kernel.is_clean() && kernel.tables.is_empty()).then_some(())
         })
         .await;
     }

@@ -250,7 +250,8 @@ async fn a_cluster_changes_its_packages_host_by_host_and_back_and_a_purge_leaves
     last.systemd.run(&["bash", "-c", &purge]).done();
     last.systemd.run(&["dpkg", "--purge", "weft"]).done();
     assert_eq!(last.files(), before, "files that are left");
-    assert!(host.kernel().await.is_clean(), "{:?}", host.kernel().await);
+    let kernel = host.kernel().await;
+    assert!(kernel.is_clean() && kernel.tables.is_empty(), "{kernel:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

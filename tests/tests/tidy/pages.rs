@@ -176,7 +176,7 @@ fn checks() -> BTreeSet<String> {
         let judges = [
             "agent/diagnostics/src/doctor",
             "agent/src/commands/doctor",
-            "agent/daemon/src/controller/diagnosis",
+            "agent/daemon/src/diagnostics/doctor",
         ];
         if path.ends_with("tests.rs") || !judges.iter().any(|judge| path.starts_with(judge)) {
             continue;

@@ -1,7 +1,7 @@
 //! Attachments: endpoints of CNI containers, found by configuration, container and interface.
 //!
 //! A runtime may repeat and break off what it asks, and may ask for the end of what it never heard
-//! the beginning of. So whatever is done to one key takes turns; different keys do not wait for
+//! the beginning of. So operations on one key hold its lock; different keys do not wait for
 //! each other.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,8 +26,8 @@ use weft_node::endpoints::{Container, End, Endpoint, Order, Unasked};
 
 use super::Controller;
 use super::endpoints::Making;
+use super::locks::{LockGuard, LockKey};
 use super::sandboxes::{check_join, interfaces, open};
-use super::turns::{Taken, Turn};
 use crate::control::{Answer, ErrorKind};
 use crate::overlay_driver::options::{EGRESS_BURST, EGRESS_RATE, INGRESS_BURST, INGRESS_RATE};
 
@@ -35,24 +35,24 @@ use crate::overlay_driver::options::{EGRESS_BURST, EGRESS_RATE, INGRESS_BURST, I
 const CONTAINER_BYTES_MAX: usize = 256;
 
 impl Controller {
-    /// Waits for the turn of the attachments with one key, whose-ever they are.
-    pub(super) async fn attachment_turn(&self, key: &AttachmentKey) -> Taken {
-        self.turns.take(Turn::Attachment(key.clone())).await
+    /// Locks all attachments with this key, in any network.
+    pub(super) async fn lock_attachment(&self, key: &AttachmentKey) -> LockGuard {
+        self.locks.lock(LockKey::Attachment(key.clone())).await
     }
 
-    pub(super) async fn add_attachment(
+    pub(crate) async fn add_attachment(
         &self,
         request: AttachmentAdd,
         names: Vec<String>,
     ) -> Answer<AttachmentResource> {
         check_key(&request.key)?;
-        let _turn = self.attachment_turn(&request.key).await;
+        let _lock = self.lock_attachment(&request.key).await;
         self.end_if_detached(&named_by(&request)).await?;
-        self.add_attachment_in_turn(request, names).await
+        self.add_attachment_locked(request, names).await
     }
 
-    /// The caller has the attachment's turn.
-    async fn add_attachment_in_turn(
+    /// The caller holds the attachment's lock.
+    async fn add_attachment_locked(
         &self,
         request: AttachmentAdd,
         names: Vec<String>,
@@ -106,8 +106,8 @@ impl Controller {
         if let Some(known) = self.known_network(&request).await? {
             return Ok(known);
         }
-        let _turn = self.turns.take(Turn::Network(request.name.clone())).await;
-        // Whoever had the turn before may have made it.
+        let _lock = self.locks.lock(LockKey::Network(request.name.clone())).await;
+        // The previous holder of the lock may have created it.
         if let Some(known) = self.known_network(&request).await? {
             return Ok(known);
         }
@@ -164,19 +164,19 @@ impl Controller {
 
     /// Ends an attachment. Of one that is not there: nothing.
     pub(crate) async fn end_attachment(&self, of: &AttachmentRef) -> Answer<()> {
-        let _turn = self.attachment_turn(&of.key).await;
-        self.end_attachment_in_turn(of).await
+        let _lock = self.lock_attachment(&of.key).await;
+        self.end_attachment_locked(of).await
     }
 
-    /// The caller has the attachment's turn.
-    pub(crate) async fn end_attachment_in_turn(&self, of: &AttachmentRef) -> Answer<()> {
+    /// The caller holds the attachment's lock.
+    pub(crate) async fn end_attachment_locked(&self, of: &AttachmentRef) -> Answer<()> {
         for there in self.attached(of).await? {
             self.end_attached(there.id).await?;
         }
         Ok(())
     }
 
-    pub(super) async fn list_attachments(
+    pub(crate) async fn list_attachments(
         &self,
         network: Option<String>,
     ) -> Answer<Vec<AttachmentResource>> {
@@ -190,7 +190,7 @@ impl Controller {
         Ok(found)
     }
 
-    pub(super) async fn inspect_attachment(
+    pub(crate) async fn inspect_attachment(
         &self,
         of: &AttachmentRef,
     ) -> Answer<AttachmentResource> {
@@ -209,7 +209,7 @@ impl Controller {
 
     /// Ends the attachments of a configuration that its runtime does not name. What engines and
     /// people made is none.
-    pub(super) async fn collect_attachments(
+    pub(crate) async fn collect_attachments(
         &self,
         request: AttachmentGc,
     ) -> Answer<AttachmentsGone> {
@@ -229,7 +229,7 @@ impl Controller {
         let mut gone = AttachmentsGone::default();
         for (id, key) in unused.await? {
             // Of one that ended meanwhile: nothing, for no other has its id.
-            let _turn = self.attachment_turn(&key).await;
+            let _lock = self.lock_attachment(&key).await;
             match self.end_attached(id).await {
                 Ok(()) => gone.removed.push(key),
                 Err(error) => gone.failed.push(format!(

@@ -66,7 +66,7 @@ impl Controller {
     }
 
     /// Lists where routes of hosts and subnets of a network meet.
-    pub(super) async fn overlaps_of(&self, network: &NetworkRef) -> Answer<Vec<NetworkOverlap>> {
+    pub(crate) async fn overlaps_of(&self, network: &NetworkRef) -> Answer<Vec<NetworkOverlap>> {
         let definition = self.definition(network).await?;
         let routes = self.node(|node, _| host_routes::of_members(node)).await?;
         Ok(overlaps(definition.subnets.iter().map(|subnet| subnet.pool), &routes))

@@ -91,7 +91,7 @@ impl Controller {
         }
     }
 
-    pub(super) async fn leave_cluster(&self, request: LeaveRequest) -> Answer<()> {
+    pub(crate) async fn leave_cluster(&self, request: LeaveRequest) -> Answer<()> {
         let endpoints = self.endpoints(|all| all.all().count()).await?;
         if endpoints > 0 && !request.force {
             return Err(ControlError::forbidden(format!("this node has {endpoints} endpoint(s)"))
@@ -129,7 +129,7 @@ impl Controller {
             .map_err(membership_error)
     }
 
-    pub(super) async fn join_token(&self) -> Answer<TokenResponse> {
+    pub(crate) async fn join_token(&self) -> Answer<TokenResponse> {
         self.core(|core, _| {
             let identity = core.identity()?;
             let token = Token { cluster: identity.cluster, key: identity.key };
@@ -144,7 +144,7 @@ impl Controller {
         .ok_or_else(super::no_cluster)
     }
 
-    pub(super) async fn list_members(&self) -> Answer<Vec<MemberResource>> {
+    pub(crate) async fn list_members(&self) -> Answer<Vec<MemberResource>> {
         self.node(|node, _| {
             let known = node.db().members().map(|member| MemberResource {
                 id: member.id,
@@ -179,13 +179,13 @@ impl Controller {
             .unwrap_or_default()
     }
 
-    pub(super) async fn describe_status(&self) -> Answer<StatusResource> {
+    pub(crate) async fn describe_status(&self) -> Answer<StatusResource> {
         let path = self.overlay.status().await;
         self.describe_status_with(path.as_ref()).await
     }
 
     /// The same, with the data path as it was read.
-    pub(super) async fn describe_status_with(
+    pub(crate) async fn describe_status_with(
         &self,
         path: Option<&DataPathStatus>,
     ) -> Answer<StatusResource> {
@@ -247,7 +247,7 @@ impl Controller {
         Ok(status)
     }
 
-    pub(super) async fn list_ipam(&self) -> Answer<Vec<IpamPool>> {
+    pub(crate) async fn list_ipam(&self) -> Answer<Vec<IpamPool>> {
         let names = self.node_names().await;
         let (holdings, networks, me) = self
             .node(|node, _| {

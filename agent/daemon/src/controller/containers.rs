@@ -16,7 +16,7 @@ const ID_DIGITS: usize = 64;
 impl Controller {
     /// Names the containers of engines' endpoints, where they can be known: the agent has to see
     /// the processes, and the engine has to name their control group by the container.
-    pub(super) async fn name_containers(
+    pub(crate) async fn name_containers(
         &self,
         endpoints: Vec<EndpointResource>,
     ) -> Vec<EndpointResource> {

@@ -138,7 +138,7 @@ impl Controller {
     }
 
     /// Reads the encrypted tunnels to other members; none while no encrypted network is in use.
-    pub(super) async fn encrypted_tunnels(&self) -> BTreeMap<NodeId, EncryptedTunnel> {
+    pub(crate) async fn encrypted_tunnels(&self) -> BTreeMap<NodeId, EncryptedTunnel> {
         self.greet_tunnels(BTreeSet::new()).await
     }
 
@@ -173,7 +173,7 @@ impl Controller {
     }
 
     /// Tells whether keys are agreed on with a member, and at which port it takes packets.
-    pub(super) async fn agrees_with(
+    pub(crate) async fn agrees_with(
         &self,
         member: NodeId,
         patience: Duration,
@@ -216,7 +216,7 @@ impl Controller {
 
     /// Looks whether this host can encrypt, and whether keys are agreed on with all members that
     /// take part in the encrypted networks which are in use here.
-    pub(super) async fn encryption_checks(&self, networks: &[NetworkResource]) -> Vec<Check> {
+    pub(crate) async fn encryption_checks(&self, networks: &[NetworkResource]) -> Vec<Check> {
         let tried = self.try_encryption().await;
         let mut checks = vec![judge::ability(tried, &release(), networks)];
         checks.extend(judge::misled(networks));
@@ -240,7 +240,7 @@ impl Controller {
 
     /// Tells the cluster how this host takes tunnels.
     pub(super) async fn publish_tunnel_end(&self) {
-        let (port, encrypted) = (self.tunnels.port(), self.settings.wireguard_port);
+        let (port, encrypted) = (self.settings.vxlan_port, self.settings.wireguard_port);
         let published = self.core(move |core, now| {
             let key = *core.tunnel_keys()?.public.as_bytes();
             Some(ends::publish(core.node_mut()?, port, (key, encrypted), now))

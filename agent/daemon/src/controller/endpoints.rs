@@ -48,7 +48,7 @@ impl Controller {
         .await
     }
 
-    pub(super) async fn list_endpoints(
+    pub(crate) async fn list_endpoints(
         &self,
         network: Option<NetworkRef>,
         filter: ListFilter,
@@ -71,7 +71,7 @@ impl Controller {
     }
 
     /// Finds an endpoint of this node by id, prefix, name, or `NETWORK/NAME`.
-    pub(super) async fn find_endpoint(
+    pub(crate) async fn find_endpoint(
         &self,
         network: Option<&NetworkRef>,
         endpoint: &EndpointRef,
@@ -98,7 +98,7 @@ impl Controller {
         .await?
     }
 
-    pub(super) async fn create_endpoint(
+    pub(crate) async fn create_endpoint(
         &self,
         network: &NetworkRef,
         request: EndpointCreate,
@@ -107,7 +107,7 @@ impl Controller {
         self.make_endpoint(&definition, Making::of(request), None).await
     }
 
-    pub(super) async fn attach_endpoint(&self, request: AttachRequest) -> Answer<EndpointResource> {
+    pub(crate) async fn attach_endpoint(&self, request: AttachRequest) -> Answer<EndpointResource> {
         let definition = self.definition(&NetworkRef::new(request.network.clone())).await?;
         let (create, join) = request.into_steps();
         let made = self.make_endpoint(&definition, Making::of(create), Some(join)).await?;
@@ -171,7 +171,7 @@ impl Controller {
         Ok(*endpoint)
     }
 
-    pub(super) async fn join_endpoint(
+    pub(crate) async fn join_endpoint(
         &self,
         endpoint: Endpoint,
         request: EndpointJoin,
@@ -183,7 +183,7 @@ impl Controller {
             ))
             .with_hint("`weft endpoint leave` first"));
         }
-        let (place, _turn) = self.look_into(request, endpoint.container.is_some()).await?;
+        let (place, _lock) = self.look_into(request, endpoint.container.is_some()).await?;
         let (id, order) = (endpoint.id, Order::Join(place));
         let joined =
             self.ask_for_endpoint(move |node, call, now| node.order(id, order, Some(call), now));
@@ -199,7 +199,7 @@ impl Controller {
         }
     }
 
-    pub(super) async fn leave_endpoint(
+    pub(crate) async fn leave_endpoint(
         &self,
         id: EndpointId,
         sandbox: Option<SandboxId>,
@@ -208,11 +208,11 @@ impl Controller {
     }
 
     /// Deletes an endpoint that is in no sandbox.
-    pub(super) async fn remove_endpoint(&self, id: EndpointId) -> Answer<()> {
+    pub(crate) async fn remove_endpoint(&self, id: EndpointId) -> Answer<()> {
         self.order(id, Order::End(End::Apart)).await.map(drop)
     }
 
-    pub(super) async fn detach_endpoint(&self, request: DetachRequest) -> Answer<()> {
+    pub(crate) async fn detach_endpoint(&self, request: DetachRequest) -> Answer<()> {
         let endpoint = self.find_endpoint(None, &EndpointRef::new(request.endpoint)).await?;
         self.order(endpoint.id, Order::End(End::Always)).await.map(drop)
     }

@@ -24,7 +24,7 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Controller {
     /// Evicts nodes. Returns them and the unreachable nodes that were locked out.
-    pub(super) async fn evict(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
+    pub(crate) async fn evict(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
         let _exclusive = self.evicting.try_lock().map_err(|_| {
             ControlError::conflict("an eviction is already running on this node")
                 .with_hint("wait for it; `weft doctor` shows whether it is finished")

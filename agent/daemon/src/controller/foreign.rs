@@ -18,7 +18,7 @@ use weft_api::error::Error;
 use weft_api::{Definition, EndpointId, Kind, NetworkId};
 use weft_networkdb::MemberState;
 
-use super::turns::{Taken, Turn};
+use super::locks::{LockGuard, LockKey};
 use super::{Controller, driver_error};
 use crate::control::Answer;
 
@@ -140,8 +140,8 @@ impl Controller {
         }
     }
 
-    async fn foreign_turn(&self, key: Key) -> Taken {
-        self.turns.take(Turn::Plugin(key)).await
+    async fn lock_plugin(&self, key: Key) -> LockGuard {
+        self.locks.lock(LockKey::Plugin(key)).await
     }
 
     /// Gives back what plugins are owed, now and whenever something is, until `stop`.
@@ -178,7 +178,7 @@ impl Controller {
 
     /// Gives a record's things back if nothing uses them; false when the plugin was away.
     async fn settle(&self, key: Key) -> bool {
-        let _turn = self.foreign_turn(key).await;
+        let _lock = self.lock_plugin(key).await;
         let is_used = self.endpoints(move |all| match key {
             Key::Endpoint(id) => all.is_wanted(id),
             Key::Network(id) => all.in_use(id),
@@ -190,9 +190,9 @@ impl Controller {
             return !matches!(key, Key::Network(id) if !self.foreign.knows(id));
         }
         match key {
-            Key::Endpoint(id) => self.settle_endpoint_in_turn(id).await,
-            Key::Network(id) => self.settle_network_in_turn(id).await,
-            Key::Pools(id) => self.settle_pools_in_turn(id).await,
+            Key::Endpoint(id) => self.settle_endpoint_locked(id).await,
+            Key::Network(id) => self.settle_network_locked(id).await,
+            Key::Pools(id) => self.settle_pools_locked(id).await,
         }
     }
 
@@ -201,13 +201,13 @@ impl Controller {
         if self.foreign.ledger().endpoint(id).is_none() {
             return;
         }
-        let _turn = self.foreign_turn(Key::Endpoint(id)).await;
-        if !self.settle_endpoint_in_turn(id).await {
+        let _lock = self.lock_plugin(Key::Endpoint(id)).await;
+        if !self.settle_endpoint_locked(id).await {
             self.foreign.wake();
         }
     }
 
-    async fn settle_endpoint_in_turn(&self, id: EndpointId) -> bool {
+    async fn settle_endpoint_locked(&self, id: EndpointId) -> bool {
         let Some(mut record) = self.foreign.ledger().endpoint(id) else { return true };
         if let Err(error) = self.give_back_endpoint(&mut record).await {
             tracing::warn!(endpoint = %id, %error, "a plugin is away; it is told later");
@@ -250,7 +250,7 @@ impl Controller {
     /// Lets a plugin know a network; one of an earlier start it knows.
     pub(super) async fn make_foreign_network(&self, definition: &Definition) -> Answer<()> {
         let (id, name) = (definition.id, definition.driver.clone());
-        let _turn = self.foreign_turn(Key::Network(id)).await;
+        let _lock = self.lock_plugin(Key::Network(id)).await;
         if self.foreign.knows(id) {
             return Ok(());
         }
@@ -276,8 +276,8 @@ impl Controller {
 
     /// Tells a plugin that nothing here uses a network any more.
     pub(super) async fn end_foreign_network(&self, id: NetworkId) {
-        let _turn = self.foreign_turn(Key::Network(id)).await;
-        self.settle_network_in_turn(id).await;
+        let _lock = self.lock_plugin(Key::Network(id)).await;
+        self.settle_network_locked(id).await;
     }
 
     /// Tells a driver which nodes there are; later ones it hears of as they come.
@@ -308,8 +308,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Takes a network that nothing here uses from its plugin. The caller has its turn.
-    async fn settle_network_in_turn(&self, id: NetworkId) -> bool {
+    /// Takes a network that nothing here uses from its plugin. The caller holds its lock.
+    async fn settle_network_locked(&self, id: NetworkId) -> bool {
         if self.foreign.ledger().endpoints().any(|endpoint| endpoint.network == id) {
             // With what it is owed of them it is told of the network.
             return false;
@@ -331,8 +331,8 @@ impl Controller {
         true
     }
 
-    /// Gives back pools whose network does not exist. The caller has the pools' foreign turn.
-    pub(super) async fn settle_pools_in_turn(&self, id: NetworkId) -> bool {
+    /// Gives back pools whose network does not exist. The caller holds the pools' lock.
+    pub(super) async fn settle_pools_locked(&self, id: NetworkId) -> bool {
         let Some(mut record) = self.foreign.ledger().pools(id) else { return true };
         let known = self
             .core(move |core, _| core.node().is_some_and(|n| n.db().definition(id).is_some()))

@@ -17,7 +17,7 @@ const FORCE: &str = "or `weft forget --force`, when it is certain that all who a
 
 impl Controller {
     /// Forgets members and lists them; those who left or were forgotten before are no error.
-    pub(super) async fn forget_members(
+    pub(crate) async fn forget_members(
         &self,
         request: ForgetRequest,
     ) -> Answer<Vec<MemberResource>> {
@@ -64,7 +64,7 @@ fn named(wanted: &[String], members: &[MemberResource]) -> Answer<BTreeSet<NodeI
 }
 
 /// Returns the node with this name and a matching state, if there is exactly one.
-pub(super) fn only_named<'a>(
+pub(crate) fn only_named<'a>(
     name: &str,
     members: &'a [MemberResource],
     matches: fn(MemberState) -> bool,

@@ -26,12 +26,12 @@ impl UplinkMtu {
 
 impl Controller {
     /// The uplink's MTU as it was seen last, in bytes.
-    pub(super) fn uplink_mtu(&self) -> u32 {
+    pub(crate) fn uplink_mtu(&self) -> u32 {
         self.uplink_mtu.0.load(Ordering::Relaxed)
     }
 
     /// Finds the interface that holds this host's address on the underlay.
-    pub(super) async fn uplink(&self) -> Option<Link> {
+    pub(crate) async fn uplink(&self) -> Option<Link> {
         let mut connection = Connection::open(&Namespace::current().ok()?).await.ok()?;
         uplink::find(&mut connection, self.settings.local_address).await.ok()?
     }
@@ -61,7 +61,7 @@ impl Controller {
     }
 
     /// An uplink that is away, or has lost its address, leaves all as it is.
-    pub(super) async fn follow_uplink(&self) {
+    pub(crate) async fn follow_uplink(&self) {
         let Some(Link { name, mtu, .. }) = self.uplink().await else { return };
         let before = self.uplink_mtu.0.swap(mtu, Ordering::Relaxed);
         if before != mtu {

@@ -13,7 +13,7 @@ use crate::control::{Answer, NetworkRef};
 
 impl Controller {
     /// Lists the containers of one network, or of all that this node takes part in.
-    pub(super) async fn list_containers(
+    pub(crate) async fn list_containers(
         &self,
         query: ContainerQuery,
     ) -> Answer<Vec<ContainerResource>> {
@@ -43,14 +43,14 @@ impl Controller {
     }
 }
 
-pub(super) fn is_called(one: &ContainerResource, name: &str) -> bool {
+pub(crate) fn is_called(one: &ContainerResource, name: &str) -> bool {
     let place = InNetwork { network: one.network_id, name: one.network.clone() };
     place.meant(name).any(|meant| one.names.iter().any(|its| its.eq_ignore_ascii_case(meant)))
 }
 
 /// The containers of a network, those of hosts whose agent is away as well: they run on. Members of
 /// an earlier release tell addresses and no names.
-pub(super) fn containers(node: &Node, network: &Definition) -> Vec<ContainerResource> {
+pub(crate) fn containers(node: &Node, network: &Definition) -> Vec<ContainerResource> {
     let entries = |table| node.db().walk_counting(network.id, table).into_iter();
     let nameless = entries(PEER_TABLE).filter_map(|entry| {
         let peer = PeerRecord::decode(&entry.value).ok()?;

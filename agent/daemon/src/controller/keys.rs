@@ -9,13 +9,13 @@ use super::{Controller, random};
 use crate::control::{Answer, ErrorKind, resolve};
 
 impl Controller {
-    pub(super) async fn list_keys(&self) -> Answer<Vec<KeyResource>> {
+    pub(crate) async fn list_keys(&self) -> Answer<Vec<KeyResource>> {
         let names = self.node_names().await;
         let keys = self.node(|node, _| node.db().keys()).await?;
         Ok(keys.into_iter().map(|key| resource(key, &names)).collect())
     }
 
-    pub(super) async fn rotate_key(&self, request: RotateRequest) -> Answer<Vec<KeyResource>> {
+    pub(crate) async fn rotate_key(&self, request: RotateRequest) -> Answer<Vec<KeyResource>> {
         // Asked first, because an answer that is dropped says the same of a stopped agent.
         self.list_keys().await?;
         let key = random()?;
@@ -36,7 +36,7 @@ impl Controller {
         self.list_keys().await
     }
 
-    pub(super) async fn retire_key(&self, wanted: String, query: KeyQuery) -> Answer<()> {
+    pub(crate) async fn retire_key(&self, wanted: String, query: KeyQuery) -> Answer<()> {
         let keys = self.node(|node, _| node.db().keys()).await?;
         let describe = |key: &KeyStatus| (key.id.to_string(), key.id.to_string());
         let key = resolve("key", &wanted, keys, describe)?.id;

@@ -28,7 +28,7 @@ const NAME_BYTES_MAX: usize = 128;
 const DEFINITIONS_RACED_MAX: usize = 1;
 
 impl Controller {
-    pub(super) async fn list_networks(&self, filter: ListFilter) -> Answer<Vec<NetworkResource>> {
+    pub(crate) async fn list_networks(&self, filter: ListFilter) -> Answer<Vec<NetworkResource>> {
         let listed = self.node(move |node, _| {
             let definitions = node.db().definitions();
             let matching = definitions
@@ -40,7 +40,7 @@ impl Controller {
         Ok(networks)
     }
 
-    pub(super) async fn inspect_network(
+    pub(crate) async fn inspect_network(
         &self,
         network: &NetworkRef,
         detail: Detail,
@@ -63,7 +63,7 @@ impl Controller {
 
     /// Makes a network that is clear of what members have on their own links, or joins the one of
     /// that name that agrees.
-    pub(super) async fn define_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
+    pub(crate) async fn define_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
         // A node that has just joined may not have told them yet.
         self.publish_host_routes().await;
         self.check_clearance(&request).await?;
@@ -71,7 +71,7 @@ impl Controller {
     }
 
     /// Makes a network wherever it is asked for.
-    pub(super) async fn define_overlapping_network(
+    pub(crate) async fn define_overlapping_network(
         &self,
         request: NetworkCreate,
     ) -> Answer<NetworkResource> {
@@ -101,12 +101,12 @@ impl Controller {
         scope: Scope,
     ) -> Answer<NetworkResource> {
         let id = NetworkId::from_bytes(random()?);
-        let _turn = self.pools_turn(id).await;
+        let _lock = self.lock_pools(id).await;
         let defined = match self.ask_for_pools(id, request, ipam, scope).await {
             Ok(request) => self.claim_definition(id, request).await,
             Err(error) => Err(error),
         };
-        self.settle_pools_in_turn(id).await;
+        self.settle_pools_locked(id).await;
         defined
     }
 
@@ -148,20 +148,20 @@ impl Controller {
 
     /// What endpoints of a network with this driver can send: the uplink's MTU less what tunnels
     /// put around.
-    pub(super) fn largest_mtu(&self, driver: &str) -> u32 {
+    pub(crate) fn largest_mtu(&self, driver: &str) -> u32 {
         let is_encrypted = driver == Definition::ENCRYPTED_OVERLAY;
         let around = weft_overlay::mtu::overhead(self.settings.advertise.ip(), is_encrypted);
         self.uplink_mtu().saturating_sub(around)
     }
 
-    pub(super) async fn undefine_network(&self, network: &NetworkRef) -> Answer<()> {
+    pub(crate) async fn undefine_network(&self, network: &NetworkRef) -> Answer<()> {
         let definition = self.definition(network).await?;
         let id = definition.id;
         self.ask(move |node, call, now| node.abandon_network(id, call, now)).await?;
-        let _pools = self.pools_turn(definition.id).await;
+        let _pools = self.lock_pools(definition.id).await;
         self.foreign_pools_end(&definition).await?;
         let outcome = self.claim_deletion(&definition).await;
-        self.settle_pools_in_turn(definition.id).await;
+        self.settle_pools_locked(definition.id).await;
         outcome
     }
 

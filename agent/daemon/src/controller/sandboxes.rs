@@ -10,7 +10,7 @@ use weft_overlay::netlink::{connection::Connection, route};
 
 use super::Controller;
 use super::endpoints::fresh_endpoint;
-use super::turns::{Taken, Turn};
+use super::locks::{LockGuard, LockKey};
 use crate::control::Answer;
 
 /// Interfaces a sandbox may have that were named by us.
@@ -18,15 +18,15 @@ const INTERFACES_MAX: usize = 256;
 
 impl Controller {
     /// Looks into the namespace that an endpoint is to join. Whoever else joins it waits until the
-    /// turn is dropped, and sees what is there then.
+    /// lock is dropped, and sees what is there then.
     pub(super) async fn look_into(
         &self,
         request: EndpointJoin,
         is_containers: bool,
-    ) -> Answer<(Box<Place>, Taken)> {
+    ) -> Answer<(Box<Place>, LockGuard)> {
         let request = EndpointJoin { netns: without_links(&request.netns), ..request };
         self.leave_vanished(&request).await?;
-        let turn = self.turns.take(Turn::Namespace(request.netns.clone())).await;
+        let lock = self.locks.lock(LockKey::Namespace(request.netns.clone())).await;
         let namespace = open(&request.netns)?;
         let is_named = request.ifname.is_some();
         let ifname = match request.ifname {
@@ -46,7 +46,26 @@ impl Controller {
             boot: host_boot(),
             placed_by: PlacedBy::Driver,
         };
-        Ok((Box::new(place), turn))
+        Ok((Box::new(place), lock))
+    }
+
+    /// The namespace paths of the engine's containers.
+    pub(crate) async fn engine_sandboxes(&self) -> Vec<String> {
+        let paths = self.endpoints(|all| {
+            let of_engine = all.all().filter(|endpoint| endpoint.engine.is_some());
+            of_engine.filter_map(|one| Some(one.sandbox.as_ref()?.key.clone())).collect()
+        });
+        paths.await.unwrap_or_default()
+    }
+
+    /// The time to record for a new attachment. It increases strictly within a sandbox, whatever
+    /// the clock does, because it is also the stored DNS search order.
+    pub(super) async fn attachment_time(&self, sandbox: &str, now_s: u64) -> u64 {
+        let key = sandbox.to_owned();
+        let last = self.endpoints(move |all| {
+            all.in_sandbox(&key).filter_map(|(_, sandbox)| sandbox.since_s).max()
+        });
+        last.await.ok().flatten().map_or(now_s, |last| now_s.max(last.saturating_add(1)))
     }
 
     /// Lets an endpoint leave whose interface is to be another's: its namespace was made anew at

@@ -22,7 +22,7 @@ const TABLE_BYTES_MAX: usize = 64;
 const LINES_QUEUED_MAX: usize = 256;
 
 impl Controller {
-    pub(super) async fn list_tables(&self, network: &NetworkRef) -> Answer<Vec<TableResource>> {
+    pub(crate) async fn list_tables(&self, network: &NetworkRef) -> Answer<Vec<TableResource>> {
         let definition = self.attached_definition(network).await?;
         let id = definition.id;
         let tables = self
@@ -46,7 +46,7 @@ impl Controller {
         Ok(rows.into_values().collect())
     }
 
-    pub(super) async fn list_entries(
+    pub(crate) async fn list_entries(
         &self,
         network: &NetworkRef,
         table: String,
@@ -70,7 +70,7 @@ impl Controller {
         Ok(resources.collect())
     }
 
-    pub(super) async fn read_entry(
+    pub(crate) async fn read_entry(
         &self,
         network: &NetworkRef,
         table: String,
@@ -83,7 +83,7 @@ impl Controller {
         Ok(self.entry_resource(&definition, &entry, owner))
     }
 
-    pub(super) async fn write_new_entry(
+    pub(crate) async fn write_new_entry(
         self: Arc<Self>,
         network: &NetworkRef,
         table: String,
@@ -107,7 +107,7 @@ impl Controller {
         Ok(self.entry_resource(&definition, &entry, owner))
     }
 
-    pub(super) async fn rewrite_entry(
+    pub(crate) async fn rewrite_entry(
         self: Arc<Self>,
         network: &NetworkRef,
         table: String,
@@ -124,7 +124,7 @@ impl Controller {
         Ok(self.entry_resource(&definition, &entry, owner))
     }
 
-    pub(super) async fn remove_entry(
+    pub(crate) async fn remove_entry(
         self: Arc<Self>,
         network: &NetworkRef,
         table: String,
@@ -167,7 +167,7 @@ impl Controller {
         }
     }
 
-    pub(super) async fn watch_network(
+    pub(crate) async fn watch_network(
         self: Arc<Self>,
         network: &NetworkRef,
         query: WatchQuery,

@@ -14,8 +14,9 @@ use weft_overlay::netlink::{Executor, namespace};
 use weft_overlay::{Host, Planner};
 
 use super::{Core, Ends, Inputs};
+use crate::compat::Api;
 use crate::control::{Answer, ControlApi, NetworkRef};
-use crate::controller::{self, Api, Controller};
+use crate::controller::{self, Controller};
 use crate::core::Settings;
 use crate::gossip::streams::SharedSecrets;
 use crate::overlay_driver::OverlayDriver;

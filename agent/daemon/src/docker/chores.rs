@@ -263,7 +263,7 @@ impl Plugin {
             }
         }
         for pool in over {
-            let _turn = self.pools.lock().await;
+            let _lock = self.pools.lock().await;
             tracing::info!(%pool, "no network took it; it is given back");
             if let Err(error) = self.give_up_pool(pool).await {
                 tracing::warn!(%error, %pool, "unused pool was not given back");

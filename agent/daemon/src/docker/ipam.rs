@@ -78,7 +78,7 @@ impl Plugin {
             self.repeats().count(network.as_deref(), v6, Instant::now())?;
         }
         let pool = {
-            let _turn = self.pools.lock().await;
+            let _lock = self.pools.lock().await;
             self.take_pool(&wanted).await?
         };
         if let Some(sub) = asked.sub_pool
@@ -110,7 +110,7 @@ impl Plugin {
     pub(super) async fn release_pool(&self, request: ReleasePoolRequest) -> Answer<()> {
         let id = PoolId::from_str(&request.pool_id)?;
         self.repeats().end(&id);
-        let _turn = self.pools.lock().await;
+        let _lock = self.pools.lock().await;
         self.give_up_pool(id.pool).await?;
         match id.space {
             AddressSpace::Global => Ok(()),
@@ -254,7 +254,7 @@ impl Plugin {
     }
 
     async fn reserved_gateway(&self, id: &PoolId, asked: Option<IpAddr>) -> Answer<IpNetwork> {
-        let _turn = self.pools.lock().await;
+        let _lock = self.pools.lock().await;
         let Some(mut reservation) = self.records().reservation(id.pool).cloned() else {
             return Err(unknown_pool(id));
         };

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::Plugin;
+use crate::discovery::Services;
 use crate::engine_api::{Change, EngineApi, EngineError};
 
 /// Containers that are asked about at the same time. The engine answers about one that it starts
@@ -217,7 +218,9 @@ impl Plugin {
         let mut is_done = true;
         for place in labelled {
             let label = place.label.unwrap_or_default();
-            is_done &= self.controller.create_labelled_service(&place.endpoint, &label).await;
+            is_done &= Services::new(self.controller.clone())
+                .create_labelled_service(&place.endpoint, &label)
+                .await;
         }
         is_done
     }

@@ -28,27 +28,27 @@ impl Handshakes {
         self.slots.clone().acquire_owned().await.expect("it is never closed")
     }
 
-    /// Gives a caller its turn; `None` when too many of its address have theirs.
-    pub(super) fn turn(&self, slot: OwnedSemaphorePermit, caller: IpAddr) -> Option<Turn> {
+    /// Admits a handshake; `None` if its source address has too many in progress.
+    pub(super) fn admit(&self, slot: OwnedSemaphorePermit, caller: IpAddr) -> Option<Permit> {
         let mut callers = self.callers.lock().unwrap_or_else(PoisonError::into_inner);
         let count = callers.entry(caller).or_default();
         if *count >= OF_ONE_MAX {
             return None;
         }
         *count += 1;
-        Some(Turn { _slot: slot, caller, callers: self.callers.clone() })
+        Some(Permit { _slot: slot, caller, callers: self.callers.clone() })
     }
 }
 
 /// One handshake, until it is dropped.
 #[derive(Debug)]
-pub(super) struct Turn {
+pub(super) struct Permit {
     _slot: OwnedSemaphorePermit,
     caller: IpAddr,
     callers: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
 }
 
-impl Drop for Turn {
+impl Drop for Permit {
     fn drop(&mut self) {
         let mut callers = self.callers.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(count) = callers.get_mut(&self.caller) {
@@ -68,15 +68,15 @@ mod tests {
     async fn one_address_has_a_few_places_and_gives_them_back() {
         let handshakes = Handshakes::new();
         let [stranger, member] = [[10, 0, 0, 9], [10, 0, 0, 1]].map(IpAddr::from);
-        let mut turns = Vec::new();
+        let mut permits = Vec::new();
         for _ in 0..OF_ONE_MAX {
-            turns.push(handshakes.turn(handshakes.slot().await, stranger).unwrap());
+            permits.push(handshakes.admit(handshakes.slot().await, stranger).unwrap());
         }
-        assert!(handshakes.turn(handshakes.slot().await, stranger).is_none());
-        assert!(handshakes.turn(handshakes.slot().await, member).is_some());
-        turns.pop();
-        assert!(handshakes.turn(handshakes.slot().await, stranger).is_some());
-        turns.clear();
+        assert!(handshakes.admit(handshakes.slot().await, stranger).is_none());
+        assert!(handshakes.admit(handshakes.slot().await, member).is_some());
+        permits.pop();
+        assert!(handshakes.admit(handshakes.slot().await, stranger).is_some());
+        permits.clear();
         assert!(handshakes.callers.lock().unwrap().is_empty());
         assert_eq!(handshakes.slots.available_permits(), MAX);
     }

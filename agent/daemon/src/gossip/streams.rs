@@ -207,13 +207,13 @@ pub async fn listen(
             () = accepted.closed() => return,
         };
         while handshakes.try_join_next().is_some() {}
-        let Some(turn) = places.turn(slot, from.ip()) else {
+        let Some(permit) = places.admit(slot, from.ip()) else {
             tracing::debug!(%from, "caller refused: too many of its address shake hands");
             continue;
         };
         let (foreign, secrets, accepted) = (secrets.1.clone(), secrets.get(), accepted.clone());
         handshakes.spawn(async move {
-            let _turn = turn;
+            let _permit = permit;
             let Some(secrets) = secrets else { return };
             let on_foreign = |cluster| foreign.record(from.ip(), Some(cluster));
             match noise::accept_reporting(tcp, &secrets, on_foreign).await {

@@ -30,12 +30,12 @@ pub(super) struct Announcements {
 #[derive(Debug)]
 struct Waiting {
     due: Instant,
-    turn: Turn,
+    round: Round,
     op: KernelOp,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Turn {
+enum Round {
     First,
     Last,
 }
@@ -50,7 +50,7 @@ impl Announcements {
         }
         let Some(subject) = subject(&op) else { return Some(op) };
         self.waiting.retain(|other| self::subject(&other.op) != Some(subject));
-        self.put(Waiting { due: now, turn: Turn::First, op });
+        self.put(Waiting { due: now, round: Round::First, op });
         None
     }
 
@@ -70,12 +70,12 @@ impl Announcements {
             && self.waiting.front().is_some_and(|waiting| waiting.due <= now)
             && let Some(waiting) = self.waiting.pop_front()
         {
-            match waiting.turn {
-                Turn::First => {
+            match waiting.round {
+                Round::First => {
                     ops.push(waiting.op.clone());
-                    self.put(Waiting { due: now + AGAIN_AFTER, turn: Turn::Last, ..waiting });
+                    self.put(Waiting { due: now + AGAIN_AFTER, round: Round::Last, ..waiting });
                 }
-                Turn::Last => ops.push(waiting.op),
+                Round::Last => ops.push(waiting.op),
             }
         }
         self.not_before = Some(now + PACE);

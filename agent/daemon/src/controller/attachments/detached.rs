@@ -75,7 +75,7 @@ impl Controller {
         }
         let mut ended = Ok(());
         for one in detached {
-            let _turn = self.attachment_turn(&one.key).await;
+            let _lock = self.lock_attachment(&one.key).await;
             if let Err(error) = self.end_if_detached(&one).await {
                 ended = Err(error);
             }
@@ -83,14 +83,14 @@ impl Controller {
         ended
     }
 
-    /// Carries a DEL out that was written down, if one was. The caller has the attachment's turn:
+    /// Carries a DEL out that was written down, if one was. The caller holds the attachment's lock:
     /// what is made after it is another attachment.
     pub(super) async fn end_if_detached(&self, one: &AttachmentRef) -> Answer<()> {
         let (spool, one) = (self.spool(), one.clone());
         if !spool.has(&one) {
             return Ok(());
         }
-        self.end_attachment_in_turn(&one).await?;
+        self.end_attachment_locked(&one).await?;
         let AttachmentRef { network, key, .. } = &one;
         tracing::info!(network, container = key.container_id, ifname = key.ifname, "detached");
         spawn_blocking(move || spool.remove(&one)).await.map_err(internal)?.map_err(internal)

@@ -11,7 +11,7 @@ use crate::core::Core;
 use crate::core::cluster::hears_nobody;
 
 impl Controller {
-    pub(in crate::controller) async fn attachment_status(
+    pub(crate) async fn attachment_status(
         &self,
         network: Option<String>,
     ) -> Answer<AttachmentStatus> {

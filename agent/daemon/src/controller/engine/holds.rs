@@ -61,7 +61,7 @@ impl Controller {
 
     /// Ends this host's holds of a network, and endpoints that are in no container: its engine
     /// forgot them, or could not tell of their end. Nothing ends while a container uses it.
-    pub(in crate::controller) async fn forget_holds(&self, network: &NetworkRef) -> Answer<()> {
+    pub(crate) async fn forget_holds(&self, network: &NetworkRef) -> Answer<()> {
         let network = self.definition(network).await?.id;
         for endpoint in self.engine_endpoints_apart().await? {
             if let (true, Some(engine)) = (endpoint.network == network, &endpoint.engine) {

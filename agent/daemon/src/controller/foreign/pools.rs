@@ -18,8 +18,8 @@ use weft_api::{Definition, EndpointId, Mac, NetworkId};
 use weft_node::endpoints::{Done, Outcome, Wanted};
 use weft_overlay::{PEER_TABLE, PeerRecord};
 
+use super::super::locks::LockGuard;
 use super::super::networks::validate_subnet;
-use super::super::turns::Taken;
 use super::super::{Controller, ipam_error, random};
 use super::ledger::{ForeignEndpoint, ForeignPools, HeldAddress, HeldPool, Key, Record, Until};
 use crate::control::Answer;
@@ -52,7 +52,7 @@ impl Choice {
 
 impl Controller {
     /// Asks a plugin for the pools of a network to be made, so that the request has subnets,
-    /// gateways and the plugin's choice in it. The caller has the pools' turn, and settles them
+    /// gateways and the plugin's choice in it. The caller holds the pools' lock, and settles them
     /// when the claim has ended.
     pub(in super::super) async fn ask_for_pools(
         &self,
@@ -183,7 +183,7 @@ impl Controller {
         if !Choice::of(definition).pools.is_empty() {
             return Ok(());
         }
-        let _turn = self.foreign_turn(Key::Pools(definition.id)).await;
+        let _lock = self.lock_plugin(Key::Pools(definition.id)).await;
         if self.foreign.ledger().pools(definition.id).is_some() {
             return Ok(());
         }
@@ -324,7 +324,7 @@ impl Controller {
     }
 
     /// Notes the pools of a network about to be deleted, which whoever deletes it gives back. The
-    /// caller has the pools' turn, and settles them when the claim has ended.
+    /// caller holds the pools' lock, and settles them when the claim has ended.
     pub(in super::super) async fn foreign_pools_end(&self, definition: &Definition) -> Answer<()> {
         let pools = Choice::of(definition).pools;
         if definition.ipam == ipam_driver::NAME || pools.is_empty() {
@@ -339,9 +339,9 @@ impl Controller {
         self.foreign_put(Record::Pools(record)).await
     }
 
-    /// Waits for the turn of a network's pools.
-    pub(in super::super) async fn pools_turn(&self, id: NetworkId) -> Taken {
-        self.foreign_turn(Key::Pools(id)).await
+    /// Locks a network's pools.
+    pub(in super::super) async fn lock_pools(&self, id: NetworkId) -> LockGuard {
+        self.lock_plugin(Key::Pools(id)).await
     }
 }
 

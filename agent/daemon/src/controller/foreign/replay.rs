@@ -9,7 +9,7 @@ use weft_api::ipam::{GATEWAY, Ipam, PoolRequest, REQUEST_ADDRESS_TYPE};
 use weft_api::{Definition, EndpointId, Kind, Mac};
 
 use super::super::Controller;
-use super::super::turns::Turn;
+use super::super::locks::LockKey;
 use super::ledger::{HeldAddress, HeldPool};
 use super::pools::Choice;
 use crate::ipam_driver::MAC_ADDRESS;
@@ -29,7 +29,7 @@ impl Controller {
         if !self.foreign.owes_replay(name) {
             return Ok(found);
         }
-        let _turn = self.turns.take(Turn::Replay(name.to_owned())).await;
+        let _lock = self.locks.lock(LockKey::Replay(name.to_owned())).await;
         if self.foreign.owes_replay(name) {
             if found.capability.requires_request_replay {
                 self.repeat_requests(name, &*found.driver).await?;

@@ -205,7 +205,7 @@ impl Controller {
 
     /// Like [`Controller::leave_foreign`], by id; a plugin that is away hears of it later.
     pub(in super::super) async fn leave_foreign_endpoint(&self, id: weft_api::EndpointId) {
-        let _turn = self.foreign_turn(Key::Endpoint(id)).await;
+        let _lock = self.lock_plugin(Key::Endpoint(id)).await;
         let Some(mut record) = self.foreign.ledger().endpoint(id) else { return };
         if let Err(error) = self.leave_foreign(&mut record).await {
             tracing::warn!(endpoint = %id, %error, "a plugin is away; it is told later");

@@ -16,8 +16,8 @@ use weft_api::control::{
 use weft_api::{Definition, NodeId};
 use weft_networkdb::MemberState as Standing;
 
-use super::Controller;
 use crate::control::{Answer, ErrorKind, resolve};
+use crate::diagnostics::Diagnostics;
 
 /// Members that are probed at once: with full packets, a hundred kilobytes are on their way.
 const AT_ONCE: usize = 64;
@@ -26,14 +26,14 @@ const SIZE_MAX: u32 = 65_000;
 /// How long a doctor probes. Whom it has not reached by then it says.
 const PROBING_MAX: Duration = Duration::from_secs(6);
 
-impl Controller {
+impl Diagnostics {
     /// Answers other members' probes until `stop`.
     pub(crate) async fn answer_probes(&self, stop: CancellationToken) {
         self.tunnels.run(|| self.member_addresses(), stop).await;
     }
 
     async fn member_addresses(&self) -> BTreeMap<NodeId, IpAddr> {
-        let addresses = self.node(|node, _| {
+        let addresses = self.controller.node(|node, _| {
             let members = node.db().members();
             let present = members
                 .filter(|member| !matches!(member.state, Standing::Left | Standing::Forgotten));
@@ -46,13 +46,13 @@ impl Controller {
     /// Octets of the largest packet that containers of these networks send. Encryption makes its
     /// own as large again.
     fn full_size(&self, networks: &[NetworkResource]) -> u32 {
-        let largest = self.largest_mtu(Definition::OVERLAY);
+        let largest = self.controller.largest_mtu(Definition::OVERLAY);
         let sizes = networks.iter().map(|network| network.mtu.unwrap_or(largest).min(largest));
         sizes.max().unwrap_or(largest)
     }
 
     pub(super) async fn way(&self, size: u32) -> Way {
-        let uplink = self.uplink().await;
+        let uplink = self.controller.uplink().await;
         Way { size, port: self.tunnels.port(), uplink: uplink.map(|link| link.name) }
     }
 
@@ -66,7 +66,7 @@ impl Controller {
         if let Some(why) = self.tunnels.broken() {
             return Ok(vec![tunnels::broken(&why)]);
         }
-        let (asker, ports) = self.node(|node, _| (node.id(), ends::ports(node))).await?;
+        let (asker, ports) = self.controller.node(|node, _| (node.id(), ends::ports(node))).await?;
         let deadline = Instant::now() + PROBING_MAX;
         let size = way.size;
         let mut alive = members.to_vec();
@@ -82,7 +82,7 @@ impl Controller {
         let mut tried: Vec<Tried> = explored.buffer_unordered(AT_ONCE).collect().await;
         if tried.iter().any(|tried| matches!(tried.outcome, Outcome::Path(Path::Blocked(_)))) {
             // One that went away meanwhile is another check's.
-            let now = self.list_members().await?;
+            let now = self.controller.list_members().await?;
             let is_there = |tried: &Tried| {
                 now.iter().any(|m| m.id == tried.id && m.state == MemberState::Alive)
             };
@@ -116,14 +116,14 @@ impl Controller {
     }
 
     /// Sends one packet to a member and waits for its answer.
-    pub(super) async fn ping(&self, member: &str, request: PingRequest) -> Answer<PingResource> {
-        let members = self.list_members().await?;
+    pub(crate) async fn ping(&self, member: &str, request: PingRequest) -> Answer<PingResource> {
+        let members = self.controller.list_members().await?;
         let describe = |member: &MemberResource| (member.id.to_string(), member.name.clone());
         let present = members
             .iter()
             .filter(|m| !matches!(m.state, MemberState::Left | MemberState::Forgotten));
         // A reinstalled host shares its name with its failed predecessor.
-        let live = super::forget::only_named(member, &members, MemberState::is_live);
+        let live = crate::controller::only_named(member, &members, MemberState::is_live);
         let member = live.map_or_else(|| member.to_owned(), |live| live.id.to_string());
         let member = resolve("member", &member, present.cloned(), describe).map_err(|error| {
             if error.kind == ErrorKind::NotFound {
@@ -139,10 +139,10 @@ impl Controller {
             let error = format!("no probe can arrive at this node: {why}");
             return Err(ControlError::unavailable(error).with_hint("`weft doctor` says more"));
         }
-        let (asker, ports) = self.node(|node, _| (node.id(), ends::ports(node))).await?;
+        let (asker, ports) = self.controller.node(|node, _| (node.id(), ends::ports(node))).await?;
         let size = match request.size {
             Some(size) => size,
-            None => self.full_size(&self.list_networks(Default::default()).await?),
+            None => self.full_size(&self.controller.list_networks(Default::default()).await?),
         };
         if size > SIZE_MAX {
             let error = format!("a packet of {size} bytes is more than IP has room for");

@@ -14,8 +14,8 @@ use weft_networkdb::MemberState;
 use weft_node::Node;
 use weft_overlay::netlink::traffic::Traffic;
 
-use super::Controller;
 use crate::control::Answer;
+use crate::diagnostics::Diagnostics;
 
 /// How long is counted.
 const SPAN: Duration = Duration::from_secs(1);
@@ -43,20 +43,23 @@ fn by_address(node: &Node) -> BTreeMap<IpAddr, NodeId> {
     members.into_iter().map(|member| (at(member.addr.ip()), member.id)).collect()
 }
 
-impl Controller {
+impl Diagnostics {
     /// Reads what came from each member and went there, in plain networks; nothing where the agent
     /// is stopping.
     pub(super) async fn traffic_by_member(&self) -> Option<BTreeMap<NodeId, Traffic>> {
-        let mut members = self.node(|node, _| by_address(node)).await.ok()?;
-        members.retain(|host, _| host.is_ipv4() == self.settings.local_address.is_ipv4());
-        let counted = self.overlay.traffic_by_host(members.keys().copied().collect()).await;
+        let mut members = self.controller.node(|node, _| by_address(node)).await.ok()?;
+        members
+            .retain(|host, _| host.is_ipv4() == self.controller.settings().local_address.is_ipv4());
+        let counted =
+            self.controller.overlay().traffic_by_host(members.keys().copied().collect()).await;
         let named = |(host, traffic)| Some((*members.get(&host)?, traffic));
         Some(counted.ok()?.into_iter().filter_map(named).collect())
     }
 
     /// Reads the bytes that came, with those of encrypted tunnels.
     async fn bytes_received(&self) -> Option<BTreeMap<(NodeId, Way), u64>> {
-        let (plain, encrypted) = tokio::join!(self.traffic_by_member(), self.encrypted_tunnels());
+        let (plain, encrypted) =
+            tokio::join!(self.traffic_by_member(), self.controller.encrypted_tunnels());
         let plain = plain?.into_iter().map(|(from, all)| ((from, Way::Plain), all.received.bytes));
         let encrypted = encrypted.into_iter();
         let encrypted = encrypted.map(|(from, peer)| ((from, Way::Encrypted), peer.received_bytes));
@@ -102,8 +105,8 @@ impl Controller {
     }
 
     /// Learns from all hosts what they receive.
-    pub(super) async fn read_traffic(&self) -> Answer<TrafficReport> {
-        let own = self.node(|node, _| node.id()).await?;
+    pub(crate) async fn read_traffic(&self) -> Answer<TrafficReport> {
+        let own = self.controller.node(|node, _| node.id()).await?;
         let others = self.others().await;
         let mut asked = others;
         let unasked = asked.split_off(asked.len().min(ASKED_MAX));
@@ -112,7 +115,7 @@ impl Controller {
         let (here, mut told) = tokio::join!(self.measure_received(), asked);
         told.push((own, here));
         told.extend(unasked.into_iter().map(|host| (host, None)));
-        self.node(move |node, _| report(node, told)).await
+        self.controller.node(move |node, _| report(node, told)).await
     }
 }
 

@@ -16,7 +16,7 @@ use weft_api::NodeId;
 use weft_api::control::{EventKind, EventQuery, EventResource};
 use weft_networkdb::MemberState;
 
-use crate::controller::Controller;
+use crate::diagnostics::Diagnostics;
 
 /// Questions of others that are worked on at once; those beyond are passed over.
 const AT_ONCE: usize = 4;
@@ -104,10 +104,12 @@ impl Questions {
     }
 }
 
-impl Controller {
+impl Diagnostics {
     /// Answers the questions of other members until `stop`, and brings answers to whoever asked.
     pub(crate) async fn answer_agents(self: Arc<Self>, stop: CancellationToken) {
-        let Ok(mut words) = self.core(|core, _| core.hear_agents()).await else { return };
+        let Ok(mut words) = self.controller.core(|core, _| core.hear_agents()).await else {
+            return;
+        };
         loop {
             let word = tokio::select! {
                 () = stop.cancelled() => return,
@@ -139,7 +141,7 @@ impl Controller {
                     self.say(from, Word::Heard { number }).await;
                 }
                 Some(Word::Follow {}) => self.questions.follow(from),
-                Some(Word::Event { event }) => self.settings.journal.hear(event),
+                Some(Word::Event { event }) => self.controller.settings().journal.hear(event),
                 Some(Word::Told { number, part, parts, text }) => {
                     self.questions.reply((from, number), Reply::Piece(part, parts, text));
                 }
@@ -201,7 +203,7 @@ impl Controller {
 
     /// The newest, as many as an answer has room for.
     async fn answer_events(self: Arc<Self>, from: NodeId, number: u64, query: EventQuery) {
-        let mut events = self.settings.journal.read(query).await;
+        let mut events = self.controller.settings().journal.read(query).await;
         let is_of_member = |event: &EventResource| event.kind == EventKind::Member;
         if events.iter().filter(|event| is_of_member(event)).count() > OF_MEMBERS_MAX {
             events.retain(|event| !is_of_member(event));
@@ -215,7 +217,7 @@ impl Controller {
 
     /// Tells other members' agents what happens here, as long as they want to hear it.
     pub(crate) async fn tell_followers(self: Arc<Self>, stop: CancellationToken) {
-        let Some(mut news) = self.settings.journal.follow_own() else { return };
+        let Some(mut news) = self.controller.settings().journal.follow_own() else { return };
         loop {
             let event = tokio::select! {
                 () = stop.cancelled() => return,
@@ -238,7 +240,7 @@ impl Controller {
     pub(super) async fn say(&self, to: NodeId, word: Word) {
         let bytes = word.encode();
         // An agent that stops says nothing more.
-        drop(self.core(move |core, now| core.say(to, bytes, now)).await);
+        drop(self.controller.core(move |core, now| core.say(to, bytes, now)).await);
     }
 
     async fn answer(self: Arc<Self>, from: NodeId, number: u64, question: Question) {
@@ -253,7 +255,7 @@ impl Controller {
 
     /// Learns what a host sees of its part.
     pub(super) async fn ask_host(&self, host: NodeId, question: Question) -> Part {
-        let known = self.node(move |node, _| {
+        let known = self.controller.node(move |node, _| {
             let member = node.db().member(host);
             let is_alive = member.is_some_and(|member| member.state == MemberState::Alive);
             let address = member.map(|member| member.addr);

@@ -13,13 +13,13 @@ use weft_node::endpoints::{Endpoint, Endpoints};
 use weft_overlay::netlink::{Connection, Namespace, NetlinkError, address};
 use weft_overlay::{PEER_TABLE, PeerRecord};
 
-use super::Controller;
 use crate::control::Answer;
+use crate::diagnostics::Diagnostics;
 
 /// An address of a Swarm's service stands on the loopback interface, and is meant to.
 const LOOPBACK: u32 = 1;
 
-impl Controller {
+impl Diagnostics {
     /// Looks into the namespace of each endpoint.
     pub(super) async fn added_everywhere(&self) -> Answer<Vec<Check>> {
         let mut checks = Vec::new();
@@ -27,7 +27,7 @@ impl Controller {
             let joined = all.all().filter(|e| e.sandbox.is_some());
             (joined.cloned().collect::<Vec<Endpoint>>(), given(all))
         };
-        let (endpoints, given) = self.endpoints(joined).await?;
+        let (endpoints, given) = self.controller.endpoints(joined).await?;
         for endpoint in endpoints {
             let added = self.added_beside(&given, &endpoint).await?;
             checks.extend(doctor::added_addresses(&endpoint.called(), &added));
@@ -36,14 +36,14 @@ impl Controller {
     }
 
     /// Looks into the namespace of one endpoint.
-    pub(super) async fn added_to(&self, endpoint: &Endpoint) -> Answer<Vec<AddedAddress>> {
-        let given = self.endpoints(given).await?;
+    pub(crate) async fn added_to(&self, endpoint: &Endpoint) -> Answer<Vec<AddedAddress>> {
+        let given = self.controller.endpoints(given).await?;
         self.added_beside(&given, endpoint).await
     }
 
     async fn added_beside(&self, given: &Given, endpoint: &Endpoint) -> Answer<Vec<AddedAddress>> {
         let Some(sandbox) = &endpoint.sandbox else { return Ok(Vec::new()) };
-        let Some(definition) = self.definition_of(endpoint.network).await? else {
+        let Some(definition) = self.controller.definition_of(endpoint.network).await? else {
             return Ok(Vec::new());
         };
         // One that ends at this moment has no namespace any more.
@@ -72,13 +72,18 @@ impl Controller {
         let gateways: BTreeSet<IpAddr> =
             definition.subnets.iter().filter_map(|subnet| subnet.gateway).collect();
         let network = definition.id;
-        self.node(move |node, _| {
-            let records = node.db().walk(network, PEER_TABLE);
-            let records = records.filter_map(|entry| PeerRecord::decode(&entry.value).ok());
-            let given = records.flat_map(|record| record.v4.into_iter().chain(record.v6));
-            given.map(|address| address.ip()).chain(gateways).filter(|ip| of.contains(ip)).collect()
-        })
-        .await
+        self.controller
+            .node(move |node, _| {
+                let records = node.db().walk(network, PEER_TABLE);
+                let records = records.filter_map(|entry| PeerRecord::decode(&entry.value).ok());
+                let given = records.flat_map(|record| record.v4.into_iter().chain(record.v6));
+                given
+                    .map(|address| address.ip())
+                    .chain(gateways)
+                    .filter(|ip| of.contains(ip))
+                    .collect()
+            })
+            .await
     }
 }
 

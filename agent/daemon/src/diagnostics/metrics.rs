@@ -1,6 +1,8 @@
 //! Reads what the metrics say. Most of it is what `weft status`, `weft ipam ls` and `weft members`
 //! say, from the same place.
 
+pub(crate) mod server;
+
 use std::collections::BTreeMap;
 
 use weft_api::control::{ClusterState, EncryptedTunnel, EndpointState, IpamPool, StatusResource};
@@ -9,10 +11,10 @@ use weft_networkdb::{Probing, Times};
 use weft_node::Node;
 use weft_overlay::netlink::traffic::{Traffic, Tunnelled};
 
-use super::Controller;
 use crate::control::Answer;
+use crate::diagnostics::Diagnostics;
+use crate::metrics::Page;
 use crate::metrics::families as f;
-use crate::metrics::{Calls, Page};
 
 const STATES: [(ClusterState, &str); 5] = [
     (ClusterState::None, "none"),
@@ -82,18 +84,14 @@ const fn number(count: u64) -> f64 {
     count as f64
 }
 
-impl Controller {
-    /// Who notes how long calls take.
-    pub(crate) const fn calls(&self) -> &Calls {
-        &self.calls
-    }
-
+impl Diagnostics {
     /// Reads all metrics.
     pub(crate) async fn read_metrics(&self) -> Answer<Page> {
         let mut page = Page::default();
-        let path = self.overlay.status().await.unwrap_or_default();
-        let status = self.describe_status_with(Some(&path)).await?;
+        let path = self.controller.overlay().status().await.unwrap_or_default();
+        let status = self.controller.describe_status_with(Some(&path)).await?;
         let (alarms, known) = self
+            .controller
             .core(|core, _| (core.alarms().values().sum(), core.node().map(Known::read)))
             .await?;
         let name = [status.name.clone(), status.version.clone()];
@@ -105,16 +103,16 @@ impl Controller {
         tell_members(&mut page, &status);
         tell_counters(&mut page, &status.counters);
         page.one(&f::CONFLICTS, number(path.conflicts.len() as u64));
-        self.calls.tell(&mut page);
+        self.controller.calls().tell(&mut page);
         // In no cluster there is nothing more.
         if let Some(known) = known {
             tell_known(&mut page, &known);
-            let traffic = self.overlay.tunnel_traffic(known.segments.clone());
+            let traffic = self.controller.overlay().tunnel_traffic(known.segments.clone());
             let (pools, traffic, peers, encrypted) = tokio::join!(
-                self.list_ipam(),
+                self.controller.list_ipam(),
                 traffic,
                 self.traffic_by_member(),
-                self.encrypted_tunnels()
+                self.controller.encrypted_tunnels()
             );
             tell_pools(&mut page, &pools?, &known.networks);
             let traffic = traffic.unwrap_or_else(|error| {

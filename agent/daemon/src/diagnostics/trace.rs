@@ -20,8 +20,9 @@ use weft_api::{Definition, EndpointId};
 use weft_node::Node;
 use weft_node::endpoints::Endpoint;
 
-use super::Controller;
 use crate::control::{Answer, EndpointRef, ErrorKind};
+use crate::diagnostics::Diagnostics;
+use crate::discovery::Services;
 
 /// Characters of an id that stand for it, as lists show them. Fewer may be a name, such as `db`.
 const SHORT_ID: usize = 8;
@@ -55,9 +56,9 @@ enum Paired {
     Apart(Box<TraceReport>),
 }
 
-impl Controller {
+impl Diagnostics {
     /// Follows the way of a packet.
-    pub(super) async fn trace(&self, request: TraceRequest) -> Answer<TraceReport> {
+    pub(crate) async fn trace(&self, request: TraceRequest) -> Answer<TraceReport> {
         let (from, to) = (self.find_end(&request.from).await?, self.find_end(&request.to).await?);
         let Pair { from, to, from_addresses, to_addresses } = match pair(&request, from, to)? {
             Paired::Together(pair) => *pair,
@@ -111,7 +112,7 @@ impl Controller {
 
     /// Says so where a text means a service that leads nowhere.
     async fn refuse_unserved(&self, text: &str) -> Answer<()> {
-        let mut meant = self.unserved().await?;
+        let mut meant = Services::new(self.controller.clone()).unserved().await?;
         meant.retain(|one| {
             one.name == text || text.parse().is_ok_and(|ip| one.addresses.contains(&ip))
         });
@@ -121,7 +122,7 @@ impl Controller {
     }
 
     async fn find_end(&self, text: &str) -> Answer<Found> {
-        let all = self.list_containers(ContainerQuery::default()).await?;
+        let all = self.controller.list_containers(ContainerQuery::default()).await?;
         if let Ok(ip) = text.parse::<IpAddr>() {
             let has = |one: &&ContainerResource| one.addresses.contains(&ip);
             let found: Vec<_> = all.iter().filter(has).cloned().collect();
@@ -132,7 +133,7 @@ impl Controller {
                     return Err(ControlError::invalid(error).with_hint(hint));
                 }
                 self.refuse_unserved(text).await?;
-                let network = self.node(move |node, _| unused_in(node, ip)).await?;
+                let network = self.controller.node(move |node, _| unused_in(node, ip)).await?;
                 return network.map_or(Ok(Found::Outside(ip)), |name| {
                     let error = format!("no container that this host knows has {ip} in `{name}`");
                     Err(ControlError::not_found(error).with_hint(KNOWN))
@@ -141,7 +142,7 @@ impl Controller {
             return Ok(Found::Containers(found));
         }
         let query = ContainerQuery { name: Some(text.to_owned()), ..ContainerQuery::default() };
-        let called = self.list_containers(query).await?;
+        let called = self.controller.list_containers(query).await?;
         if !called.is_empty() {
             return Ok(Found::Containers(called));
         }
@@ -159,13 +160,15 @@ impl Controller {
         if text.len() < SHORT_ID && text.chars().all(|c| c.is_ascii_hexdigit()) {
             let name = text.to_owned();
             let is_called = move |one: &Endpoint| one.name == name || one.called() == name;
-            if !self.endpoints(move |all| all.all().any(is_called)).await? {
+            if !self.controller.endpoints(move |all| all.all().any(is_called)).await? {
                 return Err(unknown());
             }
         }
-        match self.find_endpoint(None, &EndpointRef::new(text)).await {
+        match self.controller.find_endpoint(None, &EndpointRef::new(text)).await {
             Ok(endpoint) => {
-                self.node(move |node, _| Found::Containers(vec![own(node, &endpoint)])).await
+                self.controller
+                    .node(move |node, _| Found::Containers(vec![own(node, &endpoint)]))
+                    .await
             }
             Err(error) if error.kind == ErrorKind::NotFound => Err(unknown()),
             Err(error) => Err(error),

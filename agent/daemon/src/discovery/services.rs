@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use weft_api::Definition;
 use weft_api::control::{
@@ -13,14 +14,24 @@ use weft_networkdb::MemberState;
 use weft_node::services::{Service, ServiceName, of_network};
 use weft_node::{IPAM, Node};
 
-use super::Controller;
-use super::hostnames::containers;
 use crate::control::{Answer, ErrorKind, NetworkRef};
+use crate::controller::Controller;
+use crate::controller::containers;
 
-impl Controller {
+/// Creates, lists and deletes services.
+#[derive(Debug)]
+pub(crate) struct Services {
+    controller: Arc<Controller>,
+}
+
+impl Services {
+    pub(crate) const fn new(controller: Arc<Controller>) -> Self {
+        Self { controller }
+    }
+
     /// Sets an address of each family aside for a name.
-    pub(super) async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
-        let definition = self.definition(&NetworkRef::new(request.network)).await?;
+    pub(crate) async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
+        let definition = self.controller.definition(&NetworkRef::new(request.network)).await?;
         let name = ServiceName { name: request.name.to_ascii_lowercase(), port: request.port };
         if !name.is_valid() {
             return Err(ControlError::invalid(format!("`{}` cannot be looked up", request.name))
@@ -48,8 +59,10 @@ impl Controller {
             let mut subnets = definition.subnets.iter();
             let Some(subnet) = subnets.find(|subnet| subnet.pool.is_ipv6() == v6) else { continue };
             let (network, purpose) = (definition.id, name.purpose());
-            let set_aside =
-                self.allocate_held(network, subnet.pool, Want::First, subnet.range, purpose).await;
+            let set_aside = self
+                .controller
+                .allocate_held(network, subnet.pool, Want::First, subnet.range, purpose)
+                .await;
             if let Err(error) = set_aside {
                 if standing.is_empty() {
                     self.release_service(&definition, &name.name).await?;
@@ -57,9 +70,10 @@ impl Controller {
                 return Err(error);
             }
         }
-        self.names.moved.notify_one();
+        self.controller.names().moved.notify_one();
         if standing.is_empty() {
-            self.note_network(&definition.name, &format!("got the service `{}`", name.name));
+            self.controller
+                .note_network(&definition.name, &format!("got the service `{}`", name.name));
         }
         let query = ServiceQuery { network: Some(definition.id.to_string()) };
         let mut made = self.list_services(query).await?.into_iter();
@@ -72,7 +86,9 @@ impl Controller {
     /// network of ours. Nobody waits for an answer, so a refusal is an event. False where it is
     /// to be tried again.
     pub(crate) async fn create_labelled_service(&self, engine_endpoint: &str, label: &str) -> bool {
-        let Ok(Some(endpoint)) = self.engine_endpoint(engine_endpoint).await else { return true };
+        let Ok(Some(endpoint)) = self.controller.engine_endpoint(engine_endpoint).await else {
+            return true;
+        };
         let made = async {
             let label = label.trim();
             let (name, port) = label.split_once(':').map_or((label, None), |(n, p)| (n, Some(p)));
@@ -89,16 +105,17 @@ impl Controller {
             return false;
         }
         tracing::warn!(endpoint = %endpoint.id, label, %error, "its label makes no service");
-        self.note_endpoint(&endpoint, &format!("gets no service `{label}`: {error}"));
+        self.controller.note_endpoint(&endpoint, &format!("gets no service `{label}`: {error}"));
         true
     }
 
     /// Gives the addresses of a service back.
-    pub(super) async fn delete_service(&self, network: &NetworkRef, name: &str) -> Answer<()> {
-        let definition = self.definition(network).await?;
+    pub(crate) async fn delete_service(&self, network: &NetworkRef, name: &str) -> Answer<()> {
+        let definition = self.controller.definition(network).await?;
         if self.release_service(&definition, &name.to_ascii_lowercase()).await? {
-            self.names.moved.notify_one();
-            self.note_network(&definition.name, &format!("has the service `{name}` no more"));
+            self.controller.names().moved.notify_one();
+            self.controller
+                .note_network(&definition.name, &format!("has the service `{name}` no more"));
             return Ok(());
         }
         let text = format!("`{}` has no service `{name}`", definition.name);
@@ -112,7 +129,9 @@ impl Controller {
                 let mut subnets = definition.subnets.iter();
                 let of = subnets.find(|subnet| subnet.pool.contains(*address));
                 let Some(pool) = of.map(|subnet| subnet.pool) else { continue };
-                self.release_held(definition.id, pool, *address, service.name.purpose()).await?;
+                self.controller
+                    .release_held(definition.id, pool, *address, service.name.purpose())
+                    .await?;
             }
         }
         Ok(!standing.is_empty())
@@ -120,35 +139,42 @@ impl Controller {
 
     async fn services_named(&self, definition: &Definition, name: &str) -> Answer<Vec<Service>> {
         let definition = definition.clone();
-        let mut services = self.node(move |node, _| of_network(node, &definition)).await?;
+        let mut services =
+            self.controller.node(move |node, _| of_network(node, &definition)).await?;
         services.retain(|service| service.name.name == name);
         Ok(services)
     }
 
     /// Lists the services of one network, or of all.
-    pub(super) async fn list_services(&self, query: ServiceQuery) -> Answer<Vec<ServiceResource>> {
+    pub(crate) async fn list_services(&self, query: ServiceQuery) -> Answer<Vec<ServiceResource>> {
         let only = match query.network {
-            Some(network) => Some(self.definition(&NetworkRef::new(network)).await?.id),
+            Some(network) => Some(self.controller.definition(&NetworkRef::new(network)).await?.id),
             None => None,
         };
-        self.node(move |node, _| {
-            let networks = node.db().definitions().filter(|d| only.is_none_or(|only| only == d.id));
-            let mut all: Vec<_> = networks.flat_map(|network| services(node, network)).collect();
-            all.sort_by(|one, other| (&one.network, &one.name).cmp(&(&other.network, &other.name)));
-            all
-        })
-        .await
+        self.controller
+            .node(move |node, _| {
+                let networks =
+                    node.db().definitions().filter(|d| only.is_none_or(|only| only == d.id));
+                let mut all: Vec<_> =
+                    networks.flat_map(|network| services(node, network)).collect();
+                all.sort_by(|one, other| {
+                    (&one.network, &one.name).cmp(&(&other.network, &other.name))
+                });
+                all
+            })
+            .await
     }
 
     /// Lists services without a container, in the networks whose containers this node knows.
-    pub(super) async fn unserved(&self) -> Answer<Vec<ServiceResource>> {
-        self.node(|node, _| {
-            let attached = node.db().own_attachments().into_iter();
-            let networks = attached.filter_map(|id| node.db().definition(id));
-            let all = networks.flat_map(|network| services(node, network));
-            all.filter(|service| service.containers.is_empty()).collect()
-        })
-        .await
+    pub(crate) async fn unserved(&self) -> Answer<Vec<ServiceResource>> {
+        self.controller
+            .node(|node, _| {
+                let attached = node.db().own_attachments().into_iter();
+                let networks = attached.filter_map(|id| node.db().definition(id));
+                let all = networks.flat_map(|network| services(node, network));
+                all.filter(|service| service.containers.is_empty()).collect()
+            })
+            .await
     }
 }
 

@@ -16,34 +16,34 @@ use weft_overlay::netlink::namespace::Namespace;
 use weft_overlay::netlink::nft::{Handled, firewalld, forward_policy};
 use weft_overlay::netlink::{NetlinkError, neighbour_tables, uplink};
 
-use super::Controller;
 use crate::control::Answer;
+use crate::diagnostics::Diagnostics;
+use crate::discovery::Services;
 
 /// How long the timer's lateness is measured.
 const TIMER_TRIAL: Duration = Duration::from_millis(20);
 
-impl Controller {
-    /// Notices when this process stands still, until `stop`.
-    pub(crate) async fn beat(&self, stop: tokio_util::sync::CancellationToken) {
-        self.pulse.run(stop).await;
-    }
-
-    pub(super) async fn diagnose(&self) -> Answer<DoctorReport> {
+impl Diagnostics {
+    pub(crate) async fn diagnose(&self) -> Answer<DoctorReport> {
         let mut checks = vec![doctor::privileges(&read("/proc/self/status"))];
         checks.extend(kernel().await);
         checks.push(self.pins());
-        let address = self.settings.local_address;
+        let address = self.controller.settings().local_address;
         checks
             .extend(SystemHost::lacks_address(address).then(|| membership::lost_address(address)));
         checks.extend(self.ports().await?);
         // A node in no cluster has none.
-        let networks = self.list_networks(ListFilter::default()).await.unwrap_or_default();
+        let networks =
+            self.controller.list_networks(ListFilter::default()).await.unwrap_or_default();
         checks.extend(obstacles(&networks).await);
         checks.extend(neighbour_tables());
-        checks.push(doctor::disk(&self.settings.data_dir, free(&self.settings.data_dir)));
+        checks.push(doctor::disk(
+            &self.controller.settings().data_dir,
+            free(&self.controller.settings().data_dir),
+        ));
         let lateness = lateness().await;
-        checks.push(doctor::clock(lateness, self.pulse.last(), Instant::now()));
-        let path = self.overlay.status().await.unwrap_or_default();
+        checks.push(doctor::clock(lateness, self.stalls.last(), Instant::now()));
+        let path = self.controller.overlay().status().await.unwrap_or_default();
         let conflicts = self.conflict_words(path.conflicts).await;
         let failure = path.last_failure.as_deref();
         checks.extend(doctor::data_path(path.failed_operations, failure, &conflicts));
@@ -57,7 +57,7 @@ impl Controller {
         let failure = path.shortcut_failure.as_deref();
         checks.push(doctor::shortcut::shortcut(path.shortcut.as_ref(), failure));
         checks.extend(self.engine_checks().await?);
-        let alarms = self.core(|core, _| core.alarms().clone()).await?;
+        let alarms = self.controller.core(|core, _| core.alarms().clone()).await?;
         checks.extend(doctor::alarms(alarms));
         checks.extend(self.cluster_checks().await?);
         Ok(DoctorReport { checks })
@@ -65,60 +65,69 @@ impl Controller {
 
     /// Looks at members and networks; a node in no cluster has neither.
     async fn cluster_checks(&self) -> Answer<Vec<Check>> {
-        if !self.is_member().await {
+        if !self.controller.is_member().await {
             let hint = "`weft init` makes one, `weft join ADDR` joins one";
             return Ok(vec![Check::warn("cluster", "this node is in none", hint)]);
         }
-        let networks = self.list_networks(ListFilter::default()).await?;
-        self.follow_uplink().await;
-        let mut checks =
-            vec![doctor::mtu(self.uplink_mtu(), self.settings.advertise.ip(), &networks)];
-        let members = self.list_members().await?;
-        let foreign = self.core(|core, _| core.foreign_hosts()).await?;
+        let networks = self.controller.list_networks(ListFilter::default()).await?;
+        self.controller.follow_uplink().await;
+        let mut checks = vec![doctor::mtu(
+            self.controller.uplink_mtu(),
+            self.controller.settings().advertise.ip(),
+            &networks,
+        )];
+        let members = self.controller.list_members().await?;
+        let foreign = self.controller.core(|core, _| core.foreign_hosts()).await?;
         checks.extend(doctor::peer_checks(&members, &foreign));
         checks.extend(membership::other_clusters(&foreign, &members));
-        let eviction = self.node(|node, _| node.db().unfinished_eviction().cloned()).await?;
+        let eviction =
+            self.controller.node(|node, _| node.db().unfinished_eviction().cloned()).await?;
         checks.extend(eviction.map(|plan| membership::unfinished_eviction(plan.evicted())));
         // Without the address every probe fails, and the hint would blame the firewall.
-        if !SystemHost::lacks_address(self.settings.local_address) {
+        if !SystemHost::lacks_address(self.controller.settings().local_address) {
             checks.extend(self.tunnel_checks(&members, &networks).await?);
         }
-        checks.extend(self.encryption_checks(&networks).await);
-        let (sent, missed) = self.node(|node, _| node.db().probes()).await?;
+        checks.extend(self.controller.encryption_checks(&networks).await);
+        let (sent, missed) = self.controller.node(|node, _| node.db().probes()).await?;
         checks.push(doctor::probes(sent, missed));
         checks.extend(doctor::frozen(&networks));
-        let endpoints = self.endpoints(|all| all.all().map(Endpoint::resource).collect::<Vec<_>>());
+        let endpoints =
+            self.controller.endpoints(|all| all.all().map(Endpoint::resource).collect::<Vec<_>>());
         checks.extend(doctor::endpoints(&endpoints.await?));
-        let (sandboxes, ended) = self.names.state();
+        let (sandboxes, ended) = self.controller.names().state();
         checks.push(doctor::lookups(&sandboxes, ended.as_deref()));
-        checks.extend(doctor::services(&self.names.unled()));
-        checks.extend(doctor::unserved(&self.unserved().await?));
+        checks.extend(doctor::services(&self.controller.names().unled()));
+        checks.extend(doctor::unserved(&Services::new(self.controller.clone()).unserved().await?));
         checks.extend(self.added_everywhere().await?);
         let routes: Vec<(String, IpNetwork)> =
-            self.node(|node, _| crate::host_routes::by_host(node)).await?;
+            self.controller.node(|node, _| crate::host_routes::by_host(node)).await?;
         checks.extend(doctor::overlaps(&networks, &routes));
         Ok(checks)
     }
 
     async fn ports(&self) -> Answer<[Check; 2]> {
-        let gossip = self.settings.advertise.port();
-        let tunnels = self.settings.vxlan_port;
-        let joined = self.endpoints(|all| all.all().any(|endpoint| endpoint.sandbox.is_some()));
+        let gossip = self.controller.settings().advertise.port();
+        let tunnels = self.controller.settings().vxlan_port;
+        let joined =
+            self.controller.endpoints(|all| all.all().any(|endpoint| endpoint.sandbox.is_some()));
         let joined = joined.await?;
         // Devices of an earlier start that are yet to be removed.
-        let pinned = std::fs::read_dir(self.settings.run_dir.join("netns"));
+        let pinned = std::fs::read_dir(self.controller.settings().run_dir.join("netns"));
         let ours = joined
             || self.tunnels.broken().is_none()
             || pinned.is_ok_and(|mut pinned| pinned.next().is_some());
-        let holder =
-            if ours { PortHolder::Us } else { tried(self.settings.local_address, tunnels) };
+        let holder = if ours {
+            PortHolder::Us
+        } else {
+            tried(self.controller.settings().local_address, tunnels)
+        };
         let gossip = doctor::port("gossip", gossip, &PortHolder::Us);
         Ok([gossip, doctor::port("vxlan", tunnels, &holder)])
     }
 
     fn pins(&self) -> Check {
         let inode = |path: &str| std::fs::metadata(path).ok().map(|metadata| metadata.ino());
-        let shared = is_shared(&read("/proc/self/mountinfo"), &self.settings.run_dir);
+        let shared = is_shared(&read("/proc/self/mountinfo"), &self.controller.settings().run_dir);
         doctor::pins(inode("/proc/self/ns/mnt"), inode("/proc/1/ns/mnt"), shared)
     }
 }

@@ -1,8 +1,9 @@
-//! The control API's calls, each on a task of its own.
+//! Implements the control API by passing each call to its component.
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use weft_api::control::{
     AttachRequest, AttachmentAdd, AttachmentGc, AttachmentRef, AttachmentResource,
@@ -16,31 +17,66 @@ use weft_api::control::{
 };
 use weft_node::endpoints::Endpoint;
 
-use super::Controller;
 use crate::control::{
     Answer, ControlApi, Detail, EndpointRef, ErrorKind, HeldByEngine, NetworkRef,
 };
+use crate::controller::Controller;
+use crate::diagnostics::Diagnostics;
+use crate::discovery::Services;
 
-/// The controller as the control socket's server calls it.
-#[derive(Debug, Clone)]
-pub struct Api(pub Arc<Controller>);
+/// The components behind the control API.
+pub(crate) trait Components: Send + Sync + 'static {
+    fn controller(&self) -> &Arc<Controller>;
 
-impl Api {
-    /// Runs to its end even when the client goes away.
-    async fn run<T, F>(&self, work: impl FnOnce(Arc<Controller>) -> F) -> Answer<T>
+    fn diagnostics(&self) -> Arc<Diagnostics>;
+
+    fn service_store(&self) -> Services {
+        Services::new(self.controller().clone())
+    }
+
+    /// Runs an operation of the controller with [`detached`].
+    fn run<T, F>(&self, work: impl FnOnce(Arc<Controller>) -> F) -> Detached<T>
     where
         T: Send + 'static,
         F: Future<Output = Answer<T>> + Send + 'static,
     {
-        tokio::spawn(work(self.0.clone())).await.unwrap_or_else(|error| {
-            Err(ControlError::internal(format!("the operation broke off: {error}"))
-                .with_hint("the agent's log says more; please report it"))
-        })
+        detached(work(self.controller().clone()))
     }
 }
 
+/// The control API of a running agent.
+#[derive(Debug)]
+pub(crate) struct Handlers {
+    pub(crate) controller: Arc<Controller>,
+    pub(crate) diagnostics: Arc<Diagnostics>,
+}
+
+impl Components for Handlers {
+    fn controller(&self) -> &Arc<Controller> {
+        &self.controller
+    }
+
+    fn diagnostics(&self) -> Arc<Diagnostics> {
+        self.diagnostics.clone()
+    }
+}
+
+type Detached<T> = BoxFuture<'static, Answer<T>>;
+
+/// Runs an operation on its own task, so that it finishes even if the client disconnects.
+fn detached<T: Send + 'static>(
+    work: impl Future<Output = Answer<T>> + Send + 'static,
+) -> Detached<T> {
+    Box::pin(async move {
+        tokio::spawn(work).await.unwrap_or_else(|error| {
+            Err(ControlError::internal(format!("the operation broke off: {error}"))
+                .with_hint("the agent's log says more; please report it"))
+        })
+    })
+}
+
 #[async_trait]
-impl ControlApi for Api {
+impl<C: Components> ControlApi for C {
     async fn init(&self, request: InitRequest) -> Answer<ClusterResource> {
         self.run(|c| async move { c.init_cluster(request).await }).await
     }
@@ -62,7 +98,7 @@ impl ControlApi for Api {
     }
 
     async fn keys(&self) -> Answer<Vec<KeyResource>> {
-        self.0.list_keys().await
+        self.controller().list_keys().await
     }
 
     async fn rotate_key(&self, request: RotateRequest) -> Answer<Vec<KeyResource>> {
@@ -74,38 +110,40 @@ impl ControlApi for Api {
     }
 
     async fn token(&self) -> Answer<TokenResponse> {
-        self.0.join_token().await
+        self.controller().join_token().await
     }
 
     async fn members(&self) -> Answer<Vec<MemberResource>> {
-        let mut members = self.0.list_members().await?;
-        let mut tunnels = self.0.encrypted_tunnels().await;
+        let mut members = self.controller().list_members().await?;
+        let mut tunnels = self.controller().encrypted_tunnels().await;
         members.iter_mut().for_each(|member| member.encrypted = tunnels.remove(&member.id));
         Ok(members)
     }
 
     async fn status(&self) -> Answer<StatusResource> {
-        self.0.describe_status().await
+        self.controller().describe_status().await
     }
 
     async fn ping(&self, member: String, request: PingRequest) -> Answer<PingResource> {
-        self.run(|c| async move { c.ping(&member, request).await }).await
+        let diagnostics = self.diagnostics();
+        detached(async move { diagnostics.ping(&member, request).await }).await
     }
 
     async fn trace(&self, request: TraceRequest) -> Answer<TraceReport> {
-        self.run(|c| async move { c.trace(request).await }).await
+        let diagnostics = self.diagnostics();
+        detached(async move { diagnostics.trace(request).await }).await
     }
 
     async fn doctor(&self) -> Answer<DoctorReport> {
-        self.0.diagnose().await
+        self.diagnostics().diagnose().await
     }
 
     async fn ipam(&self) -> Answer<Vec<IpamPool>> {
-        self.0.list_ipam().await
+        self.controller().list_ipam().await
     }
 
     async fn networks(&self, filter: ListFilter) -> Answer<Vec<NetworkResource>> {
-        self.0.list_networks(filter).await
+        self.controller().list_networks(filter).await
     }
 
     async fn create_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
@@ -117,11 +155,11 @@ impl ControlApi for Api {
     }
 
     async fn network_overlaps(&self, network: NetworkRef) -> Answer<Vec<NetworkOverlap>> {
-        self.0.overlaps_of(&network).await
+        self.controller().overlaps_of(&network).await
     }
 
     async fn network(&self, network: NetworkRef, detail: Detail) -> Answer<NetworkResource> {
-        self.0.inspect_network(&network, detail).await
+        self.controller().inspect_network(&network, detail).await
     }
 
     async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> Answer<()> {
@@ -141,19 +179,21 @@ impl ControlApi for Api {
     }
 
     async fn containers(&self, query: ContainerQuery) -> Answer<Vec<ContainerResource>> {
-        self.0.list_containers(query).await
+        self.controller().list_containers(query).await
     }
 
     async fn services(&self, query: ServiceQuery) -> Answer<Vec<ServiceResource>> {
-        self.0.list_services(query).await
+        self.service_store().list_services(query).await
     }
 
     async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
-        self.run(|c| async move { c.create_service(request).await }).await
+        let services = self.service_store();
+        detached(async move { services.create_service(request).await }).await
     }
 
     async fn delete_service(&self, network: NetworkRef, service: String) -> Answer<()> {
-        self.run(|c| async move { c.delete_service(&network, &service).await }).await
+        let services = self.service_store();
+        detached(async move { services.delete_service(&network, &service).await }).await
     }
 
     async fn endpoints(
@@ -161,7 +201,10 @@ impl ControlApi for Api {
         network: Option<NetworkRef>,
         filter: ListFilter,
     ) -> Answer<Vec<EndpointResource>> {
-        Ok(self.0.name_containers(self.0.list_endpoints(network, filter).await?).await)
+        Ok(self
+            .controller()
+            .name_containers(self.controller().list_endpoints(network, filter).await?)
+            .await)
     }
 
     async fn create_endpoint(
@@ -180,10 +223,10 @@ impl ControlApi for Api {
         network: Option<NetworkRef>,
         endpoint: EndpointRef,
     ) -> Answer<EndpointResource> {
-        let found = self.0.find_endpoint(network.as_ref(), &endpoint).await?;
-        let added = self.0.added_to(&found).await?;
+        let found = self.controller().find_endpoint(network.as_ref(), &endpoint).await?;
+        let added = self.diagnostics().added_to(&found).await?;
         let found = EndpointResource { added, ..found.resource() };
-        let named = self.0.name_containers(vec![found.clone()]).await;
+        let named = self.controller().name_containers(vec![found.clone()]).await;
         Ok(named.into_iter().next().unwrap_or(found))
     }
 
@@ -231,7 +274,7 @@ impl ControlApi for Api {
 
     async fn add_attachment(&self, request: AttachmentAdd) -> Answer<AttachmentResource> {
         let added = self.run(|c| async move { c.add_attachment(request, Vec::new()).await });
-        self.0.calls().cni("add", added).await
+        self.controller().calls().cni("add", added).await
     }
 
     async fn add_named_attachment(
@@ -240,37 +283,37 @@ impl ControlApi for Api {
     ) -> Answer<AttachmentResource> {
         let NamedAttachmentAdd { attachment, names } = request;
         let added = self.run(|c| async move { c.add_attachment(attachment, names).await });
-        self.0.calls().cni("add", added).await
+        self.controller().calls().cni("add", added).await
     }
 
     async fn attachments(&self, network: Option<String>) -> Answer<Vec<AttachmentResource>> {
-        self.0.list_attachments(network).await
+        self.controller().list_attachments(network).await
     }
 
     async fn attachment(&self, of: AttachmentRef) -> Answer<AttachmentResource> {
-        self.0.calls().cni("check", self.0.inspect_attachment(&of)).await
+        self.controller().calls().cni("check", self.controller().inspect_attachment(&of)).await
     }
 
     async fn delete_attachment(&self, of: AttachmentRef) -> Answer<()> {
         let ended = self.run(|c| async move { c.end_attachment(&of).await });
-        self.0.calls().cni("del", ended).await
+        self.controller().calls().cni("del", ended).await
     }
 
     async fn collect_attachments(&self, request: AttachmentGc) -> Answer<AttachmentsGone> {
         let collected = self.run(|c| async move { c.collect_attachments(request).await });
-        self.0.calls().cni("gc", collected).await
+        self.controller().calls().cni("gc", collected).await
     }
 
     async fn attachment_status(&self, network: Option<String>) -> Answer<AttachmentStatus> {
-        self.0.calls().cni("status", self.0.attachment_status(network)).await
+        self.controller().calls().cni("status", self.controller().attachment_status(network)).await
     }
 
     async fn tables(&self, network: NetworkRef) -> Answer<Vec<TableResource>> {
-        self.0.list_tables(&network).await
+        self.controller().list_tables(&network).await
     }
 
     async fn entries(&self, network: NetworkRef, table: String) -> Answer<Vec<EntryResource>> {
-        self.0.list_entries(&network, table).await
+        self.controller().list_entries(&network, table).await
     }
 
     async fn create_entry(
@@ -288,7 +331,7 @@ impl ControlApi for Api {
         table: String,
         key: String,
     ) -> Answer<EntryResource> {
-        self.0.read_entry(&network, table, key).await
+        self.controller().read_entry(&network, table, key).await
     }
 
     async fn update_entry(
@@ -306,18 +349,18 @@ impl ControlApi for Api {
     }
 
     async fn traffic(&self) -> Answer<TrafficReport> {
-        self.0.read_traffic().await
+        self.diagnostics().read_traffic().await
     }
 
     async fn events(&self, query: EventQuery) -> Answer<Vec<EventResource>> {
-        Ok(self.0.list_events(query).await)
+        Ok(self.diagnostics().list_events(query).await)
     }
 
     async fn follow_events(
         &self,
         query: EventQuery,
     ) -> Answer<mpsc::Receiver<WatchLine<EventResource>>> {
-        self.0.clone().watch_events(query).await
+        self.diagnostics().watch_events(query).await
     }
 
     async fn watch(

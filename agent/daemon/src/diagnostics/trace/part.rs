@@ -19,7 +19,7 @@ use weft_overlay::{PEER_TABLE, PeerRecord, names};
 use super::walk::{Ground, PATIENT, QUICK, Toward, Walk};
 use super::{inside, name};
 use crate::control::Answer;
-use crate::controller::Controller;
+use crate::diagnostics::Diagnostics;
 
 /// How long the probes of a tunnel may take.
 const PROBING_MAX: Duration = Duration::from_secs(5);
@@ -95,9 +95,9 @@ impl Peering {
     }
 }
 
-impl Controller {
+impl Diagnostics {
     /// Looks at the way from an endpoint of this host, and sends packets along it.
-    pub(in crate::controller) async fn side(&self, question: Question) -> Answer<Side> {
+    pub(in crate::diagnostics) async fn side(&self, question: Question) -> Answer<Side> {
         let (mut plan, mut kernel) = self.plan(question.clone()).await?;
         if matches!(&kernel, Ok(kernel) if lacks_news(kernel, &plan)) {
             tokio::time::sleep(NEWS_MAX).await;
@@ -107,7 +107,7 @@ impl Controller {
             tracing::debug!(%error, "the kernel was not read for a trace");
         }
         let ground = Ground {
-            run_dir: &self.settings.run_dir,
+            run_dir: &self.controller.settings().run_dir,
             size: self.size_of(&plan.walk.definition),
             kernel: kernel.ok(),
             pace: if question.again { PATIENT } else { QUICK },
@@ -116,7 +116,7 @@ impl Controller {
         let deciphered = self.deciphered(&plan).await;
         let side = plan.walk.take(ground, self.explore(&plan), lookup).await;
         let is_deaf = deciphered.is_some() && deciphered == self.deciphered(&plan).await;
-        Ok(Side { deaf_at: is_deaf.then_some(self.settings.wireguard_port), ..side })
+        Ok(Side { deaf_at: is_deaf.then_some(self.controller.settings().wireguard_port), ..side })
     }
 
     /// Bytes that have come by the encrypted tunnel from the other end's host, where there is one.
@@ -125,12 +125,12 @@ impl Controller {
         if !plan.walk.definition.is_encrypted() {
             return None;
         }
-        self.encrypted_tunnels().await.get(&far.node).map(|tunnel| tunnel.received_bytes)
+        self.controller.encrypted_tunnels().await.get(&far.node).map(|tunnel| tunnel.received_bytes)
     }
 
     async fn plan(&self, question: Question) -> Answer<(Plan, Result<Kernel, DriverError>)> {
-        let plan = self.node(move |node, _| Plan::of(node, question)).await??;
-        let kernel = self.overlay.look(plan.walk.endpoint.network).await;
+        let plan = self.controller.node(move |node, _| Plan::of(node, question)).await??;
+        let kernel = self.controller.overlay().look(plan.walk.endpoint.network).await;
         Ok((plan, kernel))
     }
 
@@ -139,7 +139,7 @@ impl Controller {
     async fn look_up(&self, plan: &Plan, name: &str) -> Option<Lookup> {
         let sandbox = &plan.walk.endpoint.sandbox.as_ref()?.key;
         let namespace = inside::open(sandbox).ok()?;
-        let (served, ended) = self.names.state();
+        let (served, ended) = self.controller.names().state();
         let outcome = match (served.get(sandbox), &ended) {
             (Some(None), _) => name::look_up(&namespace, name, &plan.walk.to).await,
             (Some(Some(error)), _) | (None, Some(error)) => Err(error.clone()),
@@ -150,7 +150,7 @@ impl Controller {
 
     /// Octets of the largest packet that containers of a network send.
     fn size_of(&self, network: &Definition) -> u32 {
-        let largest = self.largest_mtu(&network.driver);
+        let largest = self.controller.largest_mtu(&network.driver);
         network.mtu.map_or(largest, |mtu| mtu.min(largest))
     }
 
@@ -170,7 +170,7 @@ impl Controller {
 
     async fn underlay(&self, plan: &Plan, far: &Peering) -> Underlay {
         if plan.walk.definition.is_encrypted() {
-            let (agreed, port) = self.agrees_with(far.node, AGREEING_MAX).await;
+            let (agreed, port) = self.controller.agrees_with(far.node, AGREEING_MAX).await;
             return Underlay::Encrypted { agreed, port };
         }
         if let Some(why) = self.tunnels.broken() {

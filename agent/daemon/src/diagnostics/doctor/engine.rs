@@ -10,13 +10,13 @@ use weft_api::control::Check;
 use weft_node::endpoints::Endpoints;
 
 use crate::control::Answer;
-use crate::controller::Controller;
+use crate::diagnostics::Diagnostics;
 use crate::engine_api::EngineApi;
 
-impl Controller {
+impl Diagnostics {
     pub(super) async fn engine_checks(&self) -> Answer<Vec<Check>> {
         let networks = self.engine_networks().await?;
-        let plugin = match &self.settings.docker {
+        let plugin = match &self.controller.settings().docker {
             Some(docker) => {
                 let answers = who_answers(&docker.socket).await;
                 engine::plugin(Some((&docker.socket, docker.scope, &answers)), &networks)
@@ -24,7 +24,7 @@ impl Controller {
             None => engine::plugin(None, &networks),
         };
         let mut checks = vec![plugin];
-        if let Some(docker) = &self.settings.docker {
+        if let Some(docker) = &self.controller.settings().docker {
             let told = EngineApi::new(&docker.engine).check().await;
             checks.push(engine::names(&docker.engine, told.map_err(|error| error.to_string())));
         }
@@ -33,8 +33,9 @@ impl Controller {
     }
 
     async fn engine_networks(&self) -> Answer<EngineNetworks> {
-        let (mut networks, ids) = self.endpoints(held_by_engines).await?;
+        let (mut networks, ids) = self.controller.endpoints(held_by_engines).await?;
         let names = self
+            .controller
             .core(move |core, _| {
                 let name = |id| {
                     let definition = core.node()?.db().definition(id)?;

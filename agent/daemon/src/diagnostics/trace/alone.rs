@@ -21,7 +21,7 @@ use weft_overlay::observed::ObservedNamespace;
 use super::walk::{Ground, PATIENT, Toward, Walk};
 use super::{End, Found, Pair, Paired, SHORT_ID, describe, inside, name, own, pair};
 use crate::control::Answer;
-use crate::controller::hostnames::is_called;
+use crate::controller::is_called;
 use crate::core::Settings;
 use crate::core::cluster::restore_node;
 use crate::identity::Identity;

@@ -6,15 +6,16 @@ use weft_api::EndpointId;
 use weft_node::{NAMES_TABLE, Node};
 use weft_overlay::{Claimant, Conflict, Subject};
 
-use crate::controller::Controller;
+use crate::diagnostics::Diagnostics;
 
-impl Controller {
+impl Diagnostics {
     /// Says who claims what.
     pub(super) async fn conflict_words(&self, conflicts: Vec<Conflict>) -> Vec<String> {
         if conflicts.is_empty() {
             return Vec::new();
         }
-        let words = self.node(move |node, _| conflicts.iter().map(|c| words(node, c)).collect());
+        let words =
+            self.controller.node(move |node, _| conflicts.iter().map(|c| words(node, c)).collect());
         // A node that left its cluster meanwhile has none.
         words.await.unwrap_or_default()
     }

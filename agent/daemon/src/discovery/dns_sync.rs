@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::UnixStream;
@@ -18,8 +19,8 @@ use weft_node::services::{self, Service};
 use weft_node::{HOSTNAMES_TABLE, Hostnames, Node};
 
 use self::views::Joined;
-use super::Controller;
 use crate::control::Answer;
+use crate::controller::Controller;
 use crate::names::Resolver;
 
 /// The resolver's socket in the run directory, by which the next one finds it.
@@ -42,11 +43,21 @@ pub enum Serves {
     AllButEngines,
 }
 
-impl Controller {
+/// Starts the DNS server process, and keeps its records current.
+#[derive(Debug)]
+pub(crate) struct DnsSync {
+    controller: Arc<Controller>,
+}
+
+impl DnsSync {
+    pub(crate) const fn new(controller: Arc<Controller>) -> Self {
+        Self { controller }
+    }
+
     /// Keeps a resolver beside this agent until `stop`. It goes on then.
-    pub(crate) async fn keep_resolver(&self, serves: Serves, stop: CancellationToken) {
+    pub(crate) async fn run(&self, serves: Serves, stop: CancellationToken) {
         let keep = async {
-            let socket = self.settings.run_dir.join(SOCKET);
+            let socket = self.controller.settings().run_dir.join(SOCKET);
             let mut pause = AGAIN;
             loop {
                 self.needs_resolver(serves, &socket).await;
@@ -57,7 +68,7 @@ impl Controller {
                     if begun.elapsed() > AGAIN_MAX { AGAIN } else { (pause * 2).min(AGAIN_MAX) };
                 let again_ms = pause.as_millis();
                 tracing::warn!(%error, again_ms, "the resolver is started again");
-                self.names.lost(error.to_string());
+                self.controller.names().lost(error.to_string());
                 tokio::time::sleep(pause).await;
             }
         };
@@ -73,13 +84,13 @@ impl Controller {
             Ok(resolver) => resolver,
             Err(error) => return error,
         };
-        self.names.begun();
+        self.controller.names().begun();
         let Err(lost) = self.tell_all(&mut resolver, serves).await;
         // It may have said why.
         let last_words = async {
             loop {
                 match resolver.report().await {
-                    Ok(report) => self.names.note(report),
+                    Ok(report) => self.controller.names().note(report),
                     Err(ended) => return ended,
                 }
             }
@@ -91,14 +102,14 @@ impl Controller {
     /// that is to hear what became of its own.
     async fn needs_resolver(&self, serves: Serves, socket: &Path) {
         // An engine's first container looks names up as soon as it runs.
-        let is_asked = serves == Serves::All || self.settings.names.listen.is_some();
+        let is_asked = serves == Serves::All || self.controller.settings().names.listen.is_some();
         if is_asked || UnixStream::connect(socket).await.is_ok() {
             return;
         }
         // After a reboot only files are left of the last one.
         weft_agent_dns::sweep(socket);
         while self.sandboxes(serves).await.sandboxes.is_empty() {
-            self.names.moved.notified().await;
+            self.controller.names().moved.notified().await;
         }
     }
 
@@ -111,13 +122,14 @@ impl Controller {
             let mut served = Served::default();
             resolver.tell(&[Told::Anew.into()]).await?;
             let changes = self.changes(&mut served, serves).await;
-            let follow = self.core(|core, _| core.follow_containers());
+            let follow = self.controller.core(|core, _| core.follow_containers());
             let Some((present, mut more)) = unless_stopping(follow).await else {
                 // Without a cluster there are none.
                 resolver.tell(&changes).await?;
                 resolver.tell(&[Told::Whole.into()]).await?;
                 // The first attachment after `weft init` or `weft join` must not wait for a poll.
-                let _ = tokio::time::timeout(LOOK_EVERY, self.names.moved.notified()).await;
+                let _ = tokio::time::timeout(LOOK_EVERY, self.controller.names().moved.notified())
+                    .await;
                 continue;
             };
             resolver.tell(&self.with_identities(present).await).await?;
@@ -134,7 +146,7 @@ impl Controller {
         served: &mut Served,
         serves: Serves,
     ) -> io::Result<()> {
-        let mut whole = self.names.whole.subscribe();
+        let mut whole = self.controller.names().whole.subscribe();
         let mut is_whole = false;
         loop {
             tokio::select! {
@@ -144,7 +156,7 @@ impl Controller {
                     let records = [told].into_iter().chain(queued(more)).collect();
                     resolver.tell(&self.with_identities(records).await).await?;
                 }
-                () = self.names.moved.notified() => {
+                () = self.controller.names().moved.notified() => {
                     let changes = self.changes(served, serves).await;
                     // A view releases held queries, which may ask for the container's own name.
                     resolver.tell(&self.with_identities(queued(more)).await).await?;
@@ -154,18 +166,9 @@ impl Controller {
                     resolver.tell(&[Told::Whole.into()]).await?;
                     is_whole = true;
                 }
-                report = resolver.report() => self.names.note(report?),
+                report = resolver.report() => self.controller.names().note(report?),
             }
         }
-    }
-
-    /// The namespace paths of the engine's containers.
-    pub(crate) async fn engine_sandboxes(&self) -> Vec<String> {
-        let paths = self.endpoints(|all| {
-            let of_engine = all.all().filter(|endpoint| endpoint.engine.is_some());
-            of_engine.filter_map(|one| Some(one.sandbox.as_ref()?.key.clone())).collect()
-        });
-        paths.await.unwrap_or_default()
     }
 
     /// Prepends the container id of each DNS record.
@@ -173,21 +176,11 @@ impl Controller {
         if records.is_empty() {
             return Vec::new();
         }
-        let updates = self.core(move |core, _| {
+        let updates = self.controller.core(move |core, _| {
             let ids = core.node().map(|node| identities(node, &records)).unwrap_or_default();
             ids.into_iter().chain(records.into_iter().map(Update::from)).collect()
         });
         unless_stopping(updates).await
-    }
-
-    /// The time to record for a new attachment. It increases strictly within a sandbox, whatever
-    /// the clock does, because it is also the stored DNS search order.
-    pub(super) async fn attachment_time(&self, sandbox: &str, now_s: u64) -> u64 {
-        let key = sandbox.to_owned();
-        let last = self.endpoints(move |all| {
-            all.in_sandbox(&key).filter_map(|(_, sandbox)| sandbox.since_s).max()
-        });
-        last.await.ok().flatten().map_or(now_s, |last| now_s.max(last.saturating_add(1)))
     }
 
     /// What changed of the sandboxes since it was told.
@@ -213,7 +206,7 @@ impl Controller {
             }
         }
         for path in served.sandboxes.keys().filter(|path| !now.sandboxes.contains_key(*path)) {
-            self.names.forget(path);
+            self.controller.names().forget(path);
             changes.push(Told::Left(path.clone()).into());
         }
         *served = now;
@@ -222,8 +215,8 @@ impl Controller {
 
     /// What is to be done for this host's own programs.
     async fn host_names(&self) -> Host {
-        let config::Names { listen, servers } = self.settings.names.clone();
-        let networks = self.core(|core, _| {
+        let config::Names { listen, servers } = self.controller.settings().names.clone();
+        let networks = self.controller.core(|core, _| {
             let Some(node) = core.node() else { return Vec::new() };
             let attached = node.db().own_attachments().into_iter();
             let of = |network| {
@@ -241,7 +234,7 @@ impl Controller {
     /// The services of all networks that this node takes part in.
     async fn own_services(&self) -> Vec<weft_names::Served> {
         let services =
-            self.core(|core, _| {
+            self.controller.core(|core, _| {
                 let services = core.node().map(services::here).unwrap_or_default().into_iter();
                 let served = services.map(|Service { network, name, addresses }| {
                     weft_names::Served { network, name: name.name, addresses }
@@ -253,14 +246,14 @@ impl Controller {
 
     /// The sandboxes that endpoints are in, with all their networks.
     async fn sandboxes(&self, serves: Serves) -> Served {
-        let joined = self.core(move |core, _| {
+        let joined = self.controller.core(move |core, _| {
             let Some(node) = core.node() else { return Vec::new() };
             let joined = node.endpoints().all().filter_map(|one| Joined::of(node, one, serves));
             joined.collect::<Vec<Joined>>()
         });
         let joined = unless_stopping(joined).await;
         let (host, services) = (Some(self.host_names().await), Some(self.own_services().await));
-        let containers = self.names.containers();
+        let containers = self.controller.names().containers();
         let sandboxes = views::build(joined, &containers);
         let sets: BTreeSet<_> = sandboxes.values().flat_map(|(one, _)| &one.others).collect();
         let others = sets.into_iter().map(|set| (set.clone(), containers.names(set))).collect();

@@ -19,7 +19,7 @@ use weft_agent_client::config::MetricsAt;
 use weft_agent_client::failure::Failure;
 
 use crate::control::{BindError, Bounds, Listening, drive, serve_each};
-use crate::controller::Controller;
+use crate::diagnostics::Diagnostics;
 
 /// Few ask, each by one connection.
 const BOUNDS: Bounds = Bounds { connections: 64, drain: Duration::from_secs(1) };
@@ -59,8 +59,8 @@ impl MetricsServer {
     }
 
     /// Serves until `stop`.
-    pub(crate) async fn run(self, controller: Arc<Controller>, stop: CancellationToken) {
-        let router = router(controller);
+    pub(crate) async fn run(self, diagnostics: Arc<Diagnostics>, stop: CancellationToken) {
+        let router = router(diagnostics);
         match self {
             Self::Address(listener, at) => {
                 tracing::info!(%at, "metrics ready");
@@ -79,14 +79,14 @@ impl MetricsServer {
     }
 }
 
-fn router(controller: Arc<Controller>) -> Router {
+fn router(diagnostics: Arc<Diagnostics>) -> Router {
     let elsewhere = async || (StatusCode::NOT_FOUND, "only /metrics is here\n");
-    Router::new().route("/metrics", get(metrics)).fallback(elsewhere).with_state(controller)
+    Router::new().route("/metrics", get(metrics)).fallback(elsewhere).with_state(diagnostics)
 }
 
-async fn metrics(State(controller): State<Arc<Controller>>) -> Response {
+async fn metrics(State(diagnostics): State<Arc<Diagnostics>>) -> Response {
     let unavailable = |why: String| (StatusCode::SERVICE_UNAVAILABLE, why).into_response();
-    match tokio::time::timeout(READ_MAX, controller.read_metrics()).await {
+    match tokio::time::timeout(READ_MAX, diagnostics.read_metrics()).await {
         Ok(Ok(page)) => match page.text() {
             Ok(text) => ([(header::CONTENT_TYPE, prometheus::TEXT_FORMAT)], text).into_response(),
             Err(error) => unavailable(format!("the metrics were not written: {error}\n")),

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -14,8 +15,8 @@ use weft_node::services::{self, Service};
 use weft_node::{Node, SERVES_MAX};
 use weft_overlay::netlink::namespace::run_in;
 
-use super::Controller;
 use crate::control::Answer;
+use crate::controller::Controller;
 
 /// How often it is looked who is well.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -46,9 +47,19 @@ struct Candidate {
     told: Vec<IpAddr>,
 }
 
-impl Controller {
+/// Checks this host's service backends, and publishes the healthy ones.
+#[derive(Debug)]
+pub(crate) struct HealthChecker {
+    controller: Arc<Controller>,
+}
+
+impl HealthChecker {
+    pub(crate) const fn new(controller: Arc<Controller>) -> Self {
+        Self { controller }
+    }
+
     /// Tells the members who gets connections, until `stop`.
-    pub(crate) async fn keep_backends(&self, stop: CancellationToken) {
+    pub(crate) async fn run(&self, stop: CancellationToken) {
         let mut known = Known::default();
         loop {
             // Without a cluster there are no services.
@@ -67,14 +78,14 @@ impl Controller {
             let services = services::here(node);
             (candidates(node, &services), services)
         };
-        let (candidates, services) = self.node(look).await?;
+        let (candidates, services) = self.controller.node(look).await?;
         if known.services != services {
             known.services = services;
             // Their names mean others now.
-            self.names.moved.notify_one();
+            self.controller.names().moved.notify_one();
         }
         let ours = {
-            let containers = self.names.containers();
+            let containers = self.controller.names().containers();
             // What the engine has not told of yet stays as it is. Tasks of a Swarm are its to tell.
             let is_ours = |one: &Candidate| {
                 one.engine_endpoint.as_ref().is_none_or(|id| containers.is_own(id))
@@ -97,7 +108,7 @@ impl Controller {
         for ((serves, is_silent), candidate) in looked_at.await {
             silent.extend(is_silent.then_some(candidate.endpoint));
             if serves != candidate.told {
-                self.serve(candidate.endpoint, serves).await?;
+                self.controller.serve(candidate.endpoint, serves).await?;
             }
         }
         known.silent = silent;

@@ -1,0 +1,12 @@
+//! Service discovery: DNS records, services and their health checks.
+//!
+//! The DNS server is a separate process (`weft-agent-dns`), which also writes each container's load
+//! balancing rules. These components supply its data.
+
+mod dns_sync;
+mod health_checks;
+mod services;
+
+pub(crate) use dns_sync::{DnsSync, Serves};
+pub(crate) use health_checks::HealthChecker;
+pub(crate) use services::Services;

@@ -1,0 +1,116 @@
+//! Owns the daemon's long-running tasks, and stops them in order.
+//!
+//! A task that panics ends the process (see [`crate::panics`]), so none is restarted here.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use tokio::task::{JoinError, JoinHandle, JoinSet};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use crate::store::StoreError;
+
+/// How long the servers, and then the data path, may take to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Tasks that stop together. Dropping the group aborts them.
+#[derive(Debug, Default)]
+pub(crate) struct TaskGroup {
+    stop: CancellationToken,
+    tasks: JoinSet<()>,
+}
+
+impl TaskGroup {
+    /// Starts a task with the token that stops it.
+    pub(crate) fn spawn<F>(&mut self, task: impl FnOnce(CancellationToken) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.tasks.spawn(task(self.stop.clone()));
+    }
+
+    /// Starts a task that works on a shared component.
+    pub(crate) fn spawn_on<T, F>(
+        &mut self,
+        component: &Arc<T>,
+        task: impl FnOnce(Arc<T>, CancellationToken) -> F,
+    ) where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.spawn(|stop| task(component.clone(), stop));
+    }
+
+    async fn stop_and_wait(&mut self) {
+        self.stop.cancel();
+        while self.tasks.join_next().await.is_some() {}
+    }
+}
+
+/// The task groups of a running agent.
+#[derive(Debug)]
+pub(crate) struct Supervisor {
+    /// Accept requests, so they stop first.
+    pub(crate) servers: TaskGroup,
+    /// May be aborted at any point.
+    pub(crate) background: TaskGroup,
+    /// Must finish its kernel operations, because the next agent may be another release.
+    pub(crate) data_path: TaskGroup,
+    /// Records the events of all other tasks, so it stops last.
+    pub(crate) journal: TaskGroup,
+    core: JoinHandle<Result<(), StoreError>>,
+    core_stop: CancellationToken,
+    core_result: Option<Result<Result<(), StoreError>, JoinError>>,
+}
+
+impl Supervisor {
+    /// Starts the core task, without which the agent cannot run.
+    pub(crate) fn start<F>(core: impl FnOnce(CancellationToken) -> F) -> Self
+    where
+        F: Future<Output = Result<(), StoreError>> + Send + 'static,
+    {
+        let core_stop = CancellationToken::new();
+        Self {
+            servers: TaskGroup::default(),
+            background: TaskGroup::default(),
+            data_path: TaskGroup::default(),
+            journal: TaskGroup::default(),
+            core: tokio::spawn(core(core_stop.clone())),
+            core_stop,
+            core_result: None,
+        }
+    }
+
+    /// Waits until `stop` is cancelled or the core task ends.
+    pub(crate) async fn wait(&mut self, stop: &CancellationToken) {
+        tokio::select! {
+            () = stop.cancelled() => {}
+            result = &mut self.core => self.core_result = Some(result),
+        }
+    }
+
+    /// Stops all tasks. Returns the core task's error.
+    pub(crate) async fn shut_down(mut self) -> anyhow::Result<()> {
+        drop(timeout(STOP_TIMEOUT, self.servers.stop_and_wait()).await);
+        for stop in [&self.background.stop, &self.data_path.stop, &self.core_stop] {
+            stop.cancel();
+        }
+        let result = match self.core_result {
+            Some(result) => result,
+            None => self.core.await,
+        };
+        if timeout(STOP_TIMEOUT, self.data_path.stop_and_wait()).await.is_err() {
+            tracing::warn!("the kernel did not answer in time: the data path is left as it is");
+        }
+        self.background.tasks.shutdown().await;
+        self.journal.stop_and_wait().await;
+        result.context("the core broke off")?.context("state could not be kept")
+    }
+
+    /// Ends a start that failed. The kernel's state stays as it is, as after a crash.
+    pub(crate) async fn abort(self) {
+        self.core_stop.cancel();
+        drop(self.core.await);
+    }
+}
