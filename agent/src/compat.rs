@@ -6,6 +6,9 @@ use ipnetwork::IpNetwork;
 use weft_api::driver::{Capability, Scope};
 use weft_node::{Node, host_routes};
 
+pub use weft_agent_daemon::core::CoreEvent as News;
+pub use weft_agent_daemon::journal::JournalWriter as Scribe;
+
 /// Returns the routes and DNS servers of all nodes that have not left.
 #[deprecated(note = "use `host_routes::of_members`")]
 pub fn of_all(node: &Node) -> Vec<IpNetwork> {
@@ -37,12 +40,12 @@ pub mod told {
 
 /// The agent's last exit reason.
 pub mod last_end {
-    pub use weft_agent_client::exit_reason::LastEnd;
+    pub use weft_agent_client::exit_reason::ExitReason as LastEnd;
 }
 
 /// The stall detector.
 pub mod pulse {
-    pub use weft_agent_diagnostics::stall::{Pulse, Standstill};
+    pub use weft_agent_diagnostics::stall::{Stall as Standstill, StallDetector as Pulse};
 }
 
 /// Diagnostic messages between agents.

@@ -44,9 +44,9 @@ pub mod controller {
 
 /// The task that owns replicated and durable state.
 pub mod core {
-    pub use weft_agent_daemon::core::{
-        Core, CoreHandle, Ends, Inputs, News, Settings, Stopped, Task,
-    };
+    pub use weft_agent_daemon::core::{Core, CoreHandle, Ends, Inputs, Settings, Stopped, Task};
+
+    pub use crate::compat::News;
 
     /// Requests to the core task.
     pub mod calls {
@@ -154,7 +154,9 @@ pub mod ipam_driver {
 
 /// The event journal.
 pub mod journal {
-    pub use weft_agent_daemon::journal::{Journal, Scribe};
+    pub use weft_agent_daemon::journal::Journal;
+
+    pub use crate::compat::Scribe;
 }
 
 /// Simulated hosts on one machine.

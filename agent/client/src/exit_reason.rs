@@ -1,5 +1,5 @@
-//! Why the agent before ended, or did not start: kept beside the control socket, for whoever finds
-//! that no agent answers there.
+//! Why the previous agent exited or failed to start. It is stored beside the control socket, for
+//! `weft doctor`.
 
 use std::fs;
 use std::os::unix::net::UnixStream;
@@ -8,23 +8,22 @@ use std::time::Duration;
 
 use crate::failure::Failure;
 
-/// What goes behind the socket's name.
+/// Appended to the socket's path.
 const SUFFIX: &str = ".ended";
-/// Bytes of the reason that are read: a sentence and some.
+/// The longest reason that is read.
 const REASON_BYTES_MAX: usize = 4096;
 
-/// How an agent ended.
+/// Why an agent exited.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LastEnd {
-    /// Why, as its log has it.
+pub struct ExitReason {
+    /// The error, as in the agent's log.
     pub reason: String,
     /// How long ago; none when the clock was set back since.
     pub ago: Option<Duration>,
 }
 
-impl LastEnd {
-    /// Keeps why the agent of this socket ends. Where another one answers on it, that one is the
-    /// socket's, and nothing is kept.
+impl ExitReason {
+    /// Stores the exit reason, unless another agent is listening on the socket.
     pub fn keep(socket: &Path, failure: &Failure) {
         if UnixStream::connect(socket).is_err() {
             Self::record(socket, &failure.to_string());
@@ -34,17 +33,17 @@ impl LastEnd {
     /// Stores the exit reason of the agent that owns the socket.
     pub fn record(socket: &Path, reason: &str) {
         crate::runtime_info::expect_no_more(socket);
-        // Whoever cannot write it has told it to the log.
+        // The log has the reason too.
         let _ = fs::write(beside(socket), reason);
     }
 
-    /// Forgets it: an agent runs.
+    /// Deletes the stored reason, once an agent runs.
     pub fn forget(socket: &Path) {
-        // There is none, as a rule.
+        // Usually there is none.
         let _ = fs::remove_file(beside(socket));
     }
 
-    /// Reads what the last one left, if it came to a bad end.
+    /// Returns the stored reason, if the last agent failed.
     pub fn read(socket: &Path) -> Option<Self> {
         let path = beside(socket);
         let bytes = fs::read(&path).ok()?;
@@ -73,14 +72,14 @@ mod tests {
     fn a_bad_end_is_kept_until_an_agent_runs_and_not_where_another_one_does() {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("weft.sock");
-        assert_eq!(LastEnd::read(&socket), None);
-        LastEnd::keep(&socket, &Failure::failed("the disk is full"));
-        let read = LastEnd::read(&socket).unwrap();
+        assert_eq!(ExitReason::read(&socket), None);
+        ExitReason::keep(&socket, &Failure::failed("the disk is full"));
+        let read = ExitReason::read(&socket).unwrap();
         assert_eq!(read.reason, "the disk is full");
-        LastEnd::forget(&socket);
-        assert_eq!(LastEnd::read(&socket), None);
+        ExitReason::forget(&socket);
+        assert_eq!(ExitReason::read(&socket), None);
         let _agent = UnixListener::bind(&socket).unwrap();
-        LastEnd::keep(&socket, &Failure::failed("the port is taken"));
-        assert_eq!(LastEnd::read(&socket), None);
+        ExitReason::keep(&socket, &Failure::failed("the port is taken"));
+        assert_eq!(ExitReason::read(&socket), None);
     }
 }

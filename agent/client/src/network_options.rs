@@ -1,5 +1,5 @@
-//! Options that people give to a network: what the driver cannot do is refused, and so is a known
-//! option under a wrong name. Neither is ever passed over in silence.
+//! Validates network options. Unsupported options and misspelled known ones are refused, never
+//! ignored.
 
 pub mod bridge;
 

@@ -1,4 +1,4 @@
-//! References to networks and endpoints as people write them: full id, unique prefix, or name.
+//! References to networks and endpoints: a full id, a unique prefix, or a name.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
-//! What an agent leaves beside its control socket for callers who find nobody there: where its
-//! state is, and that it is expected back.
+//! Files beside the control socket for callers that find no agent: where its state is, and whether
+//! it is restarting.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -11,17 +11,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::spool::target;
 
-/// What goes behind the socket's name.
+/// Appended to the socket's path.
 const PLACES: &str = ".places";
 const EXPECTED: &str = ".expected";
-/// Bytes of the places that are read: two paths and some.
+/// The largest file that is read.
 const PLACES_BYTES_MAX: u64 = 16 << 10;
-/// For how long an agent is expected that was stopped, or began to start.
+/// How long callers wait for an agent that is stopping or starting.
 pub const EXPECTED_FOR: Duration = Duration::from_secs(10);
 
-/// Who the agent of a socket was, and where it kept things.
+/// The identity and the directories of a socket's last agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Places {
+pub struct RuntimeInfo {
     /// The node's name.
     pub name: String,
     /// The node's gossip address.
@@ -34,7 +34,7 @@ pub struct Places {
     pub namespace: Option<u64>,
 }
 
-impl Places {
+impl RuntimeInfo {
     /// Writes this beside the control socket.
     pub fn keep(&self, socket: &Path) {
         leave(&beside(socket, PLACES), &serde_json::to_vec(self).unwrap_or_default());
@@ -47,31 +47,31 @@ impl Places {
     }
 }
 
-/// Says that the agent stops or starts, as it does for an upgrade: it is worth waiting for.
+/// Marks the agent as stopping or starting, as in an upgrade, so that callers wait for it.
 pub fn expect(socket: &Path) {
     leave(&beside(socket, EXPECTED), &[]);
 }
 
-/// Takes that back: it is there, or will not come.
+/// Removes the mark, because the agent runs or has failed.
 pub fn expect_no_more(socket: &Path) {
-    // What stays runs out.
+    // A mark that stays expires.
     let _ = fs::remove_file(beside(socket, EXPECTED));
 }
 
-/// Tells whether the agent is worth waiting for.
+/// Returns whether callers should wait for the agent.
 pub fn is_expected(socket: &Path) -> bool {
     let since = fs::metadata(beside(socket, EXPECTED)).and_then(|file| file.modified());
     since.is_ok_and(|since| since.elapsed().is_ok_and(|passed| passed < EXPECTED_FOR))
 }
 
-/// Replaces a file at once, and writes through no link that stands there.
+/// Replaces a file atomically, without following a symbolic link.
 fn leave(path: &Path, bytes: &[u8]) {
     let new = path.with_extension("new");
-    // There is none, as a rule.
+    // Usually there is none.
     let _ = fs::remove_file(&new);
     let written = File::create_new(&new).and_then(|mut file| file.write_all(bytes));
     if let Err(error) = written.and_then(|()| fs::rename(&new, path)) {
-        tracing::warn!(path = %path.display(), %error, "no word is left for callers");
+        tracing::warn!(path = %path.display(), %error, "could not write the agent's runtime information");
     }
 }
 

@@ -11,9 +11,9 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config::{Config, Pools, StartUp};
-use weft_agent_client::exit_reason::LastEnd;
+use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failure::Failure;
-use weft_agent_client::runtime_info::{self, Places};
+use weft_agent_client::runtime_info::{self, RuntimeInfo};
 use weft_api::control::{ErrorKind, EventKind, InitRequest, JoinRequest, Secret};
 use weft_api::driver::{Capability, Driver, DriverCallback, Scope};
 use weft_api::ipam::Registerer;
@@ -32,7 +32,7 @@ use crate::discovery::{DnsSync, HealthChecker, Serves};
 use crate::docker::{Plugin, PluginServer};
 use crate::gossip::streams::{self, SharedSecrets};
 use crate::ipam_driver::{self, WeftIpam};
-use crate::journal::{Journal, Scribe};
+use crate::journal::{Journal, JournalWriter};
 use crate::overlay_driver::{OverlayDriver, OverlayTask};
 use crate::plugins::{Patience, Plugins};
 use crate::registry::Registry;
@@ -67,7 +67,7 @@ pub struct App {
     works: mpsc::UnboundedReceiver<Task>,
     overlay: OverlayTask,
     journal: Journal,
-    scribe: Scribe,
+    journal_writer: JournalWriter,
     docker: Option<(PluginServer, Arc<Plugin>)>,
     metrics: Option<MetricsServer>,
 }
@@ -92,9 +92,9 @@ impl App {
             Some(at) => Some(MetricsServer::bind(at).await?),
             None => None,
         };
-        let places = places(&config);
-        places.keep(&config.socket);
-        let store = Store::open(&places.state)
+        let runtime = describe(&config);
+        runtime.keep(&config.socket);
+        let store = Store::open(&runtime.state)
             .map_err(|error| Failure::failed(error.to_string()).with_hint(error.hint()))?;
         let (udp, listener) = bind_gossip(&config).await?;
         let uplink_mtu = uplink_mtu(&config).await?;
@@ -106,7 +106,7 @@ impl App {
             advertise: config.advertise_addr(),
             rest: config.rest,
         };
-        let (core, inputs, Ends { handle, news, works }) =
+        let (core, inputs, Ends { handle, news: events, works }) =
             Core::new(settings, store, udp, secrets.clone(), taken, now).map_err(|error| {
                 Failure::failed(format!("state of `{}`: {error:#}", config.data_dir.display()))
                     .with_hint("move it away and join again as a new node")
@@ -130,7 +130,7 @@ impl App {
         }
         let (vanished, vanishing) = mpsc::channel(VANISHED_QUEUED_MAX);
         let (driver, overlay) = OverlayDriver::new(planner, executor, RECONCILE_EVERY, vanished);
-        let (journal, scribe) = Journal::new(&config.data_dir, &config.name);
+        let (journal, journal_writer) = Journal::new(&config.data_dir, &config.name);
         let overlay = overlay.telling(journal.clone());
         let own = std::iter::once(&config.socket)
             .chain(config.docker.as_ref().map(|docker| &docker.socket));
@@ -160,7 +160,7 @@ impl App {
             driver,
             now,
         ));
-        let dispatcher = Dispatcher::new(controller.clone(), news, vanishing);
+        let dispatcher = Dispatcher::new(controller.clone(), events, vanishing);
         let docker = config
             .docker
             .as_ref()
@@ -179,7 +179,7 @@ impl App {
             works,
             overlay,
             journal,
-            scribe,
+            journal_writer,
             docker,
             metrics,
         })
@@ -197,7 +197,7 @@ impl App {
         let diagnostics = Arc::new(Diagnostics::new(controller.clone()));
         let mut tasks = Supervisor::start(|stop| self.core.run(self.inputs, stop));
         tasks.data_path.spawn(|stop| self.overlay.run(stop));
-        tasks.journal.spawn(|stop| self.scribe.run(stop));
+        tasks.journal.spawn(|stop| self.journal_writer.run(stop));
         tasks.background.spawn(|stop| self.dispatcher.run(stop));
         tasks.background.spawn_on(&controller, |this, stop| this.work(self.works, stop));
         tasks.background.spawn(|_| streams::listen(self.listener, self.secrets, self.incoming));
@@ -212,7 +212,7 @@ impl App {
         diagnostics.start(&mut tasks.background);
         start_controller(&controller, &mut tasks.background).await;
         started.send_replace(true);
-        LastEnd::forget(&config.socket);
+        ExitReason::forget(&config.socket);
         runtime_info::expect_no_more(&config.socket);
         if let Some(metrics) = self.metrics {
             tasks.servers.spawn(|stop| metrics.run(diagnostics, stop));
@@ -407,8 +407,8 @@ async fn join_at_start(
     controller.join_cluster(JoinRequest { token, seeds: addresses }).await
 }
 
-fn places(config: &Config) -> Places {
-    Places {
+fn describe(config: &Config) -> RuntimeInfo {
+    RuntimeInfo {
         name: config.name.clone(),
         advertise: config.advertise_addr(),
         state: config.data_dir.join("weft.redb"),

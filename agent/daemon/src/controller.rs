@@ -1,8 +1,7 @@
-//! The controller: networks, endpoints and sandboxes of this node, behind the control API.
+//! The controller: this node's networks, endpoints and sandboxes.
 //!
-//! It turns its callers' words into requests to the [`Node`], which decides, and carries out what
-//! the node asks of drivers (`works.rs`). Each operation runs on a task of its own, so a client
-//! that goes away leaves nothing half-made.
+//! It turns API calls into requests to the [`Node`] state machine, and runs the driver operations
+//! that the node asks for (`works.rs`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;

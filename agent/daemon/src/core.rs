@@ -52,9 +52,9 @@ const WORDS_QUEUED_MAX: usize = 1024;
 /// How long a stop waits for streams to send what is queued.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the controller and the drivers must hear of.
+/// An event that the core sends to the controller and the drivers.
 #[derive(Debug, Clone, PartialEq)]
-pub enum News {
+pub enum CoreEvent {
     /// An entry changed.
     Table(TableEvent),
     /// A network is in force.
@@ -69,7 +69,7 @@ pub enum News {
     TunnelEnds,
     /// The node left its cluster, or must take a new identity.
     Ended,
-    /// News were lost because the listener was slow: read everything anew.
+    /// Events were dropped because the receiver was slow. It must read all state again.
     Missed,
 }
 
@@ -103,8 +103,8 @@ pub struct Core {
     node: Option<Node>,
     writes: Vec<Write>,
     deferred: Vec<Deferred>,
-    news: Vec<News>,
-    news_sender: mpsc::Sender<Vec<News>>,
+    news: Vec<CoreEvent>,
+    news_sender: mpsc::Sender<Vec<CoreEvent>>,
     /// News were lost since the last that arrived, and whether an end was among them.
     news_missed: Option<bool>,
     next_ticket: u64,
@@ -135,7 +135,7 @@ pub struct Ends {
     /// To call it.
     pub handle: CoreHandle,
     /// What it has to tell.
-    pub news: mpsc::Receiver<Vec<News>>,
+    pub news: mpsc::Receiver<Vec<CoreEvent>>,
     /// What drivers are to do, in this order.
     pub works: mpsc::UnboundedReceiver<Task>,
 }
@@ -373,8 +373,9 @@ impl Core {
     /// What a slow listener missed is told as one word; the end of a membership is never lost.
     fn tell_news(&mut self) {
         if let Some(ended) = self.news_missed.take() {
-            let ended = ended || self.news.contains(&News::Ended);
-            self.news = ended.then_some(News::Ended).into_iter().chain([News::Missed]).collect();
+            let ended = ended || self.news.contains(&CoreEvent::Ended);
+            self.news =
+                ended.then_some(CoreEvent::Ended).into_iter().chain([CoreEvent::Missed]).collect();
         }
         if self.news.is_empty() {
             return;
@@ -384,7 +385,7 @@ impl Core {
             Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => None,
             Err(mpsc::error::TrySendError::Full(lost)) => {
                 *self.counters.entry("news_missed".to_owned()).or_default() += 1;
-                Some(lost.contains(&News::Ended))
+                Some(lost.contains(&CoreEvent::Ended))
             }
         };
     }

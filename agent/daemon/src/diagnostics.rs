@@ -15,7 +15,7 @@ mod tunnels;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use weft_agent_diagnostics::stall::Pulse;
+use weft_agent_diagnostics::stall::StallDetector;
 use weft_agent_diagnostics::tunnels::Tunnels;
 
 use crate::controller::Controller;
@@ -31,7 +31,7 @@ pub(crate) struct Diagnostics {
     controller: Arc<Controller>,
     /// When the agent started, since the Unix epoch.
     started_at: Duration,
-    stalls: Pulse,
+    stalls: StallDetector,
     tunnels: Tunnels,
     questions: peer_requests::Questions,
 }
@@ -43,7 +43,7 @@ impl Diagnostics {
             tunnels: Tunnels::new(settings.local_address, settings.vxlan_port),
             controller,
             started_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
-            stalls: Pulse::default(),
+            stalls: StallDetector::default(),
             questions: peer_requests::Questions::default(),
         }
     }

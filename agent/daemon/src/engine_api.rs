@@ -1,5 +1,4 @@
-//! What the engine itself is asked: which containers run, and what they are called. It is read and
-//! never changed.
+//! A read-only client of the Docker Engine's API: running containers, their names and their health.
 
 mod containers;
 

@@ -37,7 +37,7 @@ struct Shared {
 
 /// Writes what was noted, until the agent stops.
 #[derive(Debug)]
-pub struct Scribe {
+pub struct JournalWriter {
     queue: mpsc::Receiver<EventResource>,
     written: broadcast::Sender<EventResource>,
     heard: broadcast::Sender<EventResource>,
@@ -52,7 +52,7 @@ struct Files {
 
 impl Journal {
     /// Keeps the events of a host in a directory.
-    pub fn new(directory: &Path, host: &str) -> (Self, Scribe) {
+    pub fn new(directory: &Path, host: &str) -> (Self, JournalWriter) {
         let (sender, queue) = mpsc::channel(QUEUED_MAX);
         let (written, heard) =
             (broadcast::Sender::new(BEHIND_MAX), broadcast::Sender::new(BEHIND_MAX));
@@ -64,7 +64,7 @@ impl Journal {
             heard: heard.clone(),
             files: files.clone(),
         };
-        (Self(Some(Arc::new(shared))), Scribe { queue, written, heard, files })
+        (Self(Some(Arc::new(shared))), JournalWriter { queue, written, heard, files })
     }
 
     /// Takes note of what happened just now. One that is made by default takes none.
@@ -107,7 +107,7 @@ impl Journal {
     }
 }
 
-impl Scribe {
+impl JournalWriter {
     /// Runs until `stop`, and writes what is left then.
     pub async fn run(mut self, stop: CancellationToken) {
         loop {
@@ -190,13 +190,13 @@ mod tests {
     use super::*;
 
     async fn noted(directory: &Path, texts: impl Iterator<Item = String>) -> Journal {
-        let (journal, scribe) = Journal::new(directory, "h1");
+        let (journal, writer) = Journal::new(directory, "h1");
         let stop = CancellationToken::new();
         for text in texts {
             journal.note(EventKind::Endpoint, Some("blue"), "web", &text);
         }
         stop.cancel();
-        scribe.run(stop).await;
+        writer.run(stop).await;
         journal
     }
 

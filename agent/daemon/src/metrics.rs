@@ -1,8 +1,6 @@
-//! Metrics for Prometheus.
-//!
-//! What the agent counts anyway is read when somebody asks (`controller/metrics.rs`); only how long
-//! calls of engines and CNI runtimes take is noted as they come (`calls.rs`). `families` has every
-//! metric there is.
+//! The Prometheus metrics: their definitions (`families`), the page that holds their values, and
+//! the latency of Docker and CNI calls (`calls`). `diagnostics/metrics.rs` collects the values for
+//! each scrape.
 
 mod calls;
 pub mod families;

@@ -1,4 +1,4 @@
-//! The agent's side of the resolver: what it is told, and what it reports.
+//! The agent's connection to the resolver process, and the DNS state that its components share.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -21,20 +21,20 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
-use weft_agent_client::exit_reason::LastEnd;
+use weft_agent_client::exit_reason::ExitReason;
 use weft_api::control::{Check, MemberResource, MemberState, NetworkResource};
 use weft_overlay::mtu::overhead;
 use weft_overlay::netlink::way_out::stands_for_default;
 
 use crate::foreign_hosts::ForeignHost;
-use crate::stall::Standstill;
+use crate::stall::Stall;
 
 /// How long what is over is warned of.
 const RECENT: Duration = Duration::from_secs(3600);
 
 /// Judges that nobody answers on the control socket; `last` is the word that the last agent left.
-pub fn absent(error: &str, hint: &str, last: Option<&LastEnd>) -> Check {
-    let Some(LastEnd { reason, ago }) = last else { return Check::fail("agent", error, hint) };
+pub fn absent(error: &str, hint: &str, last: Option<&ExitReason>) -> Check {
+    let Some(ExitReason { reason, ago }) = last else { return Check::fail("agent", error, hint) };
     let ago = ago.map_or_else(String::new, |ago| format!("{} ago ", short(ago)));
     Check::fail("agent", format!("{error}; {ago}one ended: {reason}"), hint)
 }
@@ -292,11 +292,11 @@ const LATENESS_MAX: Duration = Duration::from_millis(500);
 
 /// Judges the clock. Weft never compares wall clocks; what counts is that timers fire on time, and
 /// that this process ran all the time.
-pub fn clock(lateness: Duration, last: Option<Standstill>, now: Instant) -> Check {
+pub fn clock(lateness: Duration, last: Option<Stall>, now: Instant) -> Check {
     let hint = "the machine is overloaded or was paused, or somebody stopped the process: \
                 others may take this node for failed";
     let timers = format!("timers fire up to {} ms late", lateness.as_millis());
-    if let Some(Standstill { length, ended }) = last {
+    if let Some(Stall { length, ended }) = last {
         let ago = now.saturating_duration_since(ended);
         if ago <= RECENT {
             let detail =

@@ -1,5 +1,5 @@
-//! What agents ask one another: about the way of a packet, and what happened. One that does not
-//! know a word passes it over, and so do releases that know none (the protocol, section 11).
+//! Requests and responses between agents, for traces, events and traffic counts. Agents ignore
+//! unknown message types (the protocol, section 11).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

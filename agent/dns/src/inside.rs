@@ -48,7 +48,7 @@ pub(super) struct Place {
 
 /// What becomes of a sandbox.
 #[derive(Debug)]
-pub(super) enum News {
+pub(super) enum SandboxEvent {
     /// It is served, or cannot be yet.
     Settled(Report),
     /// Its namespace ended, and its path may soon be another's.
@@ -59,22 +59,22 @@ pub(super) enum News {
 pub(super) async fn run(
     place: Place,
     known: Arc<Known>,
-    news: UnboundedSender<News>,
+    events: UnboundedSender<SandboxEvent>,
     ends: CancellationToken,
 ) {
     let begun = Instant::now();
     // The process ends where nobody hears, and with it this.
-    let tell = |one| drop(news.send(one));
+    let tell = |one| drop(events.send(one));
     while !ends.is_cancelled() {
         let namespace = match place.behind {
             Behind::Engine | Behind::Swarm => made(&place.path, begun).await,
             Behind::Host => match open(&place.path).filter(|one| !is_hosts(one)) {
                 Some(namespace) => namespace,
-                None => return tell(News::Gone(place.path)),
+                None => return tell(SandboxEvent::Gone(place.path)),
             },
         };
         let report = |error, services| {
-            tell(News::Settled(Report { sandbox: place.path.clone(), error, services }));
+            tell(SandboxEvent::Settled(Report { sandbox: place.path.clone(), error, services }));
         };
         let is_served = |services| report(None, services);
         let served = serve(&place, Arc::new(namespace), known.clone(), is_served, ends.clone());

@@ -1,12 +1,13 @@
-//! The resolver: a process beside the agent that answers lookups in containers, and leads their
-//! connections to virtual addresses (`services`).
+//! The resolver: a process beside the agent that answers DNS queries in containers, and writes
+//! their load balancing rules (`services`).
 //!
-//! The agent starts it and tells it what it is to know, line by line on its standard input. It goes
-//! on without the agent, as the data path does, with what it was told last. The next agent starts
-//! one of its own, which takes over from it (`succession`); without sandboxes it ends by itself.
+//! The agent starts it and sends it records as lines of JSON on standard input. It outlives the
+//! agent and keeps serving the last records. The next agent starts a new resolver, which takes over
+//! (`handover`). Without sandboxes it exits.
 //!
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 
+mod handover;
 mod host;
 mod inside;
 pub mod name_servers;
@@ -16,7 +17,6 @@ mod sandboxes;
 mod server;
 mod services;
 mod sockets;
-mod succession;
 mod upstream;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -261,11 +261,11 @@ async fn told_by(agent: &mut Option<Agent>) -> Option<Update> {
 async fn serve(socket: &Path) -> io::Result<()> {
     let known = Arc::new(Known::default());
     let mut agent = Some(Agent::find()?);
-    let (taking_over, succession) = succession::take_over(socket, &known).await?;
+    let (taking_over, handover) = handover::take_over(socket, &known).await?;
     let mut taking_over = Some(taking_over);
     let mut sandboxes = Sandboxes::new(known.clone(), socket);
     sandboxes.follow();
-    let succeeded = succession.comes(&known);
+    let succeeded = handover.comes(&known);
     tokio::pin!(succeeded);
     let mut look = interval(LOOK_EVERY);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);

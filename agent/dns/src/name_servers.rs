@@ -1,5 +1,4 @@
-//! The name servers of this host, as a Docker Engine finds them: a subnet that holds one of them it
-//! does not take.
+//! The host's DNS servers, found as a Docker Engine finds them. A new subnet must not contain one.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;

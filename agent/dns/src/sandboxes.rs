@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use weft_names::Told;
 
-use super::inside::{self, News, Place};
+use super::inside::{self, Place, SandboxEvent};
 use super::{Known, Report, host, resolv_conf, services};
 
 /// Those that are served. They end with this.
@@ -19,8 +19,8 @@ pub(super) struct Sandboxes {
     socket: PathBuf,
     /// By the paths of their namespaces.
     all: BTreeMap<String, (Place, JoinSet<()>)>,
-    tell: mpsc::UnboundedSender<News>,
-    news: mpsc::UnboundedReceiver<News>,
+    tell: mpsc::UnboundedSender<SandboxEvent>,
+    events: mpsc::UnboundedReceiver<SandboxEvent>,
     /// Those whose first report came.
     settled: BTreeSet<String>,
     /// Where the host's own programs ask.
@@ -31,13 +31,13 @@ pub(super) struct Sandboxes {
 
 impl Sandboxes {
     pub(super) fn new(known: Arc<Known>, socket: &Path) -> Self {
-        let (tell, news) = mpsc::unbounded_channel();
+        let (tell, events) = mpsc::unbounded_channel();
         Self {
             known,
             socket: socket.to_owned(),
             all: BTreeMap::new(),
             tell,
-            news,
+            events,
             settled: BTreeSet::new(),
             listener: None,
             ends: CancellationToken::new(),
@@ -90,12 +90,12 @@ impl Sandboxes {
     pub(super) async fn report(&mut self) -> Report {
         loop {
             // One end is here, so it is never closed.
-            match self.news.recv().await.expect("a sender is there") {
-                News::Settled(report) => {
+            match self.events.recv().await.expect("a sender is there") {
+                SandboxEvent::Settled(report) => {
                     self.settled.insert(report.sandbox.clone());
                     return report;
                 }
-                News::Gone(path) => {
+                SandboxEvent::Gone(path) => {
                     self.known.hear(Told::Left(path));
                     self.follow();
                 }

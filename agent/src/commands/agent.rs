@@ -6,7 +6,7 @@ mod check;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config::{Config, Layer, Sources, SystemHost};
-use weft_agent_client::exit_reason::LastEnd;
+use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::logging;
 use weft_agent_daemon::panics;
@@ -35,7 +35,7 @@ where
     let socket = config.socket.clone();
     panics::exit_on_panic({
         let socket = socket.clone();
-        move |reason| LastEnd::record(&socket, reason)
+        move |reason| ExitReason::record(&socket, reason)
     });
     let (old, stop_serving) = (config.local_address, stop.child_token());
     let reload = || read_sources().ok()?.config(&SystemHost).ok();
@@ -52,7 +52,7 @@ where
         }
     };
     if let Err(failure) = &served {
-        LastEnd::keep(&socket, failure);
+        ExitReason::keep(&socket, failure);
     }
     served
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use weft_agent_client::client::{Client, ClientError};
-use weft_agent_client::exit_reason::LastEnd;
+use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failure::Failure;
 use weft_agent_daemon::diagnostics::kernel;
 use weft_agent_diagnostics::doctor;
@@ -42,7 +42,7 @@ pub(crate) async fn exec(args: DoctorArgs) -> Result<(), Failure> {
 
 /// Nobody is at the socket; the last one may have left word why.
 fn absent(client: &Client, error: &ClientError) -> Check {
-    let last = LastEnd::read(client.socket());
+    let last = ExitReason::read(client.socket());
     doctor::absent(&error.to_string(), &error.hint().unwrap_or_default(), last.as_ref())
 }
 

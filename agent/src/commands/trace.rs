@@ -7,7 +7,7 @@ use anyhow::Context;
 use tokio::time::timeout;
 use weft_agent_client::client::{Client, ClientError};
 use weft_agent_client::failure::Failure;
-use weft_agent_client::runtime_info::Places;
+use weft_agent_client::runtime_info::RuntimeInfo;
 use weft_agent_daemon::diagnostics::Alone;
 use weft_api::control::{HopState, TraceHop, TraceReport, TraceRequest};
 
@@ -67,7 +67,7 @@ fn is_absent(error: &ClientError) -> bool {
 }
 
 async fn alone(client: &Client) -> anyhow::Result<Alone> {
-    Alone::read(Places::read(client.socket()).context("none has left its state")?).await
+    Alone::read(RuntimeInfo::read(client.socket()).context("none has left its state")?).await
 }
 
 fn row(hop: &TraceHop) -> Vec<String> {

@@ -15,7 +15,7 @@ use weft_overlay::PEER_TABLE;
 
 use super::Controller;
 use crate::control::Answer;
-use crate::core::News;
+use crate::core::CoreEvent;
 use crate::overlay_driver::Vanished;
 
 /// Which driver hears of which table, and which keys it was told.
@@ -167,7 +167,7 @@ impl Controller {
 #[derive(Debug)]
 pub struct Dispatcher {
     controller: Arc<Controller>,
-    news: mpsc::Receiver<Vec<News>>,
+    news: mpsc::Receiver<Vec<CoreEvent>>,
     vanished: mpsc::Receiver<Vanished>,
 }
 
@@ -175,7 +175,7 @@ impl Dispatcher {
     /// Makes the dispatcher.
     pub const fn new(
         controller: Arc<Controller>,
-        news: mpsc::Receiver<Vec<News>>,
+        news: mpsc::Receiver<Vec<CoreEvent>>,
         vanished: mpsc::Receiver<Vanished>,
     ) -> Self {
         Self { controller, news, vanished }
@@ -199,28 +199,28 @@ impl Dispatcher {
         }
     }
 
-    async fn tell(&self, news: News) {
+    async fn tell(&self, news: CoreEvent) {
         match news {
-            News::Table(event) => self.table(event).await,
-            News::Defined(_) => self.controller.defined.notify_waiters(),
-            News::Deleted(network) => {
+            CoreEvent::Table(event) => self.table(event).await,
+            CoreEvent::Defined(_) => self.controller.defined.notify_waiters(),
+            CoreEvent::Deleted(network) => {
                 self.deleted(network).await;
                 self.controller.defined.notify_waiters();
             }
-            News::Member(event) => {
+            CoreEvent::Member(event) => {
                 self.controller.note_member(&event).await;
                 self.member(event);
             }
-            News::Ready => {
+            CoreEvent::Ready => {
                 // Who waits may attach containers at once, to which others then send.
                 self.controller.publish_tunnel_end().await;
                 self.controller.defined.notify_waiters();
                 self.controller.became_ready().await;
             }
-            News::TunnelEnds => self.controller.tunnel_ends.notify_one(),
+            CoreEvent::TunnelEnds => self.controller.tunnel_ends.notify_one(),
             // What drivers have of it goes by their own way.
-            News::Ended => self.controller.foreign.wake(),
-            News::Missed => self.start_over().await,
+            CoreEvent::Ended => self.controller.foreign.wake(),
+            CoreEvent::Missed => self.start_over().await,
         }
     }
 

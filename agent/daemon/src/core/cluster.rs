@@ -11,7 +11,7 @@ use weft_ipam::ClusterPools;
 use weft_networkdb::{JoinRefusal, Key, KeyRing, MemberState, NetworkDb, RolledBackBy};
 use weft_node::{Node, NodeConfig, Output};
 
-use super::{Core, News, Settings, Task};
+use super::{Core, CoreEvent, Settings, Task};
 use crate::gossip::noise::Secrets;
 use crate::identity::{self, Identity};
 use crate::store::Store;
@@ -374,7 +374,7 @@ impl Core {
         self.other_seeds.clear();
         self.writes.clear();
         self.wipe(&CLUSTER_SPACES);
-        self.news.push(News::Ended);
+        self.news.push(CoreEvent::Ended);
     }
 
     /// Returns who this node is, while it is in a cluster.

@@ -5,7 +5,7 @@ use weft_node::Output;
 use weft_node::dns_updates;
 
 use super::calls::Decision;
-use super::{Core, News, Task};
+use super::{Core, CoreEvent, Task};
 
 impl Core {
     pub(super) fn carry_out(&mut self, effect: Output) {
@@ -22,12 +22,12 @@ impl Core {
             Output::CloseStream { stream } => self.streams.close(stream),
             Output::Table(event) => {
                 self.tell_of_container(&event);
-                self.news.push(News::Table(event));
+                self.news.push(CoreEvent::Table(event));
             }
             Output::Watch { id, event } => self.notify_watcher(id, event),
             Output::Member(event) => {
                 self.log_member(&event);
-                self.news.push(News::Member(event));
+                self.news.push(CoreEvent::Member(event));
             }
             Output::Claim { id, outcome, asked } => {
                 if let Some(waiting) = self.claims.remove(&id) {
@@ -40,19 +40,19 @@ impl Core {
                 }
             }
             Output::TunnelEnds => {
-                if self.news.last() != Some(&News::TunnelEnds) {
-                    self.news.push(News::TunnelEnds);
+                if self.news.last() != Some(&CoreEvent::TunnelEnds) {
+                    self.news.push(CoreEvent::TunnelEnds);
                 }
             }
-            Output::Defined(definition) => self.news.push(News::Defined(definition)),
-            Output::Deleted(network) => self.news.push(News::Deleted(network)),
+            Output::Defined(definition) => self.news.push(CoreEvent::Defined(definition)),
+            Output::Deleted(network) => self.news.push(CoreEvent::Deleted(network)),
             Output::Joined => self.answer_join(),
             Output::JoinFailed(refusal) => self.join_failed(refusal),
             Output::HandedOver(unacknowledged) => self.handed_over(&unacknowledged),
             Output::Left => self.left(),
             Output::Ready => {
                 tracing::info!("facts are in step with every live member");
-                self.news.push(News::Ready);
+                self.news.push(CoreEvent::Ready);
             }
             Output::RolledBack(reason) => self.rolled_back(reason),
             Output::Keys(ring) => self.use_keys(ring),

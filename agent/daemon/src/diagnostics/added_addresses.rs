@@ -1,5 +1,5 @@
-//! Addresses that somebody added inside of containers, as keepalived does: nobody told Weft. Who
-//! reaches them is a matter of the network, and of whom it has given them to.
+//! Finds addresses that programs such as keepalived added inside containers, and from which hosts
+//! they are reachable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! What `weft doctor` looks at; [`weft_agent_diagnostics::doctor`] judges it.
+//! Collects the observations that [`weft_agent_diagnostics::doctor`] evaluates.
 
 mod conflicts;
 mod engine;

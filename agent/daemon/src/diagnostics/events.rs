@@ -1,4 +1,4 @@
-//! What happened, in words: taken note of here, and read by `weft events`.
+//! Gathers and follows the events of all nodes, for `weft events`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! Reads what the metrics say. Most of it is what `weft status`, `weft ipam ls` and `weft members`
-//! say, from the same place.
+//! Collects the metrics, from the same sources as `weft status`, `weft ipam ls` and `weft members`.
 
 pub(crate) mod server;
 

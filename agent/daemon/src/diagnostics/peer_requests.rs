@@ -1,4 +1,4 @@
-//! Questions to other members' agents, and answers to theirs.
+//! Sends diagnostic requests to peers, and answers theirs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,5 +1,5 @@
-//! `/trace`: finds the two ends, asks their hosts for what they see, and lets [`weft_agent_diagnostics::trace`] put
-//! it together.
+//! `weft trace`: finds both ends, requests the observations of their hosts, and passes them to
+//! [`weft_agent_diagnostics::trace`].
 
 pub(super) mod alone;
 mod inside;

@@ -1,4 +1,5 @@
-//! Who talks to whom: each host counts what it receives from others, and the agents ask each other.
+//! `weft traffic`: each host counts the bytes that it receives from each peer, and one agent
+//! gathers the counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

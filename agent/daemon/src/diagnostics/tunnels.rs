@@ -1,4 +1,4 @@
-//! Probes of the tunnels to other members: for `weft doctor`, for `weft ping`, and answered.
+//! Probes the tunnels to peers for `weft doctor` and `weft ping`, and answers their probes.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

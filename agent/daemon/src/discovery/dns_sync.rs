@@ -1,4 +1,4 @@
-//! Tells the resolver beside this agent who is called what, and which sandboxes it is to serve.
+//! Sends DNS records, services and the list of sandboxes to the resolver process.
 
 mod views;
 
@@ -36,7 +36,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Whose lookups are answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Serves {
+pub(crate) enum Serves {
     /// Those of an engine, too.
     All,
     /// Those of an engine for their services only: in a Swarm it knows all names itself.

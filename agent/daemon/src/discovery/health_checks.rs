@@ -1,5 +1,5 @@
-//! Which containers of this host get connections of services: those that have the name, and take
-//! connections at the service's port. All hosts hear of it.
+//! Health checks of this host's service backends. A backend is a container that has the service's
+//! name and accepts connections on its port. The results are replicated to all nodes.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -1,4 +1,4 @@
-//! `/services`: addresses that lead to all containers of a name, on all hosts.
+//! Services: virtual addresses that load-balance over all containers with one name, on all hosts.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

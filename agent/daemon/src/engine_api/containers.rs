@@ -1,5 +1,5 @@
-//! What the engine's containers are called in each of its networks. Names of networks that are not
-//! Weft's only the engine knows, so those are left to it.
+//! The names of the engine's containers in each of its networks. The engine itself resolves names
+//! in networks that are not Weft's.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -144,7 +144,7 @@ fn late_timers_warn() {
 #[test]
 fn a_standstill_is_told_of_for_an_hour() {
     let ended = Instant::now();
-    let stood = Some(Standstill { length: Duration::from_secs(9), ended });
+    let stood = Some(Stall { length: Duration::from_secs(9), ended });
     let after = |seconds| clock(Duration::ZERO, stood, ended + Duration::from_secs(seconds));
     let check = after(150);
     assert_eq!(check.status, CheckStatus::Warn);
@@ -185,7 +185,7 @@ fn probes_that_go_unanswered_warn_once_there_are_enough_of_them() {
 fn who_finds_no_agent_is_told_how_the_last_one_ended() {
     let hint = "start it";
     assert_eq!(absent("no agent", hint, None), Check::fail("agent", "no agent", hint));
-    let last = |ago| LastEnd { reason: "the disk is full".to_owned(), ago };
+    let last = |ago| ExitReason { reason: "the disk is full".to_owned(), ago };
     let told = |ago| absent("no agent", hint, Some(&last(ago))).detail;
     assert_eq!(told(None), "no agent; one ended: the disk is full");
     let days = Duration::from_secs(200_000);

@@ -1,4 +1,4 @@
-//! Addresses and MACs that two endpoints claim, in words: endpoints, hosts and networks by name.
+//! Describes addresses and MACs that two endpoints claim.
 
 use std::net::IpAddr;
 

@@ -1,5 +1,5 @@
-//! What `weft doctor` looks at of a Docker Engine on this host: the socket it calls at, whether it
-//! tells what containers are called, and what is kept here on its behalf.
+//! Observes the Docker Engine for `weft doctor`: the plugin socket, the API, and the networks that
+//! the engine uses.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Where metrics are asked for: `GET /metrics` at an address or a unix socket, and nothing else.
+//! Serves `GET /metrics` on a TCP address or a Unix socket.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

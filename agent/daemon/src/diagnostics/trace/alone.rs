@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use weft_agent_client::runtime_info::Places;
+use weft_agent_client::runtime_info::RuntimeInfo;
 use weft_agent_diagnostics::trace::report::{Part, report, unattended};
 use weft_agent_diagnostics::trace::side::{Elsewhere, Far, Kernel, Underlay};
 use weft_api::control::{ContainerResource, ControlError, TraceEnd, TraceReport, TraceRequest};
@@ -41,8 +41,8 @@ pub struct Alone {
 
 impl Alone {
     /// Reads the state and the kernel.
-    pub async fn read(places: Places) -> anyhow::Result<Self> {
-        let Places { name, advertise, state, run_dir, namespace } = places;
+    pub async fn read(places: RuntimeInfo) -> anyhow::Result<Self> {
+        let RuntimeInfo { name, advertise, state, run_dir, namespace } = places;
         // From anywhere else, another host's routes and rules would be judged.
         let is_there = namespace == Some(Namespace::current()?.inode());
         ensure!(is_there, "its host is another network namespace than this command's");

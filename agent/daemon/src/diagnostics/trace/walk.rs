@@ -1,5 +1,5 @@
-//! The way from one container of this host: its namespace is read, and packets are sent. That takes
-//! no agent. [`weft_agent_diagnostics::trace::side`] judges it.
+//! Sends a trace's probes from one container and observes their path. This needs no agent.
+//! [`weft_agent_diagnostics::trace::side`] evaluates the result.
 
 use std::net::IpAddr;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! From one resolver to the next: the new one asks the old one for all it knows, serves the same
-//! sandboxes, takes its place, and only then lets it end. No lookup falls between them.
+//! Handover between resolvers. The new one fetches the old one's records and serves the same
+//! sandboxes before it lets the old one exit, so no query is lost.
 
 use std::fs::File;
 use std::io;
@@ -37,15 +37,15 @@ pub(super) struct TakingOver {
 pub(super) async fn take_over(
     socket: &Path,
     known: &Known,
-) -> io::Result<(TakingOver, Succession)> {
+) -> io::Result<(TakingOver, HandoverListener)> {
     let lock = File::create(socket.with_extension("lock"))?;
     let locked = tokio::task::spawn_blocking(move || lock.lock().map(|()| lock));
     let turn = locked.await.map_err(io::Error::other)??;
     let predecessor = ask(socket, known).await;
     let own = socket.with_extension("new");
-    let succession = Succession::listen(&own)?;
+    let handover = HandoverListener::listen(&own)?;
     let (begun, socket) = (Instant::now(), socket.to_owned());
-    Ok((TakingOver { predecessor, begun, own, socket, _turn: turn }, succession))
+    Ok((TakingOver { predecessor, begun, own, socket, _turn: turn }, handover))
 }
 
 impl TakingOver {
@@ -92,9 +92,9 @@ async fn ask(socket: &Path, known: &Known) -> Option<UnixStream> {
 }
 
 /// Where the next resolver finds this one.
-pub(super) struct Succession(UnixListener);
+pub(super) struct HandoverListener(UnixListener);
 
-impl Succession {
+impl HandoverListener {
     fn listen(socket: &Path) -> io::Result<Self> {
         match std::fs::remove_file(socket) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
