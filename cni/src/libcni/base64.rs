@@ -1,6 +1,12 @@
 //! The base64 of Go's JSON: standard alphabet, padded.
 
-const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+use base64::Engine;
+use base64::alphabet::STANDARD;
+use base64::engine::general_purpose::{GeneralPurpose, PAD};
+
+/// Go accepts set bits after the last byte.
+const GO: GeneralPurpose =
+    GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
 /// Serde for bytes as base64 text.
 pub(super) mod text {
@@ -22,45 +28,12 @@ pub(super) mod text {
 }
 
 fn encode(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let mut group = [0_u8; 3];
-        for (place, byte) in group.iter_mut().zip(chunk) {
-            *place = *byte;
-        }
-        let bits = u32::from_be_bytes([0, group[0], group[1], group[2]]);
-        for place in 0..4 {
-            let sextet = (bits >> (18 - 6 * place)) & 63;
-            // One byte more than sextets said: the rest is padding.
-            let padded = place > chunk.len();
-            text.push(if padded { '=' } else { char::from(ALPHABET[sextet as usize]) });
-        }
-    }
-    text
+    GO.encode(bytes)
 }
 
-/// The bytes of a text, unless it is no base64; line ends in it are passed over, as Go does.
+/// Ignores line breaks, as Go does.
 fn decode(text: &str) -> Option<Vec<u8>> {
-    let symbols: Vec<u8> = text.bytes().filter(|byte| !matches!(byte, b'\r' | b'\n')).collect();
-    if !symbols.len().is_multiple_of(4) {
-        return None;
-    }
-    let mut bytes = Vec::with_capacity(symbols.len() / 4 * 3);
-    let groups = symbols.len() / 4;
-    for (index, group) in symbols.chunks(4).enumerate() {
-        let padding = group.iter().rev().take_while(|symbol| **symbol == b'=').count();
-        if padding > 2 || (padding > 0 && index + 1 != groups) {
-            return None;
-        }
-        let mut bits = 0_u32;
-        for symbol in &group[..4 - padding] {
-            let sextet = ALPHABET.iter().position(|letter| letter == symbol)?;
-            bits = (bits << 6) | u32::try_from(sextet).ok()?;
-        }
-        bits <<= 6 * padding;
-        bytes.extend_from_slice(&bits.to_be_bytes()[1..4 - padding]);
-    }
-    Some(bytes)
+    GO.decode(text.replace(['\r', '\n'], "")).ok()
 }
 
 #[cfg(test)]

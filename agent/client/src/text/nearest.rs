@@ -10,11 +10,11 @@ pub fn nearest<'a>(
     known: impl IntoIterator<Item = &'a str> + Clone,
 ) -> Option<&'a str> {
     let plain = plain(word);
-    let bound = (plain.len() / 4).max(1);
+    let bound = (plain.chars().count() / 4).max(1);
     let close = known
         .clone()
         .into_iter()
-        .map(|candidate| (distance(&plain, &self::plain(candidate)), candidate))
+        .map(|candidate| (strsim::osa_distance(&plain, &self::plain(candidate)), candidate))
         .filter(|(distance, candidate)| *distance <= bound && *distance < candidate.len())
         .min_by_key(|(distance, _)| *distance);
     let goes_on = |long: &str, short: &str| {
@@ -25,29 +25,8 @@ pub fn nearest<'a>(
     close.map(|(_, candidate)| candidate).or_else(|| known.into_iter().find(related))
 }
 
-fn plain(word: &str) -> Vec<char> {
+fn plain(word: &str) -> String {
     word.chars().filter(|letter| !"-_ ".contains(*letter)).flat_map(char::to_lowercase).collect()
-}
-
-/// Counts letters to add, drop, change or swap with the next until one word is the other.
-fn distance(one: &[char], other: &[char]) -> usize {
-    let mut before: Vec<usize> = Vec::new();
-    let mut last: Vec<usize> = (0..=other.len()).collect();
-    for (row, letter) in one.iter().enumerate() {
-        let mut next = vec![row + 1];
-        for (column, wanted) in other.iter().enumerate() {
-            let changed = last[column] + usize::from(letter != wanted);
-            let mut least = changed.min(last[column + 1] + 1).min(next[column] + 1);
-            let is_swapped =
-                row > 0 && column > 0 && one[row - 1] == *wanted && *letter == other[column - 1];
-            if is_swapped {
-                least = least.min(before[column - 1] + 1);
-            }
-            next.push(least);
-        }
-        before = std::mem::replace(&mut last, next);
-    }
-    last[other.len()]
 }
 
 #[cfg(test)]

@@ -7,6 +7,8 @@ use socket2::Socket;
 
 /// Bytes of an answer's head, at most.
 const HEAD_MAX: usize = 16 << 10;
+/// Far more headers than the agent sends.
+const HEADERS_MAX: usize = 32;
 /// Bytes of an answer's body, at most.
 const BODY_MAX: usize = 8 << 20;
 /// Bytes that are read at once.
@@ -68,19 +70,20 @@ pub(super) enum End {
 
 /// Takes an answer apart; none while it is not whole.
 pub(super) fn parse(bytes: &[u8], end: End) -> Result<Option<Answer>, &'static str> {
-    let Some(length) = bytes.windows(4).position(|four| four == b"\r\n\r\n") else {
+    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+    let mut response = httparse::Response::new(&mut headers);
+    let parsed = response.parse(bytes).map_err(|_| "the answer is not HTTP")?;
+    let httparse::Status::Complete(length) = parsed else {
         return match end {
             End::Reached => Err("the answer broke off"),
             End::MayFollow if bytes.len() > HEAD_MAX => Err("the answer's head is too long"),
             End::MayFollow => Ok(None),
         };
     };
-    let head = bytes.get(..length).unwrap_or_default();
-    let body = bytes.get(length + 4..).unwrap_or_default();
-    let head = std::str::from_utf8(head).map_err(|_| "the answer's head is no text")?;
-    let mut lines = head.split("\r\n");
-    let status = lines.next().and_then(status).ok_or("the answer is not HTTP")?;
-    let expected = body_length(lines, status)?;
+    let body = bytes.get(length..).unwrap_or_default();
+    let status = response.code.filter(|code| (200..600).contains(code));
+    let status = status.ok_or("the answer is not HTTP")?;
+    let expected = body_length(response.headers, status)?;
     match (expected, end) {
         (Some(expected), _) if expected > BODY_MAX => Err("the answer is too long"),
         (None, _) if body.len() > BODY_MAX => Err("the answer is too long"),
@@ -93,25 +96,18 @@ pub(super) fn parse(bytes: &[u8], end: End) -> Result<Option<Answer>, &'static s
     }
 }
 
-fn status(line: &str) -> Option<u16> {
-    let rest = line.strip_prefix("HTTP/1.1 ").or_else(|| line.strip_prefix("HTTP/1.0 "))?;
-    let code = rest.split(' ').next()?;
-    code.parse().ok().filter(|code| (200..600).contains(code))
-}
-
-/// How long the body is; none where it ends with the connection.
-fn body_length<'a>(
-    lines: impl Iterator<Item = &'a str>,
+/// Returns `None` if the body ends with the connection.
+fn body_length(
+    headers: &[httparse::Header<'_>],
     status: u16,
 ) -> Result<Option<usize>, &'static str> {
     // These have no body (RFC 9110, sections 15.3.5 and 15.4.5).
     let mut length = (status == 204 || status == 304).then_some(0);
-    for line in lines {
-        let (name, value) =
-            line.split_once(':').ok_or("a line of the answer's head has no name")?;
-        if name.eq_ignore_ascii_case("content-length") {
-            length = Some(value.trim().parse().map_err(|_| "the answer's length is no number")?);
-        } else if name.eq_ignore_ascii_case("transfer-encoding") {
+    for header in headers {
+        if header.name.eq_ignore_ascii_case("content-length") {
+            let parsed = String::from_utf8_lossy(header.value).parse();
+            length = Some(parsed.map_err(|_| "the answer's length is no number")?);
+        } else if header.name.eq_ignore_ascii_case("transfer-encoding") {
             return Err("the answer comes in pieces");
         }
     }
