@@ -157,6 +157,9 @@ impl NetworkDb {
                 Message::Join(JoinMessage::Welcome { identity, members }),
             ) => self.on_welcome(stream, target, identity, members, now),
             (Phase::Greeting(_), Message::Keys(message)) => {
+                if self.keyring.dates_lent_key_as_retired(&message) {
+                    return self.refuse_retired_key(stream, now);
+                }
                 self.on_keys_message(None, message, now)
             }
             (Phase::Greeting(target), Message::Join(JoinMessage::Refused(refusal))) => {
@@ -291,9 +294,8 @@ impl NetworkDb {
         if self.is_fenced(node) {
             return self.drop_stream(stream, "an eviction is in progress", now);
         }
-        // The peer may be an evicted host, which must not receive the current key.
         if self.keyring.lends_retired_key() {
-            return self.drop_stream(stream, "the token's key is retired", now);
+            return self.refuse_retired_key(stream, now);
         }
         // It may be a clone. It is probed when it dials this node.
         let unexpected = target != Target::Node(node) && self.join == Joining::Idle;
@@ -335,6 +337,12 @@ impl NetworkDb {
             self.outputs.push_back(Output::Joined);
             self.drop_seeds();
         }
+    }
+
+    /// The peer may be an evicted host. It must neither receive the current key nor supply one.
+    fn refuse_retired_key(&mut self, stream: StreamId, now: Instant) {
+        self.wrong_key = true;
+        self.drop_stream(stream, "the token's key is retired", now);
     }
 
     fn on_refused(&mut self, stream: StreamId, target: Target, refusal: JoinRefusal, now: Instant) {

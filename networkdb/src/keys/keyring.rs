@@ -249,6 +249,17 @@ impl Keyring {
         self.state.is_retired(0) && self.spare.as_ref().is_some_and(is_unknown)
     }
 
+    /// Whether a peer's ring dates the lent key to a rotation that this cluster has retired.
+    pub(crate) fn dates_lent_key_as_retired(&self, message: &KeysMessage) -> bool {
+        let (Some(lent), KeysMessage::Ring { state, .. }) = (&self.spare, message) else {
+            return false;
+        };
+        let is_retired = |(rotation, key): &(u64, Fingerprint)| {
+            *key == lent.fingerprint() && self.state.is_retired(*rotation)
+        };
+        RingState::decode(state).is_ok_and(|ring| ring.keys().iter().any(is_retired))
+    }
+
     /// Brings what is held, what is on disk and what is used in line with what is in force.
     pub(crate) fn refresh(&mut self) {
         self.take_offers();

@@ -94,11 +94,19 @@ async fn evict_while_one_is_down(testbed: &mut Testbed) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_join_with_the_old_token_does_not_send_the_new_key_to_the_evicted_host() {
     let mut testbed = Testbed::cluster(3).await;
-    let old_keys = keys(&testbed.hosts[2]).await;
     let old_token = evict_while_one_is_down(&mut testbed).await;
-    // As when provisioning repeats the command that first joined this host.
-    join(&testbed.hosts[0], &old_token, &testbed.hosts[2]).refuses(&["key is retired"]);
-    assert_eq!(keys(&testbed.hosts[2]).await, old_keys);
+    let [member, _, evicted] = &testbed.hosts[..] else { panic!("three hosts") };
+    for has_rotated in [false, true] {
+        if has_rotated {
+            evicted.is_one_of(1).await;
+            let rotate = async || evicted.weft(&["key", "rotate", "--force"]).code == 0;
+            eventually("the evicted host rotates", async || rotate().await.then_some(())).await;
+        }
+        let before = (keys(member).await, keys(evicted).await);
+        // As when provisioning repeats the command that first joined this host.
+        join(member, &old_token, evicted).refuses(&["does not accept this key"]);
+        assert_eq!((keys(member).await, keys(evicted).await), before);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
