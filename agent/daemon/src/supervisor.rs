@@ -109,8 +109,11 @@ impl Supervisor {
     }
 
     /// Ends a start that failed. The kernel's state stays as it is, as after a crash.
-    pub(crate) async fn abort(self) {
+    pub(crate) async fn abort(mut self) {
         self.core_stop.cancel();
         drop(self.core.await);
+        // The exit reason is stored only once the control socket is closed.
+        self.servers.tasks.shutdown().await;
+        self.background.tasks.shutdown().await;
     }
 }
