@@ -324,7 +324,8 @@ impl Endpoints {
                 || place.there.iter().any(is_there)
             {
                 id = Some(sandbox.id.clone());
-                default_route &= !sandbox.default_route;
+                let has_gateway = sandbox.gateway.or(sandbox.gateway_ipv6).is_some();
+                default_route &= !sandbox.default_route && !has_gateway;
             }
         }
         (id, default_route)

@@ -227,6 +227,24 @@ pub async fn has_default(connection: &mut Connection) -> Result<bool, NetlinkErr
     Ok(routes.iter().any(|entry| entry.table == MAIN && entry.route.to.prefix() == 0))
 }
 
+/// Whether the main table has a default route of any type in the address family of `address`.
+///
+/// # Errors
+/// When the kernel refuses.
+pub async fn has_default_for(
+    connection: &mut Connection,
+    address: IpAddr,
+) -> Result<bool, NetlinkError> {
+    Ok(dump(connection).await?.iter().any(|message| {
+        let RouteNetlinkMessage::NewRoute(RouteMessage { header, .. }) = message else {
+            return false;
+        };
+        header.address_family == family(address)
+            && u32::from(header.table) == MAIN
+            && header.destination_prefix_length == 0
+    }))
+}
+
 async fn dump(connection: &mut Connection) -> Result<Vec<RouteNetlinkMessage>, NetlinkError> {
     let mut found = Vec::new();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {

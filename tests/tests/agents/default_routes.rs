@@ -1,7 +1,10 @@
 //! A container has egress in each address family that one of its networks provides it for.
 
+use std::process::Command;
+
 use serde_json::json;
 use weft_api::control::NetworkCreate;
+use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::{Runtime, Testbed, pod};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -33,4 +36,30 @@ async fn a_later_network_provides_the_default_routes_that_earlier_ones_lack() {
     for sandbox in [&by_hand, &by_cni] {
         sandbox.reaches(&lan).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_later_network_replaces_no_default_route() {
+    let testbed = Testbed::cluster(1).await;
+    let (host, sandbox) = (&testbed.hosts[0], testbed.sandbox("app"));
+    let ip = |arguments: &str| {
+        let run = || Command::new("ip").args(arguments.split(' ')).output();
+        let output = run_in(sandbox.namespace(), run).unwrap().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let attach = async |name: &str, internal| {
+        let request = NetworkCreate { internal, ipv6: true, ..NetworkCreate::named(name) };
+        host.client.create_network(&request).await.unwrap();
+        host.attach(name, name, &sandbox).await;
+    };
+    attach("closed", true).await;
+    ip("-6 route add unreachable default");
+    let own = ip("-6 route show default");
+    attach("blue", false).await;
+    let through_blue = ip("-4 route show default");
+    assert!(through_blue.contains("via"), "{through_blue}");
+    host.detach("closed").await;
+    attach("green", false).await;
+    assert_eq!([ip("-4 route show default"), ip("-6 route show default")], [through_blue, own]);
 }

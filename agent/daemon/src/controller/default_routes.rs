@@ -24,14 +24,14 @@ pub(super) async fn choose(
     if definition.internal {
         return Ok(());
     }
-    let existing = if sandbox.default_route { Vec::new() } else { read(&sandbox.key).await? };
-    let gateway = |address: Option<IpNetwork>| {
-        let address = address?.ip();
-        let subnet = definition.subnets.iter().find(|subnet| subnet.pool.contains(address))?;
-        subnet.gateway.filter(|_| existing.iter().all(|to| to.is_ipv4() != address.is_ipv4()))
-    };
-    sandbox.gateway = gateway(endpoint.address);
-    sandbox.gateway_ipv6 = gateway(endpoint.address_ipv6);
+    for address in endpoint.addresses().map(|address| address.ip()) {
+        if !sandbox.default_route && has_default(&sandbox.key, address).await? {
+            continue;
+        }
+        let subnet = definition.subnets.iter().find(|subnet| subnet.pool.contains(address));
+        let slot = if address.is_ipv4() { &mut sandbox.gateway } else { &mut sandbox.gateway_ipv6 };
+        *slot = subnet.and_then(|subnet| subnet.gateway);
+    }
     Ok(())
 }
 
@@ -47,13 +47,11 @@ pub(super) fn of(sandbox: &Sandbox) -> Vec<Route> {
     sandbox.gateway.iter().chain(&sandbox.gateway_ipv6).map(route).collect()
 }
 
-/// Returns the destinations of a namespace's default routes.
-async fn read(path: &str) -> Answer<Vec<IpNetwork>> {
+async fn has_default(path: &str, address: IpAddr) -> Answer<bool> {
     let namespace = open(path)?;
-    let routes = async { route::list(&mut Connection::open(&namespace).await?).await };
-    let routes = routes.await.map_err(|error| {
+    let read =
+        async { route::has_default_for(&mut Connection::open(&namespace).await?, address).await };
+    read.await.map_err(|error| {
         ControlError::internal(format!("cannot read the routes of namespace `{path}`: {error}"))
-    })?;
-    let main = routes.into_iter().filter(|entry| entry.table == route::MAIN);
-    Ok(main.map(|entry| entry.route.to).filter(|to| to.prefix() == 0).collect())
+    })
 }
