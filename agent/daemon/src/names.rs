@@ -17,6 +17,8 @@ use crate::engine_api::Containers;
 
 /// How long an attachment waits for the DNS server. It succeeds without DNS after that.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same while the DNS server keeps failing, so that attachments stay quick.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What is known of names here beside the tables, and who wants to hear of changes.
 #[derive(Debug, Default)]
@@ -52,7 +54,8 @@ impl Names {
     pub(crate) async fn serves(&self, sandbox: &str) {
         let mut settled = self.settled.subscribe();
         let served = settled.wait_for(|all| all.contains_key(sandbox));
-        if timeout(READY_TIMEOUT, served).await.is_err() {
+        let limit = if self.ended().is_some() { RESTART_TIMEOUT } else { READY_TIMEOUT };
+        if timeout(limit, served).await.is_err() {
             tracing::debug!(sandbox, "its lookups are not answered yet");
         }
     }
