@@ -6,7 +6,7 @@ use weft_api::Definition;
 
 use super::Controller;
 
-/// Leaving a cluster drops its networks without a notification.
+/// Notifications are dropped when the dispatcher falls behind.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Controller {

@@ -219,7 +219,10 @@ impl Dispatcher {
             }
             CoreEvent::TunnelEnds => self.controller.tunnel_ends.notify_one(),
             // What drivers have of it goes by their own way.
-            CoreEvent::Ended => self.controller.foreign.wake(),
+            CoreEvent::Ended => {
+                self.controller.foreign.wake();
+                self.controller.defined.notify_waiters();
+            }
             CoreEvent::Missed => self.start_over().await,
         }
     }
