@@ -1,4 +1,4 @@
-//! The command line: every command, flag and word of help. What a command does is in `commands`.
+//! Command-line definitions: commands, flags and help texts. `commands` has the implementations.
 
 mod agent;
 mod cluster;
@@ -64,32 +64,34 @@ pub use weft_agent_client::client::DEFAULT_SOCKET;
 
 const EXAMPLES: &str = "\
 Examples:
-  One host to begin with:
+  Set up the first host:
     weft agent &
     weft init
     weft network create blue
     weft attach blue --netns /run/netns/web
 
-  Another host joins it:
-    weft token -o token                          # on the first host; copy the file over
-    weft join --token-file token 192.0.2.1       # on the second
+  Add a second host:
+    weft token -o token                          # on the first host; then copy the file
+    weft join --token-file token 192.0.2.1       # on the second host
 
-  Look around:
+  Inspect the cluster:
     weft members; weft network ls; weft ps; weft doctor
 
-Exit codes: 0 done, 1 it could not be done, 2 wrong usage or configuration.";
+Exit codes: 0 success, 1 failure, 2 invalid usage or configuration.";
 
-/// One flat, isolated layer-2 network for containers on many hosts.
+/// Connects containers on many hosts to one flat, isolated layer-2 network.
 ///
-/// An agent runs on every host. The agents find each other by gossip, share small tables, and turn
-/// what they hear into VXLAN devices, forwarding and neighbour entries of their own kernel. There
-/// is no central store and no manager. All commands but `agent`, `lab`, `pod`, `cni`, `completions`
-/// and `man` speak to the agent of this host over its control socket.
+/// An agent runs on every host. The agents discover each other by gossip and replicate small
+/// tables. From these tables, each agent configures its host's VXLAN devices, forwarding entries
+/// and neighbour entries. There is no central store and no manager.
+///
+/// All commands except `agent`, `lab`, `pod`, `cni`, `completions` and `man` connect to this host's
+/// agent through its control socket.
 #[derive(Debug, Parser)]
 #[command(name = "weft", version, after_help = EXAMPLES, max_term_width = 100)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -116,7 +118,7 @@ impl Invocation {
     }
 }
 
-/// The commands.
+/// The top-level commands.
 #[expect(missing_docs, reason = "a variant's words are those of its arguments")]
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -151,28 +153,28 @@ pub enum Command {
     Man(ManArgs),
 }
 
-/// Prints a script that completes commands and flags.
+/// Prints a shell completion script.
 ///
-/// The program itself completes more: the names of networks, endpoints and members, by asking the
-/// agent. A shell learns that from `source <(WEFT_COMPLETE=bash weft)`, or `zsh`, and in fish from
-/// `WEFT_COMPLETE=fish weft | source`.
+/// The script completes commands and flags. Dynamic completion also queries the agent for the names
+/// of networks, endpoints and nodes. To enable it in bash, run `source <(WEFT_COMPLETE=bash weft)`.
+/// In zsh, replace `bash` with `zsh`. In fish, run `WEFT_COMPLETE=fish weft | source`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  echo 'source <(WEFT_COMPLETE=bash weft)' >> ~/.bashrc     # with names
+  echo 'source <(WEFT_COMPLETE=bash weft)' >> ~/.bashrc     # dynamic completion
   weft completions bash > /etc/bash_completion.d/weft
   weft completions zsh > \"${fpath[1]}/_weft\"
   weft completions fish > ~/.config/fish/completions/weft.fish")]
 pub struct CompletionsArgs {
-    /// The shell to write for
+    /// Shell to generate the script for
     pub shell: Shell,
 }
 
-/// Writes the manual pages, one for each command.
+/// Writes a man page for each command.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft man /usr/local/share/man/man1 && man weft-attach")]
 pub struct ManArgs {
-    /// The directory to write them to; made where it is missing
+    /// Output directory; created if it does not exist
     #[arg(value_parser = value::path(), value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
     pub directory: PathBuf,
 }
@@ -180,16 +182,16 @@ pub struct ManArgs {
 /// How to reach the agent.
 #[derive(Debug, Args)]
 pub struct Connection {
-    /// Control socket of the agent
+    /// Path of the agent's control socket
     #[arg(long, env = "WEFT_SOCKET", default_value = DEFAULT_SOCKET, value_name = "PATH")]
     #[arg(value_parser = value::path())]
     pub socket: PathBuf,
 }
 
-/// How to print.
+/// How to format the output.
 #[derive(Debug, Args)]
 pub struct Output {
-    /// Print JSON, for programs
+    /// Print the output as JSON
     #[arg(long)]
     pub json: bool,
 }

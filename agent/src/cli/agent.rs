@@ -14,93 +14,94 @@ Examples:
   weft agent
   weft agent --advertise 192.0.2.1 --log-format json
   weft agent --join 192.0.2.1 --token-file /etc/weft/token
-  weft agent --data-dir /tmp/a/data --run-dir /tmp/a/run     # a second agent on one machine
-  weft agent --check                                         # what all of it comes to
+  weft agent --data-dir /tmp/a/data --run-dir /tmp/a/run     # a second agent on the same host
+  weft agent --check                                         # print the effective configuration
 
-Every setting is also a key of the configuration file (`weft agent --check` lists all) and a
-variable of the environment: --data-dir is data_dir and WEFT_DATA_DIR. A flag goes over the
-environment, the environment over the file.";
+Each setting is also a key in the configuration file and an environment variable. For example,
+--data-dir is data_dir and WEFT_DATA_DIR. Flags override environment variables, which override the
+file. `weft agent --check` lists all keys.";
 
-/// Runs the agent of this host, in the foreground.
+/// Runs this host's agent in the foreground.
 ///
-/// It needs root. A stop by SIGTERM or SIGINT leaves the cluster as it is and the traffic flowing;
-/// only `weft leave` leaves.
+/// The agent needs root. If you stop it with SIGTERM or SIGINT, the node stays in the cluster and
+/// container traffic continues. To remove the node from the cluster, run `weft leave`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct AgentArgs {
-    /// Configuration file; /etc/weft/weft.toml where there is one
+    /// Configuration file [default: /etc/weft/weft.toml, if it exists]
     #[arg(long, env = "WEFT_CONFIG", value_parser = path(), value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Durable state [default: /var/lib/weft]
+    /// Directory for persistent state [default: /var/lib/weft]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Control socket and pinned namespaces [default: /run/weft]
+    /// Runtime directory, for the control socket and pinned network namespaces [default: /run/weft]
     #[arg(long, value_name = "DIR")]
     pub run_dir: Option<PathBuf>,
-    /// Control socket [default: weft.sock in the run directory]
+    /// Path of the control socket [default: weft.sock in the runtime directory]
     #[arg(long, value_name = "PATH")]
     pub socket: Option<PathBuf>,
-    /// Name of the node [default: the host's]
+    /// Display name of the node [default: the hostname]
     #[arg(long)]
     pub name: Option<String>,
-    /// Address others reach this node at [default: that of the default route]
+    /// IP address at which peers reach this node [default: the default route's interface address]
     #[arg(long, value_parser = address, value_name = "ADDR")]
     pub advertise: Option<IpAddr>,
-    /// Gossip port, UDP and TCP [default: 7950]
+    /// UDP and TCP port for gossip [default: 7950]
     #[arg(long)]
     pub port: Option<u16>,
-    /// VXLAN port, UDP [default: 4789]
+    /// UDP port for VXLAN [default: 4789]
     #[arg(long, value_name = "PORT")]
     pub vxlan_port: Option<u16>,
-    /// WireGuard port of encrypted networks, UDP [default: 51820]
+    /// UDP port for WireGuard, which encrypted networks use [default: 51820]
     #[arg(long, value_name = "PORT")]
     pub wireguard_port: Option<u16>,
-    /// Let packets skip the bridge and the VXLAN device where they can [default: true]
+    /// Enable the eBPF fast path, which bypasses the bridge and the VXLAN device where possible
+    /// [default: true]
     #[arg(long, value_name = "BOOL")]
     pub shortcut: Option<bool>,
-    /// Serve a Docker Engine as its plugin on this socket, such as /run/docker/plugins/weft.sock
+    /// Serve the Docker plugin API on this socket, such as /run/docker/plugins/weft.sock
     #[arg(long, value_name = "PATH")]
     pub docker_socket: Option<PathBuf>,
-    /// Where the engine's networks are known: `global` in a Swarm's plugin [default: local]
+    /// Scope of Docker networks: `local`, or `global` for the plugin in a Swarm [default: local]
     #[arg(long, value_name = "SCOPE")]
     pub docker_scope: Option<Scope>,
-    /// Answer Prometheus at this address, or on this unix socket [default: nowhere]
+    /// Serve Prometheus metrics on this address or Unix socket [default: disabled]
     #[arg(long, value_name = "ADDR:PORT|PATH")]
     pub metrics: Option<MetricsAt>,
-    /// How log lines look [default: text]
+    /// Log format [default: text]
     #[arg(long, value_enum, ignore_case = true, value_name = "FORMAT")]
     pub log_format: Option<LogFormatArg>,
-    /// Which log lines there are: a level, or levels by module [default: info]
+    /// Log level, or a list of levels per module [default: info]
     #[arg(long, value_name = "FILTER")]
     pub log: Option<String>,
-    /// Make a cluster at start, unless the node is in one
+    /// Create a cluster at startup, unless the node is already in one
     #[arg(long, conflicts_with = "join")]
     pub init: bool,
-    /// Join a cluster at start by this member, unless the node is in one; may be repeated
+    /// Join a cluster through this node at startup, unless already in a cluster; can be repeated
     #[arg(long, value_name = "ADDR[:PORT]")]
     pub join: Vec<String>,
-    /// File that holds the join token
+    /// File that contains the join token
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// Say what the configuration means, and start nothing
+    /// Check and print the effective configuration without starting the agent
     #[arg(long)]
     pub check: bool,
-    /// Print the check as JSON, for programs
+    /// Print the output of `--check` as JSON
     #[arg(long, requires = "check")]
     pub json: bool,
 }
 
-/// How log lines look.
+/// The log format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum LogFormatArg {
-    /// For people
+    /// Human-readable text
     Text,
-    /// For programs, one object a line
+    /// One JSON object per line
     Json,
 }
 
 impl AgentArgs {
-    /// Returns what the flags set.
+    /// Returns the configuration layer that the flags set.
     pub fn layer(&self) -> Layer {
         Layer {
             data_dir: self.data_dir.clone(),

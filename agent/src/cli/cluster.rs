@@ -9,11 +9,12 @@ use weft_agent_client::seed::Seed;
 use crate::cli::value::{cidr, path};
 use crate::cli::{Connection, Output};
 
-/// Makes a cluster: its id, its key, and this node as its first member.
+/// Creates a cluster with this node as its first member.
 ///
-/// The pools decide what networks without an explicit subnet get, on every node, for as long as
-/// the cluster lives. What is not given here comes from the agent's configuration. The id of the
-/// cluster goes to standard output.
+/// The command generates the cluster's ID and key, and prints the ID to standard output.
+///
+/// On every node, networks without an explicit subnet get one from the default pools. You cannot
+/// change the pools later. Options that you omit are taken from the agent's configuration.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -24,33 +25,33 @@ pub struct InitArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Pool that IPv4 subnets are cut from [default: 10.64.0.0/12]
+    /// Default pool for IPv4 subnets [default: 10.64.0.0/12]
     #[arg(long, value_parser = cidr, value_name = "CIDR")]
     pub default4: Option<IpNetwork>,
-    /// Prefix length each is cut to [default: 20]
+    /// Prefix length of each subnet from the IPv4 pool [default: 20]
     #[arg(long, value_name = "BITS")]
     pub default4_prefix: Option<u8>,
-    /// Pool that IPv6 subnets are cut from [default: a random /48 of fd00::/8]
+    /// Default pool for IPv6 subnets [default: a random /48 of fd00::/8]
     #[arg(long, value_parser = cidr, value_name = "CIDR")]
     pub default6: Option<IpNetwork>,
-    /// Prefix length each is cut to [default: 64]
+    /// Prefix length of each subnet from the IPv6 pool [default: 64]
     #[arg(long, value_name = "BITS")]
     pub default6_prefix: Option<u8>,
-    /// First VXLAN network identifier [default: 8388608]
+    /// First VXLAN network identifier of the cluster's range [default: 8388608]
     #[arg(long, value_name = "VNI")]
     pub vni_first: Option<u32>,
-    /// Last VXLAN network identifier [default: 16777215]
+    /// Last VXLAN network identifier of the cluster's range [default: 16777215]
     #[arg(long, value_name = "VNI")]
     pub vni_last: Option<u32>,
 }
 
-/// Prints the token that others join with.
+/// Prints the join token.
 ///
-/// The token is a secret: whoever has it can join and read everything. `-o` writes it into a file
-/// that only its owner can read.
+/// Keep the token secret: anyone who has it can join the cluster and read all of its data. `-o`
+/// writes the token to a file that only its owner can read.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -60,18 +61,19 @@ pub struct TokenArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Write it into this file (mode 0600); - is standard output
+    /// Write the token to this file (mode 0600), or to standard output with `-`
     #[arg(short = 'o', long = "output", value_name = "FILE", conflicts_with = "json")]
     pub file: Option<PathBuf>,
 }
 
-/// Joins the cluster of the members named.
+/// Joins a cluster through one or more of its nodes.
 ///
-/// One of them has to answer; several are tried in turn. The token comes from a file or from
-/// standard input, never from the command line, which other users of this host can read.
+/// The nodes are tried in turn, and one of them must respond. The join token is read from a file or
+/// from standard input. It is never an argument, because other users of this host can read the
+/// command line.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -82,22 +84,22 @@ pub struct JoinArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// File that holds the token; - or nothing reads standard input
+    /// File that contains the join token; if omitted or `-`, read standard input
     #[arg(long, env = "WEFT_TOKEN_FILE", value_parser = path(), value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// Members to ask: addresses or host names
+    /// IP addresses or hostnames of nodes in the cluster
     #[arg(required = true, value_name = "ADDR[:PORT]")]
     pub seeds: Vec<Seed>,
 }
 
-/// Leaves the cluster for good.
+/// Removes this node from the cluster permanently.
 ///
-/// The node hands the addresses it owns to the other members, tells them that it is gone, and drops
-/// its own state of the cluster. It can join again, as a new node. To stop the agent and come back
-/// later, just stop it.
+/// The node transfers its address ranges to its peers, announces that it has left, and deletes its
+/// copy of the cluster's state. The host can join again as a new node. To take a node offline
+/// temporarily, stop its agent instead.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -107,60 +109,68 @@ pub struct LeaveArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// Remove this node's endpoints first, and leave though no other member answers
+    /// Remove this node's endpoints first, and leave even if no peer responds
     #[arg(long)]
     pub force: bool,
 }
 
-/// Forgets nodes that are stopped for good.
+/// Removes nodes that are permanently down.
 ///
-/// Say this of a node only when neither it nor its containers will ever run again under its old
-/// state: its host is gone, or its disk is. This node becomes its heir and may hand out the
-/// addresses that it owned, its endpoints leave all tables, and networks that only it used can be
-/// removed. Every other member has to agree, also those that are away; `--force` goes on without
-/// these. A node that is forgotten and starts all the same is told, and joins again as a new one
-/// without its endpoints. To keep a host out, use `weft evict`.
+/// Only forget a node if neither its agent nor its containers will run again with the old state,
+/// for example because its host or disk is gone.
+///
+/// This node becomes the successor: it takes over the forgotten node's addresses and can allocate
+/// them. The forgotten node's endpoints are removed from all tables, and you can then remove
+/// networks that only that node used. Every other node must agree, including unreachable nodes,
+/// unless you pass `--force`.
+///
+/// If a forgotten node starts again, its peers notify it, and it rejoins as a new node without its
+/// endpoints. To prevent a host from rejoining, use `weft evict`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   weft forget node-c
-  weft forget node-c node-d --force       # others are away too, or half of the members are named
+  weft forget node-c node-d --force       # even if other nodes are unreachable
   weft forget 3f9a1c --json")]
 pub struct ForgetArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Go on without members that are away, and also where half of the members are named
+    /// Skip unreachable nodes, and allow forgetting half of the nodes or more
     #[arg(long)]
     pub force: bool,
-    /// Members to forget: names, ids, or prefixes of ids
+    /// Nodes to forget: names, IDs or ID prefixes
     #[arg(required = true, value_name = "NODE")]
     pub nodes: Vec<String>,
 }
 
-/// Lists the members of the cluster that are there or may be back, as this node sees them.
+/// Lists the cluster's nodes, as seen from this node.
+///
+/// The list includes unreachable nodes, because they may return.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   weft members
-  weft members --all                      # with those who left or were forgotten
+  weft members --all                      # include nodes that left or were forgotten
   weft members --json | jq -r '.[] | select(.state == \"failed\").name'")]
 pub struct MembersArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// List those who left or were forgotten, too; `--json` always does
+    /// Include nodes that left or were forgotten; `--json` always includes them
     #[arg(long)]
     pub all: bool,
 }
 
-/// Shows how this node is: its cluster, members, networks, and what was dropped or repaired.
+/// Shows this node's state and counters.
+///
+/// The output covers the cluster, its nodes and networks, and the counts of drops and repairs.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -170,15 +180,15 @@ pub struct StatusArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
 }
 
-/// Looks for what could be wrong: kernel features, rights, ports, MTU, clock, peers.
+/// Runs health checks and suggests a fix for each problem.
 ///
-/// Each finding that is not well comes with a hint. The exit code is 1 when something will not
-/// work, and 0 when there are warnings at most.
+/// The checks cover kernel features, privileges, ports, the MTU, the clock and peers. The exit code
+/// is 1 if a check fails, and 0 if all checks pass or only report warnings.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -188,16 +198,16 @@ pub struct DoctorArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
 }
 
-/// Shows the address pools and who holds how much of them.
+/// Shows the address pools and each node's share of them.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft ipam ls")]
 pub struct IpamArgs {
-    /// What to show.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: IpamCommand,
 }
@@ -209,10 +219,11 @@ pub enum IpamCommand {
     Ls(IpamLsArgs),
 }
 
-/// Lists the pools.
+/// Lists the address pools.
 ///
-/// FREE HERE is what this node can hand out without asking another. A released address rests, for a
-/// minute unless configured otherwise, before it is used again.
+/// FREE HERE is the number of addresses that this node can allocate without requesting more from a
+/// peer. RESTING is the number of released addresses that are waiting to be reused. The reuse delay
+/// (`rest_seconds`) is one minute by default.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -222,7 +233,7 @@ pub struct IpamLsArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
 }

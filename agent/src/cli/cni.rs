@@ -7,13 +7,14 @@ use clap::{Args, Subcommand};
 use crate::cli::value::cni_name;
 use crate::cli::{Connection, Output};
 
-/// Puts Weft where runtimes of containers look for it (CNI: containerd, CRI-O, podman, nerdctl).
+/// Sets up Weft for CNI runtimes, such as containerd.
 ///
-/// The plugin `weft-cni` is this same program under that name.
+/// Container Network Interface (CNI) runtimes include containerd, CRI-O, podman and nerdctl. The
+/// `weft-cni` plugin is the `weft` binary under another name.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft cni install")]
 pub struct CniArgs {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: CniCommand,
 }
@@ -25,13 +26,14 @@ pub enum CniCommand {
     Install(CniInstallArgs),
 }
 
-/// Installs the plugin and a configuration of a network.
+/// Installs the `weft-cni` plugin and a network configuration.
 ///
-/// The program is copied under the name `weft-cni`, and the configuration is written as
-/// `10-weft.conflist`, each in one step. A configuration that names the plugin already is kept as
-/// it is. A file of somebody else's is refused, and then nothing is written. Where the plugin
-/// `portmap` is found, the network publishes ports with it. A socket that is not the usual one is
-/// written into the configuration, for the plugin to call.
+/// The command copies this binary to `weft-cni` and writes the configuration to `10-weft.conflist`.
+/// Each file is written atomically. Without `--force`, the command keeps a configuration that
+/// already uses the plugin, and writes nothing if either file belongs to another program.
+///
+/// If the `portmap` plugin is installed, the configuration uses it to publish ports. A non-default
+/// `--socket` is written into the configuration, so that the plugin can reach the agent.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -39,26 +41,26 @@ Examples:
   weft cni install --network pods --conf-dir /etc/cni/net.d
   weft cni install --bin-dir /opt/cni/bin --force --json")]
 pub struct CniInstallArgs {
-    /// Which agent the plugin is to call.
+    /// The agent that the plugin connects to.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Directory for the plugin, may be repeated [default: /opt/cni/bin, and /usr/lib/cni if there]
+    /// Plugin directory; can be repeated [default: /opt/cni/bin, and /usr/lib/cni if it exists]
     #[arg(long, value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
     pub bin_dir: Vec<PathBuf>,
-    /// Directory for the configuration
+    /// Directory for the network configuration
     #[arg(long, default_value = "/etc/cni/net.d", value_name = "DIR")]
     #[arg(value_hint = clap::ValueHint::DirPath)]
     pub conf_dir: PathBuf,
-    /// Network that containers are attached to; made at the first of them
+    /// Network to attach containers to; created when the first container is attached
     #[arg(long, default_value = "weft", value_parser = cni_name, value_name = "NAME")]
     pub network: String,
-    /// Encrypt what its containers send to other hosts
+    /// Encrypt the network's traffic between hosts
     #[arg(long)]
     pub encrypted: bool,
-    /// Overwrite files of somebody else's, and the configuration
+    /// Overwrite an existing configuration, and files that do not belong to Weft
     #[arg(long)]
     pub force: bool,
 }

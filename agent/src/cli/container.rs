@@ -5,38 +5,38 @@ use clap::Args;
 use crate::cli::value::name;
 use crate::cli::{Connection, Output};
 
-/// Lists the containers of the networks, on all hosts.
+/// Lists the containers of this node's networks on all hosts.
 ///
-/// This node knows the networks that it takes part in: with a container of its own, or a network of
-/// its Docker Engine.
+/// A node only knows the containers of networks that it takes part in. It takes part in a network
+/// if it has a container there, or if its Docker Engine has that network.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft ps\n  weft ps blue --json")]
 pub struct PsArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Only those of this network
+    /// List only the containers of this network
     #[arg(value_parser = name)]
     pub network: Option<String>,
 }
 
-/// Prints the addresses of the containers that a name means, on all hosts.
+/// Resolves a container name to its addresses on all hosts.
 ///
-/// A container is found by its name, its aliases, its service in a compose file, and the first
-/// twelve digits of its id; each also with the network's name behind a dot.
+/// You can look up a container by its name, an alias, its Compose service name or the first twelve
+/// characters of its ID. Each of these can be followed by a dot and the network's name.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft resolve web\n  weft resolve web.blue --json")]
 pub struct ResolveArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// The name
+    /// Name to resolve
     #[arg(value_parser = name)]
     pub name: String,
 }

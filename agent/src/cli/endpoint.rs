@@ -9,11 +9,12 @@ use weft_api::Mac;
 use crate::cli::value::{KeyValue, address, ifname, key_value, name};
 use crate::cli::{Connection, Output};
 
-/// Puts a network namespace on a network: `endpoint create` and `endpoint join` in one step.
+/// Attaches a network namespace to a network.
 ///
-/// A veth appears in the namespace with name, MAC, MTU, addresses and default routes, up, and `lo`
-/// with it. When any of it fails, nothing of it stays. The id of the endpoint goes to standard
-/// output.
+/// The command combines `weft endpoint create` and `weft endpoint join`. It adds a veth interface
+/// to the namespace, configures its name, MAC address, MTU, IP addresses and default routes, and
+/// brings up that interface and `lo`. If any step fails, all steps are rolled back. The endpoint's
+/// ID is printed to standard output.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -25,52 +26,54 @@ pub struct AttachArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// The network
+    /// Network name, ID or ID prefix
     #[arg(value_parser = name)]
     pub network: String,
-    /// Which namespace.
+    /// The network namespace to join.
     #[command(flatten)]
     pub sandbox: SandboxArgs,
-    /// What the endpoint is to be.
+    /// The endpoint's settings.
     #[command(flatten)]
     pub address: AddressArgs,
 }
 
-/// Which namespace, and what the interface is called there.
+/// A network namespace, and the name of the interface in it.
 #[derive(Debug, Args)]
 pub struct SandboxArgs {
-    /// Network namespace, by path or by its name in `ip netns`
+    /// Network namespace: a path, or a name from `ip netns`
     #[arg(long, value_name = "NETNS", required_unless_present = "pid", conflicts_with = "pid")]
     pub netns: Option<PathBuf>,
-    /// Network namespace, by a process in it
+    /// Use the network namespace of this process
     #[arg(long, value_name = "PID", value_parser = clap::value_parser!(u32).range(1..))]
     pub pid: Option<u32>,
-    /// Name of the interface; eth0, or the next that is free
+    /// Interface name in the namespace [default: eth0, or the next free name]
     #[arg(long, value_parser = ifname)]
     pub ifname: Option<String>,
 }
 
-/// What an endpoint is to be.
+/// An endpoint's addresses, name and driver options.
 #[derive(Debug, Args)]
 pub struct AddressArgs {
-    /// Address, one of each family at most; taken or refused, never replaced
+    /// Fixed IP address, at most one per IP family; the command fails if it is not available
     #[arg(long = "ip", value_parser = address, value_name = "ADDR")]
     pub addresses: Vec<IpAddr>,
-    /// MAC address; derived from the IP address by default
+    /// MAC address [default: derived from the IP address]
     #[arg(long)]
     pub mac: Option<Mac>,
-    /// Name of the endpoint, unique in its network
+    /// Endpoint name, which must be unique in its network
     #[arg(long, value_parser = name)]
     pub name: Option<String>,
-    /// Option of the network driver, may be repeated
+    /// Network driver option; can be repeated
     #[arg(short = 'o', long = "opt", value_parser = key_value, value_name = "KEY=VALUE")]
     pub options: Vec<KeyValue>,
 }
 
-/// Takes endpoints off their network: `endpoint leave` and `endpoint rm` in one step.
+/// Detaches endpoints from their network.
+///
+/// The command combines `weft endpoint leave` and `weft endpoint rm`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -80,18 +83,19 @@ pub struct DetachArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// The endpoints: id, prefix of one, name, or NETWORK/NAME
+    /// Endpoints to detach: name, ID, ID prefix or NETWORK/NAME
     #[arg(required = true, value_parser = name, value_name = "ENDPOINT")]
     pub endpoints: Vec<String>,
 }
 
-/// The life of an endpoint, one step at a time.
+/// Manages endpoints step by step.
 ///
-/// An endpoint is one container's place on one network: its interface, MAC and addresses.
-/// `create` takes the addresses, `join` puts the endpoint into a namespace, `leave` takes it out
-/// and keeps the addresses, `rm` gives them back. An endpoint whose namespace vanished has left and
-/// is shown as stale. Wherever a command takes an endpoint, it takes its id, a prefix of it, its
-/// name, or NETWORK/NAME.
+/// An endpoint is a container's attachment to a network: its interface, MAC address and IP
+/// addresses. `create` allocates the addresses, and `join` adds the endpoint to a network
+/// namespace. `leave` removes it from the namespace but keeps the addresses, and `rm` releases
+/// them. If its namespace disappears, an endpoint leaves automatically and is shown as stale.
+///
+/// You can refer to an endpoint by its name, its ID, a prefix of its ID, or NETWORK/NAME.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -100,7 +104,7 @@ Examples:
   weft endpoint leave web
   weft endpoint rm web")]
 pub struct EndpointArgs {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: EndpointCommand,
 }
@@ -117,7 +121,7 @@ pub enum EndpointCommand {
     Rm(EndpointRmArgs),
 }
 
-/// Lists the endpoints of this node.
+/// Lists this node's endpoints.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -127,15 +131,15 @@ pub struct EndpointLsArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Only those of this network
+    /// List only the endpoints of this network
     #[arg(value_parser = name)]
     pub network: Option<String>,
 }
 
-/// Shows one endpoint of this node.
+/// Shows one of this node's endpoints.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  weft endpoint inspect web\n  weft endpoint inspect blue/web --json"
@@ -144,15 +148,17 @@ pub struct EndpointInspectArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// The endpoint
+    /// Endpoint name, ID, ID prefix or NETWORK/NAME
     #[arg(value_parser = name)]
     pub endpoint: String,
 }
 
-/// Makes an endpoint, in no namespace yet. Its id goes to standard output.
+/// Creates an endpoint and allocates its addresses.
+///
+/// The endpoint is not yet in a network namespace. Its ID is printed to standard output.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -162,18 +168,18 @@ pub struct EndpointCreateArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// The network
+    /// Network name, ID or ID prefix
     #[arg(value_parser = name)]
     pub network: String,
-    /// What the endpoint is to be.
+    /// The endpoint's settings.
     #[command(flatten)]
     pub address: AddressArgs,
 }
 
-/// Puts an endpoint into a network namespace.
+/// Adds an endpoint to a network namespace.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -183,37 +189,41 @@ pub struct EndpointJoinArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// The endpoint
+    /// Endpoint name, ID, ID prefix or NETWORK/NAME
     #[arg(value_parser = name)]
     pub endpoint: String,
-    /// Which namespace.
+    /// The network namespace to join.
     #[command(flatten)]
     pub sandbox: SandboxArgs,
 }
 
-/// Takes an endpoint out of its namespace. It keeps its addresses; the next join gets the same.
+/// Removes an endpoint from its namespace, but keeps its addresses.
+///
+/// The endpoint has the same addresses when it next joins a namespace.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft endpoint leave web")]
 pub struct EndpointLeaveArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// The endpoint
+    /// Endpoint name, ID, ID prefix or NETWORK/NAME
     #[arg(value_parser = name)]
     pub endpoint: String,
 }
 
-/// Removes an endpoint and gives its addresses back. One that is in a namespace refuses.
+/// Deletes an endpoint and releases its addresses.
+///
+/// The command fails if the endpoint is still in a namespace. Run `weft endpoint leave` first.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft endpoint rm web")]
 pub struct EndpointRmArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// The endpoint
+    /// Endpoint name, ID, ID prefix or NETWORK/NAME
     #[arg(value_parser = name)]
     pub endpoint: String,
 }

@@ -4,12 +4,12 @@ use clap::Args;
 
 use crate::cli::{Connection, Output};
 
-/// Removes hosts from the cluster for good, and replaces the cluster key.
+/// Removes hosts from the cluster permanently, and replaces the cluster key.
 ///
-/// The other nodes disconnect from these hosts, forget them, rotate the key and remove the old one.
-/// The hosts may be running or stopped. They never receive the new key, and all existing join
-/// tokens stop working. No node can join until the eviction is finished. If it is interrupted, run
-/// the same command again on any remaining node.
+/// The other nodes disconnect from these hosts, forget them, rotate the key and remove the old key.
+/// The hosts can be running or stopped. They never receive the new key, and all existing join
+/// tokens stop working. No node can join until the eviction is finished. If the command is
+/// interrupted, run it again on any remaining node.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -20,10 +20,10 @@ pub(crate) struct EvictArgs {
     pub(crate) connection: Connection,
     #[command(flatten)]
     pub(crate) output: Output,
-    /// Continue even if unreachable nodes are locked out, or half of the nodes are evicted
+    /// Continue even if this locks out unreachable nodes, or evicts half of the nodes or more
     #[arg(long)]
     pub(crate) force: bool,
-    /// Nodes to evict: names, ids, or prefixes of ids
+    /// Nodes to evict: names, IDs or ID prefixes
     #[arg(required = true, value_name = "NODE")]
     pub(crate) nodes: Vec<String>,
 }

@@ -4,17 +4,17 @@ use clap::{Args, Subcommand};
 
 use crate::cli::{Connection, Output};
 
-/// Shows and rotates the key that the members speak with.
+/// Lists, rotates and removes cluster keys.
 ///
-/// The key is in every join token, so whoever has a token has it. After a token was lost: rotate,
-/// see in `weft members` that nobody is there who should not be, and remove the old key.
+/// All nodes share one key, and every join token contains it. If a token may have been exposed,
+/// rotate the key, check `weft members` for unknown nodes, and remove the old key.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   weft key ls
   weft key rotate")]
 pub struct KeyArgs {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: KeyCommand,
 }
@@ -28,11 +28,14 @@ pub enum KeyCommand {
     Rm(KeyRmArgs),
 }
 
-/// Lists the keys by their fingerprints, which tell nothing of them.
+/// Lists the fingerprints of the cluster keys.
 ///
-/// The primary is what members speak with and what new tokens carry; an accepted one was the
-/// primary before; a pending one is on its way to the members. WAITS FOR names those that have not
-/// said yet that they use the primary, or have not taken a pending one.
+/// A fingerprint reveals nothing about its key. Nodes send with the `primary` key, and new tokens
+/// contain it. An `accepted` key is the previous primary key. A `pending` key is still being
+/// distributed.
+///
+/// WAITS FOR lists the nodes that have not yet confirmed that they use the primary key, or have not
+/// yet accepted the pending key.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -42,37 +45,37 @@ pub struct KeyLsArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
 }
 
-/// Lets every member speak with a new key, and loses no message.
+/// Switches all nodes to a new key without losing messages.
 ///
-/// Every member has to take it first, also those that are away; `--force` goes on without these.
-/// The key before is accepted until it is removed or the next rotation, so tokens that carry it go
-/// on to work until then. Tokens from now on carry the new one.
+/// Every node must receive the new key first, including unreachable nodes, unless you pass
+/// `--force`. New tokens contain the new key. The previous key, and tokens that contain it, keep
+/// working until you remove that key or rotate again.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   weft key rotate
-  weft key rotate --force      # members that are away may have to join again by a new token")]
+  weft key rotate --force      # unreachable nodes may have to rejoin with a new token")]
 pub struct KeyRotateArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Go on without members that are away
+    /// Skip unreachable nodes
     #[arg(long)]
     pub force: bool,
 }
 
-/// Removes a key that was the primary: nobody accepts it any more, nor tokens that carry it.
+/// Removes an old key and invalidates the tokens that contain it.
 ///
-/// It is refused while members have not said that they use a newer one; `--force` cuts these off,
-/// until they join again by a new token.
+/// The command fails if any node has not confirmed that it uses a newer key. With `--force`, such
+/// nodes are locked out until they join again with a new token.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -82,10 +85,10 @@ pub struct KeyRmArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// Also where members are not known to have a newer key
+    /// Remove the key even if some nodes may not have a newer key
     #[arg(long)]
     pub force: bool,
-    /// Which: its fingerprint, or a prefix of it
+    /// Fingerprint of the key, or a prefix of the fingerprint
     #[arg(value_name = "KEY")]
     pub key: String,
 }

@@ -5,18 +5,18 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use weft_agent_lab::DEFAULT_NAME;
 
-/// A multi-host testbed in network namespaces of this one machine.
+/// Runs a multi-host test cluster in network namespaces on this machine.
 ///
-/// It starts real agents, each on a host of its own made of a namespace, and needs no other
-/// program. It changes nothing of this host but the namespaces it makes. It needs root.
+/// Each simulated host is a network namespace that runs a real agent. The lab needs root, but no
+/// other programs. It changes nothing on this machine outside the namespaces that it creates.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  weft lab run                                   # build, measure, remove
+  weft lab run                                   # create, measure and remove a cluster
   weft lab run --nodes 4 --networks 3 --ipv6 --json
-  weft lab up; weft lab down                     # look around in between")]
+  weft lab up; weft lab down                     # explore the cluster in between")]
 pub struct LabArgs {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: LabCommand,
 }
@@ -30,34 +30,35 @@ pub enum LabCommand {
     Down(LabDownArgs),
 }
 
-/// How large a testbed is.
+/// The size and options of a test cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct LabShape {
-    /// Hosts
+    /// Number of hosts
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(2..=64))]
     pub nodes: u32,
-    /// Overlay networks
+    /// Number of overlay networks
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=32))]
     pub networks: u32,
-    /// Endpoints on each host in each network
+    /// Number of endpoints per host in each network
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=32))]
     pub endpoints: u32,
-    /// Give the networks IPv6, too
+    /// Add IPv6 to the networks
     #[arg(long)]
     pub ipv6: bool,
-    /// Let the hosts reach each other by IPv6
+    /// Connect the hosts to each other over IPv6
     #[arg(long)]
     pub underlay_ipv6: bool,
-    /// Start this program as the agents, rather than the one that runs
+    /// Binary to run as the agents [default: this binary]
     #[arg(long, value_name = "PROGRAM", value_hint = clap::ValueHint::ExecutablePath)]
     pub weft_bin: Option<PathBuf>,
 }
 
-/// Builds a testbed, measures it, prints the result, and removes it, also on Ctrl-C.
+/// Creates a test cluster, measures it, prints the results and removes it.
 ///
-/// Every pair of endpoints of a network has to answer to ping, full-size packets included, no pair
-/// across networks may, and all addresses have to be unique; the same again after one agent was
-/// killed and restarted. The exit code is 0 only when all of it held.
+/// The command checks that all endpoints in a network can ping each other, including with full-size
+/// packets, that endpoints in different networks cannot, and that all addresses are unique. It then
+/// kills and restarts one agent, and repeats the checks. The exit code is 0 only if all checks
+/// pass. The cluster is also removed if you press Ctrl-C.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -65,40 +66,40 @@ Examples:
   weft lab run --nodes 4 --networks 3 --endpoints 2 --ipv6
   weft lab run --json | jq .first_ping_ms")]
 pub struct LabRunArgs {
-    /// How large it is.
+    /// The test cluster's size and options.
     #[command(flatten)]
     pub shape: LabShape,
-    /// Name of the testbed; another one for each that runs at the same time
+    /// Name of the test cluster; concurrent runs need different names
     #[arg(long, value_name = "NAME", default_value_t = name_of_this_run())]
     #[arg(hide_default_value = true)]
     pub name: String,
-    /// Print one JSON object, for programs
+    /// Print the results as one JSON object
     #[arg(long)]
     pub json: bool,
 }
 
-/// Builds a testbed, leaves it standing, and says how to look around.
+/// Creates a test cluster, leaves it running and shows how to explore it.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft lab up --nodes 2\n  weft lab down")]
 pub struct LabUpArgs {
-    /// How large it is.
+    /// The test cluster's size and options.
     #[command(flatten)]
     pub shape: LabShape,
-    /// Name to remove it by
+    /// Name of the test cluster, for `weft lab down`
     #[arg(long, value_name = "NAME", default_value = DEFAULT_NAME)]
     pub name: String,
 }
 
-/// Removes the testbed that `weft lab up` left standing.
+/// Removes a test cluster that `weft lab up` created.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft lab down")]
 pub struct LabDownArgs {
-    /// The name it was given
+    /// Name of the test cluster to remove
     #[arg(long, value_name = "NAME", default_value = DEFAULT_NAME)]
     pub name: String,
 }
 
-/// Two runs at one time do not meet.
+/// Includes the process ID, so that concurrent runs get different names.
 fn name_of_this_run() -> String {
     format!("{DEFAULT_NAME}-{}", std::process::id())
 }

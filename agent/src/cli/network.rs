@@ -8,10 +8,10 @@ use ipnetwork::IpNetwork;
 use crate::cli::value::{KeyValue, address, cidr, key_value, name};
 use crate::cli::{Connection, Output};
 
-/// Makes, lists and removes networks.
+/// Creates, lists, inspects and removes networks.
 ///
-/// A network made on any node can be used on every node, by name. Wherever a command takes a
-/// network, it takes its name, its id, or a prefix of its id.
+/// You can create a network on any node and use it by name on every node. You can refer to a
+/// network by its name, its ID or a prefix of its ID.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -20,7 +20,7 @@ Examples:
   weft network inspect blue --verbose
   weft network rm blue")]
 pub struct NetworkArgs {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: NetworkCommand,
 }
@@ -35,10 +35,11 @@ pub enum NetworkCommand {
     Rm(NetworkRmArgs),
 }
 
-/// Makes a network. Its id goes to standard output.
+/// Creates a network.
 ///
-/// Every live member has to agree that name and pools are free. A network of that name that was
-/// asked for in the same way is not an error: the command then prints its id.
+/// Every live member of the cluster must confirm that the name and the address pools are free. The
+/// network's ID is printed to standard output. If a network with the same name and options already
+/// exists, the command succeeds and prints that network's ID.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -50,58 +51,59 @@ pub struct NetworkCreateArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Name, unique in the cluster
+    /// Network name, which must be unique in the cluster
     #[arg(value_parser = name)]
     pub name: String,
-    /// Subnet, may be repeated; without any, one is cut from the cluster's default pool
+    /// Subnet; can be repeated [default: a subnet from the cluster's default pool]
     #[arg(long, value_parser = cidr, value_name = "CIDR")]
     pub subnet: Vec<IpNetwork>,
-    /// Gateway of the subnet it lies in; the first address by default
+    /// Gateway address for the subnet that contains it [default: the subnet's first address]
     #[arg(long, value_parser = address, value_name = "ADDR")]
     pub gateway: Vec<IpAddr>,
-    /// Part of a subnet that addresses are handed out from
+    /// Range within a subnet from which addresses are allocated automatically
     #[arg(long, value_parser = cidr, value_name = "CIDR")]
     pub ip_range: Vec<IpNetwork>,
     /// Add an IPv6 subnet from the cluster's default pool
     #[arg(long)]
     pub ipv6: bool,
-    /// MTU of the endpoints; by default each host's uplink less the encapsulation
+    /// MTU of the endpoints [default: each host's uplink MTU minus the encapsulation overhead]
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(68..=65535))]
     pub mtu: Option<u32>,
-    /// No way out: endpoints reach each other and nothing else
+    /// Disable egress, so that endpoints can only reach each other
     #[arg(long)]
     pub internal: bool,
-    /// Encrypt what leaves a host, by WireGuard; `--encrypted=false` where the agent encrypts all
+    /// Encrypt traffic between hosts with WireGuard; `--encrypted=false` overrides the agent's
+    /// `encrypted` setting
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub encrypted: Option<bool>,
-    /// Carry broadcast and multicast to the endpoints of all hosts, as one wire does
+    /// Deliver broadcast and multicast traffic to endpoints on all hosts
     #[arg(long)]
     pub multicast: bool,
-    /// Let containers take over addresses that were given to nobody, as keepalived does
+    /// Let containers claim unallocated addresses as floating addresses, as keepalived does
     #[arg(long)]
     pub floating: bool,
-    /// Also where a subnet overlaps what is on a member's own links. That host keeps its routes,
-    /// and reaches no endpoint behind them
+    /// Allow a subnet that overlaps a node's own network. That host keeps its routes, and cannot
+    /// reach endpoints in the overlapping range
     #[arg(long)]
     pub force: bool,
-    /// Option of the network driver, may be repeated
+    /// Network driver option; can be repeated
     #[arg(short = 'o', long = "opt", value_parser = key_value, value_name = "KEY=VALUE")]
     pub options: Vec<KeyValue>,
-    /// Network driver: the built-in one, or a Docker plugin of this name
+    /// Network driver: the built-in driver, or the name of a Docker plugin
     #[arg(long, default_value = "overlay")]
     pub driver: String,
-    /// IPAM driver: the built-in one, or a Docker plugin of this name
+    /// IP address management (IPAM) driver: the built-in driver, or the name of a Docker plugin
     #[arg(long, default_value = "weft", value_name = "DRIVER")]
     pub ipam_driver: String,
-    /// Option of the IPAM driver, may be repeated
+    /// IPAM driver option; can be repeated
     #[arg(long = "ipam-opt", value_parser = key_value, value_name = "KEY=VALUE")]
     pub ipam_options: Vec<KeyValue>,
 }
 
-/// Lists the networks of the cluster.
+/// Lists the cluster's networks.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -111,49 +113,49 @@ pub struct NetworkLsArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Only the network of this name
+    /// List only the network with this name
     #[arg(long)]
     pub name: Option<String>,
 }
 
-/// Shows one network: subnets, options, and the endpoints of this node.
+/// Shows a network's subnets and options, and its endpoints on this node.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   weft network inspect blue
-  weft network inspect blue --verbose     # the nodes and endpoints of the whole cluster, too")]
+  weft network inspect blue --verbose     # include the nodes and endpoints of all hosts")]
 pub struct NetworkInspectArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// The network
+    /// Network name, ID or ID prefix
     #[arg(value_parser = name)]
     pub network: String,
-    /// Show the nodes that take part and the endpoints of all of them
+    /// Also show the network's nodes and the endpoints on all hosts
     #[arg(long)]
     pub verbose: bool,
 }
 
-/// Removes a network from the whole cluster.
+/// Removes networks from the whole cluster.
 ///
-/// A network with endpoints, on any node, refuses. Its subnet is free afterwards, its VNI is never
-/// used again.
+/// The command fails if a network has endpoints on any node. A removed network's subnets can be
+/// reused, but its VXLAN network identifiers (VNIs) are never reused.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft network rm blue\n  weft network rm blue green")]
 pub struct NetworkRmArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// End what this host's Docker Engine has of it too; for an engine that forgot the network
+    /// Also remove a network that this host's Docker Engine has lost track of
     #[arg(long)]
     pub force: bool,
-    /// The networks
+    /// Networks to remove: names, IDs or ID prefixes
     #[arg(required = true, value_parser = name, value_name = "NETWORK")]
     pub networks: Vec<String>,
 }

@@ -4,12 +4,13 @@ use clap::Args;
 
 use crate::cli::{Connection, Output};
 
-/// Sends packets through the tunnel to another host and tells how long they take.
+/// Sends packets through the tunnel to another host, and reports the latency.
 ///
-/// They go as those of containers do: VXLAN over the same uplink to the same UDP port, as large as
-/// a container's may be, and not to be cut up on the way. The other host's agent answers; no
-/// container and no network is needed. The exit code is 1 when nothing is answered, and then it
-/// says what passes.
+/// The packets take the same path as container traffic: VXLAN over the same uplink to the same UDP
+/// port. By default, they are as large as a container's largest packet. They cannot be fragmented.
+/// The other host's agent replies, so you need no container or network.
+///
+/// If no reply arrives, the command reports which traffic does get through, and exits with code 1.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -20,18 +21,18 @@ pub struct PingArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// How many packets to send
+    /// Number of packets to send
     #[arg(long, short, default_value_t = 4, value_name = "N",
           value_parser = clap::value_parser!(u32).range(1..))]
     pub count: u32,
-    /// Bytes of a packet as a container sends it, IP header included; the largest unless given
+    /// Packet size as a container sends it, including the IP header [default: the largest possible]
     #[arg(long, short, value_name = "BYTES",
           value_parser = clap::value_parser!(u32).range(64..=65_000))]
     pub size: Option<u32>,
-    /// The member: its name, its id, or a prefix of that
+    /// Node to ping: name, ID or ID prefix
     #[arg(value_name = "NODE")]
     pub node: String,
 }

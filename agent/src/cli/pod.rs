@@ -9,22 +9,24 @@ use serde_json::{Map, Value};
 use crate::cli::Output;
 use crate::cli::value::{ifname, name};
 
-/// Attaches network namespaces to any network of the Container Network Interface (CNI).
+/// Attaches network namespaces to any Container Network Interface (CNI) network.
 ///
-/// This is the runtime's side, as containerd or `cnitool` have it: it reads the configuration of a
-/// network, runs its plugins in order, and remembers each attachment in a cache that those programs
-/// share. It needs no agent, and the plugins may be anybody's. They change this host, so it needs
-/// root. Calls for one namespace must not overlap, and none may overlap `gc`.
+/// These commands act as a CNI runtime, like containerd or `cnitool`. They read a network's
+/// configuration, run its plugins in order, and record each attachment in the cache that those
+/// programs also use. They work with any CNI plugin and need no agent. They need root, because
+/// plugins change the host.
+///
+/// Do not run two commands for the same namespace at once, or any other command during `gc`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  weft pod add pods --netns web            # /run/netns/web, as `ip netns add web` makes it
+  weft pod add pods --netns web            # /run/netns/web, created by `ip netns add web`
   weft pod ls
   weft pod check pods --netns web
   weft pod del pods --netns web
   weft pod gc pods --dry-run")]
 pub struct PodArgs {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: PodCommand,
 }
@@ -41,75 +43,75 @@ pub enum PodCommand {
     Ls(PodLsArgs),
 }
 
-/// Which network.
+/// The CNI network.
 #[derive(Debug, Args)]
 pub struct PodNetworkArgs {
-    /// The network, by the name in its configuration
+    /// Network name, as given in its CNI configuration
     #[arg(value_parser = name, required_unless_present = "conf", conflicts_with = "conf")]
     pub network: Option<String>,
-    /// The network, by the file of its configuration: a list, or that of a single plugin
+    /// Read the network from this file: a configuration list or a single plugin's configuration
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pub conf: Option<PathBuf>,
-    /// Directory of configurations, to look for the name in
+    /// Directory to search for the network's configuration
     #[arg(long, env = "NETCONFPATH", default_value = "/etc/cni/net.d", value_name = "DIR")]
     #[arg(value_hint = clap::ValueHint::DirPath)]
     pub conf_dir: PathBuf,
 }
 
-/// Where plugins are.
+/// The plugin search path.
 #[derive(Debug, Args)]
 pub struct PodPluginArgs {
-    /// Directory of plugins, may be repeated or hold several with colons between; first match wins
+    /// Plugin directory; can be repeated or a colon-separated list, and the first match is used
     #[arg(long, env = "CNI_PATH", default_value = "/opt/cni/bin:/usr/lib/cni", value_name = "DIR")]
     #[arg(value_parser = search_path)]
     pub bin_dir: Vec<SearchPath>,
 }
 
-/// Where attachments are remembered.
+/// The location of the CNI cache.
 #[derive(Debug, Args)]
 pub struct PodCacheArgs {
-    /// Directory that remembers attachments, shared with other runtimes
+    /// Directory of the CNI cache, which records attachments and is shared with other runtimes
     #[arg(long, default_value = cni::libcni::CACHE_DIR, value_name = "DIR")]
     #[arg(value_hint = clap::ValueHint::DirPath)]
     pub cache_dir: PathBuf,
 }
 
-/// Which attachment to a network.
+/// The namespace, container ID and interface that identify an attachment.
 #[derive(Debug, Args)]
 pub struct PodTargetArgs {
-    /// Network namespace, by path, or by its name in /run/netns
+    /// Network namespace: a path, or a name in /run/netns
     #[arg(long, value_name = "PATH|NAME", conflicts_with = "pid")]
     #[arg(required_unless_present_any = ["pid", "container_id"])]
     pub netns: Option<PathBuf>,
-    /// Network namespace, by a process in it
+    /// Use the network namespace of this process
     #[arg(long, value_name = "PID", value_parser = clap::value_parser!(u32).range(1..))]
     pub pid: Option<u32>,
-    /// Container; by default made of the path as cnitool does: `cnitool-` and the first ten bytes
-    /// of the path's SHA-512 in hexadecimal
+    /// Container ID. As in cnitool, the default is `cnitool-` followed by the first ten bytes of
+    /// the SHA-512 hash of the namespace's path, in hexadecimal
     #[arg(long, value_name = "ID", value_parser = container_id)]
     pub container_id: Option<String>,
-    /// Name of the interface in the namespace
+    /// Interface name in the namespace
     #[arg(long, env = "CNI_IFNAME", default_value = "eth0", value_parser = ifname)]
     pub ifname: String,
 }
 
-/// What plugins are told beside their configuration.
+/// The arguments that plugins receive in addition to their configuration.
 #[derive(Debug, Args)]
 pub struct PodValueArgs {
-    /// Argument for all plugins, may be repeated or hold several with semicolons between
+    /// Argument for all plugins; can be repeated or a semicolon-separated list
     #[arg(long, env = "CNI_ARGS", value_name = "KEY=VALUE", value_parser = cni_pairs)]
     pub args: Vec<CniPairs>,
-    /// Value for the plugins with this capability, may be repeated; in the environment one JSON
-    /// object of all
+    /// Value for the plugins that have this capability; can be repeated. The environment variable
+    /// takes one JSON object with all values
     #[arg(long, env = "CAP_ARGS", value_name = "NAME=JSON", value_parser = capabilities)]
     pub cap: Vec<Capabilities>,
 }
 
-/// Attaches a namespace to a network: ADD of all plugins, or of none.
+/// Attaches a namespace to a network (CNI ADD).
 ///
-/// When a plugin fails, or on Ctrl-C, what the plugins before it did is undone. An interface of
-/// that name that is there already, and the host's own namespace, are refused before any plugin
-/// runs.
+/// The command runs ADD on all plugins. If a plugin fails or you press Ctrl-C, the changes of the
+/// earlier plugins are rolled back. The command fails before it runs any plugin if the interface
+/// already exists, or if the namespace is the host's own.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -119,163 +121,163 @@ Examples:
   weft pod add pods --netns web \\
       --cap 'portMappings=[{\"hostPort\":8080,\"containerPort\":80,\"protocol\":\"tcp\"}]'")]
 pub struct PodAddArgs {
-    /// Which network.
+    /// The CNI network.
     #[command(flatten)]
     pub network: PodNetworkArgs,
-    /// Which attachment to it.
+    /// The attachment.
     #[command(flatten)]
     pub target: PodTargetArgs,
-    /// What plugins are told.
+    /// The arguments for the plugins.
     #[command(flatten)]
     pub values: PodValueArgs,
-    /// Where plugins are.
+    /// The plugin search path.
     #[command(flatten)]
     pub plugins: PodPluginArgs,
-    /// Where attachments are remembered.
+    /// The location of the CNI cache.
     #[command(flatten)]
     pub cache: PodCacheArgs,
-    /// Print the result of the last plugin, for programs
+    /// Print the last plugin's result as JSON
     #[arg(long)]
     pub json: bool,
 }
 
-/// Takes a namespace off a network: DEL of all plugins, the last first.
+/// Detaches a namespace from a network (CNI DEL).
 ///
-/// Plugins get the configuration and the arguments that the attachment was made with, unless
-/// others are given; so neither the configuration nor the namespace has to be there any more. It
-/// may be repeated. Without --container-id the attachment is found by its namespace.
+/// The command runs DEL on all plugins in reverse order. Plugins receive the attachment's cached
+/// configuration and arguments, unless you pass others. The command therefore works even if the
+/// configuration or the namespace no longer exists, and it is safe to repeat. Without
+/// `--container-id`, it finds the attachment by its namespace.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   weft pod del pods --netns web
   weft pod del pods --container-id web --ifname eth1
-  weft pod del --conf ./pods.conflist --netns web     # by this configuration, not the cached one")]
+  weft pod del --conf ./pods.conflist --netns web     # use this file instead of the cache")]
 pub struct PodDelArgs {
-    /// Which network.
+    /// The CNI network.
     #[command(flatten)]
     pub network: PodNetworkArgs,
-    /// Which attachment to it.
+    /// The attachment.
     #[command(flatten)]
     pub target: PodTargetArgs,
-    /// What plugins are told.
+    /// The arguments for the plugins.
     #[command(flatten)]
     pub values: PodValueArgs,
-    /// Where plugins are.
+    /// The plugin search path.
     #[command(flatten)]
     pub plugins: PodPluginArgs,
-    /// Where attachments are remembered.
+    /// The location of the CNI cache.
     #[command(flatten)]
     pub cache: PodCacheArgs,
 }
 
-/// Asks the plugins whether an attachment is as they made it: CHECK.
+/// Has the plugins verify that an attachment is intact (CNI CHECK).
 ///
-/// They get the configuration and the arguments that it was made with, unless others are given.
-/// The exit code is 1 when something is missing.
+/// Plugins receive the attachment's cached configuration and arguments, unless you pass others. The
+/// exit code is 1 if part of the attachment is missing.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   weft pod check pods --netns web
   weft pod check pods --netns web --json | jq .error.msg")]
 pub struct PodCheckArgs {
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Which network.
+    /// The CNI network.
     #[command(flatten)]
     pub network: PodNetworkArgs,
-    /// Which attachment to it.
+    /// The attachment.
     #[command(flatten)]
     pub target: PodTargetArgs,
-    /// What plugins are told.
+    /// The arguments for the plugins.
     #[command(flatten)]
     pub values: PodValueArgs,
-    /// Where plugins are.
+    /// The plugin search path.
     #[command(flatten)]
     pub plugins: PodPluginArgs,
-    /// Where attachments are remembered.
+    /// The location of the CNI cache.
     #[command(flatten)]
     pub cache: PodCacheArgs,
 }
 
-/// Asks the plugins of a network whether they can attach namespaces now: STATUS.
+/// Checks whether a network's plugins are ready to attach namespaces (CNI STATUS).
 ///
-/// STATUS came with CNI 1.1.0. Of a network of an older version it is asked whether its plugins
-/// are there and speak that version. The exit code is 1 when one says no.
+/// STATUS was introduced in CNI 1.1.0. For a network with an older version, the command checks that
+/// its plugins exist and support that version. The exit code is 1 if a plugin is not ready.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   weft pod status pods
-  weft pod status pods --json | jq .error.code      # 50: not now; 51: and pods are cut off, too")]
+  weft pod status pods --json | jq .error.code     # 50: not ready; 51: pods are also cut off")]
 pub struct PodStatusArgs {
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Which network.
+    /// The CNI network.
     #[command(flatten)]
     pub network: PodNetworkArgs,
-    /// Where plugins are.
+    /// The plugin search path.
     #[command(flatten)]
     pub plugins: PodPluginArgs,
 }
 
-/// Removes what namespaces left behind that are gone: DEL, then GC of all plugins.
+/// Removes the attachments of namespaces that no longer exist (CNI DEL, then GC).
 ///
-/// What is to stay are the attachments in the cache whose namespace exists. Plugins of CNI 1.1.0
-/// are given this list and remove whatever else they hold of the network, so the cache has to be
-/// that of all who attach to it. A cache that is missing, or has an entry that cannot be read, is
-/// refused.
+/// Cached attachments whose namespace still exists are kept. CNI 1.1.0 plugins receive the list of
+/// these attachments and remove all others in the network, so all runtimes on the network must
+/// share the cache. The command refuses to run if the cache is missing or has an unreadable entry.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   weft pod gc pods --dry-run
   weft pod gc pods --json | jq -r '.removed[].container_id'")]
 pub struct PodGcArgs {
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Which network.
+    /// The CNI network.
     #[command(flatten)]
     pub network: PodNetworkArgs,
-    /// Only say what would be removed
+    /// List what would be removed, without removing it
     #[arg(long)]
     pub dry_run: bool,
-    /// Where plugins are.
+    /// The plugin search path.
     #[command(flatten)]
     pub plugins: PodPluginArgs,
-    /// Where attachments are remembered.
+    /// The location of the CNI cache.
     #[command(flatten)]
     pub cache: PodCacheArgs,
 }
 
-/// Lists the attachments that the cache remembers, whoever made them.
+/// Lists the attachments in the CNI cache, from all runtimes.
 ///
-/// Those whose configuration or namespace is gone are listed too, and noted.
+/// Attachments whose configuration or namespace no longer exists are included and marked.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   weft pod ls
   weft pod ls pods --json | jq -r '.[] | select(.namespace == \"gone\") | .container_id'")]
 pub struct PodLsArgs {
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Only those to this network
+    /// List only the attachments to this network
     #[arg(value_parser = name)]
     pub network: Option<String>,
-    /// Only those of this container
+    /// List only the attachments of this container
     #[arg(long, value_name = "ID", value_parser = container_id)]
     pub container_id: Option<String>,
-    /// Directory of configurations, to note those that are gone
+    /// Directory of network configurations, used to detect missing configurations
     #[arg(long, env = "NETCONFPATH", default_value = "/etc/cni/net.d", value_name = "DIR")]
     #[arg(value_hint = clap::ValueHint::DirPath)]
     pub conf_dir: PathBuf,
-    /// Where attachments are remembered.
+    /// The location of the CNI cache.
     #[command(flatten)]
     pub cache: PodCacheArgs,
 }
 
-/// Directories to look for plugins in.
+/// Directories to search for plugins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SearchPath(pub Vec<PathBuf>);
 
@@ -283,18 +285,18 @@ pub struct SearchPath(pub Vec<PathBuf>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CniPairs(pub Vec<(String, String)>);
 
-/// Values by capability.
+/// Capability arguments, keyed by capability name.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Capabilities(pub BTreeMap<String, Value>);
 
-/// Reads directories with colons between; none in an empty text, as a variable may be.
+/// Parses a colon-separated list of directories. An empty variable gives an empty list.
 #[expect(clippy::unnecessary_wraps, reason = "the form of a parser")]
 fn search_path(text: &str) -> Result<SearchPath, String> {
     let parts = text.split(':').filter(|part| !part.is_empty());
     Ok(SearchPath(parts.map(PathBuf::from).collect()))
 }
 
-/// Reads `KEY=VALUE` with semicolons between. Plugins refuse a second `=`, so it is refused here.
+/// Parses semicolon-separated `KEY=VALUE` pairs. Rejects a second `=` in a pair, as plugins do.
 fn cni_pairs(text: &str) -> Result<CniPairs, String> {
     let parts = text.split(';').filter(|part| !part.is_empty());
     let pairs = parts.map(|part| match part.split_once('=') {
@@ -306,7 +308,7 @@ fn cni_pairs(text: &str) -> Result<CniPairs, String> {
     pairs.collect::<Result<_, _>>().map(CniPairs)
 }
 
-/// Reads `NAME=JSON`, or one JSON object of several.
+/// Parses `NAME=JSON`, or one JSON object with several capabilities.
 fn capabilities(text: &str) -> Result<Capabilities, String> {
     if text.is_empty() {
         return Ok(Capabilities(BTreeMap::new()));
@@ -325,7 +327,7 @@ fn capabilities(text: &str) -> Result<Capabilities, String> {
     Ok(Capabilities(BTreeMap::from([(name.to_owned(), value)])))
 }
 
-/// Reads a container id as the specification has it.
+/// Validates a container ID against the CNI specification.
 fn container_id(text: &str) -> Result<String, String> {
     let rule = "it begins with a letter or digit, then letters, digits, `_`, `.` and `-`";
     cni::validate::container_id(text).map(|()| text.to_owned()).map_err(|_| rule.to_owned())

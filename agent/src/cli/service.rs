@@ -5,10 +5,11 @@ use clap::{Args, Subcommand};
 use crate::cli::value::name;
 use crate::cli::{Connection, Output};
 
-/// Gives all containers of a name one address, on all hosts.
+/// Manages load-balanced services.
 ///
-/// New connections to it go to any container that has the name, and that takes connections at the
-/// service's port. Containers look the name up as before, and get the service's address then.
+/// A service is one virtual IP address for all containers that share a name, on any host. These
+/// containers are its backends. Each new connection goes to a random healthy backend. Clients keep
+/// using the same DNS name, which now resolves to the virtual IP address.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -16,7 +17,7 @@ Examples:
   weft service ls
   weft service rm web --network blue")]
 pub struct ServiceArgs {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: ServiceCommand,
 }
@@ -30,9 +31,10 @@ pub enum ServiceCommand {
     Rm(ServiceRmArgs),
 }
 
-/// Makes a service. Its address goes to standard output.
+/// Creates a load-balanced virtual IP address for all containers that share a name.
 ///
-/// A service that is there in the same way is not an error: the command then prints its address.
+/// The address is printed to standard output. If an identical service already exists, the command
+/// succeeds and prints that service's address.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -42,47 +44,48 @@ pub struct ServiceCreateArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// The name that its containers have: their own, an alias, or a service of a compose file
+    /// Name that the backends share: a container name, an alias or a Compose service name
     #[arg(value_parser = name)]
     pub name: String,
-    /// The network
+    /// Network of the service
     #[arg(long, value_parser = name)]
     pub network: String,
-    /// TCP port at which a container takes connections while it is well; without one, all
-    /// containers of the name get connections
+    /// TCP port for health checks; without it, all containers with the name receive connections
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pub port: Option<u16>,
 }
 
-/// Lists the services, those of a Swarm as well.
+/// Lists services, including Swarm services.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft service ls\n  weft service ls blue --json")]
 pub struct ServiceLsArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Only those of this network
+    /// List only the services of this network
     #[arg(value_parser = name)]
     pub network: Option<String>,
 }
 
-/// Removes a service. Its containers stay, and are found by their name as before.
+/// Removes a service, but not its containers.
+///
+/// The service's name resolves to the containers' own addresses again.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft service rm web --network blue")]
 pub struct ServiceRmArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// The services
+    /// Names of the services to remove
     #[arg(required = true, value_parser = name, value_name = "NAME")]
     pub names: Vec<String>,
-    /// The network
+    /// Network of the service
     #[arg(long, value_parser = name)]
     pub network: String,
 }

@@ -5,11 +5,11 @@ use clap::{Args, Subcommand};
 use crate::cli::value::name;
 use crate::cli::{Connection, Output};
 
-/// Reads, watches and writes the tables that the nodes of a network share.
+/// Reads, watches and writes a network's replicated key-value tables.
 ///
-/// `overlay_peer_table` holds the endpoints of the overlay driver, which decodes it. Any table that
-/// no driver registered can be written by hand; an entry belongs to the node that wrote it. Only
-/// nodes with an endpoint on the network hold its tables.
+/// `overlay_peer_table` contains the overlay driver's endpoints, and that driver decodes its
+/// entries. You can write to any table that no driver has registered. An entry belongs to the node
+/// that wrote it. Only nodes with an endpoint in the network have its tables.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -19,7 +19,7 @@ Examples:
   weft table create blue names www 10.64.0.7
   weft table get blue names www")]
 pub struct TableArgs {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: TableCommand,
 }
@@ -30,19 +30,21 @@ pub struct TableArgs {
 pub enum TableCommand {
     Ls(TableLsArgs),
     Watch(TableWatchArgs),
-    /// Writes a new entry
+    /// Adds an entry to a table
     ///
-    /// The key must be free. The entry belongs to this node, and goes when this node leaves.
+    /// The key must not exist yet. This node owns the entry, which is removed when the node leaves.
     Create(TableWriteArgs),
-    /// Rewrites an entry
+    /// Replaces the value of an entry
     ///
-    /// The key must be there. This node owns the entry from now on.
+    /// The key must already exist. This node becomes the entry's owner.
     Update(TableWriteArgs),
     Delete(TableDeleteArgs),
     Get(TableGetArgs),
 }
 
-/// Lists the tables of a network or, with TABLE, the entries of one, decoded where a driver can.
+/// Lists a network's tables, or the entries of one table.
+///
+/// Entries are decoded if a driver knows their format.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  weft table ls blue\n  weft table ls blue overlay_peer_table --json"
@@ -51,20 +53,20 @@ pub struct TableLsArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// The network
+    /// Network name, ID or ID prefix
     #[arg(value_parser = name)]
     pub network: String,
-    /// The table
+    /// Table name
     #[arg(value_parser = name)]
     pub table: Option<String>,
 }
 
-/// Prints what is in the tables, then each change as it happens, until interrupted.
+/// Prints the current entries, then each change, until interrupted.
 ///
-/// With --json each line is one object.
+/// With `--json`, each line is one JSON object.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -74,18 +76,18 @@ pub struct TableWatchArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// The network
+    /// Network name, ID or ID prefix
     #[arg(value_parser = name)]
     pub network: String,
-    /// Only this table
+    /// Watch only this table
     #[arg(value_parser = name)]
     pub table: Option<String>,
 }
 
-/// Writes an entry: `create` where none is, `update` where one is.
+/// Writes an entry: `create` adds a new entry, and `update` replaces an existing one.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -95,16 +97,16 @@ pub struct TableWriteArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// The network
+    /// Network name, ID or ID prefix
     #[arg(value_parser = name)]
     pub network: String,
-    /// The table
+    /// Table name
     #[arg(value_parser = name)]
     pub table: String,
-    /// The key
+    /// Key of the entry
     #[arg(value_parser = name)]
     pub key: String,
-    /// The value; - reads standard input
+    /// Value of the entry, or `-` to read it from standard input
     #[arg(allow_hyphen_values = true)]
     pub value: String,
 }
@@ -116,13 +118,13 @@ pub struct TableDeleteArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// The network
+    /// Network name, ID or ID prefix
     #[arg(value_parser = name)]
     pub network: String,
-    /// The table
+    /// Table name
     #[arg(value_parser = name)]
     pub table: String,
-    /// The key
+    /// Key of the entry
     #[arg(value_parser = name)]
     pub key: String,
 }
@@ -137,16 +139,16 @@ pub struct TableGetArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// The network
+    /// Network name, ID or ID prefix
     #[arg(value_parser = name)]
     pub network: String,
-    /// The table
+    /// Table name
     #[arg(value_parser = name)]
     pub table: String,
-    /// The key
+    /// Key of the entry
     #[arg(value_parser = name)]
     pub key: String,
 }

@@ -5,10 +5,11 @@ use clap::builder::NonEmptyStringValueParser;
 
 use crate::cli::{Connection, Output};
 
-/// Follows a packet from one container to another, and says where it ends, why, and what to do.
+/// Traces the path between two containers, and reports where and why packets are dropped.
 ///
-/// Both hosts look at their part of the way in the kernel and send packets, there and back. One of
-/// the two may also be an address outside. The exit code is 1 when something is wrong.
+/// Each of the two hosts inspects its part of the path in the kernel and sends test packets, so
+/// both directions are checked. One end can also be an address outside the network. If the trace
+/// finds a fault, it suggests a fix and exits with code 1.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -20,13 +21,13 @@ pub struct TraceArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Where packets come from: a container by name, address or endpoint, on any host
+    /// Source: the name, IP address or endpoint ID of a container on any host
     #[arg(value_name = "FROM", value_parser = NonEmptyStringValueParser::new())]
     pub from: String,
-    /// Where they go: the same, or an address outside
+    /// Destination: a container, given in the same way, or an address outside the network
     #[arg(value_name = "TO", value_parser = NonEmptyStringValueParser::new())]
     pub to: String,
 }

@@ -4,16 +4,17 @@ use clap::Args;
 
 use crate::cli::{Connection, Output};
 
-/// Shows who talks to whom: what containers send from host to host, counted for a second.
+/// Measures the container traffic between hosts for one second.
 ///
-/// Each host counts what arrives from the others. Hosts that do not tell are named.
+/// Each host counts the traffic that it receives from the other hosts. Hosts that do not report
+/// their counts are listed.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft traffic\n  watch weft traffic")]
 pub struct TrafficArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// How to print.
+    /// How to format the output.
     #[command(flatten)]
     pub output: Output,
 }

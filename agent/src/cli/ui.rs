@@ -4,19 +4,19 @@ use clap::Args;
 
 use crate::cli::Connection;
 
-/// Shows the cluster as a page in a browser, until Ctrl-C.
+/// Serves a web UI for the cluster until you press Ctrl-C.
 ///
-/// The page is served on this host alone, asks for a token, and changes nothing.
+/// The UI is read-only, listens only on 127.0.0.1 and requires a token.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   weft ui
-  ssh -L 8080:127.0.0.1:8080 HOST sudo weft ui --port 8080     # from elsewhere")]
+  ssh -L 8080:127.0.0.1:8080 HOST sudo weft ui --port 8080     # from another machine")]
 pub struct UiArgs {
     /// How to reach the agent.
     #[command(flatten)]
     pub connection: Connection,
-    /// Port on 127.0.0.1; any free one by default
+    /// Port to listen on at 127.0.0.1 [default: any free port]
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     pub port: u16,
 }

@@ -1,4 +1,4 @@
-//! Values of flags that are more than a number or a path.
+//! Parsers for flag values that need more than clap's built-in parsing.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -9,16 +9,16 @@ use jiff::civil::{DateTime, Time};
 use jiff::{Span, Zoned};
 use weft_agent_client::text;
 
-/// `KEY=VALUE` of an option.
+/// An option in the form `KEY=VALUE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyValue {
-    /// What stands before the first `=`.
+    /// The text before the first `=`.
     pub key: String,
-    /// What stands after it.
+    /// The text after the first `=`.
     pub value: String,
 }
 
-/// Reads `KEY=VALUE`.
+/// Parses `KEY=VALUE`.
 pub(crate) fn key_value(text: &str) -> Result<KeyValue, String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => {
@@ -28,17 +28,17 @@ pub(crate) fn key_value(text: &str) -> Result<KeyValue, String> {
     }
 }
 
-/// Reads an address; a prefix length behind it says nothing new.
+/// Parses an IP address, ignoring a trailing prefix length.
 pub(crate) fn address(text: &str) -> Result<IpAddr, String> {
     text::address(text)
 }
 
-/// Reads a network: an address, a slash and a prefix length, host bits zero.
+/// Parses a network in CIDR notation. The host bits must be zero.
 pub(crate) fn cidr(text: &str) -> Result<IpNetwork, String> {
     text::network(text)
 }
 
-/// Reads a path; quotes around it are those of a file of variables.
+/// Parses a path, and strips surrounding quotes, which an environment file may leave in place.
 pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().map(|path| match path.to_str().map(text::bare) {
         Some(bare) if !bare.is_empty() => bare.into(),
@@ -46,20 +46,20 @@ pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
     })
 }
 
-/// Reads how far back something was, or a time of this host's clock on the wall: milliseconds since
-/// 1970, UTC.
+/// Parses a duration before now, or a local wall-clock time, into milliseconds since the Unix
+/// epoch.
 pub(crate) fn moment(text: &str) -> Result<u64, String> {
     moment_before(&Zoned::now(), text)
         .and_then(|at| u64::try_from(at.timestamp().as_millisecond()).ok())
         .ok_or_else(|| "a time is `90m`, `2d`, `03:00` or `2026-12-23 03:00`".to_owned())
 }
 
-/// A time without a date is the last one that the clock had it.
+/// A time without a date refers to its most recent occurrence.
 fn moment_before(now: &Zoned, text: &str) -> Option<Zoned> {
     if let Ok(ago) = text.parse::<Span>() {
         return now.checked_sub(ago.abs()).ok();
     }
-    // A text with a date would be read as a time, too.
+    // Try this first: text with a date also parses as `Time`, which would drop the date.
     if let Ok(at) = text.parse::<DateTime>() {
         return at.to_zoned(now.time_zone().clone()).ok();
     }
@@ -67,13 +67,13 @@ fn moment_before(now: &Zoned, text: &str) -> Option<Zoned> {
     if today > *now { today.yesterday().ok() } else { Some(today) }
 }
 
-/// Reads a name: anything but nothing.
+/// Accepts any non-empty name.
 pub(crate) fn name(text: &str) -> Result<String, String> {
     if text.is_empty() { Err("a name cannot be empty".to_owned()) } else { Ok(text.to_owned()) }
 }
 
-/// Reads an interface name as Linux takes it: 1 to 15 bytes, no slash, white space or colon, and
-/// neither `.` nor `..`.
+/// Validates a Linux interface name: 1 to 15 bytes, with no slash, whitespace or colon, and neither
+/// `.` nor `..`.
 pub(crate) fn ifname(text: &str) -> Result<String, String> {
     let is_name = (1..=15).contains(&text.len())
         && !matches!(text, "." | "..")
@@ -85,7 +85,7 @@ pub(crate) fn ifname(text: &str) -> Result<String, String> {
     }
 }
 
-/// Reads a name as CNI takes it.
+/// Validates a network name against the CNI specification.
 pub(crate) fn cni_name(text: &str) -> Result<String, String> {
     cni::validate::network_name(text).map_err(|error| error.msg)?;
     Ok(text.to_owned())
