@@ -71,7 +71,7 @@ fn leave(path: &Path, bytes: &[u8]) {
     let _ = fs::remove_file(&new);
     let written = File::create_new(&new).and_then(|mut file| file.write_all(bytes));
     if let Err(error) = written.and_then(|()| fs::rename(&new, path)) {
-        tracing::warn!(path = %path.display(), %error, "could not write the agent's runtime information");
+        tracing::warn!(path = %path.display(), %error, "runtime info was not written");
     }
 }
 

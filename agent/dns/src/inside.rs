@@ -12,6 +12,7 @@ use weft_names::Behind;
 use weft_overlay::netlink::nft::lookups::{Lookups, RENEW_EVERY, Resolver};
 use weft_overlay::netlink::{Connection, Namespace, link};
 
+use super::namespaces::{is_hosts, open};
 use super::queries::Queries;
 use super::resolv_conf::ResolvConf;
 use super::server::{self, Clients};
@@ -21,10 +22,6 @@ use super::{Known, Report};
 
 /// The interface that the server's address is on.
 const LOOPBACK: &str = "lo";
-/// Where engines keep the namespaces of sandboxes, below /run or /var/run.
-const ENGINES: &str = "/run/docker/netns/";
-/// Below what an agent in a container may find them.
-const SEEN_AT: [&str; 2] = ["", "/host"];
 /// How often it is looked for a sandbox that is about to be made, at most and at least.
 const SOON: Duration = Duration::from_millis(1);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -84,21 +81,6 @@ pub(super) async fn run(
             sleep(AFTER_FAULT).await;
         }
     }
-}
-
-pub(super) fn is_hosts(namespace: &Namespace) -> bool {
-    Namespace::current().is_ok_and(|own| own.inode() == namespace.inode())
-}
-
-/// Opens the namespace of a sandbox. An agent in a container sees those of an engine elsewhere than
-/// the engine does.
-pub(super) fn open(path: &str) -> Option<Namespace> {
-    let own = Namespace::open(path).ok();
-    own.or_else(|| {
-        let (_, name) = path.split_once(ENGINES)?;
-        let elsewhere = SEEN_AT.iter().map(|root| format!("{root}{ENGINES}{name}"));
-        elsewhere.filter_map(|path| Namespace::open(path).ok()).next()
-    })
 }
 
 /// Waits until there is a namespace at a path. Engines before 28 make it after they joined it.

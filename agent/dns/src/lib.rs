@@ -11,6 +11,7 @@ mod handover;
 mod host;
 mod inside;
 pub mod name_servers;
+mod namespaces;
 mod queries;
 mod resolv_conf;
 mod sandboxes;
@@ -84,7 +85,7 @@ pub fn sweep(socket: &Path) {
 
 /// Opens the namespace of a sandbox, which an agent in a container may find elsewhere.
 pub fn namespace(sandbox: &str) -> Option<Namespace> {
-    inside::open(sandbox)
+    namespaces::open(sandbox)
 }
 
 /// Asks the engine's server in a sandbox for the addresses of a name; none where it is nobody's.
@@ -92,13 +93,13 @@ pub async fn ask_engine(sandbox: &str, name: &str) -> io::Result<Vec<IpAddr>> {
     let odd = || io::Error::other(format!("the engine does not tell who `{name}` is"));
     let query = weft_names::ask(0, name).ok_or_else(odd)?;
     let gone = || io::Error::from(io::ErrorKind::NotFound);
-    let namespace = Arc::new(inside::open(sandbox).ok_or_else(gone)?);
+    let namespace = Arc::new(namespaces::open(sandbox).ok_or_else(gone)?);
     weft_names::addresses(&sockets::ask(&namespace, &query).await?).ok_or_else(odd)
 }
 
 /// Whether the engine's DNS server in a sandbox accepts connections, and so the engine runs.
 pub async fn engine_listens(sandbox: String) -> bool {
-    let Some(namespace) = inside::open(&sandbox) else { return false };
+    let Some(namespace) = namespaces::open(&sandbox) else { return false };
     sockets::connect(&Arc::new(namespace)).await.is_ok()
 }
 

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use weft_names::Told;
 
 use super::inside::{self, Place, SandboxEvent};
-use super::{Known, Report, host, resolv_conf, services};
+use super::{Known, Report, host, namespaces, resolv_conf, services};
 
 /// Those that are served. They end with this.
 pub(super) struct Sandboxes {
@@ -110,7 +110,7 @@ impl Sandboxes {
 
     /// Whether the namespace of any is there.
     pub(super) fn is_any_there(&self) -> bool {
-        self.all.keys().any(|path| inside::open(path).is_some())
+        self.all.keys().any(|path| namespaces::open(path).is_some())
     }
 
     /// Takes no further queries; those that came are answered.

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use weft_overlay::netlink::nft::services::Services;
 use weft_overlay::netlink::{Namespace, NetlinkError};
 
-use super::{Known, inside};
+use super::{Known, namespaces};
 
 /// How long changes of who stands behind virtual addresses are gathered.
 const SHIFTS_PAUSE: Duration = Duration::from_millis(5);
@@ -147,7 +147,9 @@ const ENDS_WITHIN: usize = 200;
 /// Takes the addresses away from a namespace that was left, if it is there and is no other
 /// sandbox's.
 pub(super) async fn clear(known: Arc<Known>, path: String) {
-    let Some(namespace) = inside::open(&path).filter(|one| !inside::is_hosts(one)) else { return };
+    let Some(namespace) = namespaces::open(&path).filter(|one| !namespaces::is_hosts(one)) else {
+        return;
+    };
     // Whoever served it is about to end. Another one may be there to stay.
     let mut looks = 0;
     while known.places().contains_key(&namespace.inode()) {

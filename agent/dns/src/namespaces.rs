@@ -1,0 +1,22 @@
+//! Opens the network namespaces of sandboxes.
+
+use weft_overlay::netlink::Namespace;
+
+/// Where Docker keeps the namespaces, below /run or /var/run.
+const DOCKER_NAMESPACES: &str = "/run/docker/netns/";
+/// Where an agent that runs in a container may have the host's root directory.
+const HOST_ROOTS: [&str; 2] = ["", "/host"];
+
+/// Returns whether a namespace is the host's own.
+pub(super) fn is_hosts(namespace: &Namespace) -> bool {
+    Namespace::current().is_ok_and(|own| own.inode() == namespace.inode())
+}
+
+/// Opens a sandbox's namespace. An agent in a container may see it at another path than the engine.
+pub(super) fn open(path: &str) -> Option<Namespace> {
+    Namespace::open(path).ok().or_else(|| {
+        let (_, name) = path.split_once(DOCKER_NAMESPACES)?;
+        let mut paths = HOST_ROOTS.iter().map(|root| format!("{root}{DOCKER_NAMESPACES}{name}"));
+        paths.find_map(|path| Namespace::open(path).ok())
+    })
+}
