@@ -1,7 +1,11 @@
 //! What people's engines came to with the plugin, and what they get now.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
+use weft_agent::control::Detail;
 use weft_tests::callers::{engine_id, plugins, start_again};
+use weft_tests::testbed::eventually;
 
 use super::engine::{Engine, Version, Wanted};
 
@@ -111,4 +115,25 @@ async fn a_hint_names_dockers_option() {
     let body = json!({"NetworkID": engine_id(1), "Options": options, "IPv4Data": data});
     let words = ["9000", "leave -o com.docker.network.driver.mtu out"];
     callers[0].refused("NetworkDriver.CreateNetwork", body, &words);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_creation_does_not_block_the_next_one_of_a_network_in_use() {
+    let (mut testbed, callers) = plugins(2, LOCAL, "").await;
+    let subnet = "10.81.0.0/24";
+    callers[0].whole_network(&engine_id(1), "blue", subnet);
+    eventually("the second node knows the first one's use", async || {
+        let network = testbed.hosts[1].client.network("blue", Detail::Verbose).await.ok()?;
+        (!network.detail?.nodes.is_empty()).then_some(())
+    })
+    .await;
+    let body = json!({"AddressSpace": "weft-local", "Pool": subnet, "SubPool": "",
+                      "Options": {"network": "blue"}, "V6": false});
+    let pool = callers[1].call(REQUEST, body);
+    // A proposal to delete the network would now stay undecided, and bar new users meanwhile.
+    testbed.hosts[0].freeze();
+    callers[1].call("IpamDriver.ReleasePool", json!({"PoolID": pool["PoolID"]}));
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    callers[1].whole_network(&engine_id(2), "blue", subnet);
+    testbed.hosts[0].thaw();
 }

@@ -97,6 +97,13 @@ impl Controller {
         if self.endpoints(move |all| all.in_use(network)).await? {
             return Ok(false);
         }
+        // The peer would refuse, but until it has, the proposal bars new users of the network.
+        let has_peers = move |node: &mut Node, _| {
+            node.db().attached(network).into_iter().any(|user| user != node.id())
+        };
+        if self.node(has_peers).await? {
+            return Ok(false);
+        }
         match self.undefine_network(&NetworkRef::new(network.to_string())).await {
             Ok(()) => Ok(true),
             Err(error) if error.kind == ErrorKind::NotFound => Ok(true),
