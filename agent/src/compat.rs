@@ -1,5 +1,6 @@
 //! Released items that the agent no longer uses. Each is re-exported at its released path.
 
+pub(crate) mod exports;
 pub mod inventory;
 
 use ipnetwork::IpNetwork;

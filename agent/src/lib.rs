@@ -3,11 +3,10 @@
 pub mod cli;
 pub mod commands;
 mod compat;
-mod exports;
 pub mod ui;
 
+pub use compat::exports::*;
 pub use compat::{last_end, pulse, told, word};
-pub use exports::*;
 pub use weft_node as node;
 
 /// Runs the program under the name it was called by.

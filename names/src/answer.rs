@@ -8,7 +8,7 @@ use simple_dns::{
     CLASS, Name, OPCODE, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, ResourceRecord, TYPE,
 };
 
-use crate::book::{Book, InNetwork};
+use crate::zone::{Book, InNetwork};
 
 /// How long an answer may be kept, in seconds: a container may be gone the next moment.
 const TTL_S: u32 = 1;
@@ -268,7 +268,7 @@ mod tests {
     use weft_api::{EndpointId, NetworkId};
 
     use super::*;
-    use crate::book::Called;
+    use crate::zone::Called;
 
     const BLUE: NetworkId = NetworkId::from_bytes([1; 16]);
 

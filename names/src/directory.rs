@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NetworkId};
 
 use crate::answer::{Asker, Transport, answer, asked_name, deny_below, respond};
-use crate::book::{Book, Called, InNetwork, Served};
 use crate::search::{Identities, Search};
 use crate::view::{View, ViewNetwork};
+use crate::zone::{Book, Called, InNetwork, Served};
 
 /// Who is asked about names that are no container's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

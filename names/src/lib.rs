@@ -5,14 +5,14 @@
 //! leaves it to whoever is behind. Nothing here has I/O or a clock.
 
 mod answer;
-mod book;
 mod directory;
 mod query;
 mod search;
 mod view;
+mod zone;
 
 pub use answer::{Asker, Transport, answer, deny, fail};
-pub use book::{Book, Called, InNetwork, Served, TASKS};
 pub use directory::{Behind, Directory, Host, Sandbox, Told, Update};
 pub use query::{addresses, ask, unqualify};
 pub use view::{Inspection, View, ViewNetwork};
+pub use zone::{Book, Called, InNetwork, Served, TASKS};

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use weft_api::{EndpointId, NetworkId};
 
-use crate::book::{Book, Selection};
 use crate::view::View;
+use crate::zone::{Book, Selection};
 
 type Endpoint = (NetworkId, EndpointId);
 
@@ -26,7 +26,7 @@ impl Identities {
 
     pub(crate) fn remove(&mut self, endpoint: Endpoint) {
         if let Some(container) = self.by_endpoint.remove(&endpoint) {
-            crate::book::strike(&mut self.by_container, &container, endpoint);
+            crate::zone::strike(&mut self.by_container, &container, endpoint);
         }
     }
 

@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use weft_api::NetworkId;
 
-use crate::book::InNetwork;
+use crate::zone::InNetwork;
 
 /// How names are resolved for one sandbox.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -6,10 +6,10 @@
 mod addresses;
 mod container;
 mod engine;
-mod life;
+mod lifecycle;
 mod network;
+mod operation;
 mod record;
-mod work;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -23,15 +23,15 @@ pub use container::Container;
 pub use engine::{
     AllocatedBy, AttachedFor, Booking, Choice, EngineEndpoint, Hold, Standing, WayOutBy,
 };
-pub use life::{Answer, Call, End, Leave, Make, Order, Place, Refusal, Reply, Stage};
+pub use lifecycle::{Answer, Call, End, Leave, Make, Order, Place, Refusal, Reply, Stage};
+pub use operation::{Done, Outcome, Taken, Work, WorkId};
 pub use record::{Endpoint, PlacedBy, Sandbox};
-pub use work::{Done, Outcome, Taken, Work, WorkId};
 
-pub(crate) use life::{Doing, Entry, Life, Step, Wait};
+pub(crate) use lifecycle::{Doing, Entry, Life, Step, Wait};
 pub(crate) use network::{Known, Usage, User};
 
-use crate::bookings::Pending;
 use crate::definitions::Wish;
+use crate::reservations::Pending;
 use crate::restart::Resuming;
 
 /// Tickets of this machine begin here; those of others are below.

@@ -6,10 +6,10 @@
 //! transaction, then carry out the rest. What a call changes in all three parts is thus durable at
 //! once or not at all.
 
-mod bookings;
 mod codec;
 mod counters;
 mod definitions;
+mod descriptions;
 pub mod dns_updates;
 pub mod endpoints;
 pub mod holders;
@@ -17,20 +17,20 @@ pub mod host_routes;
 mod hostnames;
 mod joins;
 mod node;
+mod orphans;
+mod reservations;
 mod restart;
 pub mod services;
 mod steps;
-mod strays;
 pub mod tunnel_ends;
 mod usage;
-mod words;
 
 use weft_api::Definition;
 
-pub use bookings::{Book, Expired};
 pub use definitions::first_host;
 pub use hostnames::{HOSTNAMES_TABLE, Hostnames, SERVES_MAX};
 pub use node::{AGENTS_CHANNEL, Node, NodeConfig, Output, RestoreError};
+pub use reservations::{Book, Expired};
 
 /// The type of networks that the planner serves: the built-in driver's name.
 pub const NETWORK_TYPE: &str = Definition::OVERLAY;

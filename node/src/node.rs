@@ -14,7 +14,7 @@ use weft_networkdb::{
 
 use crate::definitions::Draft;
 use crate::endpoints::{Answer, Asker, Call, Due, Endpoints, Work, WorkId, is_own};
-use crate::{counters, joins, words};
+use crate::{counters, descriptions, joins};
 
 /// The channel of ipam's messages between nodes.
 const IPAM_CHANNEL: u8 = 1;
@@ -455,7 +455,7 @@ impl Node {
             }
             Db::Outdated(who) => Output::Alarm(self.outdated(who)),
             Db::Alarm(alarm) => Output::Alarm(self.alarm(&alarm)),
-            Db::Overflow(bound) => Output::Overflow(words::bound_name(bound).to_owned()),
+            Db::Overflow(bound) => Output::Overflow(descriptions::bound_name(bound).to_owned()),
         };
         self.outputs.push_back(output);
     }

@@ -4,7 +4,7 @@
 //! until it is there, and waits where ipam, a driver or another node has the word. A step that
 //! fails turns the endpoint round, and it goes back by the undo of each step that it took. Its
 //! record is written when it has arrived, in one commit with its addresses, its name and what other
-//! nodes are told; after a crash on the way nothing of it is left (`strays.rs`), or all as it was.
+//! nodes are told; after a crash on the way nothing of it is left (`orphans.rs`), or all as it was.
 
 mod conflict;
 mod down;

@@ -58,10 +58,10 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod compat;
 mod endpoint;
 mod error;
 pub mod fake_kernel;
-mod gone;
 mod holders;
 pub mod mtu;
 pub mod names;
@@ -76,6 +76,7 @@ mod planner;
 pub mod publish;
 mod reconcile;
 mod record;
+mod released_addresses;
 mod segment;
 pub mod wireguard;
 

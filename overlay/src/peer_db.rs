@@ -6,16 +6,16 @@
 //!
 //! An address whose MAC is another one than before is announced: endpoints of this host may
 //! remember the one it had. That holds for one that nobody had for a while, too: see
-//! [`crate::gone`].
+//! [`crate::released_addresses`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weft_api::{EndpointId, Mac, NetworkId, Stamp};
 
-use crate::gone::Gone;
 use crate::holders::{Holder, Holders, Origin};
 use crate::op::{FdbEntry, Neighbour};
+use crate::released_addresses::Gone;
 
 /// What several endpoints claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,16 +4,16 @@
 //! it was configured in a way that makes sense.
 
 mod advertise;
+mod effective;
 mod error;
-mod explained;
 mod file;
-mod given;
 mod host;
 mod layer;
 mod log_filter;
 mod metrics;
 mod plugins;
 mod pools;
+mod raw_value;
 mod sources;
 
 use std::ffi::OsString;
@@ -27,8 +27,8 @@ use weft_api::driver::Scope;
 use crate::seed::{DEFAULT_PORT, Seed};
 
 pub use advertise::{AdvertiseError, choose_advertise};
+pub use effective::{Setting, explain};
 pub use error::ConfigError;
-pub use explained::{Setting, explain};
 pub use host::{Host, SystemHost};
 pub use layer::Layer;
 pub use metrics::{MetricsAt, NeitherError};

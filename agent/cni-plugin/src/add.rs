@@ -12,10 +12,10 @@ use weft_api::control::{
 };
 
 use super::configuration::Configuration;
-use super::member::{invalid, unsupported};
+use super::field::{invalid, unsupported};
 use super::requested::Requested;
 use super::result::{self, Made};
-use super::{delegated, refusal, say};
+use super::{delegated, errors, say};
 
 /// Attaches a container, or leaves nothing.
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<Reply, PluginError> {
@@ -73,7 +73,7 @@ fn attach(
     args: &CmdArgs,
     request: &NamedAttachmentAdd,
 ) -> Result<AttachmentResource, PluginError> {
-    let attached = configuration.agent()?.add(request).map_err(refusal::of)?;
+    let attached = configuration.agent()?.add(request).map_err(errors::of)?;
     if attached.key.container_id == args.container_id && attached.key.ifname == args.if_name {
         return Ok(attached);
     }
@@ -90,7 +90,7 @@ fn reply(
     result::reply(args, made, previous).inspect_err(|_| {
         let undone = configuration.agent().and_then(|agent| {
             let attachment = configuration.attachment(&args.container_id, &args.if_name)?;
-            agent.delete(&attachment).map_err(refusal::of)
+            agent.delete(&attachment).map_err(errors::of)
         });
         if let Err(error) = undone {
             say(&format!("undoing the attachment: {error}"));

@@ -8,7 +8,7 @@ use weft_api::control::{AttachmentResource, ErrorKind};
 
 use super::configuration::Configuration;
 use super::socket::CallError;
-use super::{delegated, refusal};
+use super::{delegated, errors};
 
 /// Sees that an attachment is there, and as it was made and told.
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
@@ -20,7 +20,7 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
         Err(CallError::Refused(error)) if error.kind == ErrorKind::NotFound => {
             return Err(not_as_made("the container is not attached", error.error));
         }
-        Err(error) => return Err(refusal::of(error)),
+        Err(error) => return Err(errors::of(error)),
     };
     if !attached.faults.is_empty() {
         let details = attached.faults.join("; ");
@@ -32,7 +32,7 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
 }
 
 fn not_as_made(msg: &str, details: String) -> PluginError {
-    PluginError::new(refusal::NOT_AS_MADE, msg).with_details(details)
+    PluginError::new(errors::NOT_AS_MADE, msg).with_details(details)
 }
 
 /// The result of the whole chain, which runtimes have to give.

@@ -11,7 +11,7 @@ use weft_agent_client::client::DEFAULT_SOCKET;
 use weft_agent_client::text::nearest;
 use weft_api::control::{AttachmentKey, AttachmentRef};
 
-use super::member::{self, invalid};
+use super::field::{self, invalid};
 use super::socket::Agent;
 
 /// The members there are beside the specification's; `args` is a convention for others.
@@ -53,7 +53,7 @@ impl Configuration {
 
     /// The network on Weft: `network`, or else the name of the configuration.
     pub(super) fn network(&self) -> Result<String, PluginError> {
-        let named: Option<String> = member::read(&self.members, "network")?;
+        let named: Option<String> = field::read(&self.members, "network")?;
         let network = named.unwrap_or_else(|| self.standard.name.clone());
         if network.is_empty() {
             return Err(invalid("network", "a network has a name"));
@@ -63,7 +63,7 @@ impl Configuration {
 
     /// The agent of this host.
     pub(super) fn agent(&self) -> Result<Agent, PluginError> {
-        let socket: Option<PathBuf> = member::read(&self.members, "socket")?;
+        let socket: Option<PathBuf> = field::read(&self.members, "socket")?;
         let socket = socket.unwrap_or_else(|| DEFAULT_SOCKET.into());
         if !socket.is_absolute() {
             return Err(invalid("socket", "an absolute path is needed"));

@@ -8,7 +8,7 @@ use weft_api::control::{AttachmentRef, ErrorKind};
 
 use super::configuration::Configuration;
 use super::socket::{Agent, CallError};
-use super::{delegated, refusal, say};
+use super::{delegated, errors, say};
 
 /// Ends an attachment, then gives its addresses back to the plugin they are from.
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
@@ -38,7 +38,7 @@ fn detach(agent: &Agent, attachment: &AttachmentRef) -> Result<(), PluginError> 
         }
         CallError::Unusable(_) => None,
     };
-    let Some(reason) = later else { return Err(refusal::of(error)) };
+    let Some(reason) = later else { return Err(errors::of(error)) };
     Spool::beside(agent.socket()).add(attachment).map_err(|error| {
         let msg = "the agent of this host does not answer, and cannot be told later";
         PluginError::new(Code::TRY_AGAIN_LATER, msg).with_details(format!("{reason}; {error}"))

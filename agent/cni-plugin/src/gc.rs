@@ -7,7 +7,7 @@ use cni::validate;
 use weft_api::control::{AttachmentGc, AttachmentKey};
 
 use super::configuration::Configuration;
-use super::{delegated, refusal, say};
+use super::{delegated, errors, say};
 
 /// Ends the attachments of this node by this configuration that are not in use.
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
@@ -32,7 +32,7 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
         configuration: configuration.standard.name.clone(),
         valid,
     };
-    let own = configuration.agent()?.gc(&request).map_err(refusal::of).and_then(|gone| {
+    let own = configuration.agent()?.gc(&request).map_err(errors::of).and_then(|gone| {
         for key in &gone.removed {
             say(&format!("`{}` of `{}` is gone", key.ifname, key.container_id));
         }
@@ -40,7 +40,7 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
             return Ok(());
         }
         let msg = format!("{} attachments could not be ended", gone.failed.len());
-        Err(PluginError::new(refusal::NOT_COLLECTED, msg).with_details(gone.failed.join("; ")))
+        Err(PluginError::new(errors::NOT_COLLECTED, msg).with_details(gone.failed.join("; ")))
     });
     let Some(plugin) = configuration.ipam() else { return own };
     let theirs = delegate_gc(plugin, &args.stdin, exec).map_err(|error| delegated(plugin, &error));

@@ -14,7 +14,7 @@ use weft_api::control::{Bandwidth, NetworkCreate, SubnetRequest};
 use weft_api::id::Mac;
 
 use super::configuration::Configuration;
-use super::member::{self, invalid, unsupported};
+use super::field::{self, invalid, unsupported};
 
 /// What ADD is asked for.
 #[derive(Debug)]
@@ -113,7 +113,7 @@ impl Requested {
         })?;
         let members = &conf.members;
         let runtime: Map<String, Value> =
-            member::read(members, "runtimeConfig")?.unwrap_or_default();
+            field::read(members, "runtimeConfig")?.unwrap_or_default();
         let own_ips = ips(members, "ips")?;
         let own_ranges = ranges(members, "ranges")?;
         if conf.ipam().is_some() && !(own_ips.is_empty() && own_ranges.is_empty()) {
@@ -156,7 +156,7 @@ fn one_of_each_family(
 }
 
 fn ips(members: &Map<String, Value>, key: &str) -> Result<Vec<IpAddr>, PluginError> {
-    let texts = member::texts(members, key)?;
+    let texts = field::texts(members, key)?;
     texts
         .iter()
         .map(|text| address(text).map_err(|error| invalid(key, format!("`{text}`: {error}"))))
@@ -164,8 +164,8 @@ fn ips(members: &Map<String, Value>, key: &str) -> Result<Vec<IpAddr>, PluginErr
 }
 
 fn mac(members: &Map<String, Value>) -> Result<Option<Mac>, PluginError> {
-    let text: Option<String> = member::read(members, "mac")?;
-    text.filter(|text| !text.is_empty()).map(|text| member::parse("mac", &text)).transpose()
+    let text: Option<String> = field::read(members, "mac")?;
+    text.filter(|text| !text.is_empty()).map(|text| field::parse("mac", &text)).transpose()
 }
 
 fn cidr(key: &str, text: &str) -> Result<IpNetwork, PluginError> {
@@ -203,7 +203,7 @@ fn whole(key: &str, range: &Range) -> Result<IpNetwork, PluginError> {
     let subnet = cidr(key, &range.subnet)?;
     let end = |text: &Option<String>| -> Result<Option<IpAddr>, PluginError> {
         let said = text.as_deref().filter(|text| !text.is_empty());
-        said.map(|text| member::parse(key, text)).transpose()
+        said.map(|text| field::parse(key, text)).transpose()
     };
     let (start, end) = (end(&range.range_start)?, end(&range.range_end)?);
     if start.is_none() && end.is_none() {
@@ -221,19 +221,19 @@ fn whole(key: &str, range: &Range) -> Result<IpNetwork, PluginError> {
 
 fn network(conf: &Configuration) -> Result<NetworkCreate, PluginError> {
     let members = &conf.members;
-    let subnets = member::texts(members, "subnet")?;
+    let subnets = field::texts(members, "subnet")?;
     let subnets: Vec<IpNetwork> =
         subnets.iter().map(|text| cidr("subnet", text)).collect::<Result<_, _>>()?;
     let mut network = NetworkCreate {
         subnets: subnets.into_iter().map(SubnetRequest::of).collect(),
-        ipv6: member::read(members, "ipv6")?.unwrap_or_default(),
+        ipv6: field::read(members, "ipv6")?.unwrap_or_default(),
         internal: is_internal(members)?,
-        mtu: member::read(members, "mtu")?,
+        mtu: field::read(members, "mtu")?,
         options: encryption(members),
         ..NetworkCreate::named(conf.network()?)
     };
     for switch in [Definition::MULTICAST, Definition::FLOATING] {
-        if member::read(members, switch)?.unwrap_or_default() {
+        if field::read(members, switch)?.unwrap_or_default() {
             network.options.insert(switch.to_owned(), "true".to_owned());
         }
     }
@@ -252,8 +252,8 @@ fn encryption(members: &Map<String, Value>) -> BTreeMap<String, String> {
 
 /// Whether the network has no way out. Weft's way out is gateway and masquerade in one.
 fn is_internal(members: &Map<String, Value>) -> Result<bool, PluginError> {
-    let is_gateway = member::read(members, "isGateway")?.unwrap_or(true);
-    match (is_gateway, member::read(members, "ipMasq")?) {
+    let is_gateway = field::read(members, "isGateway")?.unwrap_or(true);
+    match (is_gateway, field::read(members, "ipMasq")?) {
         (true, None | Some(true)) => Ok(false),
         (false, None | Some(false)) => Ok(true),
         (true, Some(false)) => Err(unsupported(
@@ -269,7 +269,7 @@ fn is_internal(members: &Map<String, Value>) -> Result<bool, PluginError> {
 }
 
 fn bandwidth(runtime: &Map<String, Value>) -> Result<Option<Bandwidth>, PluginError> {
-    let limits: Option<Limits> = member::read(runtime, "bandwidth")?;
+    let limits: Option<Limits> = field::read(runtime, "bandwidth")?;
     let limits = limits.map(|limits| Bandwidth {
         ingress_rate: limits.ingress_rate.unwrap_or_default(),
         ingress_burst: limits.ingress_burst.unwrap_or_default(),
@@ -285,13 +285,13 @@ fn names(
     namespace: Option<String>,
     runtime: &Map<String, Value>,
 ) -> Result<Vec<String>, PluginError> {
-    let aliases: Vec<String> = member::read(runtime, "aliases")?.unwrap_or_default();
+    let aliases: Vec<String> = field::read(runtime, "aliases")?.unwrap_or_default();
     let whole = pod.as_ref().zip(namespace).map(|(pod, namespace)| format!("{pod}.{namespace}"));
     Ok(pod.into_iter().chain(whole).chain(aliases).filter(|name| !name.is_empty()).collect())
 }
 
 fn dns(conf: &Configuration, runtime: &Map<String, Value>) -> Result<Dns, PluginError> {
-    let said: RuntimeDns = member::read(runtime, "dns")?.unwrap_or_default();
+    let said: RuntimeDns = field::read(runtime, "dns")?.unwrap_or_default();
     let said = Dns {
         nameservers: said.servers.unwrap_or_default(),
         domain: String::new(),

@@ -7,7 +7,7 @@ use cni::types::{Code, PluginError};
 
 use super::configuration::Configuration;
 use super::socket::CallError;
-use super::{delegated, refusal};
+use super::{delegated, errors};
 
 /// Tells whether ADD can be served.
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
@@ -15,10 +15,10 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
     let network = configuration.network()?;
     let status = configuration.agent()?.status(&network).map_err(|error| match error {
         CallError::Absent(_) | CallError::Lost(_) | CallError::Unusable(_) => {
-            PluginError { code: Code::PLUGIN_NOT_AVAILABLE, ..refusal::of(error) }
+            PluginError { code: Code::PLUGIN_NOT_AVAILABLE, ..errors::of(error) }
         }
         CallError::Refused(refused) => {
-            PluginError { code: Code::PLUGIN_NOT_AVAILABLE, ..refusal::refused(refused) }
+            PluginError { code: Code::PLUGIN_NOT_AVAILABLE, ..errors::refused(refused) }
         }
     })?;
     if !status.ready {

@@ -19,7 +19,7 @@ use weft_api::driver::{Capability, Driver, DriverCallback, Scope};
 use weft_api::ipam::Registerer;
 use weft_ipam::{BlockPool, ClusterPools};
 use weft_overlay::netlink::connection::Connection;
-use weft_overlay::netlink::shortcut::Own;
+use weft_overlay::netlink::fast_path::Own;
 use weft_overlay::netlink::{Executor, namespace::Namespace, uplink};
 use weft_overlay::{Host, Planner};
 

@@ -1,7 +1,7 @@
 //! The controller: this node's networks, endpoints and sandboxes.
 //!
 //! It turns API calls into requests to the [`Node`] state machine, and runs the driver operations
-//! that the node asks for (`works.rs`).
+//! that the node asks for (`operations.rs`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,7 +23,6 @@ use crate::registry::Registry;
 
 mod attachments;
 mod bridge_guard;
-mod clearance;
 mod cluster;
 mod containers;
 mod default_routes;
@@ -40,13 +39,14 @@ mod hostnames;
 mod keys;
 mod locks;
 mod networks;
+mod operations;
 mod refusals;
 mod refused_claims;
 mod releases;
 mod restore;
 mod sandboxes;
+mod subnet_overlap;
 mod tables;
-mod works;
 
 pub use dispatch::Dispatcher;
 pub(crate) use forget::only_named;

@@ -30,10 +30,10 @@ pub mod calls;
 pub mod cluster;
 mod effects;
 mod handle;
+mod member_log;
 mod rate_limit;
 #[cfg(test)]
 mod tests;
-mod words;
 
 pub use handle::{CoreHandle, Stopped};
 

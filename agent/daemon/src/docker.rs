@@ -8,17 +8,17 @@
 //! option or in the subnet (`networks`), and releases carry a pool's id and nothing else
 //! (`pool_id`).
 
-mod agreement;
-mod chores;
 mod endpoints;
+mod gc;
 mod ipam;
 mod leader_addresses;
 mod names;
+mod network_match;
 mod networks;
 mod pool_id;
+mod pool_retries;
 mod purpose;
 mod records;
-mod repeats;
 mod reservations;
 mod server;
 mod settings;
@@ -42,8 +42,8 @@ use crate::controller::Controller;
 pub use server::PluginServer;
 
 use leader_addresses::LeaderAddresses;
+use pool_retries::Repeats;
 use records::Records;
-use repeats::Repeats;
 
 /// How long a call waits for a network that was defined elsewhere a moment ago.
 const DEFINED_PATIENCE: Duration = Duration::from_secs(5);
@@ -72,7 +72,7 @@ pub struct Plugin {
     shared_chores: Notify,
     /// Signals a call that only a starting or running engine makes.
     engine_runs: watch::Sender<()>,
-    seen: Arc<Mutex<chores::Seen>>,
+    seen: Arc<Mutex<gc::Seen>>,
     repeats: Mutex<Repeats>,
     discovered: watch::Sender<BTreeSet<IpAddr>>,
 }

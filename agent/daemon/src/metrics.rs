@@ -3,8 +3,8 @@
 //! each scrape.
 
 mod calls;
+mod exposition;
 pub mod families;
-mod page;
 
 pub(crate) use calls::Calls;
-pub(crate) use page::Page;
+pub(crate) use exposition::Page;

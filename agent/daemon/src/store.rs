@@ -3,7 +3,7 @@
 //! A key is its [`Space`] and the owner's own key behind it. The file is 0600: it holds the
 //! cluster's keys.
 
-mod examination;
+mod integrity;
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
@@ -107,7 +107,7 @@ impl Store {
             return Err(damaged(format!("only {length} bytes long")));
         }
         if length > 0 {
-            examination::examine(&file, length).map_err(io)?.map_err(damaged)?;
+            integrity::examine(&file, length).map_err(io)?.map_err(damaged)?;
         }
         let db = Database::builder()
             .set_cache_size(CACHE_BYTES)
@@ -130,7 +130,7 @@ impl Store {
         let damaged = |reason| StoreError::Damaged { path: path.to_owned(), reason };
         let file = File::open(path).map_err(io)?;
         let length = file.metadata().map_err(io)?.len();
-        let store = Self { db: examination::examine(&file, length).map_err(io)?.map_err(damaged)? };
+        let store = Self { db: integrity::examine(&file, length).map_err(io)?.map_err(damaged)? };
         store.check_format(path)?;
         Ok(store)
     }

@@ -6,9 +6,9 @@
 pub mod encryption;
 pub mod endpoints;
 pub mod engine;
+pub mod fast_path;
 pub mod host;
 pub mod membership;
-pub mod shortcut;
 pub mod tunnels;
 
 pub use endpoints::reached_by;
@@ -24,9 +24,9 @@ use ipnetwork::IpNetwork;
 use weft_agent_client::exit_reason::ExitReason;
 use weft_api::control::{Check, MemberResource, MemberState, NetworkResource};
 use weft_overlay::mtu::overhead;
-use weft_overlay::netlink::way_out::stands_for_default;
+use weft_overlay::netlink::egress::stands_for_default;
 
-use crate::foreign_hosts::ForeignHost;
+use crate::other_clusters::ForeignHost;
 use crate::stall::Stall;
 
 /// How long what is over is warned of.

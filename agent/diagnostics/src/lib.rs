@@ -3,7 +3,7 @@
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 
 pub mod doctor;
-pub mod foreign_hosts;
+pub mod other_clusters;
 pub mod peer_messages;
 pub mod ping;
 pub mod stall;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::sleep;
 
-use super::inside::SandboxEvent;
+use super::sandbox_server::SandboxEvent;
 use super::server::{self, Clients};
 use super::{Known, Report, sockets};
 

@@ -9,11 +9,11 @@
 
 mod handover;
 mod host;
-mod inside;
 pub mod name_servers;
 mod namespaces;
 mod queries;
 mod resolv_conf;
+mod sandbox_server;
 mod sandboxes;
 mod server;
 mod services;

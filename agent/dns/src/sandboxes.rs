@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use weft_names::Told;
 
-use super::inside::{self, Place, SandboxEvent};
+use super::sandbox_server::{self, Place, SandboxEvent};
 use super::{Known, Report, host, namespaces, resolv_conf, services};
 
 /// Those that are served. They end with this.
@@ -74,7 +74,7 @@ impl Sandboxes {
             self.all.entry(path).or_insert_with(|| {
                 let (known, ends) = (self.known.clone(), self.ends.clone());
                 let mut task = JoinSet::new();
-                task.spawn(inside::run(place.clone(), known, self.tell.clone(), ends));
+                task.spawn(sandbox_server::run(place.clone(), known, self.tell.clone(), ends));
                 (place, task)
             });
         }

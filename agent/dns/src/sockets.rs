@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::netlink::nft::lookups::MARK;
+use weft_overlay::netlink::nft::dns_redirect::MARK;
 
 /// Where engines serve names in each container.
 pub(super) const SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);

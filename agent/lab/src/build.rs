@@ -10,9 +10,9 @@ use weft_agent_client::failure::Failure;
 use weft_api::control::{ClusterState, InitRequest, JoinRequest, NetworkCreate};
 
 use super::endpoint::Endpoint;
-use super::ground;
 use super::host::Host;
 use super::plan::{EndpointPlan, Inside, Plan};
+use super::topology;
 use super::{Options, Progress};
 
 const GOSSIP_PORT: u16 = 7950;
@@ -45,7 +45,7 @@ impl Lab {
 
     async fn start_hosts(&mut self) -> Result<(), Failure> {
         let step = self.progress.step("Lay the underlay");
-        let namespaces = ground::lay(&self.plan).await?;
+        let namespaces = topology::lay(&self.plan).await?;
         step.done(format!("{} hosts on one bridge", namespaces.len()));
         let step = self.progress.step("Start the agents").of(namespaces.len());
         let (step_ref, weft) = (&step, self.weft.as_path());

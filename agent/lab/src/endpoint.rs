@@ -10,8 +10,8 @@ use weft_api::control::{AttachRequest, EndpointResource};
 use weft_overlay::netlink::namespace::make_pinned;
 use weft_overlay::netlink::{Connection, Namespace, link};
 
-use super::ground::explain;
 use super::plan::{EndpointPlan, Inside};
+use super::topology::explain;
 
 /// Name of an endpoint's interface in its namespace.
 const IFNAME: &str = "eth0";

@@ -13,8 +13,8 @@ use weft_agent_client::failure::Failure;
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 
-use super::ground::explain;
 use super::plan::HostPlan;
+use super::topology::explain;
 
 /// Time an agent may take until it answers.
 const START_MAX: Duration = Duration::from_secs(20);

@@ -10,17 +10,17 @@
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 
 mod build;
-mod clear;
+mod checks;
 mod compat;
 mod endpoint;
-mod ground;
 mod host;
 mod measure;
 mod plan;
 mod progress;
 mod report;
 mod state;
-mod trial;
+mod teardown;
+mod topology;
 
 use std::fs::DirBuilder;
 use std::io;
@@ -59,7 +59,7 @@ pub async fn run(name: &Name, options: Options) -> Result<Report, Failure> {
     let plan = begin(name, &options.size)?;
     let directory = plan.directory.clone();
     let progress = options.progress;
-    let work = tokio::spawn(async move { trial::run(plan, options).await });
+    let work = tokio::spawn(async move { checks::run(plan, options).await });
     let outcome = until_interrupted(work).await;
     let step = progress.step("Remove the lab");
     let cleared = remove(&directory).await;
@@ -195,7 +195,7 @@ pub async fn interrupted() -> &'static str {
 
 async fn remove(directory: &Path) -> Result<(), Failure> {
     let directory = directory.to_owned();
-    let cleared = tokio::task::spawn_blocking(move || clear::clear(&directory)).await;
+    let cleared = tokio::task::spawn_blocking(move || teardown::clear(&directory)).await;
     let errors = cleared.unwrap_or_else(|error| vec![error.to_string()]);
     if errors.is_empty() {
         return Ok(());

@@ -41,7 +41,7 @@ async fn a_program_that_is_not_there_is_told_and_nothing_is_left() {
 async fn a_second_lab_of_one_name_is_refused_and_the_first_stays() {
     let name = name("test-lab-twice");
     let plan = begin(&name, &Size::default()).unwrap();
-    ground::lay(&plan).await.unwrap();
+    topology::lay(&plan).await.unwrap();
     let failure = run(&name, options("/bin/false")).await.unwrap_err();
     assert!(failure.to_string().contains("stands already"), "{failure}");
     assert!(plan.bridge_namespace.exists());
@@ -64,7 +64,7 @@ async fn a_directory_that_is_no_lab_is_not_removed() {
 async fn hosts_of_either_underlay_reach_each_other() {
     for (what, underlay) in [("test-lab-v4", Underlay::V4), ("test-lab-v6", Underlay::V6)] {
         let plan = begin(&name(what), &Size { underlay, ..Size::default() }).unwrap();
-        let hosts = ground::lay(&plan).await.unwrap();
+        let hosts = topology::lay(&plan).await.unwrap();
         let source = ping::Source::open(&hosts[0], ping::Families::Both, 1).unwrap();
         let probes: Vec<_> =
             plan.hosts[1..].iter().map(|h| ping::Probe::full(h.address.ip(), 1500)).collect();

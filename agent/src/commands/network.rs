@@ -14,7 +14,7 @@ use weft_api::control::{
     ControlError, ListFilter, NetworkCreate, NetworkDetail, NetworkOverlap, NetworkResource,
     SubnetRequest,
 };
-use weft_overlay::netlink::way_out::stands_for_default;
+use weft_overlay::netlink::egress::stands_for_default;
 
 use crate::cli::{
     KeyValue, NetworkCommand, NetworkCreateArgs, NetworkInspectArgs, NetworkLsArgs, NetworkRmArgs,

@@ -1,17 +1,17 @@
 //! Carries kernel operations out, in order, and goes on after a failure.
 
+mod address_claims;
 mod announcements;
 mod bridge_guard;
-mod claiming;
 mod connections;
-mod counting;
 mod entries;
+mod fast_path;
 mod filtering;
 mod flooding;
 mod multihoming;
+mod netfilter;
+mod peer_counters;
 mod repair;
-mod shortcuts;
-mod tracking;
 mod tunnels;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,13 +24,13 @@ use weft_api::EndpointId;
 
 use super::connection::Connection;
 use super::error::NetlinkError;
-use super::floods::Floods;
+use super::fast_path::{Carries, Shortcut};
+use super::flood_lists::Floods;
 use super::link::Link;
 use super::namespace::{self, Namespace};
 use super::ports::Ports;
-use super::shortcut::{Carries, Shortcut};
 use super::wireguard::PeerState;
-use super::{bridge, endpoint, link, observe, qdisc, sysctl, vxlan, way_out, wireguard};
+use super::{bridge, egress, endpoint, link, observe, qdisc, sysctl, vxlan, wireguard};
 use crate::observed::Observed;
 use crate::op::{EndpointLink, HandedLink, KernelOp, Origin, Place, Vxlan, WayOut};
 use crate::publish::{PortRequest, PublishedPort};
@@ -62,7 +62,7 @@ pub struct Executor {
     single_homed: BTreeSet<String>,
     /// Set while the host's bridges are guarded even without a local endpoint.
     standing_guard: Option<bridge_guard::Target>,
-    counts: counting::Counts,
+    counts: peer_counters::Counts,
     /// This kernel has no rules for frames of bridges.
     unguarded: bool,
     /// The port of tunnels that the host keeps no connections of.
@@ -97,7 +97,7 @@ impl Executor {
             filtering: filtering::Filtering::default(),
             single_homed: BTreeSet::new(),
             standing_guard: None,
-            counts: counting::Counts::default(),
+            counts: peer_counters::Counts::default(),
             unguarded: false,
             untracked: None,
             shortcut: None,
@@ -219,7 +219,7 @@ impl Executor {
             KernelOp::EnsureWayOut { namespace, way } => self.ensure_way_out(namespace, way).await,
             KernelOp::RemoveWayOut { way, .. } => {
                 let (host, firewall) = self.connections.outside().await?;
-                way_out::remove(host, firewall, &way.host_link, &way.pools).await
+                egress::remove(host, firewall, &way.host_link, &way.pools).await
             }
             KernelOp::EnsurePublished { endpoint, ports } => {
                 self.ports.hold(&self.connections.host, *endpoint, ports)?;
@@ -418,12 +418,12 @@ impl Executor {
 
     async fn ensure_way_out(&mut self, namespace: &str, way: &WayOut) -> Result<(), NetlinkError> {
         let both = self.connections.both(namespace).await?;
-        let host = way_out::Side { connection: both.host, namespace: both.host_namespace };
-        let network = way_out::Side {
+        let host = egress::Side { connection: both.host, namespace: both.host_namespace };
+        let network = egress::Side {
             connection: &mut both.network.connection,
             namespace: &both.network.namespace,
         };
-        way_out::ensure(host, network, both.firewall, way).await
+        egress::ensure(host, network, both.firewall, way).await
     }
 
     /// A place that is gone has taken its links along.
@@ -432,8 +432,8 @@ impl Executor {
             Place::Host => {
                 let (host, firewall) = self.connections.outside().await?;
                 match link::find(host, name).await? {
-                    Some(found) if found.group == way_out::GROUP => {
-                        way_out::remove(host, firewall, name, &[]).await
+                    Some(found) if found.group == egress::GROUP => {
+                        egress::remove(host, firewall, name, &[]).await
                     }
                     Some(_) => link::remove(host, name).await,
                     None => Ok(()),

@@ -33,7 +33,7 @@
 //! }
 //! ```
 //! The host forwards a packet into a network only with MARK, and then also where its own routes
-//! cover the pool (`way_out::policy`).
+//! cover the pool (`egress::policy`).
 //!
 //! An accept in one table does not overrule a drop in another, so where a FORWARD chain of the
 //! tables `ip filter` and `ip6 filter` drops by policy (Docker's, ufw's), accept rules for each of
@@ -42,12 +42,12 @@
 
 pub(crate) mod claims;
 mod connections;
+pub mod dns_redirect;
 mod expression;
 pub mod firewalld;
 pub mod forward_policy;
 mod guard;
 mod half_closed;
-pub mod lookups;
 mod maps;
 mod matches;
 mod message;
@@ -58,6 +58,8 @@ mod rule;
 pub mod services;
 mod untracked;
 
+pub use crate::compat::nft::*;
+
 use std::collections::BTreeSet;
 
 use expression::{Expressions, Is, Meta, Side, Verdict};
@@ -67,9 +69,9 @@ use message::{Family, Verb};
 pub(crate) use rule::Firewall;
 use rule::{ChainId, Change, Hook, Place, Rule};
 
+use super::egress::{CONNECTION_MARK, GROUP, MARK};
 use super::error::NetlinkError;
 use super::namespace::Namespace;
-use super::way_out::{CONNECTION_MARK, GROUP, MARK};
 use crate::op::WayOut;
 
 /// Our table.

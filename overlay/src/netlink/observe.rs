@@ -7,6 +7,7 @@ use ipnetwork::IpNetwork;
 use netlink_packet_route::link::{InfoBridge, InfoData};
 
 use super::connection::Connection;
+use super::egress::{GROUP, TABLE, TABLES, policy, pool_routes};
 use super::endpoint::{are_pair, is_handed};
 use super::error::NetlinkError;
 use super::link::Link;
@@ -15,8 +16,7 @@ use super::nft::{Firewall, Standing};
 use super::qdisc::{self, Disciplines};
 use super::route::{Entry, MAIN};
 use super::rule::Policy;
-use super::way_out::{GROUP, TABLE, TABLES, policy, pool_routes};
-use super::{address, fdb, link, neigh, route, rule, shortcut, sysctl, vxlan};
+use super::{address, fast_path, fdb, link, neigh, route, rule, sysctl, vxlan};
 use crate::names;
 use crate::observed::{ObservedNamespace, ObservedPort, ObservedVxlan};
 use crate::op::{Bridge, Rates};
@@ -157,7 +157,7 @@ pub(crate) async fn network(
                 let whole = way_out_is_whole(connection, link, &addresses, host).await?;
                 observed.way_out = whole.then(|| link.name.clone());
             }
-            "veth" if link.group == shortcut::GROUP => {}
+            "veth" if link.group == fast_path::GROUP => {}
             "veth" => {
                 let port =
                     ObservedPort { bridge: master(link), up: link.up, carrier: link.carrier };

@@ -14,8 +14,8 @@ use nix::errno::Errno;
 
 use super::address::family;
 use super::connection::Connection;
+use super::egress;
 use super::error::{NetlinkError, Tolerate};
-use super::way_out;
 use crate::op::Route;
 
 /// How the kernel says that no route leads somewhere.
@@ -56,7 +56,7 @@ fn address(ip: IpAddr) -> RouteAddress {
 
 /// systemd-networkd deletes routes that it did not create, unless their protocol is `kernel`.
 fn protocol(table: u32) -> RouteProtocol {
-    if way_out::TABLES.contains(&table) { RouteProtocol::Kernel } else { RouteProtocol::Static }
+    if egress::TABLES.contains(&table) { RouteProtocol::Kernel } else { RouteProtocol::Static }
 }
 
 pub(crate) fn message(entry: &Entry) -> RouteMessage {

@@ -11,8 +11,8 @@ use nix::errno::Errno;
 
 use super::address::family;
 use super::connection::Connection;
+use super::egress;
 use super::error::{NetlinkError, Tolerate};
-use super::way_out;
 
 /// Priorities of the rules that each namespace begins with: its tables `local`, `main`, `default`.
 const KERNELS_OWN: [u32; 3] = [0, 32766, 32767];
@@ -177,7 +177,7 @@ pub(crate) async fn policies(connection: &mut Connection) -> Result<Vec<Policy>,
 /// Tells whether packets are routed by rules that neither the kernel nor Weft has made.
 pub(crate) async fn has_others(connection: &mut Connection) -> Result<bool, NetlinkError> {
     let is_known = |rule: &Lookup| {
-        KERNELS_OWN.contains(&rule.priority) || way_out::PRIORITIES.contains(&rule.priority)
+        KERNELS_OWN.contains(&rule.priority) || egress::PRIORITIES.contains(&rule.priority)
     };
     Ok(!lookups(connection).await?.iter().all(is_known))
 }

@@ -11,7 +11,7 @@ use super::error::NetlinkError;
 use super::link::Link;
 use super::namespace::{Namespace, make_anonymous};
 use super::nft::{Firewall, Obstacle};
-use super::{address, bridge, link, route, veth, vxlan, way_out};
+use super::{address, bridge, egress, link, route, veth, vxlan};
 use crate::op::{Bridge, Flooded, Origin, Vxlan, WayOut};
 
 /// Finds the link that holds an address: the MTU of tunnels follows from its MTU. `None` when no
@@ -60,8 +60,8 @@ pub async fn reach(connection: &mut Connection) -> Result<Reach, NetlinkError> {
     reach.on_link.extend(addresses(connection).await?.into_iter().filter_map(whole));
     let is_ours = |entry: &route::Entry| {
         let of_pool =
-            links.iter().any(|link| link.index == entry.link && link.group == way_out::GROUP);
-        entry.table == way_out::TABLE || of_pool
+            links.iter().any(|link| link.index == entry.link && link.group == egress::GROUP);
+        entry.table == egress::TABLE || of_pool
     };
     let routes = route::list(connection).await?.into_iter();
     for entry in routes.filter(|entry| !is_ours(entry) && counts(&entry.route.to)) {
@@ -82,7 +82,7 @@ pub async fn prefixes(connection: &mut Connection) -> Result<BTreeSet<IpNetwork>
     let mut prefixes: BTreeSet<IpNetwork> = addresses(connection).await?;
     let routes = route::list(connection).await?.into_iter();
     prefixes
-        .extend(routes.filter(|entry| !way_out::TABLES.contains(&entry.table)).map(|e| e.route.to));
+        .extend(routes.filter(|entry| !egress::TABLES.contains(&entry.table)).map(|e| e.route.to));
     prefixes.retain(|prefix| prefix.prefix() > 0 && !is_local(prefix.ip()));
     let networks =
         prefixes.into_iter().filter_map(|p| IpNetwork::new(p.network(), p.prefix()).ok());
@@ -150,9 +150,9 @@ pub async fn features() -> Result<Vec<Feature>, NetlinkError> {
     };
     let outcome = match Firewall::open(&host).await {
         Ok(mut firewall) => {
-            let host = way_out::Side { connection: &mut outside, namespace: &host };
-            let network = way_out::Side { connection: &mut inside, namespace: &network };
-            way_out::ensure(host, network, &mut firewall, &way).await
+            let host = egress::Side { connection: &mut outside, namespace: &host };
+            let network = egress::Side { connection: &mut inside, namespace: &network };
+            egress::ensure(host, network, &mut firewall, &way).await
         }
         Err(error) => Err(error),
     };

@@ -7,8 +7,8 @@ use ipnetwork::IpNetwork;
 use tempfile::TempDir;
 use weft_api::{EndpointId, Mac, Vni};
 use weft_overlay::names;
+use weft_overlay::netlink::fast_path::Own;
 use weft_overlay::netlink::namespace::{make_anonymous, release_directory, run_in};
-use weft_overlay::netlink::shortcut::Own;
 use weft_overlay::netlink::{Connection, Executor, Namespace, address, bridge, link, veth};
 use weft_overlay::op::{
     Bridge, EndpointLink, FdbEntry, Flooded, HandOver, HandedLink, KernelOp, Neighbour, Origin,

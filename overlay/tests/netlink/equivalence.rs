@@ -6,8 +6,8 @@ use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use nix::sys::socket::{setsockopt, sockopt};
+use weft_overlay::netlink::fast_path::Own;
 use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::netlink::shortcut::Own;
 use weft_overlay::netlink::{Connection, veth};
 
 use super::bed::{Bed, Endpoint, Underlay, mac, sh, v4};

@@ -52,7 +52,7 @@ async fn links(namespace: &Namespace) -> Vec<(String, u32)> {
     let links = link::list(&mut connection).await.unwrap();
     // The shortcut's passage is made anew by each agent.
     let links =
-        links.into_iter().filter(|link| link.group != weft_overlay::netlink::shortcut::GROUP);
+        links.into_iter().filter(|link| link.group != weft_overlay::netlink::fast_path::GROUP);
     links.map(|link| (link.name, link.index)).collect()
 }
 

@@ -8,13 +8,15 @@
 
 mod announce;
 mod bed;
+mod dns_redirect;
+mod egress;
 mod entries;
 mod equivalence;
+mod fast_path;
 mod features;
 mod frames;
 mod handed;
 mod idempotence;
-mod lookups;
 mod multicast;
 mod overlay;
 mod own_routes;
@@ -25,7 +27,5 @@ mod refusals;
 mod sandbox;
 mod services;
 mod settings;
-mod shortcut;
 mod underlay6;
-mod way_out;
 mod wire;

@@ -7,12 +7,12 @@ use std::process::Command;
 
 use weft_overlay::netlink::namespace::{make_anonymous, run_in};
 use weft_overlay::netlink::{
-    Connection, Namespace, address, barred, link, route, spared, uplink, veth,
+    Connection, Namespace, address, blocking_routes, exempt_addresses, link, route, uplink, veth,
 };
 use weft_overlay::op::{KernelOp, Route};
 
 use crate::bed::{Bed, Endpoint, Host, NETWORK, Underlay, net};
-use crate::way_out::outside;
+use crate::egress::outside;
 use crate::wire::{is_silent, pings, tcp_round_trip};
 
 const OUTSIDE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(203, 0, 113, 9));
@@ -140,10 +140,10 @@ async fn single_addresses_are_spared_though_a_default_route_leads_there() {
     let mut here = Connection::open(&scene.host().namespace).await.unwrap();
     let wanted = BTreeSet::from([peer, "fd77::99".parse().unwrap()]);
     for _ in 0..2 {
-        spared::set(&mut here, &wanted).await.unwrap();
+        exempt_addresses::set(&mut here, &wanted).await.unwrap();
         assert!(pings(&scene.host().namespace, peer));
     }
-    spared::set(&mut here, &BTreeSet::new()).await.unwrap();
+    exempt_addresses::set(&mut here, &BTreeSet::new()).await.unwrap();
     assert!(is_silent(&scene.host().namespace, peer));
 }
 
@@ -162,7 +162,7 @@ async fn a_route_of_the_host_that_leads_nowhere_bars_no_pool() {
     }
     assert!(is_silent(&scene.host().namespace, v4), "the kernel's search ends there");
     for _ in 0..2 {
-        barred::open(&mut here).await.unwrap();
+        blocking_routes::open(&mut here).await.unwrap();
         assert!(reached(&scene, v4) && reached(&scene, v6));
     }
     assert!(pings(&scene.endpoint.sandbox, OUTSIDE));
@@ -172,7 +172,7 @@ async fn a_route_of_the_host_that_leads_nowhere_bars_no_pool() {
 
     // In its place one that leads somewhere: that wins.
     scene.route("10.0.0.0/8").await;
-    barred::open(&mut here).await.unwrap();
+    blocking_routes::open(&mut here).await.unwrap();
     assert!(is_silent(&scene.host().namespace, v4));
 }
 

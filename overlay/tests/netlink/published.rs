@@ -12,8 +12,8 @@ use weft_overlay::op::{KernelOp, Route};
 use weft_overlay::publish::{HostPort, PortRequest, Protocol, PublishedPort};
 
 use crate::bed::{Bed, Endpoint, Host, NETWORK, Underlay, net};
+use crate::egress::{listed, nft, outside};
 use crate::own_routes::lead_outside;
-use crate::way_out::{listed, nft, outside};
 use crate::wire::{PATIENCE, bind_soon, is_closed, is_silent, tcp_seen, udp_seen};
 
 const ID: EndpointId = EndpointId::from_bytes([10; 16]);

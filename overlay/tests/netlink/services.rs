@@ -8,7 +8,7 @@ use weft_overlay::netlink::namespace::run_in;
 use weft_overlay::netlink::nft::services::{Behind, Services};
 
 use crate::bed::{Endpoint, Underlay, sh, three_hosts, v4, v6};
-use crate::way_out::listed;
+use crate::egress::listed;
 use crate::wire::PATIENCE;
 
 const PORT: u16 = 80;

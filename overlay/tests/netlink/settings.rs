@@ -7,7 +7,7 @@ use weft_overlay::netlink::sysctl;
 use weft_overlay::op::KernelOp;
 
 use crate::bed::{Host, NETWORK, Underlay, three_hosts};
-use crate::way_out::listed;
+use crate::egress::listed;
 use crate::wire::pings;
 
 const KEY: &str = "ipv4/icmp_echo_ignore_all";

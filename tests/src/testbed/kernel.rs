@@ -5,9 +5,9 @@ use std::path::Path;
 
 use ipnetwork::IpNetwork;
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
+use weft_overlay::netlink::fast_path::GROUP;
 use weft_overlay::netlink::namespace::{list_pinned, run_in};
-use weft_overlay::netlink::shortcut::GROUP;
-use weft_overlay::netlink::{Connection, Executor, Namespace, link, route, rule, way_out};
+use weft_overlay::netlink::{Connection, Executor, Namespace, egress, link, route, rule};
 use weft_overlay::observed::Observed;
 
 /// What of Weft's is in a host's kernel.
@@ -33,7 +33,7 @@ impl Kernel {
         let links = link::list(&mut connection).await.expect("links");
         let links = links.into_iter().filter(|link| link.name != "lo" && link.name != "eth0");
         let routes = route::list(&mut connection).await.expect("routes");
-        let routes = routes.into_iter().filter(|entry| entry.table == way_out::TABLE);
+        let routes = routes.into_iter().filter(|entry| entry.table == egress::TABLE);
         let mut rules = rule::lookups(&mut connection).await.expect("rules");
         rules.retain(|rule| (7948..=7951).contains(&rule.priority));
         let tables = run_in(host, nft_tables).expect("the namespace");

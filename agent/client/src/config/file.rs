@@ -5,7 +5,7 @@ use std::path::Path;
 
 use toml::de::{DeTable, DeValue};
 
-use super::given::Given;
+use super::raw_value::Given;
 use crate::config::{ConfigError, Layer};
 use crate::text::nearest;
 

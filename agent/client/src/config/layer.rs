@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::driver::Scope;
 
 use super::file;
-use super::given::{
+use super::raw_value::{
     Given, address, addresses, format, list, network, parse, path, paths, scope, switch,
 };
 use crate::config::{ConfigError, LogFormat, MetricsAt};

@@ -16,9 +16,9 @@ use weft_api::control::{
 use weft_api::{Definition, EndpointId, NetworkId};
 use weft_overlay::netlink::Namespace;
 
-mod arrivals;
-mod detached;
+mod directory_watch;
 mod faults;
+mod spooled_deletes;
 mod status;
 
 use weft_agent_client::network_options::{self, Wish};

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use anyhow::Context;
 use tokio::sync::oneshot;
-use weft_agent_diagnostics::foreign_hosts::ForeignHost;
+use weft_agent_diagnostics::other_clusters::ForeignHost;
 use weft_api::{Space, Write};
 use weft_ipam::ClusterPools;
 use weft_networkdb::{JoinRefusal, Key, KeyRing, MemberState, NetworkDb, RolledBackBy};

@@ -55,7 +55,7 @@ impl Diagnostics {
             path.dropped_announcements,
         ));
         let failure = path.shortcut_failure.as_deref();
-        checks.push(doctor::shortcut::shortcut(path.shortcut.as_ref(), failure));
+        checks.push(doctor::fast_path::shortcut(path.shortcut.as_ref(), failure));
         checks.extend(self.engine_checks().await?);
         let alarms = self.controller.core(|core, _| core.alarms().clone()).await?;
         checks.extend(doctor::alarms(alarms));

@@ -1,10 +1,10 @@
 //! `weft trace`: finds both ends, requests the observations of their hosts, and passes them to
 //! [`weft_agent_diagnostics::trace`].
 
-pub(super) mod alone;
-mod inside;
-mod name;
-mod part;
+mod agent_state;
+mod container;
+mod dns;
+pub(super) mod offline;
 mod walk;
 
 use std::collections::BTreeSet;

@@ -16,7 +16,7 @@ use weft_api::plugin::ipam::{
 use weft_ipam::{Purpose as Held, Want};
 use weft_node::endpoints::AllocatedBy;
 
-use super::agreement::is_dockers;
+use super::network_match::is_dockers;
 use super::pool_id::{AddressSpace, PoolId};
 use super::purpose::{Named, Purpose, infer, is_serial};
 use super::records::Origin;

@@ -11,7 +11,7 @@ use weft_api::plugin::network::{Capabilities, CreateNetworkRequest, NetworkReque
 use weft_ipam::Want;
 use weft_node::endpoints::{AttachedFor, Hold};
 
-use super::agreement::{Described, SWARM_NETWORK, contradicts, is_dockers, swarms_id};
+use super::network_match::{Described, SWARM_NETWORK, contradicts, is_dockers, swarms_id};
 use super::records::{Insist, Origin};
 use super::settings::{NETWORK, Settings};
 use super::{DEFINED_PATIENCE, Plugin, checked_id, is_swarms};

@@ -7,7 +7,7 @@ use weft_api::{Definition, Write};
 use weft_ipam::BlockWant;
 
 use super::Plugin;
-use super::agreement::{DOCKER, MADE_BY, is_dockers, swarms_id};
+use super::network_match::{DOCKER, MADE_BY, is_dockers, swarms_id};
 use super::records::{Insist, Origin, Reservation};
 use crate::control::Answer;
 use crate::controller::engine::now_s;

@@ -14,8 +14,8 @@ use weft_api::plugin::network::{
 };
 use weft_ipam::{Purpose, Want};
 
-use super::agreement::{Described, swarms_id, vnis_of};
 use super::leader_addresses::{TakenUp, kept};
+use super::network_match::{Described, swarms_id, vnis_of};
 use super::networks::{create_hint, not_anothers, own_name};
 use super::pool_id::PoolId;
 use super::records::{Insist, Origin};

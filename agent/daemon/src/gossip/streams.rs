@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use weft_agent_diagnostics::foreign_hosts::{ForeignHost, ForeignHosts};
+use weft_agent_diagnostics::other_clusters::{ForeignHost, ForeignHosts};
 use weft_networkdb::{Fingerprint, StreamId, StreamInput};
 
 use super::handshakes::Handshakes;

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use prometheus::core::Collector;
 use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts};
 
+use super::exposition::Page;
 use super::families::{CNI_CALLS, CNI_REFUSED, ENGINE_CALLS, ENGINE_REFUSED, Family};
-use super::page::Page;
 use crate::control::Answer;
 
 /// In seconds: from what the agent does by itself to what engines and runtimes give up on.

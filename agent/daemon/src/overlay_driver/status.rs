@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use weft_overlay::netlink::shortcut;
+use weft_overlay::netlink::fast_path;
 use weft_overlay::{Conflict, Kind};
 
 /// How the data path is.
@@ -28,7 +28,7 @@ pub struct DataPathStatus {
     /// Addresses and MACs that two endpoints claim.
     pub conflicts: Vec<Conflict>,
     /// How the shortcut is; nothing where there is none.
-    pub shortcut: Option<shortcut::Status>,
+    pub shortcut: Option<fast_path::Status>,
     /// Why there is none, though it was asked for.
     pub shortcut_failure: Option<String>,
 }

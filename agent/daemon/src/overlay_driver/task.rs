@@ -1,7 +1,7 @@
 //! The task that owns the data path: requests in, kernel operations out, drift repaired.
 
-mod counting;
-mod look;
+mod inspect;
+mod peer_counters;
 mod ports;
 mod repair;
 mod schedule;
@@ -26,7 +26,7 @@ use super::portmap::PortBinding;
 use super::{Answer, Request, plan_error};
 use crate::journal::Journal;
 
-pub(super) use look::Looker;
+pub(super) use inspect::Looker;
 use schedule::{Schedule, Throttle};
 
 pub use super::status::DataPathStatus;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use weft_api::control::{Check, MemberResource, MemberState};
 use weft_api::{ClusterId, NodeId};
 
-use crate::foreign_hosts::ForeignHost;
+use crate::other_clusters::ForeignHost;
 
 /// Reports that no interface has the node's address.
 pub fn lost_address(address: IpAddr) -> Check {

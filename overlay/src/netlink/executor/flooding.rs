@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Executor;
 use crate::netlink::error::NetlinkError;
-use crate::netlink::floods::{self, Change};
-use crate::netlink::roster::Hosts;
+use crate::netlink::flood_lists::{self, Change};
+use crate::netlink::peer_hosts::Hosts;
 use crate::netlink::{bridge, link};
 use crate::observed::Observed;
 use crate::op::{KernelOp, Vxlan};
@@ -43,7 +43,7 @@ impl Executor {
     pub(super) async fn flood_by_entries(&mut self, ops: &[KernelOp], failed: &BTreeSet<usize>) {
         for ((namespace, device), hosts) in self.moved_floods(ops, failed) {
             let flooded = match self.connections.network(&namespace).await {
-                Ok(network) => floods::apply(&mut network.connection, &device, &hosts).await,
+                Ok(network) => flood_lists::apply(&mut network.connection, &device, &hosts).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = flooded {

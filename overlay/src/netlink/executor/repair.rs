@@ -6,9 +6,9 @@ use std::future::poll_fn;
 use weft_api::EndpointId;
 
 use super::Executor;
+use crate::netlink::egress;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::watch::Notification;
-use crate::netlink::way_out;
 use crate::observed::Observed;
 use crate::op::{KernelOp, WayOut};
 use crate::publish::PublishedPort;
@@ -62,7 +62,7 @@ impl Executor {
     ) -> Result<(), NetlinkError> {
         if !ways.is_empty() {
             let (host, firewall) = self.connections.outside().await?;
-            way_out::restore(host, firewall, ways).await?;
+            egress::restore(host, firewall, ways).await?;
         }
         if published.is_empty() {
             return Ok(());

@@ -7,8 +7,8 @@ use weft_api::{NetworkId, Vni};
 use super::Executor;
 use crate::names;
 use crate::netlink::error::NetlinkError;
+use crate::netlink::fast_path::{self, Shortcut};
 use crate::netlink::namespace;
-use crate::netlink::shortcut::{self, Shortcut};
 use crate::netlink::traffic::{self, Tunnelled};
 
 impl Executor {
@@ -51,7 +51,7 @@ impl Executor {
         let network = &mut both.network.connection;
         sum.device += traffic::of(network, &names::vxlan(vni)).await?;
         if let Some(own) = self.shortcut.as_ref().map(Shortcut::address) {
-            let by_shortcut = shortcut::traffic(both.host, network, (own, vni)).await?;
+            let by_shortcut = fast_path::traffic(both.host, network, (own, vni)).await?;
             *sum.shortcut.get_or_insert_default() += by_shortcut;
         }
         Ok(())

@@ -35,8 +35,8 @@ use super::expression::{Expressions, Is, Meta, Side, Verdict};
 use super::message::Family;
 use super::rule::{self, ChainId, Hook, Place, Rule};
 use super::{Base, Firewall, OUTPUT_HOOK, PREROUTING_HOOK, TABLE, ours, out_of_window};
+use crate::netlink::egress::{CONNECTION_MARK, GROUP, MARK};
 use crate::netlink::error::NetlinkError;
-use crate::netlink::way_out::{CONNECTION_MARK, GROUP, MARK};
 use crate::publish::PublishedPort;
 
 const POSTROUTING_HOOK: u32 = 4;

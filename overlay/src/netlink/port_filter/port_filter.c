@@ -4,7 +4,7 @@
 // gateway. It is the first tc filter at the ingress of each bridge port, and its class id is the
 // number of the port's network.
 //
-// `scripts/shortcut` compiles this.
+// `scripts/ebpf` compiles this.
 
 #include <linux/bpf.h>
 #include <linux/if_ether.h>

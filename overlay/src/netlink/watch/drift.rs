@@ -11,10 +11,10 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use super::{GROUPS, TAKEN_MAX};
 use crate::names;
+use crate::netlink::egress::{DISCARD_TABLE, POOL_PRIORITIES, TABLE};
 use crate::netlink::error::NetlinkError;
 use crate::netlink::namespace::{Namespace, run_in};
 use crate::netlink::nft::{affects_our_rules, find_attribute};
-use crate::netlink::way_out::{DISCARD_TABLE, POOL_PRIORITIES, TABLE};
 
 /// RTNLGRP_LINK, RTNLGRP_IPV4_NETCONF and RTNLGRP_IPV6_NETCONF, as bits.
 const LINK_GROUPS: u32 = 1 | 1 << 23 | 1 << 24;

@@ -9,7 +9,7 @@ use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentKey, AttachmentRef, NamedAttachmentAdd,
     NetworkCreate,
 };
-use weft_overlay::netlink::nft::lookups::MARK;
+use weft_overlay::netlink::nft::dns_redirect::MARK;
 use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::{Container, Docker};
 

@@ -16,7 +16,7 @@ use weft_overlay::names;
 use weft_overlay::netlink::nft::Handled;
 use weft_overlay::netlink::{Namespace, uplink};
 
-use super::inside::{self, Placed};
+use super::container::{self, Placed};
 
 /// How packets are sent at first, and again where none was answered and nothing explains it.
 pub(super) const QUICK: Pace =
@@ -75,11 +75,11 @@ impl Walk {
             ifname: sandbox.filter(|s| s.placed_by == PlacedBy::Driver).map(|s| s.ifname.clone()),
         };
         let opened = match sandbox {
-            Some(sandbox) => inside::open(&sandbox.key),
+            Some(sandbox) => container::open(&sandbox.key),
             None => Err(Inside::Nowhere),
         };
         let before = match &opened {
-            Ok(namespace) => inside::look(namespace, &placed, &self.to).await,
+            Ok(namespace) => container::look(namespace, &placed, &self.to).await,
             Err(inside) => inside.clone(),
         };
         let sent = self.send(&ground, opened.as_ref().ok(), &before);
@@ -99,7 +99,7 @@ impl Walk {
         };
         if let Ok(namespace) = &opened {
             // By now it has asked for its neighbours.
-            seen.inside = inside::look(namespace, &placed, &self.to).await;
+            seen.inside = container::look(namespace, &placed, &self.to).await;
         }
         if let Far::Elsewhere(far) = &mut seen.far
             && let Underlay::Encrypted { agreed, .. } = &mut far.underlay

@@ -1,14 +1,14 @@
-//! The shortcut: packets of endpoints pass by bridge and VXLAN device (`shortcut/shortcut.c`).
+//! The shortcut: packets of endpoints pass by bridge and VXLAN device (`fast_path/fast_path.c`).
 //!
 //! It is a copy of what the kernel holds anyway, made as that is programmed: which endpoints are
 //! behind ports of this host, and which behind other hosts. What is not in it takes the plain way,
 //! so it may lack anything, and must not have more than there is. An agent that starts takes away
 //! what an earlier one left and begins anew; between the two, programs and copy work on.
 
-mod earlier;
 mod hook;
 mod host;
 mod maps;
+mod previous;
 mod reach;
 mod traffic;
 mod underlay;
@@ -18,17 +18,17 @@ use std::net::IpAddr;
 
 use weft_api::Mac;
 
-pub(crate) use self::earlier::{retire_inside, retire_passages, retire_uplink};
 pub(crate) use self::hook::Carries;
 pub use self::maps::Packets;
 use self::maps::{Maps, Place, Programs, Settings, Use};
+pub(crate) use self::previous::{retire_inside, retire_passages, retire_uplink};
 pub(crate) use self::traffic::traffic;
 use super::connection::Connection;
+use super::egress::Side;
 use super::error::NetlinkError;
-use super::roster::{Roster, Station};
+use super::peer_hosts::{Roster, Station};
 use super::tc::{self, Program};
 use super::traffic::Traffic;
-use super::way_out::Side;
 use super::{fdb, link, sysctl, veth};
 use crate::op::{FdbEntry, Origin, Vxlan};
 

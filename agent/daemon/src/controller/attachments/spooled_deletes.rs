@@ -10,7 +10,7 @@ use weft_agent_client::spool::{Listed, Spool};
 use weft_api::control::{AttachmentRef, ControlError};
 use weft_node::endpoints::Endpoint;
 
-use super::arrivals::Arrivals;
+use super::directory_watch::Arrivals;
 use crate::control::Answer;
 use crate::controller::Controller;
 use crate::controller::sandboxes::host_boot;

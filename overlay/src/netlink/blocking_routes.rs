@@ -11,9 +11,9 @@ use netlink_packet_route::route::RouteAttribute;
 use nix::errno::Errno;
 
 use super::connection::Connection;
+use super::egress::TABLE;
 use super::error::{NetlinkError, Tolerate};
 use super::route::{self, Entry, MAIN};
-use super::way_out::TABLE;
 
 /// Behind all that anybody else has for the same destination.
 const METRIC: u32 = u32::MAX - 1;

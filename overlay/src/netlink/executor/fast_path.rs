@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::Executor;
+use crate::netlink::egress::Side;
 use crate::netlink::error::NetlinkError;
-use crate::netlink::shortcut::{self, Around, Carries, Own, Shortcut, Status};
+use crate::netlink::fast_path::{self, Around, Carries, Own, Shortcut, Status};
 use crate::netlink::traffic::Traffic;
-use crate::netlink::way_out::Side;
 use crate::netlink::{link, namespace};
 use crate::observed::Observed;
 use crate::op::{EndpointLink, HandedLink, KernelOp, Place};
@@ -46,15 +46,15 @@ impl Executor {
     /// Takes away what an earlier start left, and goes on after a failure: each part of it that
     /// stays would lead packets by what nobody keeps up any more.
     async fn retire_shortcut(&mut self, networks: Vec<String>) -> Result<(), NetlinkError> {
-        let mut outcome = shortcut::retire_uplink(self.connections.host().await?).await;
+        let mut outcome = fast_path::retire_uplink(self.connections.host().await?).await;
         for name in networks {
             let retired = match self.connections.network(&name).await {
-                Ok(network) => shortcut::retire_inside(&mut network.connection).await,
+                Ok(network) => fast_path::retire_inside(&mut network.connection).await,
                 Err(error) => Err(error),
             };
             outcome = outcome.and(retired);
         }
-        outcome.and(shortcut::retire_passages(self.connections.host().await?).await)
+        outcome.and(fast_path::retire_passages(self.connections.host().await?).await)
     }
 
     async fn around(&mut self, carries: Carries, port: u16) -> Result<Around, NetlinkError> {

@@ -13,9 +13,11 @@ use weft_agent_dns::name_servers;
 use weft_api::Definition;
 use weft_api::control::{ControlError, NetworkCreate, NetworkOverlap};
 use weft_node::Node;
+use weft_overlay::netlink::egress::unreachable;
 use weft_overlay::netlink::watch::Changes;
-use weft_overlay::netlink::way_out::unreachable;
-use weft_overlay::netlink::{Connection, Namespace, NetlinkError, barred, spared};
+use weft_overlay::netlink::{
+    Connection, Namespace, NetlinkError, blocking_routes, exempt_addresses,
+};
 
 use super::Controller;
 use crate::control::{Answer, NetworkRef};
@@ -138,7 +140,7 @@ impl Controller {
 
 async fn apply(exceptions: &Exceptions) -> Result<(), NetlinkError> {
     let mut connection = Connection::open(&Namespace::current()?).await?;
-    spared::set(&mut connection, &exceptions.spared).await?;
+    exempt_addresses::set(&mut connection, &exceptions.spared).await?;
     unreachable::set(&mut connection, &exceptions.encrypted, &exceptions.spared).await
 }
 
@@ -151,7 +153,7 @@ fn subnets(node: &Node, of: impl Fn(&Definition) -> bool) -> BTreeSet<IpNetwork>
 async fn open_barred() {
     let opened = async {
         let mut connection = Connection::open(&Namespace::current()?).await?;
-        barred::open(&mut connection).await
+        blocking_routes::open(&mut connection).await
     };
     if let Err(error) = opened.await {
         tracing::warn!(%error, "the host may not reach endpoints that a route of its own bars");

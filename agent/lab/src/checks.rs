@@ -14,11 +14,11 @@ use weft_overlay::netlink::namespace::unpin;
 use super::Options;
 use super::build::Lab;
 use super::endpoint::{self, Endpoint, STREAM};
-use super::ground::explain;
 use super::measure::{self, Pair};
 use super::plan::{EndpointPlan, Plan};
 use super::progress::Verdict;
 use super::report::{FAILURES_MAX, Quantiles, Report, milliseconds};
+use super::topology::explain;
 
 /// Endpoints attached only to measure how soon they answer.
 const FIRST_PINGS: usize = 20;

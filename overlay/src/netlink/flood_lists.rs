@@ -9,7 +9,7 @@ use weft_api::Mac;
 
 use super::connection::{BATCH_MAX, Connection, Request};
 use super::error::{NetlinkError, Refusal};
-use super::roster::{Hosts, Roster};
+use super::peer_hosts::{Hosts, Roster};
 use super::{fdb, link};
 use crate::op::{FdbEntry, Vxlan};
 

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use weft_names::Behind;
-use weft_overlay::netlink::nft::lookups::{Lookups, RENEW_EVERY, Resolver};
+use weft_overlay::netlink::nft::dns_redirect::{Lookups, RENEW_EVERY, Resolver};
 use weft_overlay::netlink::{Connection, Namespace, link};
 
 use super::namespaces::{is_hosts, open};

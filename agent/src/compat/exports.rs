@@ -96,7 +96,7 @@ pub mod doctor {
 
     /// The check of the eBPF fast path.
     pub mod shortcut {
-        pub use weft_agent_diagnostics::doctor::shortcut::shortcut;
+        pub use weft_agent_diagnostics::doctor::fast_path::shortcut;
     }
 
     /// Checks of tunnels.

@@ -8,10 +8,10 @@ use super::maps::Settings;
 use super::{Around, Carries, Shortcut, hook, reach};
 use crate::mtu;
 use crate::netlink::connection::Connection;
+use crate::netlink::egress::Side;
 use crate::netlink::error::NetlinkError;
-use crate::netlink::roster::Station;
+use crate::netlink::peer_hosts::Station;
 use crate::netlink::tc::{self, Program};
-use crate::netlink::way_out::Side;
 
 impl Shortcut {
     /// Looks where packets to and from other hosts pass, and by which routes.

@@ -1,4 +1,4 @@
-//! The maps and programs of `shortcut.c` in the kernel. Their bytes are made here.
+//! The maps and programs of `fast_path.c` in the kernel. Their bytes are made here.
 
 use std::borrow::BorrowMut;
 use std::collections::BTreeMap;
@@ -16,11 +16,11 @@ use weft_api::Mac;
 use crate::netlink::bpf::{failed, program, take, tolerate_absence};
 use crate::netlink::error::NetlinkError;
 use crate::netlink::namespace::{Namespace, run_in};
-use crate::netlink::roster::Station;
+use crate::netlink::peer_hosts::Station;
 use crate::netlink::traffic::{Flow, Traffic};
 
-/// What `scripts/shortcut` makes of the source beside it.
-static OBJECT: &[u8] = aya::include_bytes_aligned!("shortcut.o");
+/// What `scripts/ebpf` makes of the source beside it.
+static OBJECT: &[u8] = aya::include_bytes_aligned!("fast_path.o");
 
 /// A release of Linux: its first two numbers.
 type Release = (u32, u32);

@@ -2,7 +2,7 @@
 //! nothing here is a fault.
 
 use weft_api::control::Check;
-use weft_overlay::netlink::shortcut::{Obstacle, Status};
+use weft_overlay::netlink::fast_path::{Obstacle, Status};
 
 /// Judges how the shortcut is; `failure` says why it is unavailable or restricted.
 pub fn shortcut(status: Option<&Status>, failure: Option<&str>) -> Check {

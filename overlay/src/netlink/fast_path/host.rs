@@ -8,9 +8,9 @@ use nix::errno::Errno;
 
 use super::Obstacle;
 use super::maps::{self, Use};
+use crate::netlink::egress::Side;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::namespace::{Namespace, run_in};
-use crate::netlink::way_out::Side;
 use crate::netlink::{link, rule, uplink};
 
 /// NETLINK_XFRM (linux/netlink.h).

@@ -19,7 +19,7 @@ use weft_overlay::netlink::{Namespace, observe_network};
 use weft_overlay::observed::ObservedNamespace;
 
 use super::walk::{Ground, PATIENT, Toward, Walk};
-use super::{End, Found, Pair, Paired, SHORT_ID, describe, inside, name, own, pair};
+use super::{End, Found, Pair, Paired, SHORT_ID, container, describe, dns, own, pair};
 use crate::control::Answer;
 use crate::controller::is_called;
 use crate::core::Settings;
@@ -154,14 +154,14 @@ impl Alone {
 
     async fn look_up(&self, near: &[ContainerResource], text: &str) -> Option<Vec<IpAddr>> {
         let sandbox = self.node.endpoints().get(near.first()?.endpoint)?.sandbox.as_ref()?;
-        let namespace = inside::open(&sandbox.key).ok()?;
-        let found = name::addresses(&namespace, text).await;
+        let namespace = container::open(&sandbox.key).ok()?;
+        let found = dns::addresses(&namespace, text).await;
         let first = *found.first()?;
         if near.iter().any(|one| self.entries(one.network_id, first).is_some()) {
             return Some(found);
         }
         // The address of a service is behind no host: its containers are meant.
-        let behind = name::addresses(&namespace, &format!("tasks.{text}")).await;
+        let behind = dns::addresses(&namespace, &format!("tasks.{text}")).await;
         Some(if behind.is_empty() { found } else { behind })
     }
 

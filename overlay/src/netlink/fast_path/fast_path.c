@@ -12,7 +12,7 @@
 // Programs in a segment's namespace are told by their class which one it is, by a number of this
 // host's own: a class has room for 16 bits.
 //
-// `scripts/shortcut` compiles this.
+// `scripts/ebpf` compiles this.
 
 #include <linux/bpf.h>
 #include <linux/if_ether.h>

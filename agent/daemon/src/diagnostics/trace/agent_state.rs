@@ -17,7 +17,7 @@ use weft_node::Node;
 use weft_overlay::{PEER_TABLE, PeerRecord, names};
 
 use super::walk::{Ground, PATIENT, QUICK, Toward, Walk};
-use super::{inside, name};
+use super::{container, dns};
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
 
@@ -138,10 +138,10 @@ impl Diagnostics {
     /// to answer.
     async fn look_up(&self, plan: &Plan, name: &str) -> Option<Lookup> {
         let sandbox = &plan.walk.endpoint.sandbox.as_ref()?.key;
-        let namespace = inside::open(sandbox).ok()?;
+        let namespace = container::open(sandbox).ok()?;
         let (served, ended) = self.controller.names().state();
         let outcome = match (served.get(sandbox), &ended) {
-            (Some(None), _) => name::look_up(&namespace, name, &plan.walk.to).await,
+            (Some(None), _) => dns::look_up(&namespace, name, &plan.walk.to).await,
             (Some(Some(error)), _) | (None, Some(error)) => Err(error.clone()),
             (None, None) => return None,
         };

@@ -5,9 +5,9 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use weft_overlay::netlink::connection::Connection;
 use weft_overlay::netlink::link;
 use weft_overlay::netlink::namespace::{make_anonymous, run_in};
-use weft_overlay::netlink::nft::lookups::{Lookups, Resolver};
+use weft_overlay::netlink::nft::dns_redirect::{Lookups, Resolver};
 
-use crate::way_out::listed;
+use crate::egress::listed;
 use crate::wire::PATIENCE;
 
 const SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);

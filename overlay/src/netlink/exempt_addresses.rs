@@ -8,9 +8,9 @@ use ipnetwork::IpNetwork;
 use netlink_packet_route::route::RouteType;
 
 use super::connection::Connection;
+use super::egress::{DISCARD_TABLE, TABLE};
 use super::error::NetlinkError;
 use super::route;
-use super::way_out::{DISCARD_TABLE, TABLE};
 
 /// Makes these addresses, and no others, pass our tables over: `ip route add throw ADDRESS table
 /// TABLE`. The host goes on looking in its own tables for them.
