@@ -223,8 +223,7 @@ pub async fn way_to(connection: &mut Connection, ip: IpAddr) -> Result<Option<Wa
 /// # Errors
 /// When the kernel refuses.
 pub async fn has_default(connection: &mut Connection) -> Result<bool, NetlinkError> {
-    let routes = list(connection).await?;
-    Ok(routes.iter().any(|entry| entry.table == MAIN && entry.route.to.prefix() == 0))
+    Ok(!default_route_families(connection).await?.is_empty())
 }
 
 /// Whether the main table has a default route of any type in the address family of `address`.
@@ -235,14 +234,21 @@ pub async fn has_default_for(
     connection: &mut Connection,
     address: IpAddr,
 ) -> Result<bool, NetlinkError> {
-    Ok(dump(connection).await?.iter().any(|message| {
+    Ok(default_route_families(connection).await?.contains(&family(address)))
+}
+
+/// Reads raw messages, because [`list`] omits unreachable and multipath routes.
+async fn default_route_families(
+    connection: &mut Connection,
+) -> Result<Vec<AddressFamily>, NetlinkError> {
+    let families = dump(connection).await?.into_iter().filter_map(|message| {
         let RouteNetlinkMessage::NewRoute(RouteMessage { header, .. }) = message else {
-            return false;
+            return None;
         };
-        header.address_family == family(address)
-            && u32::from(header.table) == MAIN
-            && header.destination_prefix_length == 0
-    }))
+        let is_default = u32::from(header.table) == MAIN && header.destination_prefix_length == 0;
+        is_default.then_some(header.address_family)
+    });
+    Ok(families.collect())
 }
 
 async fn dump(connection: &mut Connection) -> Result<Vec<RouteNetlinkMessage>, NetlinkError> {

@@ -63,3 +63,16 @@ async fn a_later_network_replaces_no_default_route() {
     attach("green", false).await;
     assert_eq!([ip("-4 route show default"), ip("-6 route show default")], [through_blue, own]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_first_cni_network_keeps_an_unreachable_default_route() {
+    let testbed = Testbed::cluster(1).await;
+    let (runtime, sandbox) = (Runtime::on(&testbed, 0), testbed.sandbox("pod"));
+    let ip = |arguments: &str| {
+        let run = || Command::new("ip").args(arguments.split(' ')).output();
+        String::from_utf8(run_in(sandbox.namespace(), run).unwrap().unwrap().stdout).unwrap()
+    };
+    ip("-4 route add unreachable default");
+    runtime.added(&runtime.list("blue", "1.0.0", json!({}), &[]), &pod("pod", &sandbox));
+    assert_eq!(ip("-4 route show default").trim(), "unreachable default");
+}
