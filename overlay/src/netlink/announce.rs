@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd;
 
+use etherparse::icmpv6::NeighborAdvertisementHeader;
+use etherparse::{ArpEthIpv4Packet, ArpOperation, Icmpv6Type, PacketBuilder};
 use nix::errno::Errno;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{
@@ -89,8 +91,6 @@ const BROADCAST: [u8; 6] = [0xff; 6];
 /// All nodes of the link, ff02::1, and the MAC of that group (RFC 2464, 7).
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
-const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
-const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
 
 /// The frame that announces an address.
 fn frame(entry: &Neighbour) -> Vec<u8> {
@@ -103,43 +103,35 @@ fn frame(entry: &Neighbour) -> Vec<u8> {
 /// An ARP announcement (RFC 5227, 3): a request whose sender and target are the address. Linux
 /// takes its MAC over into an entry it has, however new that is.
 fn arp(ip: Ipv4Addr, mac: Mac) -> Vec<u8> {
-    /// Ethernet, IPv4, the lengths of their addresses, request.
-    const HEADER: [u8; 8] = [0, 1, 0x08, 0, 6, 4, 0, 1];
-    [&BROADCAST[..], &mac.octets(), &ETHERTYPE_ARP, &HEADER]
-        .into_iter()
-        .chain([&mac.octets()[..], &ip.octets(), &[0; 6], &ip.octets()])
-        .collect::<Vec<_>>()
-        .concat()
+    let request = ArpEthIpv4Packet {
+        operation: ArpOperation::REQUEST,
+        sender_mac: mac.octets(),
+        sender_ipv4: ip.octets(),
+        target_mac: [0; 6],
+        target_ipv4: ip.octets(),
+    };
+    let mut frame = Vec::new();
+    PacketBuilder::ethernet2(mac.octets(), BROADCAST)
+        .arp(request.to_arp_packet())
+        .write(&mut frame)
+        .expect("a Vec accepts every write");
+    frame
 }
 
 /// An unsolicited neighbour advertisement (RFC 4861, 7.2.6) that overrides what is remembered.
 fn advertisement(ip: Ipv6Addr, mac: Mac) -> Vec<u8> {
-    const ICMPV6: u8 = 58;
-    /// What is nearer than any router; less is dropped.
-    const HOPS: u8 = 255;
-    /// Type 136, code 0, a checksum of 0, and the flag "override".
-    const HEADER: [u8; 8] = [136, 0, 0, 0, 0x20, 0, 0, 0];
-    /// Option "target link-layer address", one unit of eight octets.
+    /// Receivers drop neighbour discovery with any other hop limit.
+    const HOP_LIMIT: u8 = 255;
+    /// The option "target link-layer address", one unit of eight octets long.
     const TARGET_MAC: [u8; 2] = [2, 1];
-    let mut message = [&HEADER[..], &ip.octets(), &TARGET_MAC, &mac.octets()].concat();
-    let length = u8::try_from(message.len()).expect("an advertisement has 32 octets");
-    let pseudo = [&ip.octets()[..], &ALL_NODES.octets(), &[0, 0, 0, length, 0, 0, 0, ICMPV6]];
-    let sum = checksum(&[&pseudo.concat()[..], &message].concat());
-    message[2..4].copy_from_slice(&sum.to_be_bytes());
-    let header = [0x60, 0, 0, 0, 0, length, ICMPV6, HOPS];
-    [&ALL_NODES_MAC[..], &mac.octets(), &ETHERTYPE_IPV6, &header]
-        .into_iter()
-        .chain([&ip.octets()[..], &ALL_NODES.octets(), &message])
-        .collect::<Vec<_>>()
-        .concat()
-}
-
-/// The Internet checksum (RFC 1071) of an even number of octets.
-fn checksum(octets: &[u8]) -> u16 {
-    let words = octets.chunks_exact(2).map(|w| u32::from(u16::from_be_bytes([w[0], w[1]])));
-    let sum: u32 = words.sum();
-    let folded = (sum & 0xffff) + (sum >> 16);
-    !u16::try_from((folded & 0xffff) + (folded >> 16)).expect("two folds leave 16 bits")
+    let flags = NeighborAdvertisementHeader { router: false, solicited: false, r#override: true };
+    let mut frame = Vec::new();
+    PacketBuilder::ethernet2(mac.octets(), ALL_NODES_MAC)
+        .ipv6(ip.octets(), ALL_NODES.octets(), HOP_LIMIT)
+        .icmpv6(Icmpv6Type::NeighborAdvertisement(flags))
+        .write(&mut frame, &[&ip.octets()[..], &TARGET_MAC, &mac.octets()].concat())
+        .expect("an advertisement fits into a packet");
+    frame
 }
 
 #[cfg(test)]
@@ -171,7 +163,8 @@ mod tests {
         assert_eq!(message[4..8], [0x20, 0, 0, 0], "it overrides, and answers nobody");
         assert_eq!(message[8..24], header[8..24], "who has the address speaks");
         assert_eq!(message[24..], [2, 1, 0x02, 0x42, 0x0a, 0x01, 0x00, 0x02]);
-        let pseudo = [&header[8..40], &[0, 0, 0, 32, 0, 0, 0, 58]].concat();
-        assert_eq!(checksum(&[&pseudo[..], message].concat()), 0);
+        let pseudo = [&header[8..40], &[0, 0, 0, 32, 0, 0, 0, 58], message].concat();
+        let words = pseudo.chunks(2).map(|word| u32::from(u16::from_be_bytes([word[0], word[1]])));
+        assert_eq!(words.sum::<u32>() % 0xffff, 0, "the checksum of RFC 1071 holds");
     }
 }

@@ -3,37 +3,21 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use etherparse::{
+    IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Icmpv6Header, Icmpv6Type, IpNumber, Ipv4Header,
+    Ipv6Header,
+};
+
 /// Begins the data of our echo requests, so that nobody else's are taken for ours.
 const MAGIC: [u8; 8] = *b"weft lab";
 /// MAGIC, probe index, time sent.
-const DATA: usize = 8 + 4 + 8;
-const IPV4_HEADER: usize = 20;
-const IPV6_HEADER: usize = 40;
-const ICMP_HEADER: usize = 8;
-const HOPS: u8 = 64;
-const PROTOCOL_ICMP: u8 = 1;
-const DONT_FRAGMENT: u8 = 0x40;
+const PAYLOAD_MIN: usize = 8 + 4 + 8;
+const TTL: u8 = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Family {
     V4,
     V6,
-}
-
-impl Family {
-    const fn request(self) -> u8 {
-        match self {
-            Self::V4 => 8,
-            Self::V6 => 128,
-        }
-    }
-
-    const fn reply(self) -> u8 {
-        match self {
-            Self::V4 => 0,
-            Self::V6 => 129,
-        }
-    }
 }
 
 /// What a request carries and its reply brings back.
@@ -45,65 +29,62 @@ pub(super) struct Echo {
     pub(super) sent: Duration,
 }
 
+impl Echo {
+    const fn header(self, identifier: u16) -> IcmpEchoHeader {
+        IcmpEchoHeader { id: identifier, seq: self.index as u16 }
+    }
+
+    /// Encodes the echo, padded with zeros to `size` bytes.
+    fn payload(self, size: usize) -> Vec<u8> {
+        let sent = self.sent.as_nanos() as u64;
+        let mut payload = [&MAGIC[..], &self.index.to_be_bytes(), &sent.to_be_bytes()].concat();
+        payload.resize(size.max(PAYLOAD_MIN), 0);
+        payload
+    }
+}
+
 /// A whole IPv4 packet. The kernel fills in source, identification and header checksum (raw(7)).
 pub(super) fn request_v4(to: Ipv4Addr, size: usize, identifier: u16, echo: Echo) -> Vec<u8> {
-    let icmp = request(Family::V4, size.saturating_sub(IPV4_HEADER), identifier, echo);
-    let length = (IPV4_HEADER + icmp.len()) as u16;
-    let mut packet = vec![0x45, 0];
-    packet.extend(length.to_be_bytes());
-    packet.extend([0, 0, DONT_FRAGMENT, 0, HOPS, PROTOCOL_ICMP, 0, 0, 0, 0, 0, 0]);
-    packet.extend(to.octets());
-    packet.extend(icmp);
-    packet
+    let size = size.min(u16::MAX.into());
+    let payload = echo.payload(size.saturating_sub(Ipv4Header::MIN_LEN + Icmpv4Header::MIN_LEN));
+    let icmp =
+        Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo.header(identifier)), &payload);
+    let length = (icmp.header_len() + payload.len()) as u16;
+    let mut ip = Ipv4Header::new(length, TTL, IpNumber::ICMP, [0; 4], to.octets())
+        .expect("the size is limited above");
+    ip.dont_fragment = true;
+    [&ip.to_bytes()[..], &icmp.to_bytes(), &payload].concat()
 }
 
 /// An ICMPv6 message; the kernel puts the IPv6 header before it and fills in the checksum, which
 /// covers that header (RFC 3542, section 3.1).
 pub(super) fn request_v6(size: usize, identifier: u16, echo: Echo) -> Vec<u8> {
-    request(Family::V6, size.saturating_sub(IPV6_HEADER), identifier, echo)
-}
-
-fn request(family: Family, size: usize, identifier: u16, echo: Echo) -> Vec<u8> {
-    let mut message = vec![family.request(), 0, 0, 0];
-    message.extend(identifier.to_be_bytes());
-    message.extend((echo.index as u16).to_be_bytes());
-    message.extend(MAGIC);
-    message.extend(echo.index.to_be_bytes());
-    message.extend((echo.sent.as_nanos() as u64).to_be_bytes());
-    message.resize(size.max(ICMP_HEADER + DATA), 0);
-    if family == Family::V4 {
-        let sum = checksum(&message);
-        message[2..4].copy_from_slice(&sum.to_be_bytes());
-    }
-    message
-}
-
-/// The internet checksum (RFC 1071).
-fn checksum(octets: &[u8]) -> u16 {
-    let words = octets
-        .chunks(2)
-        .map(|pair| u32::from(pair[0]) << 8 | pair.get(1).map_or(0, |&low| u32::from(low)));
-    let mut sum: u32 = words.sum();
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    !(sum as u16)
+    let payload = echo.payload(size.saturating_sub(Ipv6Header::LEN + Icmpv6Header::MIN_LEN));
+    let icmp = Icmpv6Header::new(Icmpv6Type::EchoRequest(echo.header(identifier)));
+    [&icmp.to_bytes()[..], &payload].concat()
 }
 
 /// Reads what a raw socket gave: for IPv4 with its header, for IPv6 without. `None` for anything
 /// but an intact reply to a request of ours.
 pub(super) fn reply(family: Family, octets: &[u8], identifier: u16) -> Option<Echo> {
-    let message = match family {
-        Family::V4 => octets.get(usize::from(octets.first()? & 0x0f) * 4..)?,
-        Family::V6 => octets,
+    let (header, data) = match family {
+        Family::V4 => {
+            let (_, message) = Ipv4Header::from_slice(octets).ok()?;
+            let (icmp, data) = Icmpv4Header::from_slice(message).ok()?;
+            let Icmpv4Type::EchoReply(header) = icmp.icmp_type else { return None };
+            // The kernel verifies the checksum for a raw IPv6 socket, but not for an IPv4 one.
+            if icmp.checksum != icmp.icmp_type.calc_checksum(data) {
+                return None;
+            }
+            (header, data)
+        }
+        Family::V6 => {
+            let (icmp, data) = Icmpv6Header::from_slice(octets).ok()?;
+            let Icmpv6Type::EchoReply(header) = icmp.icmp_type else { return None };
+            (header, data)
+        }
     };
-    let (header, data) = message.split_first_chunk::<ICMP_HEADER>()?;
-    let [kind, code, _, _, id_high, id_low, _, _] = *header;
-    if kind != family.reply() || code != 0 || [id_high, id_low] != identifier.to_be_bytes() {
-        return None;
-    }
-    // The kernel checks neither of them for a raw IPv4 socket; for IPv6 it does.
-    if family == Family::V4 && checksum(message) != 0 {
+    if header.id != identifier {
         return None;
     }
     let data = data.strip_prefix(&MAGIC)?;
@@ -122,20 +103,13 @@ mod tests {
     const ECHO: Echo = Echo { index: 7, sent: Duration::from_nanos(123_456_789) };
 
     fn answered(mut message: Vec<u8>, family: Family) -> Vec<u8> {
-        let start = if family == Family::V4 { IPV4_HEADER } else { 0 };
+        let (start, reply_type) = if family == Family::V4 { (20, 0) } else { (0, 129) };
         let icmp = &mut message[start..];
-        icmp[0] = family.reply();
+        icmp[0] = reply_type;
         icmp[2..4].fill(0);
-        let sum = checksum(icmp);
-        icmp[2..4].copy_from_slice(&sum.to_be_bytes());
+        let sum = etherparse::checksum::Sum16BitWords::new().add_slice(icmp).ones_complement();
+        icmp[2..4].copy_from_slice(&sum.to_ne_bytes());
         message
-    }
-
-    #[test]
-    fn the_checksum_is_that_of_rfc_1071() {
-        let example = [0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7];
-        assert_eq!(checksum(&example), !0xddf2);
-        assert_eq!(checksum(&[0xff]), !0xff00);
     }
 
     #[test]
@@ -143,7 +117,7 @@ mod tests {
         let packet = request_v4(Ipv4Addr::LOCALHOST, 1450, 1, ECHO);
         assert_eq!(packet.len(), 1450);
         assert_eq!(u16::from_be_bytes([packet[2], packet[3]]), 1450);
-        assert_eq!(packet[6] & DONT_FRAGMENT, DONT_FRAGMENT);
+        assert_eq!(packet[6], 0x40, "the flag \"don't fragment\"");
         assert_eq!(request_v6(1450, 1, ECHO).len(), 1410);
     }
 

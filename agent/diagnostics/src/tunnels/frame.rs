@@ -16,6 +16,7 @@
 //! An answer is as long as its question, so nobody is sent more than was spent. Older and newer
 //! agents pass over what has another version.
 
+use etherparse::{EtherType, Ethernet2Header};
 use weft_api::NodeId;
 use weft_overlay::netlink::probe::VNI;
 
@@ -23,7 +24,7 @@ use weft_overlay::netlink::probe::VNI;
 pub(super) const ETHERTYPE: u16 = 0x88b5;
 /// Octets before the packet that a container would send.
 pub(super) const OUTER: usize = 8 + ETHERNET;
-const ETHERNET: usize = 14;
+const ETHERNET: usize = Ethernet2Header::LEN;
 /// Octets of a packet that holds all that is said.
 pub(super) const SIZE_MIN: usize = 32;
 const MAGIC: &[u8; 4] = b"weft";
@@ -67,9 +68,9 @@ impl Frame {
         };
         let vni = VNI.to_be_bytes();
         let mut bytes = vec![0x08, 0, 0, 0, vni[1], vni[2], vni[3], 0];
-        bytes.extend_from_slice(&MAC);
-        bytes.extend_from_slice(&MAC);
-        bytes.extend_from_slice(&ETHERTYPE.to_be_bytes());
+        let ethernet =
+            Ethernet2Header { source: MAC, destination: MAC, ether_type: EtherType(ETHERTYPE) };
+        bytes.extend(ethernet.to_bytes());
         bytes.extend_from_slice(MAGIC);
         let cutting = u8::from(self.cutting == Cutting::Allowed);
         bytes.extend_from_slice(&[VERSION, kind, cutting, 0]);
@@ -81,7 +82,7 @@ impl Frame {
 
     /// Reads what the device gives: the Ethernet frame. `None` for what is no probe.
     pub(super) fn decode(frame: &[u8]) -> Option<Self> {
-        let packet = frame.get(ETHERNET..)?;
+        let (_, packet) = Ethernet2Header::from_slice(frame).ok()?;
         let (magic, rest) = packet.split_first_chunk::<4>()?;
         let ([version, kind, cutting, _], rest) = rest.split_first_chunk::<4>()?;
         let (number, rest) = rest.split_first_chunk::<8>()?;
