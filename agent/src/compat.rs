@@ -30,12 +30,12 @@ pub mod told {
 
     /// See [`dns_updates::present`].
     pub fn present(node: &Node) -> Vec<Told> {
-        dns_updates::present(node)
+        dns_updates::present(node).into_iter().filter_map(|update| update.try_into().ok()).collect()
     }
 
     /// See [`dns_updates::change`].
     pub fn change(node: &Node, event: &TableEvent) -> Option<Told> {
-        dns_updates::change(node, event)
+        dns_updates::change(node, event)?.try_into().ok()
     }
 }
 
@@ -51,7 +51,9 @@ pub mod pulse {
 
 /// Diagnostic messages between agents.
 pub mod word {
+    pub use weft_agent_diagnostics::compat::{Word, tell};
     pub use weft_agent_diagnostics::peer_messages::{
-        EventsAsked, EventsTold, FarEnd, Pieces, Question, Received, Word, tell,
+        EventFilter as EventsAsked, EventsResponse as EventsTold, FarEnd, PathRequest as Question,
+        Reassembler as Pieces, Received,
     };
 }

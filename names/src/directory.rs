@@ -6,12 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
-use weft_api::{EndpointId, NetworkId};
 
 use crate::answer::{Asker, Transport, answer, asked_name, deny_below, respond};
 use crate::search::{Identities, Search};
+use crate::update::Update;
 use crate::view::{View, ViewNetwork};
-use crate::zone::{Book, Called, InNetwork, Served};
+use crate::zone::{Book, InNetwork};
 
 /// Who is asked about names that are no container's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ pub struct Sandbox {
     pub behind: Behind,
     /// Its networks, once by each name that they have there.
     pub networks: Vec<InNetwork>,
-    /// Sets of names by which it means somebody outside of these networks ([`Told::Others`]).
+    /// Sets of names by which it means somebody outside of these networks ([`Update::EngineNames`]).
     #[serde(default)]
     pub others: Vec<String>,
     /// The engine has told of its container. Until it has, what an earlier agent heard of it holds.
@@ -59,80 +59,6 @@ pub struct Host {
     pub servers: Vec<IpAddr>,
 }
 
-/// One thing that a resolver is told.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Told {
-    /// From here on all is told anew.
-    Anew,
-    /// All was told: what was not since [`Told::Anew`] is gone.
-    Whole,
-    /// What follows is not all there is.
-    Partly,
-    /// What a container is called.
-    Container {
-        /// Its network.
-        network: NetworkId,
-        /// Its endpoint there.
-        endpoint: EndpointId,
-        /// Its names and addresses.
-        called: Called,
-        /// The agent of its host does not answer.
-        is_away: bool,
-    },
-    /// Whether the agent of a container's host does not answer.
-    Away {
-        /// Its network.
-        network: NetworkId,
-        /// Its endpoint there.
-        endpoint: EndpointId,
-        /// It does not.
-        is_away: bool,
-    },
-    /// A container is gone.
-    Gone {
-        /// Its network.
-        network: NetworkId,
-        /// Its endpoint there.
-        endpoint: EndpointId,
-    },
-    /// Names that are known to whoever is behind, and mean somebody there.
-    Others {
-        /// What the set is called.
-        set: String,
-        /// The names, in lower case.
-        names: BTreeSet<String>,
-    },
-    /// All services whose names mean their own addresses.
-    Services(Vec<Served>),
-    /// What is to be done for the host.
-    Host(Host),
-    /// A sandbox is to be served, and how.
-    Sandbox(Sandbox),
-    /// A sandbox is in no network any more.
-    Left(String),
-}
-
-/// A message to a resolver. A resolver of an earlier release ignores variants that it lacks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum Update {
-    /// A sandbox to serve, with its view.
-    View(Sandbox, View),
-    /// An id that all endpoints of one container share. It precedes the endpoint's names.
-    Identity(NetworkId, EndpointId, String),
-    /// A message that every release understands.
-    #[serde(untagged)]
-    Basic(Told),
-}
-
-impl From<Told> for Update {
-    fn from(told: Told) -> Self {
-        Self::Basic(told)
-    }
-}
-
 /// All that a resolver was told.
 #[derive(Debug, Default)]
 pub struct Directory {
@@ -149,24 +75,6 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Applies a message. Returns whether the sandboxes or their views may have changed.
-    pub fn apply(&mut self, update: Update) -> bool {
-        match update {
-            Update::View(sandbox, mut view) => {
-                if let Some(before) = self.view([&*sandbox.path]) {
-                    view.inherit(&before);
-                }
-                self.views.insert(sandbox.path.clone(), view);
-                self.hear(Told::Sandbox(sandbox))
-            }
-            Update::Identity(network, endpoint, container) => {
-                self.identities.insert((network, endpoint), container);
-                false
-            }
-            Update::Basic(told) => self.hear(told),
-        }
-    }
-
     /// The whole state, for the handover to a resolver of any release.
     pub fn snapshot(&self) -> impl Iterator<Item = Update> {
         let views = self.views.iter().filter_map(|(path, view)| {
@@ -175,17 +83,27 @@ impl Directory {
         let identities = self.identities.all().map(|((network, endpoint), container)| {
             Update::Identity(*network, *endpoint, container.clone())
         });
-        views.chain(identities).chain(self.tell().map(Update::Basic))
+        views.chain(identities).chain(self.records())
     }
 
-    /// Notes one thing. Returns whether the sandboxes to serve may be others now.
-    pub fn hear(&mut self, told: Told) -> bool {
-        match told {
-            Told::Anew => {
+    /// Applies a message. Returns whether the sandboxes or their views may have changed.
+    pub fn apply(&mut self, update: Update) -> bool {
+        match update {
+            Update::View(sandbox, mut view) => {
+                if let Some(before) = self.view([&*sandbox.path]) {
+                    view.inherit(&before);
+                }
+                self.views.insert(sandbox.path.clone(), view);
+                return self.apply(Update::Sandbox(sandbox));
+            }
+            Update::Identity(network, endpoint, container) => {
+                self.identities.insert((network, endpoint), container);
+            }
+            Update::SyncStart => {
                 self.book.begin_anew();
                 self.old = self.sandboxes.keys().cloned().collect();
             }
-            Told::Whole => {
+            Update::SyncEnd => {
                 self.is_whole = true;
                 self.book.drop_old();
                 for path in std::mem::take(&mut self.old) {
@@ -199,25 +117,25 @@ impl Directory {
                 self.others.retain(|set, _| used(set));
                 return true;
             }
-            Told::Partly => self.is_whole = false,
-            Told::Container { network, endpoint, called, is_away } => {
+            Update::Incomplete => self.is_whole = false,
+            Update::Container { network, endpoint, record: called, is_unreachable: is_away } => {
                 self.book.put(network, endpoint, called);
                 self.book.set_away(network, endpoint, is_away);
             }
-            Told::Away { network, endpoint, is_away } => {
+            Update::Reachability { network, endpoint, is_unreachable: is_away } => {
                 self.book.set_away(network, endpoint, is_away);
             }
-            Told::Gone { network, endpoint } => {
+            Update::ContainerRemoved { network, endpoint } => {
                 self.book.remove(network, endpoint);
                 self.identities.remove((network, endpoint));
             }
-            Told::Services(all) => self.book.set_services(all),
-            Told::Others { set, names } => drop(self.others.insert(set, names)),
-            Told::Host(host) => {
+            Update::Services(all) => self.book.set_services(all),
+            Update::EngineNames { set, names } => drop(self.others.insert(set, names)),
+            Update::Host(host) => {
                 self.host = host;
                 return true;
             }
-            Told::Sandbox(mut sandbox) => {
+            Update::Sandbox(mut sandbox) => {
                 self.old.remove(&sandbox.path);
                 if let Some(before) = self.sandboxes.get(&sandbox.path)
                     && !sandbox.engine_told
@@ -227,7 +145,7 @@ impl Directory {
                 self.sandboxes.insert(sandbox.path.clone(), sandbox);
                 return true;
             }
-            Told::Left(path) => {
+            Update::SandboxRemoved(path) => {
                 self.old.remove(&path);
                 self.views.remove(&path);
                 let Some(left) = self.sandboxes.remove(&path) else { return false };
@@ -248,18 +166,18 @@ impl Directory {
         unused.into_iter().for_each(|endpoint| self.identities.remove(endpoint));
     }
 
-    /// Tells all of it to another one.
-    pub fn tell(&self) -> impl Iterator<Item = Told> {
+    /// The part of the snapshot that every release understands.
+    fn records(&self) -> impl Iterator<Item = Update> {
         let containers = self.book.all().map(|(network, endpoint, called, is_away)| {
-            Told::Container { network, endpoint, called: called.clone(), is_away }
+            Update::Container { network, endpoint, record: called.clone(), is_unreachable: is_away }
         });
         let others = self.others.iter();
-        let others =
-            others.map(|(set, names)| Told::Others { set: set.clone(), names: names.clone() });
-        let sandboxes = self.sandboxes.values().cloned().map(Told::Sandbox);
-        let services = Told::Services(self.book.services().collect());
-        let host = Told::Host(self.host.clone());
-        let partly = (!self.is_whole).then_some(Told::Partly).into_iter();
+        let others = others
+            .map(|(set, names)| Update::EngineNames { set: set.clone(), names: names.clone() });
+        let sandboxes = self.sandboxes.values().cloned().map(Update::Sandbox);
+        let services = Update::Services(self.book.services().collect());
+        let host = Update::Host(self.host.clone());
+        let partly = (!self.is_whole).then_some(Update::Incomplete).into_iter();
         partly.chain(containers).chain(others).chain([services, host]).chain(sandboxes)
     }
 
@@ -397,23 +315,25 @@ fn keep_engines(sandbox: &mut Sandbox, before: &Sandbox) {
 #[cfg(test)]
 mod tests {
     use simple_dns::{CLASS, Name, Packet, Question, RCODE, TYPE};
+    use weft_api::{EndpointId, NetworkId};
 
     use super::*;
+    use crate::Called;
 
     const BLUE: NetworkId = NetworkId::from_bytes([1; 16]);
 
-    fn container(number: u8, name: &str) -> Told {
+    fn container(number: u8, name: &str) -> Update {
         let endpoint = EndpointId::from_bytes([number; 16]);
         let called = Called {
             names: vec![name.to_owned()],
             addresses: vec![[10, 1, 0, number].into()],
             ..Called::default()
         };
-        Told::Container { network: BLUE, endpoint, called, is_away: false }
+        Update::Container { network: BLUE, endpoint, record: called, is_unreachable: false }
     }
 
-    fn sandbox(path: &str) -> Told {
-        Told::Sandbox(Sandbox {
+    fn sandbox(path: &str) -> Update {
+        Update::Sandbox(Sandbox {
             path: path.to_owned(),
             id: String::new(),
             engine_told: true,
@@ -438,19 +358,19 @@ mod tests {
     fn what_an_earlier_agent_told_stands_until_all_is_told_again() {
         let mut directory = Directory::default();
         for told in [container(1, "web"), container(2, "db"), sandbox("/a"), sandbox("/b")] {
-            directory.hear(told);
+            directory.apply(told);
         }
-        assert!(!directory.hear(Told::Anew));
+        assert!(!directory.apply(Update::SyncStart));
         assert_eq!(
             (found(&directory, "db"), paths(&directory)),
             (vec!["10.1.0.2".to_owned()], vec!["/a", "/b"])
         );
         // `db` is another one now: the old one counts no more, as nobody tells of it.
-        assert!(!directory.hear(container(3, "db")));
+        assert!(!directory.apply(container(3, "db")));
         assert_eq!(found(&directory, "db"), ["10.1.0.3"]);
         assert_eq!(found(&directory, "web"), ["10.1.0.1"]);
-        assert!(directory.hear(sandbox("/b")));
-        assert!(directory.hear(Told::Whole));
+        assert!(directory.apply(sandbox("/b")));
+        assert!(directory.apply(Update::SyncEnd));
         assert_eq!(
             (found(&directory, "db"), paths(&directory)),
             (vec!["10.1.0.3".to_owned()], vec!["/b"])
@@ -461,15 +381,15 @@ mod tests {
     #[test]
     fn until_the_engine_tells_again_what_it_told_holds() {
         let mut directory = Directory::default();
-        let Told::Sandbox(mut told) = sandbox("/a") else { unreachable!("a sandbox") };
+        let Update::Sandbox(mut told) = sandbox("/a") else { unreachable!("a sandbox") };
         told.networks.push(InNetwork { network: BLUE, name: "shop_blue".to_owned() });
-        directory.hear(Told::Sandbox(told.clone()));
-        let Told::Sandbox(fresh) = sandbox("/a") else { unreachable!("a sandbox") };
+        directory.apply(Update::Sandbox(told.clone()));
+        let Update::Sandbox(fresh) = sandbox("/a") else { unreachable!("a sandbox") };
         let unread = Sandbox { others: Vec::new(), engine_told: false, ..fresh.clone() };
-        directory.hear(Told::Sandbox(unread.clone()));
+        directory.apply(Update::Sandbox(unread.clone()));
         let now = directory.sandboxes().next().unwrap();
         assert_eq!((&now.networks, &now.others), (&told.networks, &told.others));
-        directory.hear(Told::Sandbox(Sandbox { engine_told: true, ..unread }));
+        directory.apply(Update::Sandbox(Sandbox { engine_told: true, ..unread }));
         let now = directory.sandboxes().next().unwrap();
         assert_eq!((&now.networks, now.others.len()), (&fresh.networks, 0));
     }
@@ -477,10 +397,10 @@ mod tests {
     #[test]
     fn the_host_finds_containers_and_is_told_whom_else_to_ask() {
         let mut directory = Directory::default();
-        directory.hear(container(1, "web"));
+        directory.apply(container(1, "web"));
         let in_network = |name: &str| InNetwork { network: BLUE, name: name.to_owned() };
         let networks = vec![in_network("blue.weft"), in_network("blue")];
-        assert!(directory.hear(Told::Host(Host { networks, ..Host::default() })));
+        assert!(directory.apply(Update::Host(Host { networks, ..Host::default() })));
         let code = |name: &str| {
             let mut packet = Packet::new_query(7);
             let (kind, name) = (TYPE::A.into(), Name::new_unchecked(name));
@@ -500,25 +420,32 @@ mod tests {
     fn a_resolver_tells_the_next_one_all_it_knows() {
         let mut first = Directory::default();
         let endpoint = EndpointId::from_bytes([1; 16]);
-        let away = Told::Away { network: BLUE, endpoint, is_away: true };
-        let others =
-            |set: &str| Told::Others { set: set.to_owned(), names: ["db".to_owned()].into() };
+        let away = Update::Reachability { network: BLUE, endpoint, is_unreachable: true };
+        let others = |set: &str| Update::EngineNames {
+            set: set.to_owned(),
+            names: ["db".to_owned()].into(),
+        };
         let told = [others("own"), others("unused"), container(1, "web"), container(2, "web")];
-        for told in told.into_iter().chain([away, sandbox("/a"), Told::Whole]) {
-            first.hear(told);
+        for told in told.into_iter().chain([away, sandbox("/a"), Update::SyncEnd]) {
+            first.apply(told);
         }
         let mut second = Directory::default();
-        for told in first.tell().chain([Told::Whole]) {
-            second.hear(told);
+        for told in first.snapshot().chain([Update::SyncEnd]) {
+            second.apply(told);
         }
         assert_eq!(found(&second, "web"), ["10.1.0.2"], "the other one is away");
-        assert!(second.tell().eq(first.tell()));
-        let others = second.tell().filter(|told| matches!(told, Told::Others { .. })).count();
+        assert!(second.snapshot().eq(first.snapshot()));
+        let others =
+            second.snapshot().filter(|told| matches!(told, Update::EngineNames { .. })).count();
         assert_eq!(others, 1, "what no sandbox needs is dropped");
-        second.hear(Told::Gone { network: BLUE, endpoint: EndpointId::from_bytes([2; 16]) });
-        assert!(second.hear(Told::Left("/a".to_owned())));
+        second.apply(Update::ContainerRemoved {
+            network: BLUE,
+            endpoint: EndpointId::from_bytes([2; 16]),
+        });
+        assert!(second.apply(Update::SandboxRemoved("/a".to_owned())));
         assert_eq!((found(&second, "web"), paths(&second).len()), (vec!["10.1.0.1".to_owned()], 0));
-        let others = second.tell().filter(|told| matches!(told, Told::Others { .. })).count();
+        let others =
+            second.snapshot().filter(|told| matches!(told, Update::EngineNames { .. })).count();
         assert_eq!(others, 0, "it goes with the last sandbox that needs it");
     }
 }

@@ -5,14 +5,18 @@
 //! leaves it to whoever is behind. Nothing here has I/O or a clock.
 
 mod answer;
+mod compat;
 mod directory;
 mod query;
 mod search;
+mod update;
 mod view;
 mod zone;
 
 pub use answer::{Asker, Transport, answer, deny, fail};
-pub use directory::{Behind, Directory, Host, Sandbox, Told, Update};
+pub use compat::Told;
+pub use directory::{Behind, Directory, Host, Sandbox};
 pub use query::{addresses, ask, unqualify};
+pub use update::Update;
 pub use view::{Inspection, View, ViewNetwork};
 pub use zone::{Book, Called, InNetwork, Served, TASKS};

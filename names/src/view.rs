@@ -44,7 +44,7 @@ pub enum Inspection {
 pub struct ViewNetwork {
     /// `None` for a network of another driver, whose names the engine resolves.
     pub id: Option<NetworkId>,
-    /// The key of such a network's names in [`Told::Others`](crate::Told::Others).
+    /// The key of such a network's names in [`Update::EngineNames`](crate::Update::EngineNames).
     pub engine_set: String,
     /// The suffixes that select this network in `NAME.NETWORK`. PTR records use the first.
     pub names: Vec<String>,

@@ -4,8 +4,7 @@ use std::net::IpAddr;
 
 use weft_api::{EndpointId, NetworkId};
 use weft_names::{
-    Behind, Called, Directory, Inspection, Sandbox, Served, Told, Transport, Update, View,
-    ViewNetwork,
+    Behind, Called, Directory, Inspection, Sandbox, Served, Transport, Update, View, ViewNetwork,
 };
 
 const PLAIN: u8 = 1;
@@ -51,7 +50,12 @@ fn directory(endpoints: &[(u8, u8, &str)]) -> Directory {
         let (addresses, serves) = (vec![ip(number, container)], vec![ip(number, SERVICE)]);
         let called = Called { names: vec![name.to_owned()], addresses, serves };
         directory.apply(Update::Identity(network, endpoint, container.to_string()));
-        directory.hear(Told::Container { network, endpoint, called, is_away: false });
+        directory.apply(Update::Container {
+            network,
+            endpoint,
+            record: called,
+            is_unreachable: false,
+        });
     }
     directory
 }
@@ -77,9 +81,9 @@ fn a_service_uses_the_encrypted_network_of_its_backends() {
     let mut directory = directory(&[(PLAIN, 1, "db"), (ENCRYPTED, 1, "db")]);
     let service =
         |of| Served { network: id(of), name: "db".into(), addresses: vec![ip(of, SERVICE)] };
-    directory.hear(Told::Services(vec![service(PLAIN)]));
+    directory.apply(Update::Services(vec![service(PLAIN)]));
     assert_eq!(lookup(&directory, "db"), [ip(ENCRYPTED, 1)]);
-    directory.hear(Told::Services(vec![service(PLAIN), service(ENCRYPTED)]));
+    directory.apply(Update::Services(vec![service(PLAIN), service(ENCRYPTED)]));
     assert_eq!(lookup(&directory, "db"), [ip(ENCRYPTED, SERVICE)]);
 }
 

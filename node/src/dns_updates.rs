@@ -2,13 +2,13 @@
 
 use weft_api::driver::EventType;
 use weft_api::{EndpointId, NetworkId};
-use weft_names::{Called, Told};
+use weft_names::{Called, Update};
 use weft_networkdb::{Cause, TableEvent};
 
 use crate::{HOSTNAMES_TABLE, Hostnames, Node};
 
 /// Returns the current records of all of a node's networks.
-pub fn present(node: &Node) -> Vec<Told> {
+pub fn present(node: &Node) -> Vec<Update> {
     let present = node.db().own_attachments().into_iter().flat_map(|network| {
         let all = node.db().walk_counting(network, HOSTNAMES_TABLE).into_iter();
         all.filter_map(move |entry| {
@@ -20,17 +20,19 @@ pub fn present(node: &Node) -> Vec<Told> {
 }
 
 /// Returns the update for a table event, if the event concerns a container.
-pub fn change(node: &Node, event: &TableEvent) -> Option<Told> {
+pub fn change(node: &Node, event: &TableEvent) -> Option<Update> {
     if &*event.table != HOSTNAMES_TABLE {
         return None;
     }
     let (network, endpoint) = (event.network, event.key.parse().ok()?);
     match (event.cause, event.change) {
-        (Cause::Hidden, _) => Some(Told::Away { network, endpoint, is_away: true }),
+        (Cause::Hidden, _) => {
+            Some(Update::Reachability { network, endpoint, is_unreachable: true })
+        }
         (_, EventType::Create | EventType::Update) => {
             container(network, endpoint, &event.value, is_away(node, network, &event.key))
         }
-        (_, EventType::Delete) => Some(Told::Gone { network, endpoint }),
+        (_, EventType::Delete) => Some(Update::ContainerRemoved { network, endpoint }),
     }
 }
 
@@ -44,12 +46,12 @@ fn container(
     endpoint: EndpointId,
     value: &[u8],
     is_away: bool,
-) -> Option<Told> {
+) -> Option<Update> {
     let Hostnames { names, addresses, serves, .. } = Hostnames::decode(value)?;
-    Some(Told::Container {
+    Some(Update::Container {
         network,
         endpoint,
-        called: Called { names, addresses, serves },
-        is_away,
+        record: Called { names, addresses, serves },
+        is_unreachable: is_away,
     })
 }

@@ -2,15 +2,17 @@
 //! the endpoints here, without I/O and without a clock.
 //!
 //! The agent's core and the simulator drive the same [`Node`]: one input, drain
-//! [`Node::poll_output`] to `None`, commit every [`Output::Persist`] of the drain in one
+//! [`Node::poll_effect`] to `None`, commit every [`Effect::Persist`] of the drain in one
 //! transaction, then carry out the rest. What a call changes in all three parts is thus durable at
 //! once or not at all.
 
 mod codec;
+mod compat;
 mod counters;
 mod definitions;
 mod descriptions;
 pub mod dns_updates;
+mod effect;
 pub mod endpoints;
 pub mod holders;
 pub mod host_routes;
@@ -27,9 +29,11 @@ mod usage;
 
 use weft_api::Definition;
 
+pub use compat::Output;
 pub use definitions::first_host;
+pub use effect::Effect;
 pub use hostnames::{HOSTNAMES_TABLE, Hostnames, SERVES_MAX};
-pub use node::{AGENTS_CHANNEL, Node, NodeConfig, Output, RestoreError};
+pub use node::{AGENTS_CHANNEL, Node, NodeConfig, RestoreError};
 pub use reservations::{Book, Expired};
 
 /// The type of networks that the planner serves: the built-in driver's name.

@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use weft_api::{Boot, ClusterId, Definition, EndpointId, NetworkId, NodeId, Space, Write};
+use weft_api::{Boot, ClusterId, EndpointId, NetworkId, NodeId, Space};
 use weft_ipam::{ClusterPools, Ipam};
 use weft_networkdb::{
-    ClaimId, FactKind, JoinRefusal, KeyRing, Member, MemberEvent, MemberState, NetworkDb,
-    RolledBackBy, StreamId, StreamInput, TableEvent, WatchId,
+    ClaimId, FactKind, KeyRing, Member, MemberEvent, MemberState, NetworkDb, StreamInput,
 };
 
 use crate::definitions::Draft;
-use crate::endpoints::{Answer, Asker, Call, Due, Endpoints, Work, WorkId, is_own};
+use crate::effect::Effect;
+use crate::endpoints::{Asker, Due, Endpoints, is_own};
 use crate::{counters, descriptions, joins};
 
 /// The channel of ipam's messages between nodes.
@@ -56,113 +56,6 @@ pub enum RestoreError {
     Endpoints(#[from] serde_json::Error),
 }
 
-/// What a node wants done.
-#[derive(Debug, Clone, PartialEq)]
-#[must_use]
-pub enum Output {
-    /// Commit before the rest of this drain.
-    Persist(Write),
-    /// Send a datagram.
-    Datagram {
-        /// To whom.
-        to: SocketAddr,
-        /// Sealed bytes.
-        bytes: Vec<u8>,
-    },
-    /// Dial a stream.
-    OpenStream {
-        /// Its name.
-        stream: StreamId,
-        /// To whom.
-        to: SocketAddr,
-    },
-    /// Send a frame.
-    StreamFrame {
-        /// On which stream.
-        stream: StreamId,
-        /// Plain bytes.
-        bytes: Vec<u8>,
-    },
-    /// Close a stream after what is queued.
-    CloseStream {
-        /// Which.
-        stream: StreamId,
-    },
-    /// An entry changed.
-    Table(TableEvent),
-    /// An entry that a watch follows changed.
-    Watch {
-        /// Which watch.
-        id: WatchId,
-        /// What happened.
-        event: TableEvent,
-    },
-    /// A member changed.
-    Member(MemberEvent),
-    /// A claim ended.
-    Claim {
-        /// Which.
-        id: weft_networkdb::ClaimId,
-        /// How.
-        outcome: weft_networkdb::Outcome,
-        /// Whether others were asked to accept it.
-        asked: bool,
-    },
-    /// A request to ipam ended.
-    Granted {
-        /// Which.
-        ticket: weft_ipam::Ticket,
-        /// How.
-        result: Result<weft_ipam::Granted, weft_ipam::Error>,
-    },
-    /// Who is at the other ends of encrypted tunnels may have changed:
-    /// [`encrypted_peers`](crate::tunnel_ends::encrypted_peers).
-    TunnelEnds,
-    /// A network is in force, however learnt.
-    Defined(Definition),
-    /// A network is deleted, however learnt.
-    Deleted(NetworkId),
-    /// The join asked for succeeded.
-    Joined,
-    /// The join asked for failed.
-    JoinFailed(JoinRefusal),
-    /// All ranges were handed over, but for what these members have not acknowledged.
-    HandedOver(Vec<NodeId>),
-    /// The leave is told.
-    Left,
-    /// Allocation may begin.
-    Ready,
-    /// This disk was rolled back or cloned.
-    RolledBack(RolledBackBy),
-    /// Other keys open or seal from now on, and streams are made with them.
-    Keys(KeyRing),
-    /// Another member's agent has a word for this one's. It may be lost, as any datagram.
-    Word {
-        /// Whose.
-        from: NodeId,
-        /// What it says.
-        bytes: Vec<u8>,
-    },
-    /// Something for the operator.
-    Alarm(String),
-    /// A bound was met; counted, and said once a drain.
-    Overflow(String),
-    /// A driver has something to do; [`Node::worked`] hears what came of it.
-    Work {
-        /// Which.
-        id: WorkId,
-        /// What.
-        work: Box<Work>,
-    },
-    /// A call about endpoints, engines' networks or addresses is answered.
-    Answered {
-        /// Which.
-        call: Call,
-        /// How.
-        answer: Box<Answer>,
-    },
-}
-
 /// One node.
 #[derive(Debug)]
 pub struct Node {
@@ -172,7 +65,7 @@ pub struct Node {
     pub(crate) endpoints: Endpoints,
     /// Networks that the cluster is asked for.
     pub(crate) drafts: BTreeMap<ClaimId, Box<Draft>>,
-    pub(crate) outputs: VecDeque<Output>,
+    pub(crate) outputs: VecDeque<Effect>,
 }
 
 impl Node {
@@ -297,7 +190,7 @@ impl Node {
     }
 
     /// Begins to leave the cluster: nobody is let in any more, and all ranges are handed over, with
-    /// the addresses that engines have and no endpoint took. [`Output::HandedOver`] says when
+    /// the addresses that engines have and no endpoint took. [`Effect::HandedOver`] says when
     /// [`NetworkDb::leave`] may follow.
     pub fn leave(&mut self, now: Instant) {
         self.endpoints.is_closed = true;
@@ -350,7 +243,7 @@ impl Node {
     }
 
     /// Returns the next thing to do, until there is none.
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub fn poll_effect(&mut self) -> Option<Effect> {
         self.outputs.pop_front()
     }
 
@@ -384,34 +277,34 @@ impl Node {
     fn take_db(&mut self, output: weft_networkdb::Output, now: Instant) {
         use weft_networkdb::Output as Db;
         let output = match output {
-            Db::Persist(write) => Output::Persist(write),
-            Db::Datagram { to, bytes } => Output::Datagram { to, bytes },
-            Db::OpenStream { stream, to } => Output::OpenStream { stream, to },
-            Db::StreamFrame { stream, bytes } => Output::StreamFrame { stream, bytes },
-            Db::CloseStream { stream } => Output::CloseStream { stream },
-            Db::Table(event) => Output::Table(event),
-            Db::Watch { id, event } => Output::Watch { id, event },
+            Db::Persist(write) => Effect::Persist(write),
+            Db::Datagram { to, bytes } => Effect::Datagram { to, bytes },
+            Db::OpenStream { stream, to } => Effect::OpenStream { stream, to },
+            Db::StreamFrame { stream, bytes } => Effect::StreamFrame { stream, bytes },
+            Db::CloseStream { stream } => Effect::CloseStream { stream },
+            Db::Table(event) => Effect::Table(event),
+            Db::Watch { id, event } => Effect::Watch { id, event },
             Db::Member(event) => {
                 self.tell_members(now);
                 if let MemberEvent::Up(member) = &event {
                     self.ipam.on_new_life(member.id, now);
                 }
-                self.outputs.push_back(Output::TunnelEnds);
-                Output::Member(event)
+                self.outputs.push_back(Effect::TunnelEnds);
+                Effect::Member(event)
             }
             Db::Fact { kind, subject, value } => {
                 if let Some(kind) = joins::ipam_kind(kind) {
                     self.ipam.handle_fact(kind, &subject, &value, now);
                 }
                 if kind == FactKind::TUNNEL_END {
-                    self.outputs.push_back(Output::TunnelEnds);
+                    self.outputs.push_back(Effect::TunnelEnds);
                 }
                 return;
             }
             Db::App { from, channel, bytes } => {
                 match channel {
                     IPAM_CHANNEL => self.ipam.handle_message(from, &bytes, now),
-                    AGENTS_CHANNEL => self.outputs.push_back(Output::Word { from, bytes }),
+                    AGENTS_CHANNEL => self.outputs.push_back(Effect::PeerMessage { from, bytes }),
                     _ => {}
                 }
                 return;
@@ -421,7 +314,7 @@ impl Node {
                     return self.defined(*draft, outcome, asked, now);
                 }
                 self.inherit(&outcome, now);
-                Output::Claim { id, outcome, asked }
+                Effect::Claim { id, outcome, asked }
             }
             Db::Defined(definition) => {
                 // What came with it is known before anything is made of it.
@@ -435,27 +328,27 @@ impl Node {
                     }
                 }
                 self.ipam.on_definition(&definition, now);
-                Output::Defined(definition)
+                Effect::Defined(definition)
             }
             Db::Deleted(network) => {
                 self.ipam.forget_network(network, now);
-                Output::Deleted(network)
+                Effect::Deleted(network)
             }
-            Db::Joined => Output::Joined,
-            Db::JoinFailed { reason } => Output::JoinFailed(reason),
-            Db::LeftCluster => Output::Left,
+            Db::Joined => Effect::Joined,
+            Db::JoinFailed { reason } => Effect::JoinFailed(reason),
+            Db::LeftCluster => Effect::Left,
             Db::Ready => {
                 self.ipam.on_ready(now);
-                Output::Ready
+                Effect::Ready
             }
-            Db::RolledBack { reason } => Output::RolledBack(reason),
+            Db::RolledBack { reason } => Effect::RolledBack(reason),
             Db::Keys(ring) => {
-                self.outputs.push_back(Output::TunnelEnds);
-                Output::Keys(ring)
+                self.outputs.push_back(Effect::TunnelEnds);
+                Effect::Keys(ring)
             }
-            Db::Outdated(who) => Output::Alarm(self.outdated(who)),
-            Db::Alarm(alarm) => Output::Alarm(self.alarm(&alarm)),
-            Db::Overflow(bound) => Output::Overflow(descriptions::bound_name(bound).to_owned()),
+            Db::Outdated(who) => Effect::Alarm(self.outdated(who)),
+            Db::Alarm(alarm) => Effect::Alarm(self.alarm(&alarm)),
+            Db::Overflow(bound) => Effect::Overflow(descriptions::bound_name(bound).to_owned()),
         };
         self.outputs.push_back(output);
     }
@@ -463,12 +356,12 @@ impl Node {
     fn take_ipam(&mut self, output: weft_ipam::Output, now: Instant) {
         use weft_ipam::Output as Ip;
         let output = match output {
-            Ip::Persist(write) => Output::Persist(write),
+            Ip::Persist(write) => Effect::Persist(write),
             Ip::Fact { kind, subject, delta } => {
                 let kind = FactKind(kind as u8);
                 match self.db.put_fact(kind, &subject, &delta, now) {
                     Ok(()) => return,
-                    Err(error) => Output::Alarm(format!("ipam fact refused: {error}")),
+                    Err(error) => Effect::Alarm(format!("ipam fact refused: {error}")),
                 }
             }
             Ip::Message { to, bytes } => {
@@ -484,9 +377,9 @@ impl Node {
                 }
                 return;
             }
-            Ip::Done { ticket, result } => Output::Granted { ticket, result },
-            Ip::Alarm(alarm) => Output::Alarm(self.allocation_alarm(&alarm)),
-            Ip::LeaveDone { unacknowledged } => Output::HandedOver(unacknowledged),
+            Ip::Done { ticket, result } => Effect::Granted { ticket, result },
+            Ip::Alarm(alarm) => Effect::Alarm(self.allocation_alarm(&alarm)),
+            Ip::LeaveDone { unacknowledged } => Effect::HandedOver(unacknowledged),
         };
         self.outputs.push_back(output);
     }

@@ -18,11 +18,12 @@ use weft_api::{Definition, EndpointId, Stamp};
 use weft_overlay::PEER_TABLE;
 
 use crate::HOSTNAMES_TABLE;
+use crate::effect::Effect;
 use crate::endpoints::{
     Answer, Call, Doing, Done, End, Endpoint, Endpoints, Entry, Leave, Life, Make, Order, Outcome,
     PlacedBy, Refusal, Reply, Stage, Step, Subject, Taken, Wait, Work, WorkId,
 };
-use crate::node::{Node, Output};
+use crate::node::Node;
 
 impl Node {
     /// Reads what there is of endpoints.
@@ -111,24 +112,24 @@ impl Node {
     }
 
     pub(crate) fn persist(&mut self, write: weft_api::Write) {
-        self.outputs.push_back(Output::Persist(write));
+        self.outputs.push_back(Effect::Persist(write));
     }
 
     pub(crate) fn answer(&mut self, call: Option<Call>, answer: Answer) {
         if let Some(call) = call {
-            self.outputs.push_back(Output::Answered { call, answer: Box::new(answer) });
+            self.outputs.push_back(Effect::Answered { call, answer: Box::new(answer) });
         }
     }
 
     pub(crate) fn work(&mut self, subject: Subject, work: Work) {
         let id = self.endpoints.next_work(subject);
-        self.outputs.push_back(Output::Work { id, work: Box::new(work) });
+        self.outputs.push_back(Effect::Operation { id, operation: Box::new(work) });
     }
 
     /// Asks a driver for something that nobody waits for.
     pub(crate) fn tell_driver(&mut self, work: Work) {
         let id = self.endpoints.next_id();
-        self.outputs.push_back(Output::Work { id, work: Box::new(work) });
+        self.outputs.push_back(Effect::Operation { id, operation: Box::new(work) });
     }
 
     /// Lets an endpoint that waits go on.

@@ -11,7 +11,7 @@ use weft_node::endpoints::{
     AllocatedBy, Answer, Call, Container, Done, End, EngineEndpoint, Leave, Make, Order, Place,
     PlacedBy, Refusal, Reply, Unasked, Wanted, Work,
 };
-use weft_node::{Book, HOSTNAMES_TABLE, Hostnames, Node, NodeConfig, Output};
+use weft_node::{Book, Effect, HOSTNAMES_TABLE, Hostnames, Node, NodeConfig};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -111,8 +111,8 @@ impl Host {
     fn drain(&mut self) {
         loop {
             let mut outputs = Vec::new();
-            while let Some(output) = self.node.poll_output() {
-                let Output::Persist(Write { space, key, value }) = output else {
+            while let Some(output) = self.node.poll_effect() {
+                let Effect::Persist(Write { space, key, value }) = output else {
                     outputs.push(output);
                     continue;
                 };
@@ -125,10 +125,10 @@ impl Host {
                 return;
             }
             for output in outputs {
-                if let Output::Answered { call, answer } = output {
+                if let Effect::Answered { call, answer } = output {
                     let earlier = self.answers.insert(call, *answer);
                     assert_eq!(earlier, None, "one answer a call");
-                } else if let Output::Work { id, work } = output {
+                } else if let Effect::Operation { id, operation: work } = output {
                     if self.works.len() >= self.dies_after {
                         return;
                     }

@@ -2,6 +2,7 @@
 //! ignored.
 
 pub mod bridge;
+mod subnet;
 
 use std::collections::BTreeMap;
 
@@ -10,6 +11,7 @@ use weft_api::control::{ControlError, NetworkCreate};
 
 use super::Answer;
 use crate::text::nearest;
+pub use subnet::validate_subnet;
 
 /// VNI of each subnet, comma-separated: the IPv4 subnets first, then the IPv6 ones.
 pub const VXLAN_IDS: &str = "com.docker.network.driver.overlay.vxlanid_list";

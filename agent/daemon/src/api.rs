@@ -8,9 +8,9 @@ use tokio::sync::mpsc;
 use weft_api::control::{
     AttachRequest, AttachmentAdd, AttachmentGc, AttachmentRef, AttachmentResource,
     AttachmentStatus, AttachmentsGone, ClusterResource, ContainerQuery, ContainerResource,
-    ControlError, DetachRequest, DoctorReport, EndpointCreate, EndpointJoin, EndpointResource,
-    EntryCreate, EntryResource, EntryUpdate, EventQuery, EventResource, ForgetRequest, InitRequest,
-    IpamPool, JoinRequest, KeyQuery, KeyResource, LeaveRequest, ListFilter, MemberResource,
+    DetachRequest, DoctorReport, EndpointCreate, EndpointJoin, EndpointResource, EntryCreate,
+    EntryResource, EntryUpdate, EventQuery, EventResource, ForgetRequest, InitRequest, IpamPool,
+    JoinRequest, KeyQuery, KeyResource, LeaveRequest, ListFilter, MemberResource,
     NamedAttachmentAdd, NetworkCreate, NetworkOverlap, NetworkResource, PingRequest, PingResource,
     RotateRequest, SandboxId, ServiceCreate, ServiceQuery, ServiceResource, StatusResource,
     TableResource, TokenResponse, TraceReport, TraceRequest, TrafficReport, WatchLine, WatchQuery,
@@ -34,13 +34,22 @@ pub(crate) trait Components: Send + Sync + 'static {
         Services::new(self.controller().clone())
     }
 
-    /// Runs an operation of the controller with [`detached`].
+    /// Runs an operation on its own task, so that it finishes even if the client disconnects.
+    fn detached<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = Answer<T>> + Send + 'static,
+    ) -> Detached<T> {
+        let tasks = self.controller().tasks().clone();
+        Box::pin(async move { tasks.run(work).await? })
+    }
+
+    /// Runs an operation of the controller with [`Components::detached`].
     fn run<T, F>(&self, work: impl FnOnce(Arc<Controller>) -> F) -> Detached<T>
     where
         T: Send + 'static,
         F: Future<Output = Answer<T>> + Send + 'static,
     {
-        detached(work(self.controller().clone()))
+        self.detached(work(self.controller().clone()))
     }
 }
 
@@ -62,18 +71,6 @@ impl Components for Handlers {
 }
 
 type Detached<T> = BoxFuture<'static, Answer<T>>;
-
-/// Runs an operation on its own task, so that it finishes even if the client disconnects.
-fn detached<T: Send + 'static>(
-    work: impl Future<Output = Answer<T>> + Send + 'static,
-) -> Detached<T> {
-    Box::pin(async move {
-        tokio::spawn(work).await.unwrap_or_else(|error| {
-            Err(ControlError::internal(format!("the operation broke off: {error}"))
-                .with_hint("the agent's log says more; please report it"))
-        })
-    })
-}
 
 #[async_trait]
 impl<C: Components> ControlApi for C {
@@ -126,12 +123,12 @@ impl<C: Components> ControlApi for C {
 
     async fn ping(&self, member: String, request: PingRequest) -> Answer<PingResource> {
         let diagnostics = self.diagnostics();
-        detached(async move { diagnostics.ping(&member, request).await }).await
+        self.detached(async move { diagnostics.ping(&member, request).await }).await
     }
 
     async fn trace(&self, request: TraceRequest) -> Answer<TraceReport> {
         let diagnostics = self.diagnostics();
-        detached(async move { diagnostics.trace(request).await }).await
+        self.detached(async move { diagnostics.trace(request).await }).await
     }
 
     async fn doctor(&self) -> Answer<DoctorReport> {
@@ -188,12 +185,12 @@ impl<C: Components> ControlApi for C {
 
     async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
         let services = self.service_store();
-        detached(async move { services.create_service(request).await }).await
+        self.detached(async move { services.create_service(request).await }).await
     }
 
     async fn delete_service(&self, network: NetworkRef, service: String) -> Answer<()> {
         let services = self.service_store();
-        detached(async move { services.delete_service(&network, &service).await }).await
+        self.detached(async move { services.delete_service(&network, &service).await }).await
     }
 
     async fn endpoints(

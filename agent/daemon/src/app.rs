@@ -26,7 +26,7 @@ use weft_overlay::{Host, Planner};
 use crate::api::Handlers;
 use crate::control::{Server, ServerLimits};
 use crate::controller::{Controller, Dispatcher, RestoreOutcome};
-use crate::core::{Core, Ends, Inputs, Task};
+use crate::core::{Channels, Core, Inputs, Task};
 use crate::diagnostics::{Diagnostics, MetricsServer};
 use crate::discovery::{DnsSync, HealthChecker, Serves};
 use crate::docker::{Plugin, PluginServer};
@@ -64,7 +64,7 @@ pub struct App {
     server: Server,
     controller: Arc<Controller>,
     dispatcher: Dispatcher,
-    works: mpsc::UnboundedReceiver<Task>,
+    operations: mpsc::UnboundedReceiver<Task>,
     overlay: OverlayTask,
     journal: Journal,
     journal_writer: JournalWriter,
@@ -106,8 +106,8 @@ impl App {
             advertise: config.advertise_addr(),
             rest: config.rest,
         };
-        let (core, inputs, Ends { handle, news: events, works }) =
-            Core::new(settings, store, udp, secrets.clone(), taken, now).map_err(|error| {
+        let (core, inputs, Channels { handle, events, operations }) =
+            Core::open(settings, store, udp, secrets.clone(), taken, now).map_err(|error| {
                 Failure::failed(format!("state of `{}`: {error:#}", config.data_dir.display()))
                     .with_hint("move it away and join again as a new node")
             })?;
@@ -176,7 +176,7 @@ impl App {
             server,
             controller,
             dispatcher,
-            works,
+            operations,
             overlay,
             journal,
             journal_writer,
@@ -195,11 +195,12 @@ impl App {
     pub async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
         let (config, controller) = (self.config, self.controller);
         let diagnostics = Arc::new(Diagnostics::new(controller.clone()));
-        let mut tasks = Supervisor::start(|stop| self.core.run(self.inputs, stop));
+        let mut tasks =
+            Supervisor::start(controller.tasks().clone(), |stop| self.core.run(self.inputs, stop));
         tasks.data_path.spawn(|stop| self.overlay.run(stop));
         tasks.journal.spawn(|stop| self.journal_writer.run(stop));
         tasks.background.spawn(|stop| self.dispatcher.run(stop));
-        tasks.background.spawn_on(&controller, |this, stop| this.work(self.works, stop));
+        tasks.background.spawn_on(&controller, |this, stop| this.work(self.operations, stop));
         tasks.background.spawn(|_| streams::listen(self.listener, self.secrets, self.incoming));
         let (started, starting) = watch::channel(false);
         let api = Handlers { controller: controller.clone(), diagnostics: diagnostics.clone() };
@@ -255,7 +256,9 @@ async fn restore(controller: &Arc<Controller>) -> crate::control::Answer<()> {
 }
 
 async fn start_controller(controller: &Arc<Controller>, tasks: &mut TaskGroup) {
-    tasks.spawn_on(controller, |this, stop| async move { this.settle_with_plugins(stop).await });
+    tasks.spawn_on(controller, |this, stop| async move {
+        this.third_party().release_unused(stop).await
+    });
     tasks.spawn_on(controller, |this, stop| async move { this.follow_host_routes(stop).await });
     tasks.spawn_on(controller, |this, _| async move { this.maintain_bridge_guard().await });
     tasks.spawn_on(controller, |this, stop| async move { this.follow_host(stop).await });

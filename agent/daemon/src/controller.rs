@@ -8,18 +8,21 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
-use weft_api::control::ControlError;
-use weft_api::driver::DriverError;
-use weft_api::ipam::IpamError;
-use weft_api::{Definition, Kind};
+use weft_api::Definition;
 use weft_networkdb::ClaimId;
 use weft_node::Node;
 use weft_node::endpoints::{Call, Reply};
 
 use crate::control::{Answer, ErrorKind, NetworkRef, resolve};
-use crate::core::{Core, CoreHandle, Stopped};
+use crate::core::{Core, CoreHandle};
+use crate::dns_state::DnsState;
+use crate::errors::{driver_error, ipam_error, no_cluster, stopping, table_error};
+use crate::identity::random_id as random;
+use crate::locks::KeyedLocks;
 use crate::overlay_driver::OverlayDriver;
 use crate::registry::Registry;
+use crate::supervisor::RequestTasks;
+use crate::third_party::ThirdParty;
 
 mod attachments;
 mod bridge_guard;
@@ -32,7 +35,6 @@ mod endpoints;
 pub(crate) mod engine;
 mod events;
 mod evict;
-mod foreign;
 mod forget;
 mod host;
 mod hostnames;
@@ -96,9 +98,10 @@ pub struct Controller {
     core: CoreHandle,
     registry: Arc<Registry>,
     overlay: OverlayDriver,
-    locks: locks::KeyedLocks,
+    locks: KeyedLocks<locks::LockKey>,
     registrations: dispatch::Registrations,
-    foreign: foreign::Foreign,
+    third_party: ThirdParty,
+    tasks: RequestTasks,
     /// Notified when a network is defined or deleted, and when all definitions have been synced.
     defined: Notify,
     /// Wakes whoever cleans up behind engines.
@@ -111,7 +114,7 @@ pub struct Controller {
     evicting: tokio::sync::Mutex<()>,
     started: Instant,
     calls: crate::metrics::Calls,
-    names: crate::names::Names,
+    dns: DnsState,
     uplink_mtu: host::UplinkMtu,
 }
 
@@ -125,14 +128,17 @@ impl Controller {
         now: Instant,
     ) -> Self {
         let uplink_mtu = host::UplinkMtu::new(settings.uplink_mtu);
+        let tasks = RequestTasks::default();
+        let third_party = ThirdParty::new(core.clone(), registry.clone(), tasks.clone());
         Self {
             settings,
             core,
             registry,
             overlay,
-            locks: locks::KeyedLocks::default(),
+            locks: KeyedLocks::default(),
             registrations: dispatch::Registrations::default(),
-            foreign: foreign::Foreign::default(),
+            third_party,
+            tasks,
             defined: Notify::new(),
             engines: Notify::new(),
             tunnel_ends: Notify::new(),
@@ -140,14 +146,21 @@ impl Controller {
             evicting: tokio::sync::Mutex::default(),
             started: now,
             calls: crate::metrics::Calls::default(),
-            names: crate::names::Names::default(),
+            dns: DnsState::default(),
             uplink_mtu,
         }
     }
 
-    /// What is known of names here.
-    pub(crate) const fn names(&self) -> &crate::names::Names {
-        &self.names
+    pub(crate) const fn dns(&self) -> &DnsState {
+        &self.dns
+    }
+
+    pub(crate) const fn third_party(&self) -> &ThirdParty {
+        &self.third_party
+    }
+
+    pub(crate) const fn tasks(&self) -> &RequestTasks {
+        &self.tasks
     }
 
     pub(crate) const fn settings(&self) -> &Settings {
@@ -168,7 +181,7 @@ impl Controller {
         &self,
         work: impl FnOnce(&mut Core, Instant) -> T + Send + 'static,
     ) -> Answer<T> {
-        self.core.call(work).await.map_err(stopped)
+        self.core.with_core(work).await
     }
 
     /// Runs work on the node, which must be in a cluster.
@@ -176,9 +189,7 @@ impl Controller {
         &self,
         work: impl FnOnce(&mut Node, Instant) -> T + Send + 'static,
     ) -> Answer<T> {
-        self.core(move |core, now| core.node_mut().map(|node| work(node, now)))
-            .await?
-            .ok_or_else(no_cluster)
+        self.core.with_node(work).await
     }
 
     /// Finds a network by id, prefix or name. What a node that has just started does not know may
@@ -228,25 +239,13 @@ impl Controller {
         .cloned()
     }
 
-    /// Returns the driver of a network.
-    async fn driver_of(&self, definition: &Definition) -> Answer<crate::registry::NetworkDriver> {
-        let found = self.registry.network(&definition.driver).await;
-        found.map_err(|error| foreign::no_driver(&error, self))
-    }
-
-    /// Returns the IPAM driver of a network.
-    async fn ipam_of(&self, definition: &Definition) -> Answer<crate::registry::IpamDriver> {
-        let found = self.ipam_driver(&definition.ipam).await;
-        found.map_err(|error| foreign::no_driver(&error, self))
-    }
-
     /// Makes a claim, and hears how it ended.
     async fn claim(
         &self,
         make: impl FnOnce(&mut Node, Instant) -> ClaimId + Send + 'static,
     ) -> Answer<weft_networkdb::Outcome> {
         let decided = self.core.call_later(move |core, answer, now| core.claim(make, answer, now));
-        Ok(decided.await.map_err(stopped)?.outcome)
+        Ok(decided.await.map_err(|_| stopping())?.outcome)
     }
 
     /// Asks the node, and puts what it refuses into words.
@@ -255,84 +254,10 @@ impl Controller {
         ask: impl FnOnce(&mut Node, Call, Instant) + Send + 'static,
     ) -> Answer<Reply> {
         let asked = self.core.call_later(move |core, answer, now| core.ask(ask, answer, now));
-        let dropped = |gone| if self.core.has_ended() { stopped(gone) } else { no_cluster() };
+        let dropped = |_| if self.core.has_ended() { stopping() } else { no_cluster() };
         match asked.await.map_err(dropped)? {
             Ok(reply) => Ok(reply),
             Err(refusal) => Err(self.refused(refusal).await),
         }
     }
-}
-
-fn stopped(_: Stopped) -> ControlError {
-    ControlError::unavailable("the agent is stopping")
-}
-
-/// Draws what nobody else has.
-fn random<const N: usize>() -> Answer<[u8; N]> {
-    crate::identity::random().map_err(|error| ControlError::internal(error.to_string()))
-}
-
-fn no_cluster() -> ControlError {
-    ControlError::unavailable("this node is in no cluster")
-        .with_hint("`weft init` makes one, `weft join ADDR` joins one")
-}
-
-fn driver_error(error: DriverError) -> ControlError {
-    ControlError::new(kind_of(error.kind()), error.to_string())
-}
-
-fn ipam_error(error: IpamError) -> ControlError {
-    let hint = match &error {
-        IpamError::NoAvailableIps => Some("detach endpoints, or use a network with a larger pool"),
-        IpamError::IpAlreadyAllocated => Some("`weft endpoint ls` on each node shows who has it"),
-        IpamError::IpOutOfRange => Some("take an address inside the network's subnet"),
-        IpamError::PoolOverlap => Some("`weft network ls` shows the pools in use"),
-        IpamError::InvalidAddressSpace
-        | IpamError::InvalidPool
-        | IpamError::InvalidSubPool
-        | IpamError::NoIpReturned
-        | IpamError::BadPool
-        | IpamError::NoMoreSubnets
-        | IpamError::Other(_) => None,
-    };
-    let control = ControlError::new(kind_of(error.kind()), error.to_string());
-    ControlError { hint: hint.map(str::to_owned), ..control }
-}
-
-const fn kind_of(kind: Kind) -> ErrorKind {
-    match kind {
-        Kind::Forbidden => ErrorKind::Forbidden,
-        Kind::NotFound => ErrorKind::NotFound,
-        Kind::NotImplemented => ErrorKind::NotImplemented,
-        Kind::InvalidParameter => ErrorKind::InvalidParameter,
-        Kind::Unavailable => ErrorKind::Unavailable,
-        Kind::Internal => ErrorKind::Internal,
-    }
-}
-
-fn table_error(error: weft_networkdb::TableError) -> ControlError {
-    use weft_networkdb::TableError as T;
-    let kind = match &error {
-        T::NotAttached(_) | T::NotOwner { .. } | T::RolledBack(_) | T::Deleted(_) => {
-            ErrorKind::Forbidden
-        }
-        T::Exists { .. } => ErrorKind::Conflict,
-        T::Absent { .. } => ErrorKind::NotFound,
-        T::TooLarge { .. } | T::Reserved(_) => ErrorKind::InvalidParameter,
-    };
-    let hint = match &error {
-        T::NotAttached(_) => "attach an endpoint or create an entry here first",
-        T::NotOwner { .. } => {
-            "delete it on the node that owns it; `weft table get --json` names it"
-        }
-        T::RolledBack(_) => "the node joins again by itself as a new one; try again then",
-        T::Deleted(_) => "`weft network ls` shows the networks there are",
-        T::Exists { .. } => "`weft table update` rewrites it",
-        T::Absent { .. } => {
-            "`weft table ls` shows the keys there are; `weft table create` makes one"
-        }
-        T::TooLarge { .. } => "keep large values elsewhere, and their place in the table",
-        T::Reserved(_) => "write to a table of another name",
-    };
-    ControlError::new(kind, error.to_string()).with_hint(hint)
 }

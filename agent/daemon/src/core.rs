@@ -14,16 +14,17 @@ use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use weft_api::{Definition, NetworkId, NodeId, Space, Write};
-use weft_names::Told;
+use weft_names::Update;
 use weft_networkdb::{ClaimId, MemberEvent, StreamId, StreamInput, TableEvent, WatchId};
-use weft_node::endpoints::{Answer, Call, Work, WorkId};
-use weft_node::{Node, Output};
+use weft_node::endpoints::{Answer, Call};
+use weft_node::{Effect, Node};
 
 use crate::gossip::streams::{Incoming, Life, SharedSecrets, Streams};
 use crate::identity::Identity;
 use crate::store::{Store, StoreError};
 use crate::tunnel_keys::TunnelKeys;
 use calls::Decision;
+use operations::OperationQueue;
 use rate_limit::{RateLimit, refused};
 
 pub mod calls;
@@ -31,11 +32,13 @@ pub mod cluster;
 mod effects;
 mod handle;
 mod member_log;
+mod operations;
 mod rate_limit;
 #[cfg(test)]
 mod tests;
 
 pub use handle::{CoreHandle, Stopped};
+pub use operations::Task;
 
 /// Calls that may wait for the core.
 const CALLS_QUEUED_MAX: usize = 1024;
@@ -49,6 +52,8 @@ const NEWS_QUEUED_MAX: usize = 16_384;
 const WATCH_QUEUED_MAX: usize = 4096;
 /// Words of other members' agents that may wait; those beyond are lost.
 const WORDS_QUEUED_MAX: usize = 1024;
+/// Driver operations that may be queued or running. Each endpoint and network has at most one.
+const OPERATIONS_PENDING_MAX: usize = 65_536;
 /// How long a stop waits for streams to send what is queued.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -112,13 +117,12 @@ pub struct Core {
     claims: BTreeMap<ClaimId, oneshot::Sender<Decision>>,
     /// Who waits for the node to answer about endpoints.
     answers: BTreeMap<Call, oneshot::Sender<Answer>>,
-    /// What drivers are to do. Of each endpoint and network it is one thing at most.
-    works: mpsc::UnboundedSender<Task>,
+    operations: OperationQueue,
     /// Grows with each membership that ends: what drivers did for it is nothing to the next one.
     membership: u64,
     watches: BTreeMap<WatchId, mpsc::Sender<TableEvent>>,
     /// Who tells the resolver of containers.
-    teller: Option<mpsc::Sender<Told>>,
+    teller: Option<mpsc::Sender<Update>>,
     /// Who hears the words of other members' agents.
     hearer: Option<mpsc::Sender<(NodeId, Vec<u8>)>>,
     joining: Option<oneshot::Sender<Result<(), cluster::MembershipError>>>,
@@ -129,31 +133,12 @@ pub struct Core {
     alarms: BTreeMap<String, u64>,
 }
 
-/// What [`Core::new`] gives beside the core: how to reach it and what it tells.
+/// The other components' ends of the core's channels.
 #[derive(Debug)]
-pub struct Ends {
-    /// To call it.
-    pub handle: CoreHandle,
-    /// What it has to tell.
-    pub news: mpsc::Receiver<Vec<CoreEvent>>,
-    /// What drivers are to do, in this order.
-    pub works: mpsc::UnboundedReceiver<Task>,
-}
-
-/// What drivers are to do.
-#[derive(Debug)]
-pub enum Task {
-    /// A piece of work of the node; [`Core::worked`] hears what came of it.
-    Work {
-        /// Of which membership.
-        membership: u64,
-        /// Which.
-        id: WorkId,
-        /// What.
-        work: Box<Work>,
-    },
-    /// The membership ended, and all endpoints with it: nothing of them is to be left.
-    Clear,
+pub(crate) struct Channels {
+    pub(crate) handle: CoreHandle,
+    pub(crate) events: mpsc::Receiver<Vec<CoreEvent>>,
+    pub(crate) operations: mpsc::UnboundedReceiver<Task>,
 }
 
 /// The core's own inputs.
@@ -180,18 +165,18 @@ impl Core {
     ///
     /// # Errors
     /// The state file does not decode.
-    pub fn new(
+    pub(crate) fn open(
         settings: Settings,
         store: Store,
         udp: UdpSocket,
         secrets: SharedSecrets,
         incoming: mpsc::Receiver<Incoming>,
         now: Instant,
-    ) -> anyhow::Result<(Self, Inputs, Ends)> {
+    ) -> anyhow::Result<(Self, Inputs, Channels)> {
         let (call_sender, calls) = mpsc::channel(CALLS_QUEUED_MAX);
         let (stream_sender, streams) = mpsc::channel(STREAM_INPUTS_QUEUED_MAX);
         let (news_sender, news) = mpsc::channel(NEWS_QUEUED_MAX);
-        let (work_sender, works) = mpsc::unbounded_channel();
+        let (queue, operations) = OperationQueue::new(OPERATIONS_PENDING_MAX);
         let mut core = Self {
             settings,
             store,
@@ -212,7 +197,7 @@ impl Core {
             tickets: BTreeMap::new(),
             claims: BTreeMap::new(),
             answers: BTreeMap::new(),
-            works: work_sender,
+            operations: queue,
             membership: 0,
             watches: BTreeMap::new(),
             teller: None,
@@ -224,8 +209,8 @@ impl Core {
             alarms: BTreeMap::new(),
         };
         core.resume(now)?;
-        let ends = Ends { handle: CoreHandle::new(call_sender), news, works };
-        Ok((core, Inputs { calls, streams, incoming }, ends))
+        let channels = Channels { handle: CoreHandle::new(call_sender), events: news, operations };
+        Ok((core, Inputs { calls, streams, incoming }, channels))
     }
 
     /// Runs until `stop`, then flushes. The data path is left as it is: a stop is no leave.
@@ -336,8 +321,8 @@ impl Core {
     /// Returns whether there was anything to carry out.
     fn drain_once(&mut self) -> Result<bool, StoreError> {
         let mut effects = Vec::new();
-        while let Some(output) = self.node.as_mut().and_then(Node::poll_output) {
-            if let Output::Persist(write) = output {
+        while let Some(output) = self.node.as_mut().and_then(Node::poll_effect) {
+            if let Effect::Persist(write) = output {
                 self.writes.push(write);
             } else {
                 effects.push(output);
@@ -405,8 +390,8 @@ impl Core {
     }
 }
 
-const fn ends_membership(effect: &Output) -> bool {
-    matches!(effect, Output::JoinFailed(_) | Output::Left | Output::RolledBack(_))
+const fn ends_membership(effect: &Effect) -> bool {
+    matches!(effect, Effect::JoinFailed(_) | Effect::Left | Effect::RolledBack(_))
 }
 
 async fn sleep_until(due: Option<Instant>) {

@@ -5,6 +5,7 @@
 
 mod dns_sync;
 mod health_checks;
+mod resolver_process;
 mod services;
 
 pub(crate) use dns_sync::{DnsSync, Serves};

@@ -2,6 +2,7 @@
 
 use bincode::config::standard;
 use serde::{Deserialize, Serialize};
+use weft_api::control::ControlError;
 use weft_api::{Boot, ClusterId, NodeId, Space, Write};
 
 use crate::store::{Store, StoreError};
@@ -99,6 +100,11 @@ pub fn random<const N: usize>() -> Result<[u8; N], getrandom::Error> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes)?;
     Ok(bytes)
+}
+
+/// Like [`random`], with an error of the control API.
+pub(crate) fn random_id<const N: usize>() -> Result<[u8; N], ControlError> {
+    random().map_err(|error| ControlError::internal(error.to_string()))
 }
 
 #[cfg(test)]

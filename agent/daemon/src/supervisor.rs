@@ -1,4 +1,4 @@
-//! Owns the daemon's long-running tasks, and stops them in order.
+//! Owns the daemon's tasks, and stops them in order.
 //!
 //! A task that panics ends the process (see [`crate::panics`]), so none is restarted here.
 
@@ -9,7 +9,11 @@ use anyhow::Context;
 use tokio::task::{JoinError, JoinHandle, JoinSet};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use weft_agent_client::Answer;
+use weft_api::control::ControlError;
 
+use crate::errors::stopping;
 use crate::store::StoreError;
 
 /// How long the servers, and then the data path, may take to stop.
@@ -48,6 +52,42 @@ impl TaskGroup {
     }
 }
 
+/// Tasks that components start on demand: requests that must finish even if their client
+/// disconnects, watches, and plugin notifications. They are aborted with the background tasks.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct RequestTasks {
+    stop: CancellationToken,
+    tracker: TaskTracker,
+}
+
+impl RequestTasks {
+    /// Starts a task that runs even if the handle is dropped. It returns `None` if it is aborted.
+    pub(crate) fn spawn<F>(&self, task: F) -> JoinHandle<Option<F::Output>>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(task))
+    }
+
+    /// Runs a request on a task of its own, and waits for its result.
+    pub(crate) async fn run<F>(&self, request: F) -> Answer<F::Output>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        let result = self.spawn(request).await.map_err(|error| {
+            ControlError::internal(format!("the request failed unexpectedly: {error}"))
+                .with_hint("the agent's log has details; please report this bug")
+        });
+        result?.ok_or_else(stopping)
+    }
+
+    async fn abort_and_wait(&self) {
+        self.stop.cancel();
+        self.tracker.close();
+        self.tracker.wait().await;
+    }
+}
+
 /// The task groups of a running agent.
 #[derive(Debug)]
 pub(crate) struct Supervisor {
@@ -59,6 +99,7 @@ pub(crate) struct Supervisor {
     pub(crate) data_path: TaskGroup,
     /// Records the events of all other tasks, so it stops last.
     pub(crate) journal: TaskGroup,
+    requests: RequestTasks,
     core: JoinHandle<Result<(), StoreError>>,
     core_stop: CancellationToken,
     core_result: Option<Result<Result<(), StoreError>, JoinError>>,
@@ -66,7 +107,10 @@ pub(crate) struct Supervisor {
 
 impl Supervisor {
     /// Starts the core task, without which the agent cannot run.
-    pub(crate) fn start<F>(core: impl FnOnce(CancellationToken) -> F) -> Self
+    pub(crate) fn start<F>(
+        requests: RequestTasks,
+        core: impl FnOnce(CancellationToken) -> F,
+    ) -> Self
     where
         F: Future<Output = Result<(), StoreError>> + Send + 'static,
     {
@@ -76,6 +120,7 @@ impl Supervisor {
             background: TaskGroup::default(),
             data_path: TaskGroup::default(),
             journal: TaskGroup::default(),
+            requests,
             core: tokio::spawn(core(core_stop.clone())),
             core_stop,
             core_result: None,
@@ -104,6 +149,7 @@ impl Supervisor {
             tracing::warn!("the kernel did not answer in time: the data path is left as it is");
         }
         self.background.tasks.shutdown().await;
+        self.requests.abort_and_wait().await;
         self.journal.stop_and_wait().await;
         result.context("the core broke off")?.context("state could not be kept")
     }
@@ -115,5 +161,33 @@ impl Supervisor {
         // The exit reason is stored only once the control socket is closed.
         self.servers.tasks.shutdown().await;
         self.background.tasks.shutdown().await;
+        self.requests.abort_and_wait().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_outlives_its_client_but_not_the_agent() {
+        let requests = RequestTasks::default();
+        let tasks = Supervisor::start(requests.clone(), |stop| async move {
+            stop.cancelled().await;
+            Ok(())
+        });
+        let (finish, finished) = oneshot::channel();
+        drop(requests.spawn(async move { finish.send(()) }));
+        finished.await.unwrap();
+        let (held, released) = oneshot::channel::<()>();
+        let endless = requests.spawn(async move {
+            let _held = held;
+            std::future::pending::<()>().await;
+        });
+        tasks.shut_down().await.unwrap();
+        assert!(endless.is_finished() && released.await.is_err());
+        assert_eq!(requests.run(async {}).await, Err(stopping()));
     }
 }

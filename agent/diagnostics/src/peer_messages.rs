@@ -14,65 +14,81 @@ const BYTES_MAX: usize = 64 << 10;
 /// Addresses that a question can name.
 const ADDRESSES_MAX: usize = 2;
 
-/// A word from one agent to another.
+/// A message from one agent to another. The serialised names are part of the protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Word {
-    /// What is to be seen of this way at your host?
-    Trace {
-        /// Names the question in its answer.
-        number: u64,
-        /// Which way.
-        question: Question,
+pub enum PeerMessage {
+    /// Requests the receiver's observations of a path.
+    #[serde(rename = "trace")]
+    PathRequest {
+        /// Matches a response to its request.
+        #[serde(rename = "number")]
+        request_id: u64,
+        /// The path to observe.
+        #[serde(rename = "question")]
+        request: PathRequest,
     },
-    /// The question has arrived, and is being worked on.
-    Heard {
-        /// The question's.
-        number: u64,
+    /// The request has arrived, and the response will follow.
+    #[serde(rename = "heard")]
+    Ack {
+        /// Matches a response to its request.
+        #[serde(rename = "number")]
+        request_id: u64,
     },
-    /// Nothing can be told.
-    Untold {
-        /// The question's.
-        number: u64,
-        /// Why.
-        why: String,
+    /// The request failed.
+    #[serde(rename = "untold")]
+    Failure {
+        /// Matches a response to its request.
+        #[serde(rename = "number")]
+        request_id: u64,
+        /// The error, for the user.
+        #[serde(rename = "why")]
+        reason: String,
     },
-    /// What happened at your host?
-    Events {
-        /// Names the question in its answer.
-        number: u64,
-        /// What is asked for.
-        query: EventsAsked,
+    /// Requests events from the receiver's journal.
+    #[serde(rename = "events")]
+    EventsRequest {
+        /// Matches a response to its request.
+        #[serde(rename = "number")]
+        request_id: u64,
+        /// Selects the events.
+        query: EventFilter,
     },
-    /// What do your containers get from those of other hosts?
-    Traffic {
-        /// Names the question in its answer.
-        number: u64,
+    /// Requests the rates at which the receiver's containers get traffic from each other host.
+    #[serde(rename = "traffic")]
+    TrafficRequest {
+        /// Matches a response to its request.
+        #[serde(rename = "number")]
+        request_id: u64,
     },
-    /// Tell me of each event as it happens, for some seconds from now on.
-    Follow {},
-    /// This has just happened here.
+    /// Subscribes to the receiver's events for a few seconds.
+    #[serde(rename = "follow")]
+    Subscribe {},
+    /// An event for a subscriber.
+    #[serde(rename = "event")]
     Event {
-        /// What it was.
+        /// The event.
         event: EventResource,
     },
-    /// This is a part of the answer. Where only small packets reach another host, they do all the
-    /// same.
-    Told {
-        /// The question's.
-        number: u64,
-        /// Which part, from 0 on.
-        part: usize,
-        /// How many there are.
-        parts: usize,
-        /// A piece of it as JSON.
+    /// A part of a response. Chunks are small, so that they pass a path with a broken MTU.
+    #[serde(rename = "told")]
+    ResponseChunk {
+        /// Matches a response to its request.
+        #[serde(rename = "number")]
+        request_id: u64,
+        /// The chunk's position, from 0.
+        #[serde(rename = "part")]
+        index: usize,
+        /// The number of chunks in the response.
+        #[serde(rename = "parts")]
+        count: usize,
+        /// A slice of the response's JSON.
         text: String,
     },
 }
 
 /// The way from an endpoint of the host that is asked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Question {
+pub struct PathRequest {
     /// The endpoint.
     pub endpoint: EndpointId,
     /// The other end; none where it is outside.
@@ -98,7 +114,7 @@ pub struct FarEnd {
 
 /// An [`EventQuery`]. What a later release adds to it is passed over.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EventsAsked {
+pub struct EventFilter {
     #[serde(default)]
     since_ms: u64,
     #[serde(default)]
@@ -107,28 +123,28 @@ pub struct EventsAsked {
     network: Option<String>,
 }
 
-impl From<EventQuery> for EventsAsked {
+impl From<EventQuery> for EventFilter {
     fn from(EventQuery { since_ms, until_ms, network }: EventQuery) -> Self {
         Self { since_ms, until_ms, network }
     }
 }
 
-impl From<EventsAsked> for EventQuery {
-    fn from(EventsAsked { since_ms, until_ms, network }: EventsAsked) -> Self {
+impl From<EventFilter> for EventQuery {
+    fn from(EventFilter { since_ms, until_ms, network }: EventFilter) -> Self {
         Self { since_ms, until_ms, network }
     }
 }
 
 /// The newest of the events that were asked for: as many as one answer has room for.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct EventsTold {
+pub struct EventsResponse {
     /// In the order in which they happened.
     pub events: Vec<EventResource>,
     /// When the newest of those happened that had no room.
     pub more_until_ms: Option<u64>,
 }
 
-impl EventsTold {
+impl EventsResponse {
     /// Takes them from the end of all.
     pub fn newest_of(mut all: Vec<EventResource>) -> Self {
         fn length(of: &impl Serialize) -> usize {
@@ -162,23 +178,24 @@ const PARTS_MAX: usize = 64;
 const ANSWER_MAX: usize = PART * PARTS_MAX;
 
 /// Tells what was seen, in small words.
-pub fn tell(number: u64, answer: &impl Serialize) -> Vec<Word> {
+pub fn chunks(request_id: u64, answer: &impl Serialize) -> Vec<PeerMessage> {
     let text = serde_json::to_string(answer).expect("names and numbers are JSON");
     let characters: Vec<char> = text.chars().collect();
     let pieces: Vec<String> = characters.chunks(PART).map(|piece| piece.iter().collect()).collect();
     let parts = pieces.len();
-    let word = |(part, text)| Word::Told { number, part, parts, text };
+    let word =
+        |(part, text)| PeerMessage::ResponseChunk { request_id, index: part, count: parts, text };
     pieces.into_iter().enumerate().map(word).collect()
 }
 
 /// The parts of an answer that have come.
 #[derive(Debug, Default)]
-pub struct Pieces {
+pub struct Reassembler {
     parts: usize,
     texts: BTreeMap<usize, String>,
 }
 
-impl Pieces {
+impl Reassembler {
     /// Takes one; what was seen, once all are there.
     pub fn take<T: DeserializeOwned>(
         &mut self,
@@ -199,7 +216,7 @@ impl Pieces {
     }
 }
 
-impl Word {
+impl PeerMessage {
     /// Writes it.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("names and numbers are JSON")
@@ -212,14 +229,16 @@ impl Word {
         }
         let word = serde_json::from_slice(bytes).ok()?;
         match &word {
-            Self::Trace { question, .. } if question.to.len() > ADDRESSES_MAX => None,
-            Self::Trace { .. }
-            | Self::Heard { .. }
-            | Self::Untold { .. }
-            | Self::Told { .. }
-            | Self::Events { .. }
-            | Self::Traffic { .. }
-            | Self::Follow {}
+            Self::PathRequest { request: question, .. } if question.to.len() > ADDRESSES_MAX => {
+                None
+            }
+            Self::PathRequest { .. }
+            | Self::Ack { .. }
+            | Self::Failure { .. }
+            | Self::ResponseChunk { .. }
+            | Self::EventsRequest { .. }
+            | Self::TrafficRequest { .. }
+            | Self::Subscribe {}
             | Self::Event { .. } => Some(word),
         }
     }
@@ -232,11 +251,11 @@ mod tests {
     use super::*;
     use crate::trace::{Ping, Side};
 
-    fn question(addresses: usize) -> Word {
+    fn question(addresses: usize) -> PeerMessage {
         let to = vec!["10.64.0.3".parse().unwrap(); addresses];
         let endpoint = EndpointId::from_bytes([1; 16]);
-        let question = Question { endpoint, far: None, to, name: None, again: false };
-        Word::Trace { number: 7, question }
+        let question = PathRequest { endpoint, far: None, to, name: None, again: false };
+        PeerMessage::PathRequest { request_id: 7, request: question }
     }
 
     #[test]
@@ -247,23 +266,26 @@ mod tests {
              \"far\":null,\"to\":[\"10.64.0.3\"]}}}}}}"
         );
         assert_eq!(String::from_utf8(question(1).encode()).unwrap(), text);
-        assert_eq!(Word::decode(text.as_bytes()), Some(question(1)));
+        assert_eq!(PeerMessage::decode(text.as_bytes()), Some(question(1)));
     }
 
     #[test]
     fn a_question_of_a_later_release_is_understood() {
         let text = br#"{"events":{"number":7,"query":{"since_ms":5,"kind":"member"}}}"#;
-        let query = EventsAsked { since_ms: 5, until_ms: None, network: None };
-        assert_eq!(Word::decode(text), Some(Word::Events { number: 7, query }));
+        let query = EventFilter { since_ms: 5, until_ms: None, network: None };
+        assert_eq!(
+            PeerMessage::decode(text),
+            Some(PeerMessage::EventsRequest { request_id: 7, query })
+        );
     }
 
     #[test]
     fn what_is_unknown_too_long_or_too_much_is_no_word() {
-        assert_eq!(Word::decode(br#"{"sing":{"number":7}}"#), None);
-        assert_eq!(Word::decode(&question(3).encode()), None);
+        assert_eq!(PeerMessage::decode(br#"{"sing":{"number":7}}"#), None);
+        assert_eq!(PeerMessage::decode(&question(3).encode()), None);
         let long = [question(1).encode(), vec![b' '; BYTES_MAX]].concat();
-        assert!(Word::decode(&long[..BYTES_MAX]).is_some());
-        assert_eq!(Word::decode(&long), None);
+        assert!(PeerMessage::decode(&long[..BYTES_MAX]).is_some());
+        assert_eq!(PeerMessage::decode(&long), None);
     }
 
     #[test]
@@ -271,16 +293,18 @@ mod tests {
         let ping =
             Ping { to: "10.64.0.3".parse().unwrap(), time_us: None, size: None, whole: false };
         let side = Side { pings: vec![ping; 40], ..Side::default() };
-        let mut words = tell(7, &side);
+        let mut words = chunks(7, &side);
         assert!(words.len() > 2 && words.iter().all(|word| word.encode().len() < 1000));
         words.reverse();
-        let (mut pieces, last) = (Pieces::default(), words.len() - 1);
-        for (number, word) in words.into_iter().enumerate() {
-            let Word::Told { part, parts, text, .. } = word else { panic!("{word:?}") };
+        let (mut pieces, last) = (Reassembler::default(), words.len() - 1);
+        for (request_id, word) in words.into_iter().enumerate() {
+            let PeerMessage::ResponseChunk { index: part, count: parts, text, .. } = word else {
+                panic!("{word:?}")
+            };
             let whole = pieces.take(part, parts, text);
-            assert_eq!(whole, (number == last).then(|| side.clone()));
+            assert_eq!(whole, (request_id == last).then(|| side.clone()));
         }
-        assert_eq!(Pieces::default().take::<Side>(9, 3, String::new()), None);
+        assert_eq!(Reassembler::default().take::<Side>(9, 3, String::new()), None);
     }
 
     #[test]
@@ -294,8 +318,8 @@ mod tests {
                 subject: String::new(),
                 text: "x".repeat(length),
             };
-            let told = EventsTold::newest_of((1000..2000).map(event).collect());
-            assert_eq!(tell(7, &told).len(), PARTS_MAX);
+            let told = EventsResponse::newest_of((1000..2000).map(event).collect());
+            assert_eq!(chunks(7, &told).len(), PARTS_MAX);
             assert_eq!(told.more_until_ms, Some(told.events[0].at_ms - 1));
         }
     }
@@ -303,7 +327,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_octets_are_a_word_or_not(octets: Vec<u8>) {
-            let _ = Word::decode(&octets);
+            let _ = PeerMessage::decode(&octets);
         }
     }
 }

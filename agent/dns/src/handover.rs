@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{Instant, sleep, timeout};
-use weft_names::{Told, Update};
+use weft_names::Update;
 
 use super::Known;
 
@@ -73,10 +73,10 @@ async fn ask(socket: &Path, known: &Known) -> Option<UnixStream> {
         let mut is_partly = false;
         while let Ok(Some(line)) = lines.next_line().await {
             match serde_json::from_str(&line) {
-                Ok(Update::Basic(Told::Partly)) => is_partly = true,
-                Ok(Update::Basic(Told::Whole)) => {
+                Ok(Update::Incomplete) => is_partly = true,
+                Ok(Update::SyncEnd) => {
                     if !is_partly {
-                        known.hear(Told::Whole);
+                        known.hear(Update::SyncEnd);
                     }
                     return true;
                 }
@@ -123,7 +123,7 @@ impl HandoverListener {
 
 /// Tells all; whether this one may end then.
 async fn hand_over(mut stream: UnixStream, known: &Known) -> bool {
-    let told: Vec<Update> = known.read().snapshot().chain([Told::Whole.into()]).collect();
+    let told: Vec<Update> = known.read().snapshot().chain([Update::SyncEnd]).collect();
     let lines = told.iter().filter_map(|told| serde_json::to_string(told).ok());
     let text: String = lines.flat_map(|line| [line, "\n".to_owned()]).collect();
     stream.write_all(text.as_bytes()).await.is_ok() && stream.read_u8().await.ok() == Some(END)

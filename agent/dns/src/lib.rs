@@ -39,7 +39,7 @@ use tokio::net::unix::pipe;
 use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep};
-use weft_names::{Directory, Told, Transport, Update, View};
+use weft_names::{Directory, Transport, Update, View};
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::nft::services::Behind;
 
@@ -274,7 +274,7 @@ async fn serve(socket: &Path) -> io::Result<()> {
         tokio::select! {
             told = told_by(&mut agent) => match told {
                 Some(told) => {
-                    let is_whole = told == Update::Basic(Told::Whole);
+                    let is_whole = told == Update::SyncEnd;
                     if known.hear(told) {
                         sandboxes.follow();
                     }

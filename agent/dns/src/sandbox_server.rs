@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::mpsc::Sender;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
@@ -56,31 +56,36 @@ pub(super) enum SandboxEvent {
 pub(super) async fn run(
     place: Place,
     known: Arc<Known>,
-    events: UnboundedSender<SandboxEvent>,
+    events: Sender<SandboxEvent>,
     ends: CancellationToken,
 ) {
     let begun = Instant::now();
-    // The process ends where nobody hears, and with it this.
-    let tell = |one| drop(events.send(one));
     while !ends.is_cancelled() {
         let namespace = match place.behind {
             Behind::Engine | Behind::Swarm => made(&place.path, begun).await,
             Behind::Host => match open(&place.path).filter(|one| !is_hosts(one)) {
                 Some(namespace) => namespace,
-                None => return tell(SandboxEvent::Gone(place.path)),
+                None => return drop(events.send(SandboxEvent::Gone(place.path)).await),
             },
         };
-        let report = |error, services| {
-            tell(SandboxEvent::Settled(Report { sandbox: place.path.clone(), error, services }));
-        };
-        let is_served = |services| report(None, services);
-        let served = serve(&place, Arc::new(namespace), known.clone(), is_served, ends.clone());
+        let served = serve(&place, Arc::new(namespace), known.clone(), &events, ends.clone());
         if let Err(error) = served.await {
-            report(Some(format!("{error:#}")), None);
+            report(&events, &place, Some(format!("{error:#}")), None).await;
             // Where another resolver took the table away, this one is told to end by then.
             sleep(AFTER_FAULT).await;
         }
     }
+}
+
+async fn report(
+    events: &Sender<SandboxEvent>,
+    place: &Place,
+    error: Option<String>,
+    services: Option<String>,
+) {
+    let report = Report { sandbox: place.path.clone(), error, services };
+    // The receiver is gone only when the process exits.
+    drop(events.send(SandboxEvent::Settled(report)).await);
 }
 
 /// Waits until there is a namespace at a path. Engines before 28 make it after they joined it.
@@ -98,7 +103,7 @@ async fn serve(
     place: &Place,
     namespace: Arc<Namespace>,
     known: Arc<Known>,
-    is_served: impl Fn(Option<String>),
+    events: &Sender<SandboxEvent>,
     ends: CancellationToken,
 ) -> anyhow::Result<()> {
     let inode = namespace.inode();
@@ -111,7 +116,7 @@ async fn serve(
     // Virtual addresses work even if the kernel refuses to redirect queries.
     let services_fault = balancer.follow(Stir::Shift).await.flatten();
     let mut answering = answering.transpose()?;
-    is_served(services_fault);
+    report(events, place, None, services_fault).await;
     // What is open here keeps a namespace whose container is gone.
     let mut look = interval(LOOK_EVERY.min(RENEW_EVERY));
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -129,7 +134,7 @@ async fn serve(
             // Whoever comes next has the addresses from then on.
             stir = balancer.stirs(), if !has_ended => {
                 if let Some(fault) = balancer.follow(stir).await {
-                    is_served(fault);
+                    report(events, place, None, fault).await;
                 }
             }
             () = ends.cancelled(), if !has_ended => {

@@ -8,10 +8,13 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use weft_names::Told;
+use weft_names::Update;
 
 use super::sandbox_server::{self, Place, SandboxEvent};
 use super::{Known, Report, host, namespaces, resolv_conf, services};
+
+/// Events that may wait for the main task. Their senders wait when the queue is full.
+const EVENTS_QUEUED_MAX: usize = 256;
 
 /// Those that are served. They end with this.
 pub(super) struct Sandboxes {
@@ -19,19 +22,21 @@ pub(super) struct Sandboxes {
     socket: PathBuf,
     /// By the paths of their namespaces.
     all: BTreeMap<String, (Place, JoinSet<()>)>,
-    tell: mpsc::UnboundedSender<SandboxEvent>,
-    events: mpsc::UnboundedReceiver<SandboxEvent>,
+    tell: mpsc::Sender<SandboxEvent>,
+    events: mpsc::Receiver<SandboxEvent>,
     /// Those whose first report came.
     settled: BTreeSet<String>,
     /// Where the host's own programs ask.
     listener: Option<(SocketAddr, JoinSet<()>)>,
+    /// Tasks that remove the load balancing rules of sandboxes that left.
+    cleanups: JoinSet<()>,
     /// Another resolver takes the queries.
     ends: CancellationToken,
 }
 
 impl Sandboxes {
     pub(super) fn new(known: Arc<Known>, socket: &Path) -> Self {
-        let (tell, events) = mpsc::unbounded_channel();
+        let (tell, events) = mpsc::channel(EVENTS_QUEUED_MAX);
         Self {
             known,
             socket: socket.to_owned(),
@@ -40,6 +45,7 @@ impl Sandboxes {
             events,
             settled: BTreeSet::new(),
             listener: None,
+            cleanups: JoinSet::new(),
             ends: CancellationToken::new(),
         }
     }
@@ -65,8 +71,9 @@ impl Sandboxes {
         });
         let wanted: BTreeMap<String, Place> =
             places.map(|place| (place.path.clone(), place)).collect();
+        while self.cleanups.try_join_next().is_some() {}
         for path in self.all.keys().filter(|path| !wanted.contains_key(*path)) {
-            tokio::spawn(services::clear(self.known.clone(), path.clone()));
+            self.cleanups.spawn(services::clear(self.known.clone(), path.clone()));
         }
         self.all.retain(|path, (place, _)| wanted.get(path) == Some(place));
         self.settled.retain(|path| self.all.contains_key(path));
@@ -96,7 +103,7 @@ impl Sandboxes {
                     return report;
                 }
                 SandboxEvent::Gone(path) => {
-                    self.known.hear(Told::Left(path));
+                    self.known.hear(Update::SandboxRemoved(path));
                     self.follow();
                 }
             }

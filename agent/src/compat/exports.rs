@@ -44,7 +44,8 @@ pub mod controller {
 
 /// The task that owns replicated and durable state.
 pub mod core {
-    pub use weft_agent_daemon::core::{Core, CoreHandle, Ends, Inputs, Settings, Stopped, Task};
+    pub use weft_agent_daemon::compat::Ends;
+    pub use weft_agent_daemon::core::{Core, CoreHandle, Inputs, Settings, Stopped, Task};
 
     pub use crate::compat::News;
 
@@ -266,9 +267,8 @@ pub mod trace {
 
     /// Combines the hosts' observations.
     pub mod report {
-        pub use weft_agent_diagnostics::trace::report::{
-            Part, apart, is_hasty, report, unattended,
-        };
+        pub use weft_agent_diagnostics::compat::{Part, report};
+        pub use weft_agent_diagnostics::trace::report::{apart, is_hasty, unattended};
     }
 
     /// One host's observations.

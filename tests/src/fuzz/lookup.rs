@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use simple_dns::{Packet, PacketFlag};
 use weft_api::{EndpointId, NetworkId};
-use weft_names::{Behind, Called, Directory, InNetwork, Sandbox, Told, Transport};
+use weft_names::{Behind, Called, Directory, InNetwork, Sandbox, Transport, Update};
 
 /// Bytes that cross any network in one piece.
 const UDP_BYTES_MAX: usize = 1232;
@@ -23,11 +23,18 @@ fn directory() -> Directory {
             ..Called::default()
         };
         let endpoint = EndpointId::from_bytes([number; 16]);
-        directory.hear(Told::Container { network, endpoint, called, is_away: false });
+        directory.apply(Update::Container {
+            network,
+            endpoint,
+            record: called,
+            is_unreachable: false,
+        });
     }
-    directory
-        .hear(Told::Others { set: "own".to_owned(), names: BTreeSet::from(["db".to_owned()]) });
-    directory.hear(Told::Sandbox(Sandbox {
+    directory.apply(Update::EngineNames {
+        set: "own".to_owned(),
+        names: BTreeSet::from(["db".to_owned()]),
+    });
+    directory.apply(Update::Sandbox(Sandbox {
         path: SANDBOX.to_owned(),
         id: String::new(),
         engine_told: true,

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use weft_agent::node::{Node, NodeConfig, Output};
+use weft_agent::node::{Node, NodeConfig, Effect};
 use weft_api::{Boot, ClusterId, NetworkId, NodeId};
 use weft_networkdb::{Key, KeyRing, StreamId, StreamInput};
 
@@ -63,10 +63,10 @@ impl Listener {
 
     fn drain(&mut self) {
         let mut outputs = 0;
-        while let Some(output) = self.node.poll_output() {
+        while let Some(output) = self.node.poll_effect() {
             outputs += 1;
             assert!(outputs <= OUTPUTS_MAX, "it does not come to rest");
-            if let Output::Persist(write) = output {
+            if let Effect::Persist(write) = output {
                 self.disk.apply(write);
             }
         }
@@ -87,10 +87,10 @@ fn hello(now: Instant) -> Vec<u8> {
     let mut node = Node::new(config(2, 1), Vec::new(), now).expect("nothing on disk");
     node.with_db(now, |db| db.join(&[addr(1)], now));
     let mut hello = None;
-    while let Some(output) = node.poll_output() {
-        if let Output::OpenStream { stream, .. } = output {
+    while let Some(output) = node.poll_effect() {
+        if let Effect::OpenStream { stream, .. } = output {
             node.handle_stream(StreamInput::Connected { stream }, now);
-        } else if let Output::StreamFrame { bytes, .. } = output {
+        } else if let Effect::StreamFrame { bytes, .. } = output {
             hello = Some(bytes);
         }
     }

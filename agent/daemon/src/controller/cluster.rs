@@ -69,7 +69,7 @@ impl Controller {
                 core.join((token.cluster, FIRST_KEY, token.key), &seeds, answer, now);
             })
             .await
-            .map_err(super::stopped)?
+            .map_err(|_| super::stopping())?
             .map_err(membership_error)?;
         // Whoever joins goes on with what the cluster has: `weft join` and then `weft attach blue`.
         self.facts_in_step().await?;
@@ -125,7 +125,7 @@ impl Controller {
         self.core
             .call_later(|core, answer, now| core.leave(answer, now))
             .await
-            .map_err(super::stopped)?
+            .map_err(|_| super::stopping())?
             .map_err(membership_error)
     }
 

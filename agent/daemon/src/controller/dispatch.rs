@@ -220,7 +220,7 @@ impl Dispatcher {
             CoreEvent::TunnelEnds => self.controller.tunnel_ends.notify_one(),
             // What drivers have of it goes by their own way.
             CoreEvent::Ended => {
-                self.controller.foreign.wake();
+                self.controller.third_party.wake();
                 self.controller.defined.notify_waiters();
             }
             CoreEvent::Missed => self.start_over().await,
@@ -250,7 +250,7 @@ impl Dispatcher {
             Ok(None) => {}
             Err(error) => tracing::debug!(%error, "a sandbox vanished with its cluster"),
         }
-        self.controller.names.moved.notify_one();
+        self.controller.dns.moved.notify_one();
         self.controller.engines.notify_one();
     }
 
@@ -265,7 +265,7 @@ impl Dispatcher {
             );
         }
         self.controller.registrations.remove(network);
-        self.controller.foreign.wake();
+        self.controller.third_party.wake();
         self.controller.engines.notify_one();
     }
 
@@ -288,7 +288,7 @@ impl Dispatcher {
                 }
             };
             // A plugin that is slow must not keep news from the others.
-            tokio::spawn(tell);
+            self.controller.tasks.spawn(tell);
         }
     }
 

@@ -41,11 +41,7 @@ impl Controller {
         &self,
         read: impl FnOnce(&Endpoints) -> T + Send + 'static,
     ) -> Answer<T> {
-        self.core(|core, _| match core.node() {
-            Some(node) => read(node.endpoints()),
-            None => read(&Endpoints::default()),
-        })
-        .await
+        self.core.with_endpoints(read).await
     }
 
     pub(crate) async fn list_endpoints(
@@ -195,7 +191,7 @@ impl Controller {
     /// Waits until an endpoint's sandbox can look names up: its user may do so at once.
     async fn lookups_answered(&self, joined: &Endpoint) {
         if let Some(sandbox) = &joined.sandbox {
-            self.names.serves(&sandbox.key).await;
+            self.dns.serves(&sandbox.key).await;
         }
     }
 

@@ -8,7 +8,6 @@ mod holds;
 mod networks;
 mod reservations;
 
-pub(crate) use super::networks::validate_subnet;
 pub(crate) use endpoints::{EndpointWanted, Handed, PORT_MAP};
 pub(crate) use holds::only_built_in;
 pub(crate) use reservations::{AddressWanted, LINGERING_S_MAX, now_s, since_s};

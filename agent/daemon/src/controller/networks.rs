@@ -1,13 +1,12 @@
 //! Networks: made and deleted by claims, listed from the facts.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::collections::BTreeMap;
 
-use weft_agent_client::network_options;
+use weft_agent_client::network_options::{self, validate_subnet};
 use weft_agent_diagnostics::doctor::overlap;
 use weft_api::control::{
     AttachedNode, ControlError, ListFilter, NetworkCreate, NetworkDetail, NetworkPeer,
-    NetworkResource, SubnetRequest,
+    NetworkResource,
 };
 use weft_api::driver::Scope;
 use weft_api::{Definition, NetworkId, Vni};
@@ -16,10 +15,11 @@ use weft_node::Node;
 use weft_node::endpoints::{Endpoint, Reply};
 use weft_overlay::{PEER_TABLE, PeerRecord};
 
-use super::{Controller, foreign, random};
+use super::{Controller, random};
 use crate::control::{Answer, Detail, ErrorKind, NetworkRef};
 use crate::overlay_driver::options::VXLAN_IDS;
 use crate::registry::IpamDriver;
+use crate::third_party;
 
 /// Longest name of a network, in bytes.
 const NAME_BYTES_MAX: usize = 128;
@@ -79,10 +79,8 @@ impl Controller {
         validate(&request)?;
         self.check_mtu(&request)?;
         self.check_releases(&request).await?;
-        let driver = self.registry.network(&request.driver).await;
-        let scope = driver.map_err(|error| foreign::no_driver(&error, self))?.capability.data_scope;
-        let ipam = self.ipam_driver(&request.ipam).await;
-        let ipam = ipam.map_err(|error| foreign::no_driver(&error, self))?;
+        let scope = self.third_party.network_driver(&request.driver).await?.capability.data_scope;
+        let ipam = self.third_party.ipam_driver(&request.ipam).await?;
         for _ in 0..DEFINITIONS_RACED_MAX {
             let defined = self.define_with_pools(request.clone(), &ipam, scope).await;
             match defined {
@@ -101,12 +99,12 @@ impl Controller {
         scope: Scope,
     ) -> Answer<NetworkResource> {
         let id = NetworkId::from_bytes(random()?);
-        let _lock = self.lock_pools(id).await;
-        let defined = match self.ask_for_pools(id, request, ipam, scope).await {
+        let _lock = self.third_party.lock_pools(id).await;
+        let defined = match self.third_party.request_pools(id, request, ipam, scope).await {
             Ok(request) => self.claim_definition(id, request).await,
             Err(error) => Err(error),
         };
-        self.settle_pools_locked(id).await;
+        self.third_party.release_pools_locked(id).await;
         defined
     }
 
@@ -158,10 +156,10 @@ impl Controller {
         let definition = self.definition(network).await?;
         let id = definition.id;
         self.ask(move |node, call, now| node.abandon_network(id, call, now)).await?;
-        let _pools = self.lock_pools(definition.id).await;
-        self.foreign_pools_end(&definition).await?;
+        let _pools = self.third_party.lock_pools(definition.id).await;
+        self.third_party.record_pools_to_release(&definition).await?;
         let outcome = self.claim_deletion(&definition).await;
-        self.settle_pools_locked(definition.id).await;
+        self.third_party.release_pools_locked(definition.id).await;
         outcome
     }
 
@@ -204,10 +202,10 @@ fn validate(request: &NetworkCreate) -> Answer<()> {
     if Definition::is_built_in(&request.driver) {
         network_options::check(&request.options)?;
     }
-    if request.options.contains_key(foreign::CHOICE) {
+    if request.options.contains_key(third_party::CHOICE) {
         return Err(ControlError::invalid(format!(
             "option `{}` is the agent's own",
-            foreign::CHOICE
+            third_party::CHOICE
         ))
         .with_hint("options of an IPAM driver are given with --ipam-opt"));
     }
@@ -223,56 +221,6 @@ fn validate(request: &NetworkCreate) -> Answer<()> {
         }
     }
     Ok(())
-}
-
-pub(crate) fn validate_subnet(subnet: &SubnetRequest) -> Answer<()> {
-    let pool = subnet.pool;
-    if pool.ip() != pool.network() {
-        return Err(ControlError::invalid(format!("subnet `{pool}` has host bits set"))
-            .with_hint(format!("did you mean {}/{}?", pool.network(), pool.prefix())));
-    }
-    weft_agent_client::text::refuse_mapped(pool).map_err(ControlError::invalid)?;
-    let longest = if pool.is_ipv4() { 30 } else { 126 };
-    let shortest = if pool.is_ipv4() { 8 } else { 48 };
-    if pool.prefix() > longest || pool.prefix() < shortest {
-        return Err(ControlError::invalid(format!("subnet `{pool}` has no usable size"))
-            .with_hint(format!("use a prefix length from {shortest} to {longest}")));
-    }
-    let first = pool.network();
-    if first.is_multicast() || first.is_loopback() || first.is_unspecified() {
-        return Err(ControlError::invalid(format!("subnet `{pool}` is not for hosts")));
-    }
-    let host = |what: &str, address: IpAddr| {
-        let broadcast = pool.is_ipv4() && address == pool.broadcast();
-        if !pool.contains(address) || address == pool.network() || broadcast {
-            return Err(ControlError::invalid(format!(
-                "{what} `{address}` is no host address of subnet `{pool}`"
-            )));
-        }
-        Ok(())
-    };
-    if let Some(gateway) = subnet.gateway {
-        host("gateway", gateway)?;
-    }
-    let mut taken = BTreeSet::new();
-    for (name, address) in &subnet.auxiliary {
-        host(&format!("auxiliary address `{name}`"), *address)?;
-        if Some(*address) == subnet.gateway || !taken.insert(*address) {
-            return Err(ControlError::invalid(format!(
-                "auxiliary address `{name}` `{address}` is named twice"
-            )));
-        }
-    }
-    match subnet.range {
-        Some(range)
-            if range.is_ipv4() != pool.is_ipv4()
-                || range.prefix() < pool.prefix()
-                || !pool.contains(range.ip()) =>
-        {
-            Err(ControlError::invalid(format!("range `{range}` is not inside subnet `{pool}`")))
-        }
-        Some(_) | None => Ok(()),
-    }
 }
 
 fn explicit_vnis(options: &BTreeMap<String, String>) -> Answer<Vec<Vni>> {

@@ -1,5 +1,5 @@
 //! Carries out what the node asks of drivers, and tells it what came of it: the overlay driver's
-//! part by typed calls, that of others by libnetwork's contract (`foreign/`).
+//! part by typed calls, that of others by libnetwork's contract ([`crate::third_party`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +22,7 @@ use crate::control::Answer;
 use crate::core::Task;
 use crate::overlay_driver::options::limits_of;
 use crate::overlay_driver::portmap;
+use crate::third_party::AllocationError;
 
 /// Attempts to join a sandbox that is there, at start.
 const JOIN_ATTEMPTS: u32 = 5;
@@ -54,17 +55,17 @@ impl Controller {
                         };
                         // The agent stops; the next start finds out by itself.
                         let _ = controller.core.call(told).await;
-                        controller.names.moved.notify_one();
+                        controller.dns.moved.notify_one();
                     });
                 }
                 Some(Task::Clear) => {
-                    self.names.whole.send_replace(false);
+                    self.dns.whole.send_replace(false);
                     self.overlay.set_synced(false).await;
                     while under_way.join_next().await.is_some() {}
                     self.registrations.clear();
                     self.overlay.clear().await;
-                    self.foreign.wake();
-                    self.names.moved.notify_one();
+                    self.third_party.wake();
+                    self.dns.moved.notify_one();
                 }
             }
         }
@@ -84,28 +85,38 @@ impl Controller {
             Work::EndNetwork(network) => self.end_network(network).await,
             Work::LetGo(network) => self.overlay.let_go(network).await,
             Work::Allocate { definition, endpoint, wanted, mac } => {
-                return self.allocate_foreign(&definition, endpoint, *wanted, mac).await;
+                return match self.third_party.allocate(&definition, endpoint, *wanted, mac).await {
+                    Ok(done) => Ok(done),
+                    Err(AllocationError::Refused { requested, error }) => {
+                        Err(self.no_such_address(definition.id, requested, error).await)
+                    }
+                    Err(AllocationError::Other(error)) => Err(error),
+                };
             }
             Work::MakeEndpoint { definition, endpoint, taken } => {
                 if !Definition::is_built_in(&definition.driver) {
-                    return self.make_foreign(&definition, &endpoint, taken).await;
+                    return self.third_party.create_endpoint(&definition, &endpoint, taken).await;
                 }
                 self.introduce(&endpoint).await?;
                 return Ok(Done::Made(endpoint.mac));
             }
             Work::EndEndpoint { network, endpoint } => {
-                if !self.foreign.drives(endpoint)
+                if !self.third_party.drives(endpoint)
                     && let Err(error) = self.overlay.end_endpoint(network, endpoint).await
                 {
                     // One that was not taken up after a restart is not known.
                     tracing::debug!(%endpoint, %error, "endpoint was not ended");
                 }
-                self.end_foreign(endpoint).await;
+                self.third_party.delete_endpoint(endpoint).await;
             }
-            Work::Join { definition, endpoint, sandbox, is_named, taken } => {
+            Work::Join { definition, endpoint, mut sandbox, is_named, taken } => {
+                if taken == Taken::First {
+                    sandbox.since_s = Some(self.attachment_time(&sandbox.key, now_s()).await);
+                }
                 if !Definition::is_built_in(&definition.driver) {
                     return self
-                        .join_foreign(&definition, &endpoint, *sandbox, is_named, taken)
+                        .third_party
+                        .join(&definition, &endpoint, *sandbox, is_named, taken)
                         .await;
                 }
                 return self.join(&definition, &endpoint, *sandbox, taken).await;
@@ -120,18 +131,24 @@ impl Controller {
     }
 
     async fn make_network(&self, definition: Box<Definition>) -> Answer<()> {
-        if !Definition::is_built_in(&definition.driver) {
-            return self.make_foreign_network(&definition).await;
+        let (id, name) = (definition.id, definition.driver.clone());
+        let tables = if Definition::is_built_in(&definition.driver) {
+            self.overlay.make_network(definition).await.map_err(driver_error)?;
+            vec![PEER_TABLE.to_owned()]
+        } else {
+            self.third_party.create_network(&definition).await?
+        };
+        for table in tables {
+            let driver = self.third_party.network_driver(&name).await?.driver;
+            self.register_table(id, &table, driver).await?;
         }
-        let (id, driver) = (definition.id, self.driver_of(&definition).await?.driver);
-        self.overlay.make_network(definition).await.map_err(driver_error)?;
-        self.register_table(id, PEER_TABLE, driver).await
+        Ok(())
     }
 
     async fn end_network(&self, network: NetworkId) {
         self.registrations.remove(network);
-        if self.foreign.may_know(network) {
-            self.end_foreign_network(network).await;
+        if self.third_party.may_have_network(network) {
+            self.third_party.delete_network(network).await;
         } else if let Err(error) = self.overlay.end_network(network).await {
             tracing::warn!(%network, %error, "something of the network was left");
         }
@@ -179,9 +196,6 @@ impl Controller {
         if !is_ours {
             sandbox.ifname = names::handed(endpoint.id);
         }
-        if taken == Taken::First {
-            sandbox.since_s = Some(self.attachment_time(&sandbox.key, now_s()).await);
-        }
         sandbox.mtu = Some(definition.mtu.unwrap_or_else(|| self.largest_mtu(&definition.driver)));
         if taken == Taken::First {
             let at: Vec<_> = endpoint.addresses().map(|address| address.ip().to_string()).collect();
@@ -196,8 +210,8 @@ impl Controller {
         if let Ok(Some(known)) = known {
             self.note_endpoint(&known, "left");
         }
-        if self.foreign.drives(endpoint) {
-            return self.leave_foreign_endpoint(endpoint).await;
+        if self.third_party.drives(endpoint) {
+            return self.third_party.leave(endpoint).await;
         }
         if keep {
             self.overlay.keep(network).await;

@@ -11,9 +11,9 @@ use weft_overlay::netlink::connection::Connection;
 use weft_overlay::netlink::{Namespace, link, namespace};
 
 use super::Controller;
-use super::sandboxes::{is_among, is_host, is_of_earlier_boot};
+use super::sandboxes::{is_among, is_host};
+use crate::boot::is_of_earlier_boot;
 use crate::control::Answer;
-use crate::ipam_driver;
 
 /// After facts are in step the tables of the networks follow; entries that nobody has named by
 /// then are strays.
@@ -35,20 +35,7 @@ impl Controller {
     /// # Errors
     /// The state file does not decode, or the agent is stopping.
     pub async fn restore(&self) -> Answer<RestoreOutcome> {
-        let records = self
-            .core(|core, _| core.load(weft_api::Space::Controller))
-            .await?
-            .map_err(|error| weft_api::control::ControlError::internal(error.to_string()))?;
-        self.foreign.restore(&records).map_err(|error| {
-            weft_api::control::ControlError::internal(format!(
-                "a record of the controller does not decode: {error}"
-            ))
-        })?;
-        let plugins = self.node(|node, _| {
-            let ipams = node.db().definitions().map(|definition| definition.ipam.clone());
-            ipams.filter(|ipam| ipam != ipam_driver::NAME).collect()
-        });
-        self.foreign.expect(plugins.await?);
+        self.third_party.restore().await?;
         let endpoints: Vec<Endpoint> = self.endpoints(|all| all.all().cloned().collect()).await?;
         self.note_earlier_boot(&endpoints).await;
         let lost = self.lost_sandboxes(&endpoints).await;
@@ -75,7 +62,7 @@ impl Controller {
         for endpoint in endpoints {
             // A plugin is told itself that its endpoint has left.
             if let Some(sandbox) = &endpoint.sandbox
-                && !self.foreign.drives(endpoint.id)
+                && !self.third_party.drives(endpoint.id)
                 && is_lost(endpoint, sandbox, &standing).await
             {
                 lost.insert(endpoint.id);
@@ -104,7 +91,7 @@ impl Controller {
         else {
             return;
         };
-        tokio::spawn(async move {
+        self.tasks.spawn(async move {
             tokio::time::sleep(TABLES_SETTLE).await;
             // A node that left meanwhile, or is another one, has not heard of its peers yet.
             let is_still = || async {
@@ -115,7 +102,7 @@ impl Controller {
                 return;
             }
             controller.overlay.set_synced(true).await;
-            controller.names.whole.send_replace(true);
+            controller.dns.whole.send_replace(true);
             // Nobody can have told this node what its disk lacks while nobody answers.
             // What an earlier start left is taken up first: some of it is needed.
             let waits = |node: &mut weft_node::Node, _| {
@@ -170,7 +157,7 @@ async fn is_lost(endpoint: &Endpoint, sandbox: &Sandbox, standing: &BTreeSet<Str
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::controller::sandboxes::host_boot;
+    use crate::boot::host_boot;
 
     fn endpoint() -> Endpoint {
         Endpoint {

@@ -11,6 +11,7 @@ use weft_overlay::netlink::{connection::Connection, route};
 use super::Controller;
 use super::endpoints::fresh_endpoint;
 use super::locks::{LockGuard, LockKey};
+use crate::boot::host_boot;
 use crate::control::Answer;
 
 /// Interfaces a sandbox may have that were named by us.
@@ -80,7 +81,7 @@ impl Controller {
             here.map(|(e, sandbox)| (e.clone(), sandbox.clone())).collect::<Vec<_>>()
         });
         for (endpoint, sandbox) in here.await? {
-            if self.foreign.drives(endpoint.id)
+            if self.third_party.drives(endpoint.id)
                 || is_among(&links(&open(&request.netns)?).await?, &endpoint, &sandbox)
             {
                 continue;
@@ -150,17 +151,6 @@ pub(super) fn open(path: &str) -> Answer<Namespace> {
 /// Tells whether a namespace is the one the agent itself is in.
 pub(super) fn is_host(namespace: &Namespace) -> bool {
     Namespace::current().is_ok_and(|host| host.inode() == namespace.inode())
-}
-
-/// Names this run of the host's kernel: no namespace outlives it.
-pub(super) fn host_boot() -> Option<String> {
-    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    Some(id.trim().to_owned())
-}
-
-/// Tells whether a sandbox ended with an earlier run of the host's kernel.
-pub(super) fn is_of_earlier_boot(sandbox: &Sandbox) -> bool {
-    sandbox.boot.as_ref().zip(host_boot()).is_some_and(|(then, now)| *then != now)
 }
 
 pub(super) async fn interfaces(namespace: &Namespace) -> Answer<Vec<String>> {

@@ -195,7 +195,7 @@ impl Controller {
             .await?
             .ok_or_else(super::no_cluster)?;
         let (lines, receiver) = mpsc::channel(LINES_QUEUED_MAX);
-        tokio::spawn(async move {
+        self.tasks.clone().spawn(async move {
             for entry in present {
                 let line = WatchLine::Event(self.present_resource(&definition, &entry));
                 if lines.send(line).await.is_err() {

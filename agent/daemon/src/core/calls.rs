@@ -6,7 +6,7 @@ use std::time::Instant;
 use tokio::sync::{mpsc, oneshot};
 use weft_api::{NodeId, Space};
 use weft_ipam::{BlockWant, Granted, Request, Ticket};
-use weft_names::Told;
+use weft_names::Update;
 use weft_networkdb::{ClaimId, TableEvent, WatchFilter, WatchId};
 use weft_node::dns_updates;
 use weft_node::endpoints::{Answer, Call, Outcome, WorkId};
@@ -104,6 +104,7 @@ impl Core {
 
     /// Tells the node what came of a piece of work, if it is still a member of that time.
     pub fn worked(&mut self, membership: u64, id: WorkId, outcome: Outcome, now: Instant) {
+        self.operations.finish();
         if let Some(node) = self.node.as_mut().filter(|_| membership == self.membership) {
             node.worked(id, outcome, now);
         }
@@ -142,7 +143,7 @@ impl Core {
 
     /// Follows containers of all hosts, those of hosts that are away as well: what there is, then
     /// what changes. The channel ends as one of [`Self::watch`] does, or when another one follows.
-    pub(crate) fn follow_containers(&mut self) -> Option<(Vec<Told>, mpsc::Receiver<Told>)> {
+    pub(crate) fn follow_containers(&mut self) -> Option<(Vec<Update>, mpsc::Receiver<Update>)> {
         let present = dns_updates::present(self.node.as_ref()?);
         let (sender, receiver) = mpsc::channel(WATCH_QUEUED_MAX);
         self.teller = Some(sender);

@@ -9,9 +9,9 @@ use weft_agent_diagnostics::other_clusters::ForeignHost;
 use weft_api::{Space, Write};
 use weft_ipam::ClusterPools;
 use weft_networkdb::{JoinRefusal, Key, KeyRing, MemberState, NetworkDb, RolledBackBy};
-use weft_node::{Node, NodeConfig, Output};
+use weft_node::{Effect, Node, NodeConfig};
 
-use super::{Core, CoreEvent, Settings, Task};
+use super::{Core, CoreEvent, Settings};
 use crate::gossip::noise::Secrets;
 use crate::identity::{self, Identity};
 use crate::store::Store;
@@ -205,11 +205,11 @@ impl Core {
     }
 
     /// Puts the key that seals from now on into the commit of what made it so.
-    pub(super) fn keep_keys(&mut self, effects: &[Output]) {
+    pub(super) fn keep_keys(&mut self, effects: &[Effect]) {
         let last = effects
             .iter()
             .rev()
-            .find_map(|effect| if let Output::Keys(ring) = effect { Some(ring) } else { None });
+            .find_map(|effect| if let Effect::Keys(ring) = effect { Some(ring) } else { None });
         if let (Some(ring), Some(identity)) = (last, &mut self.identity) {
             let (id, key) = ring.primary();
             (identity.key_id, identity.key) = (id, *key.as_bytes());
@@ -246,8 +246,8 @@ impl Core {
     }
 
     /// Puts the joined mark into the same commit as the facts that came with it.
-    pub(super) fn mark_joined(&mut self, effects: &[Output]) {
-        if effects.contains(&Output::Joined)
+    pub(super) fn mark_joined(&mut self, effects: &[Effect]) {
+        if effects.contains(&Effect::Joined)
             && let Some(identity) = &mut self.identity
         {
             identity.joined = true;
@@ -367,8 +367,7 @@ impl Core {
         self.claims.clear();
         self.answers.clear();
         self.membership += 1;
-        // Nobody works while the agent stops; the next start finds nothing to take up.
-        drop(self.works.send(Task::Clear));
+        self.operations.clear();
         self.watches.clear();
         self.teller = None;
         self.other_seeds.clear();

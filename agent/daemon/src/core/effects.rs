@@ -1,85 +1,97 @@
 //! What follows a commit: packets, answers, news.
 
+use weft_api::control::ControlError;
 use weft_networkdb::TableEvent;
-use weft_node::Output;
+use weft_node::Effect;
 use weft_node::dns_updates;
+use weft_node::endpoints::{Work, WorkId};
 
 use super::calls::Decision;
-use super::{Core, CoreEvent, Task};
+use super::{Core, CoreEvent};
 
 impl Core {
-    pub(super) fn carry_out(&mut self, effect: Output) {
+    pub(super) fn carry_out(&mut self, effect: Effect) {
         match effect {
-            Output::Persist(write) => self.writes.push(write),
-            Output::Datagram { to, bytes } => {
+            Effect::Persist(write) => self.writes.push(write),
+            Effect::Datagram { to, bytes } => {
                 // A datagram that the socket does not take now is lost, as datagrams are.
                 if self.udp.try_send_to(&bytes, to).is_err() {
                     self.count("datagrams_not_sent");
                 }
             }
-            Output::OpenStream { stream, to } => self.streams.open(stream, to),
-            Output::StreamFrame { stream, bytes } => self.streams.send(stream, bytes),
-            Output::CloseStream { stream } => self.streams.close(stream),
-            Output::Table(event) => {
+            Effect::OpenStream { stream, to } => self.streams.open(stream, to),
+            Effect::StreamFrame { stream, bytes } => self.streams.send(stream, bytes),
+            Effect::CloseStream { stream } => self.streams.close(stream),
+            Effect::Table(event) => {
                 self.tell_of_container(&event);
                 self.news.push(CoreEvent::Table(event));
             }
-            Output::Watch { id, event } => self.notify_watcher(id, event),
-            Output::Member(event) => {
+            Effect::Watch { id, event } => self.notify_watcher(id, event),
+            Effect::Member(event) => {
                 self.log_member(&event);
                 self.news.push(CoreEvent::Member(event));
             }
-            Output::Claim { id, outcome, asked } => {
+            Effect::Claim { id, outcome, asked } => {
                 if let Some(waiting) = self.claims.remove(&id) {
                     drop(waiting.send(Decision { outcome, asked }));
                 }
             }
-            Output::Granted { ticket, result } => {
+            Effect::Granted { ticket, result } => {
                 if let Some(waiting) = self.tickets.remove(&ticket.0) {
                     drop(waiting.send(result));
                 }
             }
-            Output::TunnelEnds => {
+            Effect::TunnelEnds => {
                 if self.news.last() != Some(&CoreEvent::TunnelEnds) {
                     self.news.push(CoreEvent::TunnelEnds);
                 }
             }
-            Output::Defined(definition) => self.news.push(CoreEvent::Defined(definition)),
-            Output::Deleted(network) => self.news.push(CoreEvent::Deleted(network)),
-            Output::Joined => self.answer_join(),
-            Output::JoinFailed(refusal) => self.join_failed(refusal),
-            Output::HandedOver(unacknowledged) => self.handed_over(&unacknowledged),
-            Output::Left => self.left(),
-            Output::Ready => {
+            Effect::Defined(definition) => self.news.push(CoreEvent::Defined(definition)),
+            Effect::Deleted(network) => self.news.push(CoreEvent::Deleted(network)),
+            Effect::Joined => self.answer_join(),
+            Effect::JoinFailed(refusal) => self.join_failed(refusal),
+            Effect::HandedOver(unacknowledged) => self.handed_over(&unacknowledged),
+            Effect::Left => self.left(),
+            Effect::Ready => {
                 tracing::info!("facts are in step with every live member");
                 self.news.push(CoreEvent::Ready);
             }
-            Output::RolledBack(reason) => self.rolled_back(reason),
-            Output::Keys(ring) => self.use_keys(ring),
-            Output::Word { from, bytes } => {
+            Effect::RolledBack(reason) => self.rolled_back(reason),
+            Effect::Keys(ring) => self.use_keys(ring),
+            Effect::PeerMessage { from, bytes } => {
                 // Words may be lost: who waits for an answer asks again, or does without.
                 if let Some(hearer) = &self.hearer {
                     drop(hearer.try_send((from, bytes)));
                 }
             }
-            Output::Alarm(alarm) => {
+            Effect::Alarm(alarm) => {
                 tracing::warn!(%alarm, "alarm");
                 *self.alarms.entry(alarm).or_default() += 1;
             }
-            Output::Work { id, work } => {
-                // Nobody works while the agent stops; the next start takes it up.
-                drop(self.works.send(Task::Work { membership: self.membership, id, work }));
-            }
-            Output::Answered { call, answer } => {
+            Effect::Operation { id, operation } => self.start_operation(id, operation),
+            Effect::Answered { call, answer } => {
                 if let Some(waiting) = self.answers.remove(&call) {
                     drop(waiting.send(*answer));
                 }
             }
-            Output::Overflow(bound) => {
+            Effect::Overflow(bound) => {
                 let counter = format!("overflow_{bound}");
                 tracing::warn!(counter, "a bound was met: something was refused or dropped");
                 self.count(&counter);
             }
+            _ => unreachable!("clippy checks that this match names every effect"),
+        }
+    }
+
+    fn start_operation(&mut self, id: WorkId, operation: Box<Work>) {
+        if self.operations.push(self.membership, id, operation) {
+            return;
+        }
+        self.count("overflow_driver_operations");
+        if let Some(node) = &mut self.node {
+            let error = ControlError::unavailable("too many driver operations are in progress")
+                .with_hint("retry later, and check whether a third-party plugin is responding");
+            node.worked(id, Err(error), std::time::Instant::now());
         }
     }
 

@@ -3,8 +3,12 @@
 use std::time::Instant;
 
 use tokio::sync::{mpsc, oneshot};
+use weft_agent_client::Answer;
+use weft_node::Node;
+use weft_node::endpoints::Endpoints;
 
 use super::{Core, Job};
+use crate::errors::{no_cluster, stopping};
 
 /// The core is gone: the agent is stopping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -59,5 +63,34 @@ impl CoreHandle {
         let call: Job = Box::new(move |core, now| work(core, sender, now));
         self.calls.send(call).await.map_err(|_| Stopped)?;
         receiver.await.map_err(|_| Stopped)
+    }
+
+    /// Like [`CoreHandle::call`], with an error of the control API.
+    pub(crate) async fn with_core<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Core, Instant) -> T + Send + 'static,
+    ) -> Answer<T> {
+        self.call(work).await.map_err(|_| stopping())
+    }
+
+    /// Runs `work` on the node. Fails outside a cluster.
+    pub(crate) async fn with_node<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Node, Instant) -> T + Send + 'static,
+    ) -> Answer<T> {
+        let result = self.with_core(move |core, now| core.node_mut().map(|node| work(node, now)));
+        result.await?.ok_or_else(no_cluster)
+    }
+
+    /// Reads the local endpoints. Outside a cluster there are none.
+    pub(crate) async fn with_endpoints<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Endpoints) -> T + Send + 'static,
+    ) -> Answer<T> {
+        self.with_core(|core, _| match core.node() {
+            Some(node) => read(node.endpoints()),
+            None => read(&Endpoints::default()),
+        })
+        .await
     }
 }

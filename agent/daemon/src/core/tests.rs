@@ -13,7 +13,7 @@ use weft_networkdb::Outcome;
 use weft_overlay::netlink::{Executor, namespace};
 use weft_overlay::{Host, Planner};
 
-use super::{Core, Ends, Inputs};
+use super::{Channels, Core, Inputs};
 use crate::compat::Api;
 use crate::control::{Answer, ControlApi, NetworkRef};
 use crate::controller::{self, Controller};
@@ -72,8 +72,8 @@ impl Bed {
         let store = Store::open(&directory.join("weft.redb")).unwrap();
         let (_, incoming) = mpsc::channel(1);
         let now = Instant::now();
-        let (mut core, inputs, Ends { handle, .. }) =
-            Core::new(settings, store, udp, SharedSecrets::default(), incoming, now).unwrap();
+        let (mut core, inputs, Channels { handle, .. }) =
+            Core::open(settings, store, udp, SharedSecrets::default(), incoming, now).unwrap();
         core.init(&pools(), now).unwrap();
         let (answer, mut defined) = oneshot::channel();
         let define = |node: &mut weft_node::Node, now| {

@@ -94,9 +94,9 @@ impl Diagnostics {
         let endpoints =
             self.controller.endpoints(|all| all.all().map(Endpoint::resource).collect::<Vec<_>>());
         checks.extend(doctor::endpoints(&endpoints.await?));
-        let (sandboxes, ended) = self.controller.names().state();
+        let (sandboxes, ended) = self.controller.dns().state();
         checks.push(doctor::lookups(&sandboxes, ended.as_deref()));
-        checks.extend(doctor::services(&self.controller.names().unled()));
+        checks.extend(doctor::services(&self.controller.dns().unled()));
         checks.extend(doctor::unserved(&Services::new(self.controller.clone()).unserved().await?));
         checks.extend(self.added_everywhere().await?);
         let routes: Vec<(String, IpNetwork)> =

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::{Instant, interval_at};
-use weft_agent_diagnostics::peer_messages::Word;
+use weft_agent_diagnostics::peer_messages::PeerMessage;
 use weft_api::NodeId;
 use weft_api::control::{ControlError, EventKind, EventQuery, EventResource, WatchLine};
 use weft_networkdb::MemberState;
@@ -88,7 +88,7 @@ impl Diagnostics {
 
     async fn follow_others(&self) {
         for host in self.others().await {
-            self.say(host, Word::Follow {}).await;
+            self.say(host, PeerMessage::Subscribe {}).await;
         }
     }
 
@@ -118,7 +118,7 @@ impl Diagnostics {
         let before = self.gather_events(query.clone(), Instant::now()).await;
         let (sender, lines) = mpsc::channel(LINES_QUEUED_MAX);
         let diagnostics = self.clone();
-        tokio::spawn(async move {
+        self.controller.tasks().spawn(async move {
             let mut renewal = interval_at(Instant::now() + RENEW_EVERY, RENEW_EVERY);
             // What happened while it was read comes again.
             let last = before.len().saturating_sub(TWICE_MAX);

@@ -9,8 +9,10 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use weft_agent_diagnostics::peer_messages::{EventsTold, Pieces, Question, Word, tell};
-use weft_agent_diagnostics::trace::report::Part;
+use weft_agent_diagnostics::peer_messages::{
+    EventsResponse, PathRequest, PeerMessage, Reassembler, chunks,
+};
+use weft_agent_diagnostics::trace::report::HostResult;
 use weft_agent_diagnostics::tunnels::{Peer, ends};
 use weft_api::NodeId;
 use weft_api::control::{EventKind, EventQuery, EventResource};
@@ -45,7 +47,7 @@ enum Reply {
     /// It is being worked on.
     Heard,
     /// This came of it.
-    Told(Part),
+    Result(HostResult),
     /// This is one part, by its number, of so many.
     Piece(usize, usize, String),
 }
@@ -78,10 +80,10 @@ impl Questions {
     }
 
     /// Notes who waits for a count. True where nobody counts yet.
-    fn count_for(&self, who: NodeId, number: u64) -> bool {
+    fn count_for(&self, who: NodeId, request_id: u64) -> bool {
         let mut waiting = locked(&self.counted_for);
         let is_first = waiting.is_empty();
-        waiting.insert(who, number);
+        waiting.insert(who, request_id);
         is_first
     }
 
@@ -116,37 +118,53 @@ impl Diagnostics {
                 word = words.recv() => word,
             };
             let Some((from, bytes)) = word else { return };
-            match Word::decode(&bytes) {
-                Some(Word::Trace { number, question }) => {
-                    if self.questions.take_up((from, number)) {
-                        tokio::spawn(self.clone().answer(from, number, question));
-                    } else if !self.questions.is_taken_up((from, number)) {
+            match PeerMessage::decode(&bytes) {
+                Some(PeerMessage::PathRequest { request_id, request: question }) => {
+                    if self.questions.take_up((from, request_id)) {
+                        self.controller
+                            .tasks()
+                            .spawn(self.clone().answer(from, request_id, question));
+                    } else if !self.questions.is_taken_up((from, request_id)) {
                         let why = "it looks for others at the moment: try again".to_owned();
-                        self.say(from, Word::Untold { number, why }).await;
+                        self.say(from, PeerMessage::Failure { request_id, reason: why }).await;
                         continue;
                     }
-                    self.say(from, Word::Heard { number }).await;
+                    self.say(from, PeerMessage::Ack { request_id }).await;
                 }
-                Some(Word::Heard { number }) => self.questions.reply((from, number), Reply::Heard),
-                Some(Word::Events { number, query }) => {
+                Some(PeerMessage::Ack { request_id }) => {
+                    self.questions.reply((from, request_id), Reply::Heard)
+                }
+                Some(PeerMessage::EventsRequest { request_id, query }) => {
                     // Whoever finds no room asks again.
-                    if self.questions.take_up((from, number)) {
-                        tokio::spawn(self.clone().answer_events(from, number, query.into()));
+                    if self.questions.take_up((from, request_id)) {
+                        self.controller.tasks().spawn(self.clone().answer_events(
+                            from,
+                            request_id,
+                            query.into(),
+                        ));
                     }
                 }
-                Some(Word::Traffic { number }) => {
-                    if self.questions.count_for(from, number) {
-                        tokio::spawn(self.clone().answer_traffic());
+                Some(PeerMessage::TrafficRequest { request_id }) => {
+                    if self.questions.count_for(from, request_id) {
+                        self.controller.tasks().spawn(self.clone().answer_traffic());
                     }
-                    self.say(from, Word::Heard { number }).await;
+                    self.say(from, PeerMessage::Ack { request_id }).await;
                 }
-                Some(Word::Follow {}) => self.questions.follow(from),
-                Some(Word::Event { event }) => self.controller.settings().journal.hear(event),
-                Some(Word::Told { number, part, parts, text }) => {
-                    self.questions.reply((from, number), Reply::Piece(part, parts, text));
+                Some(PeerMessage::Subscribe {}) => self.questions.follow(from),
+                Some(PeerMessage::Event { event }) => {
+                    self.controller.settings().journal.hear(event)
                 }
-                Some(Word::Untold { number, why }) => {
-                    self.questions.reply((from, number), Reply::Told(Part::Untold(why)));
+                Some(PeerMessage::ResponseChunk {
+                    request_id,
+                    index: part,
+                    count: parts,
+                    text,
+                }) => {
+                    self.questions.reply((from, request_id), Reply::Piece(part, parts, text));
+                }
+                Some(PeerMessage::Failure { request_id, reason: why }) => {
+                    self.questions
+                        .reply((from, request_id), Reply::Result(HostResult::Failed(why)));
                 }
                 None => tracing::debug!(%from, "a word of a later release was passed over"),
             }
@@ -154,8 +172,13 @@ impl Diagnostics {
     }
 
     /// Learns what happened at another member's host; nothing where it does not say.
-    pub(super) async fn ask_events(&self, host: NodeId, query: EventQuery) -> Option<EventsTold> {
-        let events = |number| Word::Events { number, query: query.clone().into() };
+    pub(super) async fn ask_events(
+        &self,
+        host: NodeId,
+        query: EventQuery,
+    ) -> Option<EventsResponse> {
+        let events =
+            |request_id| PeerMessage::EventsRequest { request_id, query: query.clone().into() };
         self.ask_agent(host, EVENTS_TOLD_MAX, events).await
     }
 
@@ -164,16 +187,16 @@ impl Diagnostics {
         &self,
         host: NodeId,
         patience: Duration,
-        question: impl Fn(u64) -> Word,
+        question: impl Fn(u64) -> PeerMessage,
     ) -> Option<T> {
-        let number = crate::identity::random().map(u64::from_be_bytes).ok()?;
+        let request_id = crate::identity::random().map(u64::from_be_bytes).ok()?;
         let (sender, mut replies) = mpsc::channel(REPLIES_QUEUED_MAX);
-        locked(&self.questions.asked).insert((host, number), sender);
+        locked(&self.questions.asked).insert((host, request_id), sender);
         let told = async {
-            let mut pieces = Pieces::default();
+            let mut pieces = Reassembler::default();
             let mut again = AGAIN;
             loop {
-                self.say(host, question(number)).await;
+                self.say(host, question(request_id)).await;
                 while let Ok(Some(reply)) = timeout(again, replies.recv()).await {
                     match reply {
                         // The answer comes by itself.
@@ -183,36 +206,36 @@ impl Diagnostics {
                                 return answer;
                             }
                         }
-                        Reply::Told(_) => {}
+                        Reply::Result(_) => {}
                     }
                 }
             }
         };
         let told = timeout(patience, told).await;
-        locked(&self.questions.asked).remove(&(host, number));
+        locked(&self.questions.asked).remove(&(host, request_id));
         told.ok()
     }
 
     /// Says an answer twice, since some of it may be lost. One after the other, the same words do
     /// not share packets.
-    pub(super) async fn tell_twice(&self, to: NodeId, words: &[Word]) {
+    pub(super) async fn tell_twice(&self, to: NodeId, words: &[PeerMessage]) {
         for word in words.iter().chain(words) {
             self.say(to, word.clone()).await;
         }
     }
 
     /// The newest, as many as an answer has room for.
-    async fn answer_events(self: Arc<Self>, from: NodeId, number: u64, query: EventQuery) {
+    async fn answer_events(self: Arc<Self>, from: NodeId, request_id: u64, query: EventQuery) {
         let mut events = self.controller.settings().journal.read(query).await;
         let is_of_member = |event: &EventResource| event.kind == EventKind::Member;
         if events.iter().filter(|event| is_of_member(event)).count() > OF_MEMBERS_MAX {
             events.retain(|event| !is_of_member(event));
         }
-        let newest = EventsTold::newest_of(events);
-        for word in tell(number, &newest) {
+        let newest = EventsResponse::newest_of(events);
+        for word in chunks(request_id, &newest) {
             self.say(from, word).await;
         }
-        locked(&self.questions.answering).remove(&(from, number));
+        locked(&self.questions.answering).remove(&(from, request_id));
     }
 
     /// Tells other members' agents what happens here, as long as they want to hear it.
@@ -228,7 +251,7 @@ impl Diagnostics {
                 Ok(event) if event.kind == EventKind::Member => {}
                 Ok(event) => {
                     for follower in self.questions.followers() {
-                        self.say(follower, Word::Event { event: event.clone() }).await;
+                        self.say(follower, PeerMessage::Event { event: event.clone() }).await;
                     }
                 }
                 Err(RecvError::Lagged(_)) => {}
@@ -237,24 +260,27 @@ impl Diagnostics {
         }
     }
 
-    pub(super) async fn say(&self, to: NodeId, word: Word) {
+    pub(super) async fn say(&self, to: NodeId, word: PeerMessage) {
         let bytes = word.encode();
         // An agent that stops says nothing more.
         drop(self.controller.core(move |core, now| core.say(to, bytes, now)).await);
     }
 
-    async fn answer(self: Arc<Self>, from: NodeId, number: u64, question: Question) {
+    async fn answer(self: Arc<Self>, from: NodeId, request_id: u64, question: PathRequest) {
         let words = match timeout(ANSWER_MAX, self.side(question)).await {
-            Ok(Ok(side)) => tell(number, &side),
-            Ok(Err(error)) => vec![Word::Untold { number, why: error.to_string() }],
-            Err(_) => vec![Word::Untold { number, why: "it took too long to look".to_owned() }],
+            Ok(Ok(side)) => chunks(request_id, &side),
+            Ok(Err(error)) => vec![PeerMessage::Failure { request_id, reason: error.to_string() }],
+            Err(_) => vec![PeerMessage::Failure {
+                request_id,
+                reason: "it took too long to look".to_owned(),
+            }],
         };
         self.tell_twice(from, &words).await;
-        locked(&self.questions.answering).remove(&(from, number));
+        locked(&self.questions.answering).remove(&(from, request_id));
     }
 
     /// Learns what a host sees of its part.
-    pub(super) async fn ask_host(&self, host: NodeId, question: Question) -> Part {
+    pub(super) async fn ask_host(&self, host: NodeId, question: PathRequest) -> HostResult {
         let known = self.controller.node(move |node, _| {
             let member = node.db().member(host);
             let is_alive = member.is_some_and(|member| member.state == MemberState::Alive);
@@ -262,20 +288,20 @@ impl Diagnostics {
             (node.id(), address, ends::ports(node).contains_key(&host), is_alive)
         });
         let Ok((own, Some(address), answers_probes, is_alive)) = known.await else {
-            return Part::Silent;
+            return HostResult::NoResponse;
         };
         if host == own {
             return match self.side(question).await {
-                Ok(side) => Part::Told(side),
-                Err(error) => Part::Untold(error.to_string()),
+                Ok(side) => HostResult::Observed(side),
+                Err(error) => HostResult::Failed(error.to_string()),
             };
         }
-        let Ok(number) = crate::identity::random().map(u64::from_be_bytes) else {
-            return Part::Silent;
+        let Ok(request_id) = crate::identity::random().map(u64::from_be_bytes) else {
+            return HostResult::NoResponse;
         };
         let (sender, mut replies) = mpsc::channel(REPLIES_QUEUED_MAX);
-        locked(&self.questions.asked).insert((host, number), sender);
-        let word = Word::Trace { number, question };
+        locked(&self.questions.asked).insert((host, request_id), sender);
+        let word = PeerMessage::PathRequest { request_id, request: question };
         let patience = if is_alive { HEARD_MAX } else { HEARD_MAX_FAILED };
         let told = async {
             let heard = async {
@@ -287,21 +313,21 @@ impl Diagnostics {
                 }
             };
             let mut reply = timeout(patience, heard).await.ok()?;
-            let mut pieces = Pieces::default();
+            let mut pieces = Reassembler::default();
             loop {
                 match reply {
-                    Reply::Told(part) => return Some(part),
+                    Reply::Result(part) => return Some(part),
                     Reply::Heard => {}
                     Reply::Piece(part, parts, text) => {
                         if let Some(side) = pieces.take(part, parts, text) {
-                            return Some(Part::Told(side));
+                            return Some(HostResult::Observed(side));
                         }
                     }
                 }
                 reply = match timeout(ANSWER_MAX, replies.recv()).await {
                     Ok(Some(reply)) => reply,
                     Ok(None) | Err(_) => {
-                        return Some(Part::Untold("it took too long to look".to_owned()));
+                        return Some(HostResult::Failed("it took too long to look".to_owned()));
                     }
                 };
             }
@@ -312,12 +338,12 @@ impl Diagnostics {
             answers_probes && self.tunnels.ask(peer, SMALL).await.is_ok()
         };
         let (told, runs) = tokio::join!(told, probed);
-        locked(&self.questions.asked).remove(&(host, number));
+        locked(&self.questions.asked).remove(&(host, request_id));
         match told {
             Some(part) => part,
-            None if runs => Part::Unheard(address.port()),
-            None if is_alive && !answers_probes => Part::Older,
-            None => Part::Silent,
+            None if runs => HostResult::GossipBlocked(address.port()),
+            None if is_alive && !answers_probes => HostResult::OlderRelease,
+            None => HostResult::NoResponse,
         }
     }
 }

@@ -10,8 +10,8 @@ mod walk;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_agent_diagnostics::peer_messages::{FarEnd, Question};
-use weft_agent_diagnostics::trace::report::{Part, apart, is_hasty, report};
+use weft_agent_diagnostics::peer_messages::{FarEnd, PathRequest};
+use weft_agent_diagnostics::trace::report::{HostResult, apart, is_hasty, report};
 use weft_api::control::{
     ContainerQuery, ContainerResource, ControlError, TraceEnd, TraceReport, TraceRequest,
 };
@@ -100,13 +100,13 @@ impl Diagnostics {
         to: &[IpAddr],
         name: Option<String>,
         again: bool,
-    ) -> Part {
-        let End::Container(own) = own else { return Part::None };
+    ) -> HostResult {
+        let End::Container(own) = own else { return HostResult::External };
         let far = match other {
             End::Container(other) => Some(FarEnd { endpoint: other.endpoint, node: other.node }),
             End::Outside(_) => None,
         };
-        let question = Question { endpoint: own.endpoint, far, to: to.to_vec(), name, again };
+        let question = PathRequest { endpoint: own.endpoint, far, to: to.to_vec(), name, again };
         self.ask_host(own.node, question).await
     }
 

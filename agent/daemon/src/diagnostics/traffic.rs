@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
-use weft_agent_diagnostics::peer_messages::{Received, Word, tell};
+use weft_agent_diagnostics::peer_messages::{PeerMessage, Received, chunks};
 use weft_api::NodeId;
 use weft_api::control::{TrafficFlow, TrafficReport};
 use weft_networkdb::MemberState;
@@ -93,14 +93,14 @@ impl Diagnostics {
     /// Tells other members what this host receives: all who ask meanwhile get the same.
     pub(super) async fn answer_traffic(self: Arc<Self>) {
         let received = self.measure_received().await;
-        for (from, number) in self.questions.take_counted_for() {
-            self.tell_twice(from, &tell(number, &received)).await;
+        for (from, request_id) in self.questions.take_counted_for() {
+            self.tell_twice(from, &chunks(request_id, &received)).await;
         }
     }
 
     /// Learns what another host receives.
     async fn ask_traffic(&self, host: NodeId) -> (NodeId, Option<Vec<Received>>) {
-        let question = |number| Word::Traffic { number };
+        let question = |request_id| PeerMessage::TrafficRequest { request_id };
         let told: Option<Option<Vec<Received>>> = self.ask_agent(host, TOLD_MAX, question).await;
         (host, told.flatten())
     }

@@ -14,14 +14,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config;
-use weft_names::{Host, InNetwork, Sandbox, Told, Update, View};
+use weft_names::{Host, InNetwork, Sandbox, Update, View};
 use weft_node::services::{self, Service};
 use weft_node::{HOSTNAMES_TABLE, Hostnames, Node};
 
 use self::views::Joined;
+use super::resolver_process::Resolver;
 use crate::control::Answer;
 use crate::controller::Controller;
-use crate::names::Resolver;
 
 /// The resolver's socket in the run directory, by which the next one finds it.
 const SOCKET: &str = "dns.sock";
@@ -68,7 +68,7 @@ impl DnsSync {
                     if begun.elapsed() > AGAIN_MAX { AGAIN } else { (pause * 2).min(AGAIN_MAX) };
                 let again_ms = pause.as_millis();
                 tracing::warn!(%error, again_ms, "the resolver is started again");
-                self.controller.names().lost(error.to_string());
+                self.controller.dns().lost(error.to_string());
                 tokio::time::sleep(pause).await;
             }
         };
@@ -84,13 +84,13 @@ impl DnsSync {
             Ok(resolver) => resolver,
             Err(error) => return error,
         };
-        self.controller.names().begun();
+        self.controller.dns().begun();
         let Err(lost) = self.tell_all(&mut resolver, serves).await;
         // It may have said why.
         let last_words = async {
             loop {
                 match resolver.report().await {
-                    Ok(report) => self.controller.names().note(report),
+                    Ok(report) => self.controller.dns().note(report),
                     Err(ended) => return ended,
                 }
             }
@@ -109,7 +109,7 @@ impl DnsSync {
         // After a reboot only files are left of the last one.
         weft_agent_dns::sweep(socket);
         while self.sandboxes(serves).await.sandboxes.is_empty() {
-            self.controller.names().moved.notified().await;
+            self.controller.dns().moved.notified().await;
         }
     }
 
@@ -120,16 +120,16 @@ impl DnsSync {
     async fn tell_all(&self, resolver: &mut Resolver, serves: Serves) -> io::Result<Infallible> {
         loop {
             let mut served = Served::default();
-            resolver.tell(&[Told::Anew.into()]).await?;
+            resolver.tell(&[Update::SyncStart]).await?;
             let changes = self.changes(&mut served, serves).await;
             let follow = self.controller.core(|core, _| core.follow_containers());
             let Some((present, mut more)) = unless_stopping(follow).await else {
                 // Without a cluster there are none.
                 resolver.tell(&changes).await?;
-                resolver.tell(&[Told::Whole.into()]).await?;
+                resolver.tell(&[Update::SyncEnd]).await?;
                 // The first attachment after `weft init` or `weft join` must not wait for a poll.
-                let _ = tokio::time::timeout(LOOK_EVERY, self.controller.names().moved.notified())
-                    .await;
+                let _ =
+                    tokio::time::timeout(LOOK_EVERY, self.controller.dns().moved.notified()).await;
                 continue;
             };
             resolver.tell(&self.with_identities(present).await).await?;
@@ -142,11 +142,11 @@ impl DnsSync {
     async fn tell_changes(
         &self,
         resolver: &mut Resolver,
-        more: &mut mpsc::Receiver<Told>,
+        more: &mut mpsc::Receiver<Update>,
         served: &mut Served,
         serves: Serves,
     ) -> io::Result<()> {
-        let mut whole = self.controller.names().whole.subscribe();
+        let mut whole = self.controller.dns().whole.subscribe();
         let mut is_whole = false;
         loop {
             tokio::select! {
@@ -156,29 +156,29 @@ impl DnsSync {
                     let records = [told].into_iter().chain(queued(more)).collect();
                     resolver.tell(&self.with_identities(records).await).await?;
                 }
-                () = self.controller.names().moved.notified() => {
+                () = self.controller.dns().moved.notified() => {
                     let changes = self.changes(served, serves).await;
                     // A view releases held queries, which may ask for the container's own name.
                     resolver.tell(&self.with_identities(queued(more)).await).await?;
                     resolver.tell(&changes).await?;
                 }
                 () = becomes_true(&mut whole), if !is_whole => {
-                    resolver.tell(&[Told::Whole.into()]).await?;
+                    resolver.tell(&[Update::SyncEnd]).await?;
                     is_whole = true;
                 }
-                report = resolver.report() => self.controller.names().note(report?),
+                report = resolver.report() => self.controller.dns().note(report?),
             }
         }
     }
 
     /// Prepends the container id of each DNS record.
-    async fn with_identities(&self, records: Vec<Told>) -> Vec<Update> {
+    async fn with_identities(&self, records: Vec<Update>) -> Vec<Update> {
         if records.is_empty() {
             return Vec::new();
         }
         let updates = self.controller.core(move |core, _| {
             let ids = core.node().map(|node| identities(node, &records)).unwrap_or_default();
-            ids.into_iter().chain(records.into_iter().map(Update::from)).collect()
+            ids.into_iter().chain(records).collect()
         });
         unless_stopping(updates).await
     }
@@ -188,17 +188,16 @@ impl DnsSync {
         let now = self.sandboxes(serves).await;
         let mut changes = Vec::new();
         if served.services != now.services {
-            changes.extend(now.services.clone().map(Told::Services));
+            changes.extend(now.services.clone().map(Update::Services));
         }
         if served.host != now.host {
-            changes.extend(now.host.clone().map(Told::Host));
+            changes.extend(now.host.clone().map(Update::Host));
         }
         for (set, names) in &now.others {
             if served.others.get(set) != Some(names) {
-                changes.push(Told::Others { set: set.clone(), names: names.clone() });
+                changes.push(Update::EngineNames { set: set.clone(), names: names.clone() });
             }
         }
-        let mut changes: Vec<Update> = changes.into_iter().map(Update::from).collect();
         for (path, sandbox) in &now.sandboxes {
             if served.sandboxes.get(path) != Some(sandbox) {
                 let (sandbox, view) = sandbox.clone();
@@ -206,8 +205,8 @@ impl DnsSync {
             }
         }
         for path in served.sandboxes.keys().filter(|path| !now.sandboxes.contains_key(*path)) {
-            self.controller.names().forget(path);
-            changes.push(Told::Left(path.clone()).into());
+            self.controller.dns().forget(path);
+            changes.push(Update::SandboxRemoved(path.clone()));
         }
         *served = now;
         changes
@@ -253,7 +252,7 @@ impl DnsSync {
         });
         let joined = unless_stopping(joined).await;
         let (host, services) = (Some(self.host_names().await), Some(self.own_services().await));
-        let containers = self.controller.names().containers();
+        let containers = self.controller.dns().containers();
         let sandboxes = views::build(joined, &containers);
         let sets: BTreeSet<_> = sandboxes.values().flat_map(|(one, _)| &one.others).collect();
         let others = sets.into_iter().map(|set| (set.clone(), containers.names(set))).collect();
@@ -262,15 +261,15 @@ impl DnsSync {
 }
 
 /// Takes the records that are already in the queue.
-fn queued(records: &mut mpsc::Receiver<Told>) -> Vec<Told> {
+fn queued(records: &mut mpsc::Receiver<Update>) -> Vec<Update> {
     (0..records.len()).map_while(|_| records.try_recv().ok()).collect()
 }
 
-fn identities(node: &Node, records: &[Told]) -> Vec<Update> {
+fn identities(node: &Node, records: &[Update]) -> Vec<Update> {
     // Entries of unreachable nodes are only found by listing the table.
     let mut listed = BTreeMap::new();
     let ids = records.iter().filter_map(|record| {
-        let &Told::Container { network, endpoint, .. } = record else { return None };
+        let &Update::Container { network, endpoint, .. } = record else { return None };
         let key = endpoint.to_string();
         let entry = node.db().entry(network, HOSTNAMES_TABLE, &key).or_else(|| {
             let table = listed.entry(network).or_insert_with(|| {

@@ -82,10 +82,10 @@ impl HealthChecker {
         if known.services != services {
             known.services = services;
             // Their names mean others now.
-            self.controller.names().moved.notify_one();
+            self.controller.dns().moved.notify_one();
         }
         let ours = {
-            let containers = self.controller.names().containers();
+            let containers = self.controller.dns().containers();
             // What the engine has not told of yet stays as it is. Tasks of a Swarm are its to tell.
             let is_ours = |one: &Candidate| {
                 one.engine_endpoint.as_ref().is_none_or(|id| containers.is_own(id))

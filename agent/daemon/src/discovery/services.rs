@@ -70,7 +70,7 @@ impl Services {
                 return Err(error);
             }
         }
-        self.controller.names().moved.notify_one();
+        self.controller.dns().moved.notify_one();
         if standing.is_empty() {
             self.controller
                 .note_network(&definition.name, &format!("got the service `{}`", name.name));
@@ -113,7 +113,7 @@ impl Services {
     pub(crate) async fn delete_service(&self, network: &NetworkRef, name: &str) -> Answer<()> {
         let definition = self.controller.definition(network).await?;
         if self.release_service(&definition, &name.to_ascii_lowercase()).await? {
-            self.controller.names().moved.notify_one();
+            self.controller.dns().moved.notify_one();
             self.controller
                 .note_network(&definition.name, &format!("has the service `{name}` no more"));
             return Ok(());

@@ -100,7 +100,7 @@ impl Plugin {
         // The container's first instruction may be a lookup. Engines before 28 create the
         // namespace only after this call.
         if weft_agent_dns::namespace(key).is_some() {
-            self.controller.names().serves(key).await;
+            self.controller.dns().serves(key).await;
         }
         Ok(answer(handed))
     }

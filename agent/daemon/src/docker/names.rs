@@ -106,7 +106,7 @@ impl Plugin {
     }
 
     fn note_unreadable(&self, error: &EngineError) {
-        let names = self.controller.names();
+        let names = self.controller.dns();
         if !std::mem::replace(&mut names.containers_mut().is_unreadable, true) {
             tracing::warn!(%error, "cannot read container names from the engine");
             names.moved.notify_one();
@@ -121,7 +121,7 @@ impl Plugin {
         let mut reading = Reading::default();
         let mut loading = self.resync(engine, &mut reading).await?;
         let (loaded_by, mut received) = (Instant::now() + LOADING_MAX, 0);
-        let names = self.controller.names();
+        let names = self.controller.dns();
         names.containers_mut().is_unreadable = false;
         *pause = RETRY;
         let tasks = self.follow_tasks(engine);
@@ -171,7 +171,7 @@ impl Plugin {
         reading: &mut Reading,
     ) -> Result<BTreeSet<String>, EngineError> {
         let running: BTreeSet<String> = engine.containers().await?.into_iter().collect();
-        let names = self.controller.names();
+        let names = self.controller.dns();
         if names.containers_mut().keep(&running) {
             names.moved.notify_one();
         }
@@ -181,7 +181,7 @@ impl Plugin {
 
     /// Returns false if the container has to be inspected again.
     async fn apply_change(&self, engine: &EngineApi, id: &str, change: Change) -> bool {
-        let names = self.controller.names();
+        let names = self.controller.dns();
         let mut places = names.containers().places(id).to_vec();
         match change {
             Change::Exited => places.clear(),
@@ -211,7 +211,7 @@ impl Plugin {
             }
         }
         let labelled: Vec<_> = places.iter().filter(|one| one.label.is_some()).cloned().collect();
-        let names = self.controller.names();
+        let names = self.controller.dns();
         if names.containers_mut().put(id, places) {
             names.moved.notify_one();
         }

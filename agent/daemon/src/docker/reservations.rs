@@ -1,6 +1,7 @@
 //! Pools: which network's it is, or a new one kept until its network is made.
 
 use ipnetwork::IpNetwork;
+use weft_agent_client::network_options::validate_subnet;
 use weft_agent_diagnostics::doctor::overlap;
 use weft_api::control::{ControlError, NetworkCreate, SubnetRequest};
 use weft_api::{Definition, Write};
@@ -12,7 +13,6 @@ use super::records::{Insist, Origin, Reservation};
 use crate::control::Answer;
 use crate::controller::engine::now_s;
 use crate::controller::engine::only_built_in;
-use crate::controller::engine::validate_subnet;
 use crate::overlay_driver::options::VXLAN_IDS;
 
 /// Attempts to settle on a network that others make or delete at the same time.

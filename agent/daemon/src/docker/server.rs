@@ -127,10 +127,9 @@ async fn respond(plugin: Arc<Plugin>, request: Request<Incoming>) -> Response<Fu
     plugin.engine_heard();
     let started = std::time::Instant::now();
     let (called, call) = (plugin.clone(), path.clone());
-    let outcome = tokio::spawn(async move { dispatch(&called, &call, &body).await }).await;
-    let outcome = outcome.unwrap_or_else(|error| {
-        Outcome::Failed(ControlError::internal(format!("the call broke off: {error}")))
-    });
+    let outcome =
+        plugin.controller.tasks().run(async move { dispatch(&called, &call, &body).await });
+    let outcome = outcome.await.unwrap_or_else(Outcome::Failed);
     let took = started.elapsed();
     let took_us = took.as_micros();
     let refusal = match &outcome {

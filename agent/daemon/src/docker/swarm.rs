@@ -137,7 +137,7 @@ impl Plugin {
                 let controller = self.controller.clone();
                 let network = ending.id;
                 let deletion = async move { controller.retire_network(network).await };
-                if let Ok(done) = timeout_at(deadline, tokio::spawn(deletion)).await
+                if let Ok(done) = timeout_at(deadline, self.controller.tasks().run(deletion)).await
                     && matches!(done, Ok(Ok(true)))
                 {
                     continue;

@@ -128,7 +128,7 @@ impl Plugin {
 
     fn tasks(&self) -> Tasks {
         let mut tasks = Tasks::new();
-        for (name, place) in self.controller.names().containers().tasks() {
+        for (name, place) in self.controller.dns().containers().tasks() {
             let service = Service {
                 name: name.to_owned(),
                 network: place.network.clone(),

@@ -35,41 +35,41 @@ const ARRIVAL: [&str; 14] = [
 
 /// What became of the question to a host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Part {
+pub enum HostResult {
     /// It told.
-    Told(Side),
+    Observed(Side),
     /// Its agent is of an earlier release, which tells nothing.
-    Older,
+    OlderRelease,
     /// Its agent answers probes of the tunnel, and nothing at this port of gossip.
-    Unheard(u16),
+    GossipBlocked(u16),
     /// Its agent could not look, for this reason.
-    Untold(String),
+    Failed(String),
     /// Its agent said nothing at all.
-    Silent,
+    NoResponse,
     /// No agent runs here that could ask it.
-    Unasked,
+    NoLocalAgent,
     /// There is no such host: the end is outside.
-    None,
+    External,
 }
 
-impl Part {
+impl HostResult {
     const fn side(&self) -> Option<&Side> {
         match self {
-            Self::Told(side) => Some(side),
-            Self::Older
-            | Self::Unheard(_)
-            | Self::Untold(_)
-            | Self::Silent
-            | Self::Unasked
-            | Self::None => None,
+            Self::Observed(side) => Some(side),
+            Self::OlderRelease
+            | Self::GossipBlocked(_)
+            | Self::Failed(_)
+            | Self::NoResponse
+            | Self::NoLocalAgent
+            | Self::External => None,
         }
     }
 }
 
-impl Part {
+impl HostResult {
     /// Forgets large packets that the other container does not take, because it wants it so.
     fn forgive(&mut self, mtu: Option<u32>) {
-        let (Self::Told(side), Some(mtu)) = (self, mtu) else { return };
+        let (Self::Observed(side), Some(mtu)) = (self, mtu) else { return };
         for ping in &mut side.pings {
             ping.size = ping.size.filter(|size| ping.whole || *size <= mtu);
         }
@@ -77,8 +77,13 @@ impl Part {
 }
 
 /// Makes the report.
-pub fn report(from: TraceEnd, to: TraceEnd, mut near: Part, mut far: Part) -> TraceReport {
-    let mtu = |part: &Part| part.side().and_then(|side| side.mtu);
+pub fn report(
+    from: TraceEnd,
+    to: TraceEnd,
+    mut near: HostResult,
+    mut far: HostResult,
+) -> TraceReport {
+    let mtu = |part: &HostResult| part.side().and_then(|side| side.mtu);
     let (near_mtu, far_mtu) = (mtu(&near), mtu(&far));
     near.forgive(far_mtu);
     far.forgive(near_mtu);
@@ -108,7 +113,7 @@ pub fn report(from: TraceEnd, to: TraceEnd, mut near: Part, mut far: Part) -> Tr
         let lost = side.loss.map(|loss| lost(Hops { host }, other, loss));
         let mut last = lost.or_else(|| packets(Hops { host }, own, other, &side.pings));
         if let Some(hop) = last.as_mut().filter(|hop| hop.hop == PACKETS && is_fault(hop))
-            && [&near, &far].contains(&&Part::Unasked)
+            && [&near, &far].contains(&&HostResult::NoLocalAgent)
         {
             let there = other.host.as_deref().unwrap_or_default();
             hop.hint = Some(format!("no agent runs here to ask further: trace on `{there}`"));
@@ -119,7 +124,7 @@ pub fn report(from: TraceEnd, to: TraceEnd, mut near: Part, mut far: Part) -> Tr
         round_trip_us = side.pings.iter().filter_map(|ping| ping.time_us).min();
     }
     let fault = first(&hops).cloned();
-    if near == Part::None {
+    if near == HostResult::External {
         // Nobody sends for us from outside: the other direction is all that was tried.
         let detail = format!("what {} begins was not tried", from.name);
         let hint = "only published ports lead in: connect to one from there";
@@ -183,8 +188,8 @@ pub fn apart(from: TraceEnd, to: TraceEnd) -> TraceReport {
 
 /// Packets that were answered have gone both ways. Those of the far end count only where the near
 /// one sent none: a firewall may let in answers and nothing else.
-fn passes(near: &Part, far: &Part) -> Option<bool> {
-    let mut sides = [near, far].into_iter().filter_map(Part::side);
+fn passes(near: &HostResult, far: &HostResult) -> Option<bool> {
+    let mut sides = [near, far].into_iter().filter_map(HostResult::side);
     let sender = sides.find(|side| !side.pings.is_empty())?;
     Some(sender.pings.iter().all(Ping::is_well))
 }
@@ -192,16 +197,16 @@ fn passes(near: &Part, far: &Part) -> Option<bool> {
 fn part_of(
     hops: Hops<'_>,
     own: &TraceEnd,
-    part: &Part,
+    part: &HostResult,
     other: &TraceEnd,
-    others: &Part,
+    others: &HostResult,
     passes: Option<bool>,
 ) -> Vec<TraceHop> {
     let there = format!("`weft trace {} {}` there tells its part", own.name, other.name);
     match part {
-        Part::Told(side) => {
+        HostResult::Observed(side) => {
             let mut its = side.hops.clone();
-            if side.is_silent && matches!(others, Part::Silent) {
+            if side.is_silent && matches!(others, HostResult::NoResponse) {
                 its.retain(|hop| !is_between(hop));
                 its.extend(unanswered(hops, other, side, passes));
             }
@@ -224,11 +229,11 @@ fn part_of(
             }
             its
         }
-        Part::Older => {
+        HostResult::OlderRelease => {
             let detail = "its release does not tell what it sees";
             vec![hops.unknown(AGENT, detail, "upgrade it; `weft doctor` there looks at the host")]
         }
-        Part::Unheard(port) => {
+        HostResult::GossipBlocked(port) => {
             let detail = "it runs, and what agents tell each other does not pass";
             vec![hops.fault(
                 AGENT,
@@ -236,11 +241,11 @@ fn part_of(
                 format!("let UDP and TCP port {port} through both ways"),
             )]
         }
-        Part::Untold(why) => {
+        HostResult::Failed(why) => {
             let detail = format!("what is there was not seen: {why}");
             vec![hops.unknown(AGENT, detail, "trace again; the agent's log says more")]
         }
-        Part::Silent => {
+        HostResult::NoResponse => {
             let detail = if passes == Some(true) {
                 "it does not answer"
             } else {
@@ -252,8 +257,10 @@ fn part_of(
             );
             vec![hops.fault(AGENT, detail, hint)]
         }
-        Part::Unasked => vec![hops.unknown(AGENT, "not asked, as no agent answers here", there)],
-        Part::None => Vec::new(),
+        HostResult::NoLocalAgent => {
+            vec![hops.unknown(AGENT, "not asked, as no agent answers here", there)]
+        }
+        HostResult::External => Vec::new(),
     }
 }
 

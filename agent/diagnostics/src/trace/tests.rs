@@ -7,7 +7,7 @@ use weft_overlay::netlink::route::Way;
 use weft_overlay::observed::{ObservedPort, ObservedVxlan};
 use weft_overlay::op::{Bridge, FdbEntry, KernelOp, Neighbour, Origin, Vxlan};
 
-use super::report::{Part, report};
+use super::report::{HostResult, report};
 use super::side::{Elsewhere, Far, Inside, Interface, Kernel, Lookup, Seen, Underlay, judge};
 use super::*;
 
@@ -162,7 +162,7 @@ fn side(host: &str, hops: &[(&str, HopState)], time_us: Option<u64>) -> Side {
     Side { hops: hops.iter().map(of).collect(), pings: vec![ping], ..Side::default() }
 }
 
-fn reported(near: Part, far: Part) -> TraceReport {
+fn reported(near: HostResult, far: HostResult) -> TraceReport {
     report(end("web", "h1"), end("db", "h2"), near, far)
 }
 
@@ -173,8 +173,8 @@ fn named(report: &TraceReport) -> Option<(&str, &str)> {
 #[test]
 fn the_other_host_is_met_from_its_tunnel_on_and_then_on_the_way_back() {
     let way = ["interface", "port", "tunnel", "underlay"].map(|hop| (hop, HopState::Ok));
-    let near = Part::Told(side("h1", &way, Some(300)));
-    let far = Part::Told(side("h2", &way, Some(400)));
+    let near = HostResult::Observed(side("h1", &way, Some(300)));
+    let far = HostResult::Observed(side("h2", &way, Some(400)));
     let report = reported(near, far);
     let hops: Vec<_> = report.hops.iter().map(|hop| hop.hop.as_str()).collect();
     let (there, back) = (["interface", "port", "tunnel"], ["tunnel", "port", "interface"]);
@@ -190,7 +190,7 @@ fn the_other_host_is_met_from_its_tunnel_on_and_then_on_the_way_back() {
 fn what_the_kernel_holds_goes_before_what_does_not_come_back() {
     let near = side("h1", &[("underlay", HopState::Fault)], None);
     let far = side("h2", &[("port", HopState::Fault)], None);
-    let report = reported(Part::Told(near), Part::Told(far));
+    let report = reported(HostResult::Observed(near), HostResult::Observed(far));
     assert_eq!(named(&report), Some(("h2", "port")));
     assert!(report.verdict.starts_with("it ends at `port` on `h2`"), "{}", report.verdict);
 }
@@ -202,23 +202,24 @@ fn an_agent_that_is_away_is_named_and_its_probes_are_not_missed() {
         host_answers: Some(host_answers),
         ..side("h1", &[("underlay", HopState::Fault)], time_us)
     };
-    let report = reported(Part::Told(silent(Some(300), false)), Part::Silent);
+    let report = reported(HostResult::Observed(silent(Some(300), false)), HostResult::NoResponse);
     assert_eq!((named(&report), report.passes), (Some(("h2", "agent")), Some(true)));
-    let report = reported(Part::Told(silent(None, true)), Part::Silent);
+    let report = reported(HostResult::Observed(silent(None, true)), HostResult::NoResponse);
     assert_eq!(named(&report), Some(("h2", "agent")));
-    let report = reported(Part::Told(silent(None, false)), Part::Silent);
+    let report = reported(HostResult::Observed(silent(None, false)), HostResult::NoResponse);
     assert_eq!(named(&report), Some(("h1", "underlay")));
-    let report = reported(Part::Told(side("h1", &[], Some(300))), Part::Older);
+    let report =
+        reported(HostResult::Observed(side("h1", &[], Some(300))), HostResult::OlderRelease);
     assert_eq!((named(&report), report.passes), (None, Some(true)));
 }
 
 #[test]
 fn a_container_that_answers_nobody_is_told_from_a_way_that_loses_packets() {
     let mute = Side { answers_here: Some(false), ..side("h2", &[("port", HopState::Ok)], None) };
-    let near = || Part::Told(side("h1", &[("port", HopState::Ok)], None));
-    assert_eq!(named(&reported(near(), Part::Told(mute))), Some(("h2", "firewall")));
+    let near = || HostResult::Observed(side("h1", &[("port", HopState::Ok)], None));
+    assert_eq!(named(&reported(near(), HostResult::Observed(mute))), Some(("h2", "firewall")));
     let far = side("h2", &[("port", HopState::Ok)], None);
-    assert_eq!(named(&reported(near(), Part::Told(far))), Some(("h1", "packets")));
+    assert_eq!(named(&reported(near(), HostResult::Observed(far))), Some(("h1", "packets")));
 }
 
 #[test]
@@ -227,7 +228,7 @@ fn a_container_that_wants_small_packets_is_well() {
     near.pings[0].whole = false;
     let report = |far_mtu| {
         let far = Side { mtu: Some(far_mtu), pings: Vec::new(), ..side("h2", &[], None) };
-        reported(Part::Told(near.clone()), Part::Told(far))
+        reported(HostResult::Observed(near.clone()), HostResult::Observed(far))
     };
     assert_eq!(named(&report(1450)), Some(("h1", "packets")));
     assert_eq!((named(&report(1300)), report(1300).passes), (None, Some(true)));
@@ -237,17 +238,18 @@ fn a_container_that_wants_small_packets_is_well() {
 fn the_host_that_knows_why_nothing_passes_is_named_from_both_ends() {
     let knows = || side("h2", &[("underlay", HopState::Fault)], None);
     let silent = || Side { is_silent: true, ..side("h1", &[("underlay", HopState::Fault)], None) };
-    let report = reported(Part::Told(silent()), Part::Told(knows()));
+    let report = reported(HostResult::Observed(silent()), HostResult::Observed(knows()));
     assert_eq!(named(&report), Some(("h2", "underlay")));
 }
 
 #[test]
 fn keys_that_are_still_good_do_not_hide_a_way_that_has_closed() {
     let keys = [("encryption", HopState::Ok)];
-    let deaf = || Part::Told(Side { deaf_at: Some(51820), ..side("h2", &keys, None) });
-    let report = reported(Part::Told(side("h1", &keys, None)), deaf());
+    let deaf = || HostResult::Observed(Side { deaf_at: Some(51820), ..side("h2", &keys, None) });
+    let report = reported(HostResult::Observed(side("h1", &keys, None)), deaf());
     assert_eq!(named(&report), Some(("h2", "encryption")));
     // Where nothing is sent, that nothing comes is no fault of the tunnel.
-    let report = reported(Part::Told(side("h1", &[("port", HopState::Fault)], None)), deaf());
+    let report =
+        reported(HostResult::Observed(side("h1", &[("port", HopState::Fault)], None)), deaf());
     assert!(report.hops.iter().any(|hop| hop.hop == "encryption" && hop.state == HopState::Ok));
 }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use weft_api::{EndpointId, NetworkId, NodeId, Space, Vni, Write};
-use weft_names::{Directory, Told};
+use weft_names::{Directory, Update};
 use weft_networkdb::ClaimId;
 use weft_node::Node;
 use weft_node::dns_updates;
@@ -175,8 +175,8 @@ impl Process {
             deleted: BTreeSet::new(),
             directory: Directory::default(),
         };
-        for one in dns_updates::present(&process.node).into_iter().chain([Told::Whole]) {
-            process.directory.hear(one);
+        for one in dns_updates::present(&process.node).into_iter().chain([Update::SyncEnd]) {
+            process.directory.apply(one);
         }
         process
     }

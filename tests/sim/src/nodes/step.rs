@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use weft_api::{NetworkId, Write};
-use weft_names::Told;
+use weft_names::Update;
 use weft_networkdb::{FactKind, Member, MemberEvent, MemberState, RolledBackBy, TableEvent};
-use weft_node::Output;
+use weft_node::Effect;
 use weft_node::dns_updates;
 use weft_node::endpoints::Booking;
 use weft_overlay::Knowledge;
@@ -155,8 +155,8 @@ impl Nodes {
             let Some(process) = self.hosts[host].process.as_mut() else { return };
             let mut writes = std::mem::take(&mut process.writes);
             let mut effects = Vec::new();
-            while let Some(output) = process.node.poll_output() {
-                if let Output::Persist(write) = output {
+            while let Some(output) = process.node.poll_effect() {
+                if let Effect::Persist(write) = output {
                     writes.push(write);
                 } else {
                     effects.push(output);
@@ -168,7 +168,7 @@ impl Nodes {
             self.hold(ensure(effects.len() <= OUTPUTS_MAX, Invariant::QueuesBounded, || {
                 format!("host {host} puts out {} things at once", effects.len())
             }));
-            if effects.contains(&Output::Joined) {
+            if effects.contains(&Effect::Joined) {
                 writes.push(Host::joined_mark());
             }
             let Some(told) = self.commit(host, writes) else {
@@ -272,50 +272,50 @@ impl Nodes {
         }
     }
 
-    fn carry_out(&mut self, host: usize, output: Output) {
+    fn carry_out(&mut self, host: usize, output: Effect) {
         match output {
-            Output::Persist(write) => self.write(host, write, Why::Written),
-            Output::Datagram { to, bytes } => self.send_datagram(host, to, bytes),
-            Output::OpenStream { stream, to } => self.open_stream(host, stream, to),
-            Output::StreamFrame { stream, bytes } => self.send_frame(host, stream, bytes),
-            Output::CloseStream { stream } => self.close_stream(host, stream),
-            Output::Table(event) => {
+            Effect::Persist(write) => self.write(host, write, Why::Written),
+            Effect::Datagram { to, bytes } => self.send_datagram(host, to, bytes),
+            Effect::OpenStream { stream, to } => self.open_stream(host, stream, to),
+            Effect::StreamFrame { stream, bytes } => self.send_frame(host, stream, bytes),
+            Effect::CloseStream { stream } => self.close_stream(host, stream),
+            Effect::Table(event) => {
                 self.tell_resolver(host, &event);
                 self.table_event(host, &event);
             }
-            Output::Claim { id, outcome, .. } => {
+            Effect::Claim { id, outcome, .. } => {
                 self.hosts[host].untold.clear();
                 self.claim_is_known(host, &outcome);
                 self.claim_ended(host, id, outcome);
             }
-            Output::Granted { ticket, .. } => {
+            Effect::Granted { ticket, .. } => {
                 let what = format!("host {host} answers {ticket:?}, which nobody asked");
                 self.break_off(Invariant::NoFault, what);
             }
-            Output::Work { id, work } => self.take_work(host, id, *work),
-            Output::Answered { call, answer } => {
+            Effect::Operation { id, operation: work } => self.take_work(host, id, *work),
+            Effect::Answered { call, answer } => {
                 self.hosts[host].untold.clear();
                 self.answered(host, call, *answer);
             }
-            Output::TunnelEnds => self.tell_tunnel_ends(host),
-            Output::Defined(definition) => {
+            Effect::TunnelEnds => self.tell_tunnel_ends(host),
+            Effect::Defined(definition) => {
                 let definition = self.planted.tell(definition);
                 self.stays_deleted(host, definition.id);
                 let held = self.ledger.define(&definition);
                 self.hold(held);
             }
-            Output::Deleted(network) => {
+            Effect::Deleted(network) => {
                 self.ledger.tally.deletes += 1;
                 self.process_mut(host).deleted.insert(network);
                 self.note_on(host, format!("hears that {} is deleted", network.short()));
             }
-            Output::JoinFailed(refusal) => {
+            Effect::JoinFailed(refusal) => {
                 self.note_on(host, format!("is not let in: {refusal}"));
                 if !self.hosts[host].is_joined() {
                     self.end_membership(host);
                 }
             }
-            Output::HandedOver(unacknowledged) => {
+            Effect::HandedOver(unacknowledged) => {
                 self.note_on(host, format!("handed over, {} owe", unacknowledged.len()));
                 // One that is away may have given it something and told nobody yet.
                 let is_away = |member: &Member| member.state == MemberState::Failed;
@@ -324,12 +324,12 @@ impl Nodes {
                 let now = self.local(host);
                 self.process_mut(host).node.with_db(now, |db| db.leave(now));
             }
-            Output::Left => {
+            Effect::Left => {
                 self.note_on(host, "left");
                 self.ledger.tally.left += 1;
                 self.end_membership(host);
             }
-            Output::Ready => {
+            Effect::Ready => {
                 // On a disk of before it knew anybody it is ready without having asked anybody.
                 let knows_others = self.node(host).db().members().count() > 1;
                 self.hosts[host].is_stale &= !knows_others;
@@ -339,27 +339,28 @@ impl Nodes {
                 let at = self.now + TABLES_SETTLE;
                 self.schedule(at, Event::TablesSettled { host, life });
             }
-            Output::RolledBack(by) => self.rolled_back(host, by),
-            Output::Member(MemberEvent::Up(member)) => self.stays_gone(host, member.id),
-            Output::Member(MemberEvent::Failed(_)) => self.parted(),
-            Output::Alarm(alarm) if self.may_alarm(host, &alarm) => self.note_on(host, alarm),
-            Output::Alarm(alarm) => {
+            Effect::RolledBack(by) => self.rolled_back(host, by),
+            Effect::Member(MemberEvent::Up(member)) => self.stays_gone(host, member.id),
+            Effect::Member(MemberEvent::Failed(_)) => self.parted(),
+            Effect::Alarm(alarm) if self.may_alarm(host, &alarm) => self.note_on(host, alarm),
+            Effect::Alarm(alarm) => {
                 self.break_off(Invariant::NoFault, format!("host {host} alarms: {alarm}"));
             }
-            Output::Overflow(bound) => {
+            Effect::Overflow(bound) => {
                 self.break_off(Invariant::QueuesBounded, format!("host {host}: {bound}"));
             }
-            Output::Joined => {
+            Effect::Joined => {
                 self.ledger.tally.joined += 1;
                 self.note_on(host, "is let in");
             }
-            Output::Member(MemberEvent::Left(node) | MemberEvent::Forgotten(node)) => {
+            Effect::Member(MemberEvent::Left(node) | MemberEvent::Forgotten(node)) => {
                 self.process_mut(host).gone.insert(node);
             }
-            Output::Watch { .. }
-            | Output::Word { .. }
-            | Output::Keys(_)
-            | Output::Member(MemberEvent::Renamed(_)) => {}
+            Effect::Watch { .. }
+            | Effect::PeerMessage { .. }
+            | Effect::Keys(_)
+            | Effect::Member(_) => {}
+            _ => unreachable!("clippy checks that this match names every effect"),
         }
     }
 
@@ -368,8 +369,10 @@ impl Nodes {
         let forgets = self.planted.is(Mutation::ForgetsGone);
         let process = self.process_mut(host);
         let told = dns_updates::change(&process.node, event);
-        if let Some(told) = told.filter(|one| !forgets || !matches!(one, Told::Gone { .. })) {
-            process.directory.hear(told);
+        if let Some(told) =
+            told.filter(|one| !forgets || !matches!(one, Update::ContainerRemoved { .. }))
+        {
+            process.directory.apply(told);
         }
     }
 
@@ -422,6 +425,6 @@ fn forgotten_by(write: &Write) -> Option<weft_api::NodeId> {
     Some(weft_api::NodeId::from_bytes(id))
 }
 
-const fn ends_membership(effect: &Output) -> bool {
-    matches!(effect, Output::JoinFailed(_) | Output::Left | Output::RolledBack(_))
+const fn ends_membership(effect: &Effect) -> bool {
+    matches!(effect, Effect::JoinFailed(_) | Effect::Left | Effect::RolledBack(_))
 }

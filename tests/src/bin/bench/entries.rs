@@ -76,6 +76,7 @@ fn is_within(times: &[Duration], p50: f64, p99: f64) -> bool {
 
 /// Follows the table on all nodes but the first.
 async fn watch(bed: &Bed) -> anyhow::Result<(mpsc::UnboundedReceiver<Seen>, JoinSet<()>)> {
+    #[expect(clippy::disallowed_methods, reason = "a full queue would delay the measurement")]
     let (sender, seen) = mpsc::unbounded_channel();
     let mut watchers = JoinSet::new();
     for client in &bed.clients[1..] {

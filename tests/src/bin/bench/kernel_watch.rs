@@ -72,6 +72,7 @@ impl KernelWatch {
         setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::new(0, LOOK_EVERY_MS * 1000))?;
         bind(socket.as_raw_fd(), &NetlinkAddr::new(0, NEIGHBOURS))?;
+        #[expect(clippy::disallowed_methods, reason = "a full queue would delay the measurement")]
         let (sender, entries) = mpsc::unbounded_channel();
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();

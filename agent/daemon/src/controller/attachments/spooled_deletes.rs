@@ -11,9 +11,9 @@ use weft_api::control::{AttachmentRef, ControlError};
 use weft_node::endpoints::Endpoint;
 
 use super::directory_watch::Arrivals;
+use crate::boot::host_boot;
 use crate::control::Answer;
 use crate::controller::Controller;
-use crate::controller::sandboxes::host_boot;
 
 /// When the agent looks again where something could not be ended, or the kernel does not tell.
 const LOOK_AGAIN: Duration = Duration::from_secs(2);

@@ -12,10 +12,10 @@ use weft_node::endpoints::{
     WayOutBy,
 };
 
+use crate::boot::host_boot;
 use crate::control::Answer;
 use crate::controller::Controller;
 use crate::controller::endpoints::fresh_endpoint;
-use crate::controller::sandboxes::host_boot;
 
 /// Label of published ports, in options of endpoints and in what a driver tells of them.
 pub(crate) const PORT_MAP: &str = "com.docker.network.portmap";

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weft_agent_diagnostics::doctor::tunnels::Tried;
-use weft_agent_diagnostics::peer_messages::{FarEnd, Question};
+use weft_agent_diagnostics::peer_messages::{FarEnd, PathRequest};
 use weft_agent_diagnostics::trace::Side;
 use weft_agent_diagnostics::trace::side::{Elsewhere, Far, Kernel, Lookup, Underlay};
 use weft_agent_diagnostics::tunnels::{Peer, ends};
@@ -51,7 +51,7 @@ struct Peering {
 }
 
 impl Plan {
-    fn of(node: &Node, question: Question) -> Answer<Self> {
+    fn of(node: &Node, question: PathRequest) -> Answer<Self> {
         let endpoint = node.endpoints().get(question.endpoint).cloned();
         let endpoint = endpoint.ok_or_else(|| ControlError::not_found("the endpoint has ended"))?;
         let definition = node.db().definition(endpoint.network).cloned();
@@ -97,7 +97,7 @@ impl Peering {
 
 impl Diagnostics {
     /// Looks at the way from an endpoint of this host, and sends packets along it.
-    pub(in crate::diagnostics) async fn side(&self, question: Question) -> Answer<Side> {
+    pub(in crate::diagnostics) async fn side(&self, question: PathRequest) -> Answer<Side> {
         let (mut plan, mut kernel) = self.plan(question.clone()).await?;
         if matches!(&kernel, Ok(kernel) if lacks_news(kernel, &plan)) {
             tokio::time::sleep(NEWS_MAX).await;
@@ -128,7 +128,7 @@ impl Diagnostics {
         self.controller.encrypted_tunnels().await.get(&far.node).map(|tunnel| tunnel.received_bytes)
     }
 
-    async fn plan(&self, question: Question) -> Answer<(Plan, Result<Kernel, DriverError>)> {
+    async fn plan(&self, question: PathRequest) -> Answer<(Plan, Result<Kernel, DriverError>)> {
         let plan = self.controller.node(move |node, _| Plan::of(node, question)).await??;
         let kernel = self.controller.overlay().look(plan.walk.endpoint.network).await;
         Ok((plan, kernel))
@@ -139,7 +139,7 @@ impl Diagnostics {
     async fn look_up(&self, plan: &Plan, name: &str) -> Option<Lookup> {
         let sandbox = &plan.walk.endpoint.sandbox.as_ref()?.key;
         let namespace = container::open(sandbox).ok()?;
-        let (served, ended) = self.controller.names().state();
+        let (served, ended) = self.controller.dns().state();
         let outcome = match (served.get(sandbox), &ended) {
             (Some(None), _) => dns::look_up(&namespace, name, &plan.walk.to).await,
             (Some(Some(error)), _) | (None, Some(error)) => Err(error.clone()),

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use weft_agent_client::runtime_info::RuntimeInfo;
-use weft_agent_diagnostics::trace::report::{Part, report, unattended};
+use weft_agent_diagnostics::trace::report::{HostResult, report, unattended};
 use weft_agent_diagnostics::trace::side::{Elsewhere, Far, Kernel, Underlay};
 use weft_api::control::{ContainerResource, ControlError, TraceEnd, TraceReport, TraceRequest};
 use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId};
@@ -173,12 +173,12 @@ impl Alone {
         })
     }
 
-    async fn part(&self, own: &End, other: &End, to: &[IpAddr]) -> Part {
-        let End::Container(own) = own else { return Part::None };
+    async fn part(&self, own: &End, other: &End, to: &[IpAddr]) -> HostResult {
+        let End::Container(own) = own else { return HostResult::External };
         let (Some(endpoint), Some(definition)) =
             (self.node.endpoints().get(own.endpoint), self.node.db().definition(own.network_id))
         else {
-            return Part::Unasked;
+            return HostResult::NoLocalAgent;
         };
         let peer = to.first().and_then(|ip| self.entries(own.network_id, *ip));
         let walk = Walk {
@@ -210,6 +210,6 @@ impl Alone {
             kernel: Some(Kernel { there, amiss: Vec::new(), is_unattended: true }),
             pace: PATIENT,
         };
-        Part::Told(unattended(&own.host, walk.take(ground, far, async { None }).await))
+        HostResult::Observed(unattended(&own.host, walk.take(ground, far, async { None }).await))
     }
 }

@@ -1,17 +1,12 @@
-//! The agent's connection to the resolver process, and the DNS state that its components share.
+//! The DNS state that the controller, the Docker plugin, discovery and diagnostics share.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
-use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use weft_agent_dns::Report;
-use weft_names::Update;
 
 use crate::engine_api::Containers;
 
@@ -22,7 +17,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What is known of names here beside the tables, and who wants to hear of changes.
 #[derive(Debug, Default)]
-pub(crate) struct Names {
+pub(crate) struct DnsState {
     /// Endpoints were joined or have left, or the engine tells of other names.
     pub(crate) moved: Notify,
     /// The tables tell all there is.
@@ -39,7 +34,7 @@ pub(crate) struct Names {
 /// Why sandboxes are not served, by their paths; nothing for those that are.
 pub(crate) type Settled = BTreeMap<String, Option<String>>;
 
-impl Names {
+impl DnsState {
     /// Reads what the engine calls its containers; never across an await.
     pub(crate) fn containers(&self) -> RwLockReadGuard<'_, Containers> {
         self.containers.read().unwrap_or_else(PoisonError::into_inner)
@@ -112,47 +107,5 @@ impl Names {
 
     fn ended(&self) -> MutexGuard<'_, Option<String>> {
         self.ended.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// A resolver that this agent started. It goes on when this is dropped.
-#[derive(Debug)]
-pub(crate) struct Resolver {
-    process: Child,
-    told: ChildStdin,
-    reports: Lines<BufReader<ChildStdout>>,
-}
-
-impl Resolver {
-    /// Starts one, which takes over from the one that is found at the socket.
-    pub(crate) fn start(socket: &Path) -> io::Result<Self> {
-        let mut process = weft_agent_dns::command(socket).spawn()?;
-        let lost = || io::Error::other("it was started without its streams");
-        let told = process.stdin.take().ok_or_else(lost)?;
-        let reports = BufReader::new(process.stdout.take().ok_or_else(lost)?).lines();
-        Ok(Self { process, told, reports })
-    }
-
-    /// Tells it some things in one go.
-    pub(crate) async fn tell(&mut self, told: &[Update]) -> io::Result<()> {
-        let mut text = Vec::new();
-        for one in told {
-            serde_json::to_writer(&mut text, one)?;
-            text.push(b'\n');
-        }
-        self.told.write_all(&text).await
-    }
-
-    /// Waits for what it reports.
-    pub(crate) async fn report(&mut self) -> io::Result<Report> {
-        loop {
-            let Some(line) = self.reports.next_line().await? else {
-                let ended = self.process.wait().await?;
-                return Err(io::Error::other(format!("it ended: {ended}")));
-            };
-            if let Ok(report) = serde_json::from_str(&line) {
-                return Ok(report);
-            }
-        }
     }
 }

@@ -1,0 +1,97 @@
+//! Keyed locks for operations that span several calls.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use tokio::sync::OwnedMutexGuard;
+
+/// Releases its lock when dropped.
+#[derive(Debug)]
+pub(crate) struct LockGuard<K: PartialEq> {
+    key: K,
+    task: Option<tokio::task::Id>,
+    locks: KeyedLocks<K>,
+    _lock: OwnedMutexGuard<()>,
+}
+
+/// One lock for each key that a task holds or waits for.
+#[derive(Debug, Clone)]
+pub(crate) struct KeyedLocks<K>(Arc<Mutex<State<K>>>);
+
+#[derive(Debug)]
+struct State<K> {
+    locks: BTreeMap<K, Weak<tokio::sync::Mutex<()>>>,
+    /// The locks that each task holds, to check their order.
+    taken: Vec<(tokio::task::Id, K)>,
+}
+
+impl<K> Default for KeyedLocks<K> {
+    fn default() -> Self {
+        Self(Arc::new(Mutex::new(State { locks: BTreeMap::new(), taken: Vec::new() })))
+    }
+}
+
+impl<K: Ord + Clone + Debug> KeyedLocks<K> {
+    /// A task must take its locks in ascending order of their keys. Debug builds check this.
+    pub(crate) async fn lock(&self, key: K) -> LockGuard<K> {
+        let task = tokio::task::try_id();
+        let lock = self.with(|state| {
+            let its_own = state.taken.iter().filter(|(of, _)| Some(*of) == task);
+            for (_, other) in its_own {
+                debug_assert!(*other < key, "{key:?} is taken after {other:?}");
+            }
+            state.locks.retain(|_, lock| lock.strong_count() > 0);
+            if let Some(lock) = state.locks.get(&key).and_then(Weak::upgrade) {
+                return lock;
+            }
+            let lock = Arc::default();
+            state.locks.insert(key.clone(), Arc::downgrade(&lock));
+            lock
+        });
+        let _lock = lock.lock_owned().await;
+        self.with(|state| state.taken.extend(task.map(|task| (task, key.clone()))));
+        LockGuard { key, task, locks: self.clone(), _lock }
+    }
+}
+
+impl<K> KeyedLocks<K> {
+    fn with<T>(&self, work: impl FnOnce(&mut State<K>) -> T) -> T {
+        work(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl<K: PartialEq> Drop for LockGuard<K> {
+    fn drop(&mut self) {
+        let Self { key, task, locks, .. } = self;
+        locks.with(|state| state.taken.retain(|(of, its)| (Some(*of), its) != (*task, key)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_lock_blocks_only_its_own_key_until_it_is_dropped() {
+        let locks = KeyedLocks::default();
+        let first = locks.lock("a").await;
+        let (other, same) = (locks.clone(), locks.clone());
+        tokio::spawn(async move { drop(other.lock("b").await) }).await.unwrap();
+        let waiting = tokio::spawn(async move { drop(same.lock("a").await) });
+        tokio::task::yield_now().await;
+        assert!(!waiting.is_finished());
+        drop(first);
+        waiting.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn locking_out_of_order_panics() {
+        let locks = KeyedLocks::default();
+        let wrong = async move {
+            let _later = locks.lock("b").await;
+            drop(locks.lock("a").await);
+        };
+        assert!(tokio::spawn(wrong).await.unwrap_err().is_panic());
+    }
+}
