@@ -167,7 +167,7 @@ impl<C: Components> ControlApi for C {
             c.forget_holds(&network).await?;
             c.undefine_network(&network).await.map_err(|mut error| {
                 if error.kind == ErrorKind::Forbidden {
-                    error.error.push_str("; what this host's engine had of it is ended");
+                    error.error.push_str("; the Docker Engine on this host has been detached from the network");
                 }
                 error
             })
@@ -365,7 +365,7 @@ impl<C: Components> ControlApi for C {
         network: NetworkRef,
         query: WatchQuery,
     ) -> Answer<mpsc::Receiver<WatchLine>> {
-        // A client that goes away meanwhile leaves no watch that nobody reads.
+        // // Detached, so that a client that disconnects during setup does not leak a watch.
         self.run(|c| async move { c.watch_network(&network, query).await }).await
     }
 }

@@ -1,4 +1,4 @@
-//! The daemon: configuration in, everything bound, everything run, everything stopped in order.
+//! The daemon's lifecycle: binds its sockets, runs its tasks, and stops them in order.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -28,7 +28,7 @@ use crate::control::{Server, ServerLimits};
 use crate::controller::{Controller, Dispatcher, RestoreOutcome};
 use crate::core::{Channels, Core, Inputs, Task};
 use crate::diagnostics::{Diagnostics, MetricsServer};
-use crate::discovery::{DnsSync, HealthChecker, Serves};
+use crate::discovery::{DnsSync, HealthChecker, DnsScope};
 use crate::docker::{Plugin, PluginServer};
 use crate::gossip::streams::{self, SharedSecrets};
 use crate::ipam_driver::{self, WeftIpam};
@@ -39,20 +39,20 @@ use crate::registry::Registry;
 use crate::store::Store;
 use crate::supervisor::{Supervisor, TaskGroup};
 
-/// Streams that peers opened and the core has not taken yet.
+/// Maximum number of incoming streams queued for the core.
 const INCOMING_QUEUED_MAX: usize = 64;
-/// Bytes of datagrams that may wait in the socket.
+/// Size of the gossip socket's UDP receive buffer, in bytes.
 const RECEIVE_BUFFER: usize = 4 << 20;
-/// Sandboxes that vanished and whose endpoints have not left yet.
+/// Maximum number of queued notifications about vanished sandboxes.
 const VANISHED_QUEUED_MAX: usize = 256;
-/// How often the kernel is compared with the plan.
+/// Interval for reconciling the kernel state with the plan.
 const RECONCILE_EVERY: Duration = Duration::from_secs(5);
-/// First pause between two attempts to join at start; doubles up to a minute.
+/// Initial delay between join attempts at start-up. It doubles up to one minute.
 const JOIN_RETRY: Duration = Duration::from_secs(1);
 /// How often a node with unreachable peers dials its configured seeds.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Everything bound and nothing running yet.
+/// An agent whose sockets are bound but whose tasks have not started.
 #[derive(Debug)]
 pub struct App {
     config: Config,
@@ -73,13 +73,13 @@ pub struct App {
 }
 
 impl App {
-    /// Opens the state, binds the sockets and makes the parts.
+    /// Opens the state file, binds the sockets and creates the components.
     ///
     /// # Errors
-    /// A sentence and a hint for each thing that is in the way; nothing stays bound.
+    /// A start-up step failed. The error includes a hint, and no socket stays bound.
     pub async fn bind(config: Config) -> Result<Self, Failure> {
         if !nix::unistd::geteuid().is_root() {
-            return Err(Failure::failed("the agent makes namespaces and devices and needs root")
+            return Err(Failure::failed("the agent needs root to create namespaces and devices")
                 .with_hint("run it with sudo or as a system service"));
         }
         make_directory(&config.data_dir, 0o700)?;
@@ -108,8 +108,8 @@ impl App {
         };
         let (core, inputs, Channels { handle, events, operations }) =
             Core::open(settings, store, udp, secrets.clone(), taken, now).map_err(|error| {
-                Failure::failed(format!("state of `{}`: {error:#}", config.data_dir.display()))
-                    .with_hint("move it away and join again as a new node")
+                Failure::failed(format!("cannot load the state in `{}`: {error:#}", config.data_dir.display()))
+                    .with_hint("move the directory aside and join again as a new node")
             })?;
         let planner = Planner::new(Host {
             node: core.identity().map(|identity| identity.node).unwrap_or_default(),
@@ -119,14 +119,14 @@ impl App {
         })
         .behind_translation(config.local_address);
         let mut executor = Executor::new(&config.run_dir).map_err(|error| {
-            Failure::failed(format!("run directory `{}`: {error}", config.run_dir.display()))
-                .with_hint("`weft doctor` tells what the kernel lacks")
+            Failure::failed(format!("cannot set up run directory `{}`: {error}", config.run_dir.display()))
+                .with_hint("run `weft doctor` to check for missing kernel features")
         })?;
         let shortcut = config
             .shortcut
             .then_some(Own { address: config.local_address, port: config.vxlan_port });
         if let Err(error) = executor.start_shortcut(shortcut).await {
-            tracing::info!(%error, "all packets of containers pass bridge and VXLAN device");
+            tracing::info!(%error, "eBPF fast path unavailable; using the bridge path");
         }
         let (vanished, vanishing) = mpsc::channel(VANISHED_QUEUED_MAX);
         let (driver, overlay) = OverlayDriver::new(planner, executor, RECONCILE_EVERY, vanished);
@@ -185,13 +185,13 @@ impl App {
         })
     }
 
-    /// Runs until `stop`, or until a part that cannot be done without fails.
+    /// Runs until `stop` is cancelled or an essential task fails.
     ///
-    /// The order of a stop: no new calls, what is under way ends, the core flushes and tells its
-    /// peers, the data path is left as it is.
+    /// On shutdown, the servers stop accepting calls and finish those in progress. The core then
+    /// flushes its state and notifies its peers. The data path is left unchanged.
     ///
     /// # Errors
-    /// The disk refused to keep state.
+    /// The state could not be written to disk.
     pub async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
         let (config, controller) = (self.config, self.controller);
         let diagnostics = Arc::new(Diagnostics::new(controller.clone()));
@@ -208,7 +208,7 @@ impl App {
         if let Err(error) = restore(&controller).await {
             // The reconciler would delete the data paths of endpoints that it does not know.
             tasks.abort().await;
-            anyhow::bail!("endpoints were not restored: {error}");
+            anyhow::bail!("cannot restore endpoints: {error}");
         }
         diagnostics.start(&mut tasks.background);
         start_controller(&controller, &mut tasks.background).await;
@@ -221,11 +221,11 @@ impl App {
         let scope = self.docker.as_ref().map(|(_, plugin)| plugin.scope());
         start_discovery(&controller, scope, &mut tasks.background);
         let discovered = start_docker(self.docker, &controller, &mut tasks).await;
-        let found = Found { configured: config.start_up, port: config.port, discovered };
+        let found = Bootstrap { configured: config.start_up, port: config.port, discovered };
         tasks.background.spawn_on(&controller, |this, _| redial_seeds(this, found.clone()));
         tasks.background.spawn_on(&controller, |this, stop| start_up(this, found, stop));
         if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-            tracing::debug!(%error, "service manager was not told");
+            tracing::debug!(%error, "cannot notify the service manager");
         }
         tracing::info!(name = config.name, "agent ready");
         let note = |text| self.journal.note(EventKind::Agent, None, "the agent", text);
@@ -270,8 +270,8 @@ async fn start_controller(controller: &Arc<Controller>, tasks: &mut TaskGroup) {
 /// `scope` is the Docker plugin's, if there is one.
 fn start_discovery(controller: &Arc<Controller>, scope: Option<Scope>, tasks: &mut TaskGroup) {
     let serves = match scope {
-        Some(Scope::Local) => Serves::All,
-        Some(Scope::Global) | None => Serves::AllButEngines,
+        Some(Scope::Local) => DnsScope::All,
+        Some(Scope::Global) | None => DnsScope::AllButEngines,
     };
     let (dns, health) = (DnsSync::new(controller.clone()), HealthChecker::new(controller.clone()));
     tasks.spawn(|stop| async move { dns.run(serves, stop).await });
@@ -291,7 +291,7 @@ async fn start_docker(
         return None;
     };
     if let Err(error) = plugin.restore().await {
-        tracing::error!(%error, "the Docker plugin begins with empty records");
+        tracing::error!(%error, "cannot restore the Docker plugin's records; starting without them");
     }
     let discovered = plugin.discovered();
     tasks.background.spawn_on(&plugin, Plugin::run_chores);
@@ -300,17 +300,17 @@ async fn start_docker(
     Some(discovered)
 }
 
-/// What leads into a cluster at start.
+/// The configured and discovered ways to enter a cluster at start-up.
 #[derive(Clone)]
-struct Found {
+struct Bootstrap {
     configured: StartUp,
-    /// Gossip port of this node, and so of those an engine tells.
+    /// This node's gossip port, also assumed for the nodes that the engine reports.
     port: u16,
     /// Other nodes of the engine's Swarm.
     discovered: Option<watch::Receiver<BTreeSet<IpAddr>>>,
 }
 
-impl Found {
+impl Bootstrap {
     /// Returns the addresses of the seeds and of the Swarm's nodes, and the DNS errors.
     async fn resolve(
         &self,
@@ -331,7 +331,7 @@ impl Found {
 }
 
 /// Dials the seeds while peers are unreachable: after renumbering, no stored address is valid.
-async fn redial_seeds(controller: Arc<Controller>, found: Found) {
+async fn redial_seeds(controller: Arc<Controller>, found: Bootstrap) {
     let StartUp::Join { seeds, .. } = &found.configured else { return };
     loop {
         if controller.misses_peers().await {
@@ -343,8 +343,8 @@ async fn redial_seeds(controller: Arc<Controller>, found: Found) {
     }
 }
 
-/// Does at start what the configuration says; a node that is in a cluster has nothing to do.
-async fn start_up(controller: Arc<Controller>, mut found: Found, stop: CancellationToken) {
+/// Creates or joins a cluster as configured. Does nothing if the node is already in a cluster.
+async fn start_up(controller: Arc<Controller>, mut found: Bootstrap, stop: CancellationToken) {
     let mut pause = JOIN_RETRY;
     loop {
         let result = match &found.configured {
@@ -356,7 +356,7 @@ async fn start_up(controller: Arc<Controller>, mut found: Found, stop: Cancellat
         };
         match result {
             Ok(cluster) => {
-                tracing::info!(cluster = %cluster.id, "in the cluster, as configured");
+                tracing::info!(cluster = %cluster.id, "entered the cluster as configured");
                 return;
             }
             Err(error) if error.kind == ErrorKind::Conflict => return,
@@ -367,14 +367,14 @@ async fn start_up(controller: Arc<Controller>, mut found: Found, stop: Cancellat
         }
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            () = more_is_discovered(&mut found.discovered) => continue,
+            () = discovery_changed(&mut found.discovered) => continue,
             () = stop.cancelled() => return,
         }
         pause = (pause * 2).min(Duration::from_secs(60));
     }
 }
 
-async fn more_is_discovered(discovered: &mut Option<watch::Receiver<BTreeSet<IpAddr>>>) {
+async fn discovery_changed(discovered: &mut Option<watch::Receiver<BTreeSet<IpAddr>>>) {
     if let Some(receiver) = discovered
         && receiver.changed().await.is_ok()
     {
@@ -386,20 +386,20 @@ async fn more_is_discovered(discovered: &mut Option<watch::Receiver<BTreeSet<IpA
 async fn join_at_start(
     controller: &Controller,
     seeds: &[weft_agent_client::seed::Seed],
-    found: &Found,
+    found: &Bootstrap,
     token_file: &Path,
 ) -> crate::control::Answer<weft_api::control::ClusterResource> {
     use weft_api::control::ControlError;
     if controller.is_member().await {
-        return Err(ControlError::conflict("this node is in a cluster already"));
+        return Err(ControlError::conflict("this node is already in a cluster"));
     }
     let (addresses, errors) = found.resolve(seeds).await;
     for error in errors {
-        tracing::warn!(%error, "seed not found");
+        tracing::warn!(%error, "cannot resolve seed");
     }
     if addresses.is_empty() && seeds.is_empty() {
         return Err(ControlError::unavailable("no other node is known yet")
-            .with_hint("an engine in a Swarm tells who is there; or name a member with --join"));
+            .with_hint("name a member with --join, or wait for the Docker Engine to report its Swarm's nodes"));
     }
     let source = weft_agent_client::token::TokenSource::File(token_file.to_owned());
     let (token, _) = weft_agent_client::token::read_token(&source).map_err(|failure| {
@@ -423,8 +423,8 @@ fn describe(config: &Config) -> RuntimeInfo {
 fn make_directory(path: &Path, mode: u32) -> Result<(), Failure> {
     use std::os::unix::fs::DirBuilderExt;
     std::fs::DirBuilder::new().recursive(true).mode(mode).create(path).map_err(|error| {
-        Failure::failed(format!("directory `{}`: {error}", path.display()))
-            .with_hint("choose a directory that root may write")
+        Failure::failed(format!("cannot create directory `{}`: {error}", path.display()))
+            .with_hint("choose a directory that root can write to")
     })
 }
 
@@ -436,15 +436,15 @@ async fn bind_gossip(config: &Config) -> Result<(UdpSocket, TcpListener), Failur
     let at = std::net::SocketAddr::new(any, config.port);
     let refused = |protocol: &str, error: std::io::Error| {
         let hint = if error.kind() == std::io::ErrorKind::AddrInUse {
-            "another agent or program has it; choose another --port on all nodes, or stop that one"
+            "stop the agent or program that uses the port, or choose another --port on all nodes"
         } else {
             "check --advertise and --port"
         };
-        Failure::failed(format!("{protocol} port `{at}`: {error}")).with_hint(hint)
+        Failure::failed(format!("cannot bind {protocol} port `{at}`: {error}")).with_hint(hint)
     };
     let udp = UdpSocket::bind(at).await.map_err(|error| refused("UDP", error))?;
-    // The usual buffer is full after some hundred small datagrams. Where this is not allowed, a
-    // burst loses more of them.
+    // The default buffer holds only a few hundred small datagrams. If enlarging it is not
+    // permitted, more datagrams are lost during bursts.
     let _ = setsockopt(&udp, sockopt::RcvBufForce, &RECEIVE_BUFFER);
     let tcp = TcpListener::bind(at).await.map_err(|error| refused("TCP", error))?;
     Ok((udp, tcp))
@@ -459,14 +459,13 @@ async fn uplink_mtu(config: &Config) -> Result<u32, Failure> {
     match found.await {
         Ok(Some(link)) => Ok(link.mtu),
         Ok(None) => Err(Failure::failed(format!(
-            "address `{}` is on no interface of this host",
+            "address `{}` is not assigned to any interface of this host",
             config.local_address
         ))
         .with_hint(
-            "give an address of this host with --advertise; `ip address` lists them. Where another one \
-             is translated to it on the way, say so with `local_address` (WEFT_LOCAL_ADDRESS)",
+            "set --advertise to an address of this host (`ip address` lists them); behind NAT, set `local_address` (WEFT_LOCAL_ADDRESS) to the host's own address",
         )),
-        Err(error) => Err(Failure::failed(format!("interfaces were not read: {error}"))),
+        Err(error) => Err(Failure::failed(format!("cannot list interfaces: {error}"))),
     }
 }
 
@@ -494,7 +493,7 @@ fn cluster_pools(pools: &Pools) -> Result<ClusterPools, Failure> {
     })
 }
 
-/// Draws a unique local /48 (RFC 4193).
+/// Generates a random unique local /48 prefix (RFC 4193).
 fn random_ula() -> anyhow::Result<ipnetwork::Ipv6Network> {
     let mut octets = [0; 16];
     octets[0] = 0xfd;

@@ -55,39 +55,39 @@ pub(crate) use forget::only_named;
 pub(crate) use hostnames::{containers, is_called};
 pub use restore::RestoreOutcome;
 
-/// How long the news of a network that another node has just made may take to come here.
-const NEWS_UNDER_WAY_MAX: Duration = Duration::from_millis(200);
+/// How long to wait for the definition of a network that a peer has just created.
+const DEFINITION_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// What the controller is told when it is made.
+/// The controller's configuration.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The node's label.
+    /// The node's name.
     pub name: String,
-    /// Where others reach it.
+    /// The address at which peers reach this node.
     pub advertise: SocketAddr,
     /// This host's own address on the underlay.
     pub local_address: std::net::IpAddr,
-    /// Pools a cluster is founded with.
+    /// The pools for a cluster that this node creates.
     pub pools: weft_ipam::ClusterPools,
     /// UDP port of the tunnels.
     pub vxlan_port: u16,
     /// UDP port of encrypted tunnels.
     pub wireguard_port: u16,
-    /// Networks that are made here are encrypted where nobody says otherwise.
+    /// Whether networks created on this node are encrypted by default.
     pub encrypted: bool,
-    /// MTU of the interface that holds the advertised address at the start, in bytes.
+    /// MTU at start-up of the interface that holds the advertised address, in bytes.
     pub uplink_mtu: u32,
-    /// Where durable state lives.
+    /// The directory for durable state.
     pub data_dir: std::path::PathBuf,
-    /// Where runtime files live.
+    /// The directory for runtime files.
     pub run_dir: std::path::PathBuf,
     /// The control socket.
     pub socket: std::path::PathBuf,
-    /// What the resolver does for this host.
+    /// The DNS settings for this host.
     pub names: weft_agent_client::config::Names,
-    /// The plugin of a Docker Engine, if it is served.
+    /// The Docker plugin's settings, if it is enabled.
     pub docker: Option<weft_agent_client::config::Docker>,
-    /// Where it is kept what happens.
+    /// The event journal.
     pub journal: crate::journal::Journal,
 }
 
@@ -104,11 +104,11 @@ pub struct Controller {
     tasks: RequestTasks,
     /// Notified when a network is defined or deleted, and when all definitions have been synced.
     defined: Notify,
-    /// Wakes whoever cleans up behind engines.
+    /// Wakes the garbage collection of Docker Engine resources.
     engines: Notify,
-    /// When it was tried last whether this host can encrypt, and why it cannot.
-    lack_of_encryption: tokio::sync::Mutex<Option<(Instant, Option<String>)>>,
-    /// Wakes whoever tells the data path who is at the other ends of encrypted tunnels.
+    /// The time of the last check for encryption support, and its error if it failed.
+    encryption_error: tokio::sync::Mutex<Option<(Instant, Option<String>)>>,
+    /// Wakes the task that updates the data path's WireGuard peers.
     tunnel_ends: Notify,
     /// Held while this node coordinates an eviction.
     evicting: tokio::sync::Mutex<()>,
@@ -119,7 +119,7 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// Makes the controller. Nothing is restored yet; see [`Controller::restore`].
+    /// Creates the controller without restoring any state; see [`Controller::restore`].
     pub fn new(
         settings: Settings,
         core: CoreHandle,
@@ -142,7 +142,7 @@ impl Controller {
             defined: Notify::new(),
             engines: Notify::new(),
             tunnel_ends: Notify::new(),
-            lack_of_encryption: tokio::sync::Mutex::default(),
+            encryption_error: tokio::sync::Mutex::default(),
             evicting: tokio::sync::Mutex::default(),
             started: now,
             calls: crate::metrics::Calls::default(),
@@ -176,7 +176,7 @@ impl Controller {
         &self.calls
     }
 
-    /// Runs work on the core.
+    /// Runs a closure on the core task.
     pub(crate) async fn core<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Core, Instant) -> T + Send + 'static,
@@ -184,7 +184,7 @@ impl Controller {
         self.core.with_core(work).await
     }
 
-    /// Runs work on the node, which must be in a cluster.
+    /// Runs a closure on the node. Fails outside a cluster.
     pub(crate) async fn node<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Node, Instant) -> T + Send + 'static,
@@ -192,33 +192,32 @@ impl Controller {
         self.core.with_node(work).await
     }
 
-    /// Finds a network by id, prefix or name. What a node that has just started does not know may
-    /// have been made while it was away, and the news of one that another node made a moment ago
-    /// may be under way.
+    /// Finds a network by id, prefix or name. Waits briefly for an unknown network, which may have
+    /// been created while this node was down, or by a peer a moment ago.
     pub(crate) async fn definition(&self, network: &NetworkRef) -> Answer<Definition> {
         let unknown = match self.definition_known(network).await {
             Err(error) if error.kind == ErrorKind::NotFound => error,
             known => return known,
         };
-        self.facts_in_step().await?;
+        self.wait_for_sync().await?;
         let look = || async {
             match self.definition_known(network).await {
                 Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
                 known => known.map(Some),
             }
         };
-        self.once_defined(NEWS_UNDER_WAY_MAX, look).await?.ok_or(unknown)
+        self.once_defined(DEFINITION_TIMEOUT, look).await?.ok_or(unknown)
     }
 
-    /// Looks again whenever a network becomes known, until there is what is looked for.
+    /// Repeats a lookup whenever the network definitions change, until it succeeds or times out.
     async fn once_defined<T, F: Future<Output = Answer<Option<T>>>>(
         &self,
-        patience: Duration,
+        timeout: Duration,
         look: impl Fn() -> F,
     ) -> Answer<Option<T>> {
-        let deadline = tokio::time::Instant::now() + patience;
+        let deadline = tokio::time::Instant::now() + timeout;
         loop {
-            // Listening starts before the look, so that what comes between is not missed.
+            // Subscribe before the lookup, so that no change is missed.
             let defined = self.defined.notified();
             let found = look().await?;
             if found.is_some() || tokio::time::timeout_at(deadline, defined).await.is_err() {
@@ -239,7 +238,7 @@ impl Controller {
         .cloned()
     }
 
-    /// Makes a claim, and hears how it ended.
+    /// Submits a claim and waits for its outcome.
     async fn claim(
         &self,
         make: impl FnOnce(&mut Node, Instant) -> ClaimId + Send + 'static,
@@ -248,7 +247,7 @@ impl Controller {
         Ok(decided.await.map_err(|_| stopping())?.outcome)
     }
 
-    /// Asks the node, and puts what it refuses into words.
+    /// Sends a request to the node, and converts a refusal into an API error.
     async fn ask(
         &self,
         ask: impl FnOnce(&mut Node, Call, Instant) + Send + 'static,

@@ -1,9 +1,9 @@
-//! The agent's one owner of replicated and durable state.
+//! The sole owner of the agent's replicated and durable state.
 //!
-//! A task runs [`Core::run`]: it takes what is ready (calls, datagrams, streams, deadlines), gives
-//! it to the [`Node`], drains the node, commits all writes of the drain in one fsynced transaction,
-//! and only then sends, dispatches and answers. So nobody hears of what the disk does not hold,
-//! and whatever arrives while a commit is under way shares the next one.
+//! One task runs [`Core::run`]. It passes ready inputs (calls, datagrams, streams, timeouts) to the
+//! [`Node`], drains the node's outputs, and commits all their writes in one fsynced transaction.
+//! Only then does it send packets, events and responses, so nothing is visible before it is on
+//! disk. Inputs that arrive during a commit share the next one.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -40,21 +40,21 @@ mod tests;
 pub use handle::{CoreHandle, Stopped};
 pub use operations::Task;
 
-/// Calls that may wait for the core.
+/// Maximum number of calls queued for the core.
 const CALLS_QUEUED_MAX: usize = 1024;
-/// Stream inputs that may wait; streams stop reading when it is full.
+/// Maximum number of queued stream inputs. Streams stop reading when the queue is full.
 const STREAM_INPUTS_QUEUED_MAX: usize = 256;
-/// Inputs of each kind taken before the drain, so that no kind starves another.
+/// Maximum number of inputs of each kind per drain, so that no kind starves another.
 const INPUTS_PER_ROUND: usize = 64;
-/// News batches that may wait for the controller; beyond it the listener is told to start over.
-const NEWS_QUEUED_MAX: usize = 16_384;
-/// Events that may wait for one watcher of the control socket before its watch ends.
+/// Maximum number of event batches queued for the controller. After an overflow it must resync.
+const EVENT_BATCHES_QUEUED_MAX: usize = 16_384;
+/// Maximum number of events queued for one watcher. An overflow ends the watch.
 const WATCH_QUEUED_MAX: usize = 4096;
-/// Words of other members' agents that may wait; those beyond are lost.
-const WORDS_QUEUED_MAX: usize = 1024;
+/// Maximum number of queued messages from peer agents. Further messages are dropped.
+const PEER_MESSAGES_QUEUED_MAX: usize = 1024;
 /// Driver operations that may be queued or running. Each endpoint and network has at most one.
 const OPERATIONS_PENDING_MAX: usize = 65_536;
-/// How long a stop waits for streams to send what is queued.
+/// How long shutdown waits for streams to send their queued data.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An event that the core sends to the controller and the drivers.
@@ -62,15 +62,15 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum CoreEvent {
     /// An entry changed.
     Table(TableEvent),
-    /// A network is in force.
+    /// A network was created.
     Defined(Definition),
-    /// A network is deleted.
+    /// A network was deleted.
     Deleted(NetworkId),
     /// A member changed.
     Member(MemberEvent),
-    /// Facts are in step with all live members.
+    /// Facts are synced with all live members.
     Ready,
-    /// Who is at the other ends of encrypted tunnels may have changed.
+    /// The peers of encrypted tunnels may have changed.
     TunnelEnds,
     /// The node left its cluster, or must take a new identity.
     Ended,
@@ -78,23 +78,23 @@ pub enum CoreEvent {
     Missed,
 }
 
-/// A piece of work on the core's state; its answer goes out after the commit.
+/// A closure that runs on the core's state. Its result is sent after the commit.
 type Job = Box<dyn FnOnce(&mut Core, Instant) + Send>;
-/// What waits for the commit.
+/// An action that runs after the commit.
 type Deferred = Box<dyn FnOnce() + Send>;
 
-/// How a node of this agent is set up, whatever cluster it is in.
+/// The node's settings that do not depend on the cluster.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The node's label.
+    /// The node's name.
     pub name: String,
-    /// Where others reach it.
+    /// The address at which peers reach this node.
     pub advertise: SocketAddr,
-    /// How long a released address rests.
+    /// The delay before a released address is reused.
     pub rest: Duration,
 }
 
-/// The node, its disk and its sockets.
+/// The node, its state file and its sockets.
 pub struct Core {
     settings: Settings,
     store: Store,
@@ -108,25 +108,26 @@ pub struct Core {
     node: Option<Node>,
     writes: Vec<Write>,
     deferred: Vec<Deferred>,
-    news: Vec<CoreEvent>,
-    news_sender: mpsc::Sender<Vec<CoreEvent>>,
-    /// News were lost since the last that arrived, and whether an end was among them.
-    news_missed: Option<bool>,
+    pending_events: Vec<CoreEvent>,
+    event_sender: mpsc::Sender<Vec<CoreEvent>>,
+    /// `Some` if events were dropped since the last delivery, and `true` if `Ended` was among them.
+    events_missed: Option<bool>,
     next_ticket: u64,
     tickets: BTreeMap<u64, oneshot::Sender<Result<weft_ipam::Granted, weft_ipam::Error>>>,
     claims: BTreeMap<ClaimId, oneshot::Sender<Decision>>,
-    /// Who waits for the node to answer about endpoints.
+    /// Callers that wait for the node's reply to an endpoint request.
     answers: BTreeMap<Call, oneshot::Sender<Answer>>,
     operations: OperationQueue,
-    /// Grows with each membership that ends: what drivers did for it is nothing to the next one.
+    /// Incremented when a membership ends, so that late results of its driver operations are
+    /// ignored.
     membership: u64,
     watches: BTreeMap<WatchId, mpsc::Sender<TableEvent>>,
-    /// Who tells the resolver of containers.
-    teller: Option<mpsc::Sender<Update>>,
-    /// Who hears the words of other members' agents.
-    hearer: Option<mpsc::Sender<(NodeId, Vec<u8>)>>,
+    /// Sends container updates to the task that feeds the resolver.
+    dns_sender: Option<mpsc::Sender<Update>>,
+    /// Forwards messages from peer agents to their subscriber.
+    peer_message_sender: Option<mpsc::Sender<(NodeId, Vec<u8>)>>,
     joining: Option<oneshot::Sender<Result<(), cluster::MembershipError>>>,
-    /// Through whom a forgotten node joins again where the one who told it does not answer.
+    /// Fallback seeds for a forgotten node, if the peer that notified it does not respond.
     other_seeds: Vec<SocketAddr>,
     leaving: Option<oneshot::Sender<Result<(), cluster::MembershipError>>>,
     counters: BTreeMap<String, u64>,
@@ -161,10 +162,10 @@ impl std::fmt::Debug for Inputs {
 }
 
 impl Core {
-    /// Makes the core around its disk and sockets; a node that was in a cluster starts there.
+    /// Creates the core from its state file and sockets, and resumes a stored cluster membership.
     ///
     /// # Errors
-    /// The state file does not decode.
+    /// The state file cannot be decoded.
     pub(crate) fn open(
         settings: Settings,
         store: Store,
@@ -175,7 +176,7 @@ impl Core {
     ) -> anyhow::Result<(Self, Inputs, Channels)> {
         let (call_sender, calls) = mpsc::channel(CALLS_QUEUED_MAX);
         let (stream_sender, streams) = mpsc::channel(STREAM_INPUTS_QUEUED_MAX);
-        let (news_sender, news) = mpsc::channel(NEWS_QUEUED_MAX);
+        let (event_sender, events) = mpsc::channel(EVENT_BATCHES_QUEUED_MAX);
         let (queue, operations) = OperationQueue::new(OPERATIONS_PENDING_MAX);
         let mut core = Self {
             settings,
@@ -190,9 +191,9 @@ impl Core {
             node: None,
             writes: Vec::new(),
             deferred: Vec::new(),
-            news: Vec::new(),
-            news_sender,
-            news_missed: None,
+            pending_events: Vec::new(),
+            event_sender,
+            events_missed: None,
             next_ticket: 0,
             tickets: BTreeMap::new(),
             claims: BTreeMap::new(),
@@ -200,8 +201,8 @@ impl Core {
             operations: queue,
             membership: 0,
             watches: BTreeMap::new(),
-            teller: None,
-            hearer: None,
+            dns_sender: None,
+            peer_message_sender: None,
             joining: None,
             other_seeds: Vec::new(),
             leaving: None,
@@ -209,14 +210,15 @@ impl Core {
             alarms: BTreeMap::new(),
         };
         core.resume(now)?;
-        let channels = Channels { handle: CoreHandle::new(call_sender), events: news, operations };
+        let channels = Channels { handle: CoreHandle::new(call_sender), events, operations };
         Ok((core, Inputs { calls, streams, incoming }, channels))
     }
 
-    /// Runs until `stop`, then flushes. The data path is left as it is: a stop is no leave.
+    /// Runs until `stop`, then flushes. Stopping does not leave the cluster or change the data
+    /// path.
     ///
     /// # Errors
-    /// The disk refused a commit. What was not committed was not told to anybody.
+    /// A commit failed. No uncommitted change has been sent or acknowledged.
     pub async fn run(
         mut self,
         mut inputs: Inputs,
@@ -236,8 +238,8 @@ impl Core {
                 Some(call) = inputs.calls.recv() => call(&mut self, Instant::now()),
                 () = sleep_until(due) => {}
             }
-            // Whatever woke the task, a share of everything that waits: a flood of one kind holds
-            // up neither another nor the deadlines.
+            // Process a batch of every kind of input, so that a flood of one kind delays neither
+            // the others nor the timeouts.
             self.take_more_streams(&mut inputs);
             self.take_datagrams(&mut buffer);
             self.take_more_calls(&mut inputs);
@@ -311,14 +313,14 @@ impl Core {
         node.handle_stream(StreamInput::Accepted { stream, from }, now);
     }
 
-    /// Drains the node, commits, then carries out what rests on the commit.
+    /// Drains the node, commits its writes, then applies the effects that depend on the commit.
     fn drain(&mut self) -> Result<(), StoreError> {
-        // What is carried out may want more: that nothing is left to hand over, and the leave.
+        // Effects can cause further effects. For example, a completed handover starts the leave.
         while self.drain_once()? {}
         Ok(())
     }
 
-    /// Returns whether there was anything to carry out.
+    /// Returns whether there were any effects.
     fn drain_once(&mut self) -> Result<bool, StoreError> {
         let mut effects = Vec::new();
         while let Some(output) = self.node.as_mut().and_then(Node::poll_effect) {
@@ -332,18 +334,18 @@ impl Core {
         self.keep_keys(&effects);
         self.commit()?;
         let any = !effects.is_empty();
-        // What ends a membership comes last: all else of this drain is still the old node's, and
-        // a stream of its opened afterwards would pass for one of the next node's.
+        // Apply effects that end the membership last. The other effects belong to the old node, and
+        // a stream opened afterwards would be attributed to the new one.
         let (ends, rest): (Vec<_>, Vec<_>) = effects.into_iter().partition(ends_membership);
         for effect in rest.into_iter().chain(ends) {
-            self.carry_out(effect);
+            self.apply_effect(effect);
         }
-        // Carrying out may have ended a membership: its records go before anybody hears of it.
+        // If the membership ended, commit the removal of its records before reporting it.
         self.commit()?;
         for answer in std::mem::take(&mut self.deferred) {
             answer();
         }
-        self.tell_news();
+        self.send_events();
         Ok(any)
     }
 
@@ -355,18 +357,19 @@ impl Core {
         tokio::task::block_in_place(|| self.store.commit(&writes))
     }
 
-    /// What a slow listener missed is told as one word; the end of a membership is never lost.
-    fn tell_news(&mut self) {
-        if let Some(ended) = self.news_missed.take() {
-            let ended = ended || self.news.contains(&CoreEvent::Ended);
-            self.news =
+    /// Sends the pending events. Dropped events are replaced by one `Missed`, but `Ended` is never
+    /// lost.
+    fn send_events(&mut self) {
+        if let Some(ended) = self.events_missed.take() {
+            let ended = ended || self.pending_events.contains(&CoreEvent::Ended);
+            self.pending_events =
                 ended.then_some(CoreEvent::Ended).into_iter().chain([CoreEvent::Missed]).collect();
         }
-        if self.news.is_empty() {
+        if self.pending_events.is_empty() {
             return;
         }
-        let batch = std::mem::take(&mut self.news);
-        self.news_missed = match self.news_sender.try_send(batch) {
+        let batch = std::mem::take(&mut self.pending_events);
+        self.events_missed = match self.event_sender.try_send(batch) {
             Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => None,
             Err(mpsc::error::TrySendError::Full(lost)) => {
                 *self.counters.entry("news_missed".to_owned()).or_default() += 1;
@@ -375,7 +378,7 @@ impl Core {
         };
     }
 
-    /// Writes removals of every record of these spaces.
+    /// Queues the removal of all records in these spaces.
     fn wipe(&mut self, spaces: &[Space]) {
         for space in spaces {
             match self.store.load(*space) {
@@ -384,7 +387,7 @@ impl Core {
                     key,
                     value: None,
                 })),
-                Err(error) => tracing::error!(%error, "records were not removed"),
+                Err(error) => tracing::error!(%error, "cannot remove records"),
             }
         }
     }

@@ -15,93 +15,93 @@ const READY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same while the DNS server keeps failing, so that attachments stay quick.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What is known of names here beside the tables, and who wants to hear of changes.
+/// Local DNS state that is not in the replicated tables, and its change notifications.
 #[derive(Debug, Default)]
 pub(crate) struct DnsState {
-    /// Endpoints were joined or have left, or the engine tells of other names.
+    /// Notified when endpoints join or leave, or when the engine reports new names.
     pub(crate) moved: Notify,
-    /// The tables tell all there is.
-    pub(crate) whole: watch::Sender<bool>,
+    /// Whether the replicated tables are fully synced.
+    pub(crate) synced: watch::Sender<bool>,
     containers: RwLock<Containers>,
-    /// Sandboxes that are served, and those that cannot be, with the reason.
-    settled: watch::Sender<Settled>,
-    /// Why the last resolver ended, until there is another one.
+    /// The DNS status of each sandbox.
+    statuses: watch::Sender<SandboxStatuses>,
+    /// The last resolver's exit reason, until a new resolver starts.
     ended: Mutex<Option<String>>,
-    /// Why services are not reached, by the sandboxes from which they are not.
+    /// Load balancing errors, by sandbox path.
     unled: Mutex<BTreeMap<String, String>>,
 }
 
-/// Why sandboxes are not served, by their paths; nothing for those that are.
-pub(crate) type Settled = BTreeMap<String, Option<String>>;
+/// DNS errors by sandbox path. `None` means that DNS works in the sandbox.
+pub(crate) type SandboxStatuses = BTreeMap<String, Option<String>>;
 
 impl DnsState {
-    /// Reads what the engine calls its containers; never across an await.
+    /// Locks the engine's container names for reading. Never hold the guard across an await.
     pub(crate) fn containers(&self) -> RwLockReadGuard<'_, Containers> {
         self.containers.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The same, to change it.
+    /// Locks the engine's container names for writing.
     pub(crate) fn containers_mut(&self) -> RwLockWriteGuard<'_, Containers> {
         self.containers.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until lookups of a sandbox are answered; not long.
+    /// Waits briefly until the resolver has reported on the sandbox.
     pub(crate) async fn serves(&self, sandbox: &str) {
-        let mut settled = self.settled.subscribe();
-        let served = settled.wait_for(|all| all.contains_key(sandbox));
+        let mut statuses = self.statuses.subscribe();
+        let served = statuses.wait_for(|all| all.contains_key(sandbox));
         let limit = if self.ended().is_some() { RESTART_TIMEOUT } else { READY_TIMEOUT };
         if timeout(limit, served).await.is_err() {
-            tracing::debug!(sandbox, "its lookups are not answered yet");
+            tracing::debug!(sandbox, "DNS is not ready in the sandbox yet");
         }
     }
 
-    /// Notes what the resolver reports.
+    /// Records a report from the resolver.
     pub(crate) fn note(&self, report: Report) {
         let Report { sandbox, error, services } = report;
         match services {
             Some(reason) => {
-                tracing::warn!(sandbox, error = reason, "services are not reached from here");
-                self.unled_mut().insert(sandbox.clone(), reason);
+                tracing::warn!(sandbox, error = reason, "cannot set up load balancing");
+                self.service_errors_mut().insert(sandbox.clone(), reason);
             }
-            None => drop(self.unled_mut().remove(&sandbox)),
+            None => drop(self.service_errors_mut().remove(&sandbox)),
         }
-        // It is tried again and again, and is news once.
+        // The resolver keeps retrying, so log each error only once.
         if let Some(reason) = &error
-            && self.settled.borrow().get(&sandbox) != Some(&error)
+            && self.statuses.borrow().get(&sandbox) != Some(&error)
         {
-            tracing::warn!(sandbox, error = reason, "containers are not found by name here yet");
+            tracing::warn!(sandbox, error = reason, "cannot serve DNS yet; will retry");
         }
-        self.settled.send_modify(|all| drop(all.insert(sandbox, error)));
+        self.statuses.send_modify(|all| drop(all.insert(sandbox, error)));
     }
 
-    /// Notes that there is a resolver.
+    /// Records that a resolver has started.
     pub(crate) fn begun(&self) {
         *self.ended() = None;
     }
 
-    /// Forgets a sandbox that is served no more.
+    /// Removes a sandbox that is no longer served.
     pub(crate) fn forget(&self, sandbox: &str) {
-        self.settled.send_modify(|all| drop(all.remove(sandbox)));
-        self.unled_mut().remove(sandbox);
+        self.statuses.send_modify(|all| drop(all.remove(sandbox)));
+        self.service_errors_mut().remove(sandbox);
     }
 
-    /// Notes why the resolver ended: no sandbox is served until there is another one.
+    /// Records the resolver's exit reason. No sandbox is served until a new resolver starts.
     pub(crate) fn lost(&self, reason: String) {
-        self.settled.send_modify(Settled::clear);
+        self.statuses.send_modify(SandboxStatuses::clear);
         *self.ended() = Some(reason);
     }
 
-    /// Tells which sandboxes are served, and why the resolver ended where it did.
-    pub(crate) fn state(&self) -> (Settled, Option<String>) {
-        (self.settled.borrow().clone(), self.ended().clone())
+    /// Returns each sandbox's DNS status, and the resolver's exit reason if it has exited.
+    pub(crate) fn state(&self) -> (SandboxStatuses, Option<String>) {
+        (self.statuses.borrow().clone(), self.ended().clone())
     }
 
-    /// Tells from which sandboxes services are not reached, and why.
+    /// Returns the load balancing errors, by sandbox path.
     pub(crate) fn unled(&self) -> BTreeMap<String, String> {
-        self.unled_mut().clone()
+        self.service_errors_mut().clone()
     }
 
-    fn unled_mut(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
+    fn service_errors_mut(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
         self.unled.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

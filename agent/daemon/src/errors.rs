@@ -10,8 +10,8 @@ pub(crate) fn stopping() -> ControlError {
 }
 
 pub(crate) fn no_cluster() -> ControlError {
-    ControlError::unavailable("this node is in no cluster")
-        .with_hint("`weft init` makes one, `weft join ADDR` joins one")
+    ControlError::unavailable("this node is not in a cluster")
+        .with_hint("`weft init` creates one, `weft join ADDR` joins one")
 }
 
 pub(crate) fn driver_error(error: DriverError) -> ControlError {
@@ -21,8 +21,8 @@ pub(crate) fn driver_error(error: DriverError) -> ControlError {
 pub(crate) fn ipam_error(error: IpamError) -> ControlError {
     let hint = match &error {
         IpamError::NoAvailableIps => Some("detach endpoints, or use a network with a larger pool"),
-        IpamError::IpAlreadyAllocated => Some("`weft endpoint ls` on each node shows who has it"),
-        IpamError::IpOutOfRange => Some("take an address inside the network's subnet"),
+        IpamError::IpAlreadyAllocated => Some("`weft endpoint ls` on each node shows which endpoint has it"),
+        IpamError::IpOutOfRange => Some("choose an address inside the network's subnet"),
         IpamError::PoolOverlap => Some("`weft network ls` shows the pools in use"),
         IpamError::InvalidAddressSpace
         | IpamError::InvalidPool
@@ -62,14 +62,14 @@ pub(crate) fn table_error(error: weft_networkdb::TableError) -> ControlError {
         T::NotOwner { .. } => {
             "delete it on the node that owns it; `weft table get --json` names it"
         }
-        T::RolledBack(_) => "the node joins again by itself as a new one; try again then",
-        T::Deleted(_) => "`weft network ls` shows the networks there are",
+        T::RolledBack(_) => "the node rejoins automatically with a new id; try again afterwards",
+        T::Deleted(_) => "`weft network ls` lists the existing networks",
         T::Exists { .. } => "`weft table update` rewrites it",
         T::Absent { .. } => {
-            "`weft table ls` shows the keys there are; `weft table create` makes one"
+            "`weft table ls` lists the existing keys; `weft table create` creates one"
         }
-        T::TooLarge { .. } => "keep large values elsewhere, and their place in the table",
-        T::Reserved(_) => "write to a table of another name",
+        T::TooLarge { .. } => "store large values elsewhere, and only a reference in the table",
+        T::Reserved(_) => "use another table name",
     };
     ControlError::new(kind, error.to_string()).with_hint(hint)
 }

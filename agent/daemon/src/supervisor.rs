@@ -146,12 +146,12 @@ impl Supervisor {
             None => self.core.await,
         };
         if timeout(STOP_TIMEOUT, self.data_path.stop_and_wait()).await.is_err() {
-            tracing::warn!("the kernel did not answer in time: the data path is left as it is");
+            tracing::warn!("kernel operations timed out; leaving the data path unchanged");
         }
         self.background.tasks.shutdown().await;
         self.requests.abort_and_wait().await;
         self.journal.stop_and_wait().await;
-        result.context("the core broke off")?.context("state could not be kept")
+        result.context("the core task aborted")?.context("cannot store the state")
     }
 
     /// Ends a start that failed. The kernel's state stays as it is, as after a crash.

@@ -146,11 +146,11 @@ impl ThirdParty {
         let control = ControlError::new(kind_of(error.kind), error.to_string());
         match error.kind {
             Kind::NotFound => control.with_hint(format!(
-                "this node has: {}; a plugin is looked for again at each call",
+                "available drivers: {}; plugin discovery runs again on each call",
                 [self.registry.network_types(), self.registry.ipam_names()].concat().join(", ")
             )),
             Kind::Unavailable | Kind::Forbidden => {
-                control.with_hint("look whether the plugin runs, and at its log")
+                control.with_hint("check that the plugin is running, and read its log")
             }
             Kind::InvalidParameter | Kind::NotImplemented | Kind::Internal => control,
         }

@@ -1,8 +1,8 @@
 //! Attachments: endpoints of CNI containers, found by configuration, container and interface.
 //!
-//! A runtime may repeat and break off what it asks, and may ask for the end of what it never heard
-//! the beginning of. So operations on one key hold its lock; different keys do not wait for
-//! each other.
+//! A runtime may repeat or abort a call, and may send DEL for an ADD whose response it never
+//! received. Operations therefore lock their attachment key. Different keys do not block each
+//! other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,13 +25,13 @@ use weft_agent_client::network_options::{self, Wish};
 use weft_node::endpoints::{Container, End, Endpoint, Order, Unasked};
 
 use super::Controller;
-use super::endpoints::Making;
+use super::endpoints::EndpointSpec;
 use super::locks::{LockGuard, LockKey};
 use super::sandboxes::{check_join, interfaces, open};
 use crate::control::{Answer, ErrorKind};
 use crate::overlay_driver::options::{EGRESS_BURST, EGRESS_RATE, INGRESS_BURST, INGRESS_RATE};
 
-/// Longest id of a container, in bytes.
+/// Maximum length of a container id, in bytes.
 const CONTAINER_BYTES_MAX: usize = 256;
 
 impl Controller {
@@ -47,7 +47,7 @@ impl Controller {
     ) -> Answer<AttachmentResource> {
         check_key(&request.key)?;
         let _lock = self.lock_attachment(&request.key).await;
-        self.end_if_detached(&named_by(&request)).await?;
+        self.end_if_detached(&reference_for(&request)).await?;
         self.add_attachment_locked(request, names).await
     }
 
@@ -57,13 +57,13 @@ impl Controller {
         request: AttachmentAdd,
         names: Vec<String>,
     ) -> Answer<AttachmentResource> {
-        let own = named_by(&request);
+        let own = reference_for(&request);
         let AttachmentAdd { network, key, configuration, netns, addresses, mac, bandwidth } =
             request;
-        let namespace = open(&netns).map_err(of_request)?;
-        self.make_way(&own, &namespace).await?;
+        let namespace = open(&netns).map_err(as_invalid_request)?;
+        self.remove_stale(&own, &namespace).await?;
         let join = EndpointJoin { netns, ifname: Some(key.ifname.clone()) };
-        check_join(&join).await.map_err(of_request)?;
+        check_join(&join).await.map_err(as_invalid_request)?;
         let definition = self.network_for(network).await?;
         let (asked, ranges, unasked) = match addresses {
             AttachmentAddresses::Network { wanted, ranges } => (wanted, ranges, Unasked::Given),
@@ -72,35 +72,35 @@ impl Controller {
                 (addresses, Vec::new(), Unasked::LeftOut)
             }
         };
-        self.end_gone_at(definition.id, asked.clone()).await?;
-        let named = asked_by_name(&definition, &asked);
+        self.remove_stale_at(definition.id, asked.clone()).await?;
+        let named = explicit_addresses(&definition, &asked);
         let container = Container { key, configuration, named, names };
         let options = bandwidth.map(limits).unwrap_or_default();
         let request = EndpointCreate { name: None, addresses: asked, mac, options };
-        let making = Making { request, ranges, unasked, container: Some(container) };
-        let joined = self.make_endpoint(&definition, making, Some(join)).await?;
+        let spec = EndpointSpec { request, ranges, unasked, container: Some(container) };
+        let joined = self.make_endpoint(&definition, spec, Some(join)).await?;
         attachment_of(&joined)
-            .ok_or_else(|| ControlError::internal("an attachment was made without its key"))
+            .ok_or_else(|| ControlError::internal("the new attachment has no key"))
     }
 
-    /// Ends what is left under a key of a container that is gone. An attachment that stands is a
-    /// conflict: CNI has no second ADD without a DEL between.
-    async fn make_way(&self, own: &AttachmentRef, namespace: &Namespace) -> Answer<()> {
+    /// Deletes stale attachments with this key. A live attachment is a conflict, because CNI
+    /// forbids a second ADD without a DEL in between.
+    async fn remove_stale(&self, own: &AttachmentRef, namespace: &Namespace) -> Answer<()> {
         for there in self.attached(own).await? {
-            if stands_in(&there, namespace).await? {
+            if is_present_in(&there, namespace).await? {
                 return Err(ControlError::conflict(format!(
-                    "container `{}` is attached to network `{}` as `{}` already",
+                    "container `{}` is already attached to network `{}` as `{}`",
                     own.key.container_id, there.network_name, own.key.ifname
                 ))
                 .with_hint("delete that attachment first"));
             }
-            tracing::info!(endpoint = %there.id, "attachment of a container that is gone is ended");
+            tracing::info!(endpoint = %there.id, "deleting stale attachment");
             self.end_attached(there.id).await?;
         }
         Ok(())
     }
 
-    /// Finds the network; makes it where there is none.
+    /// Finds the network, or creates it if it does not exist.
     async fn network_for(&self, mut request: NetworkCreate) -> Answer<Definition> {
         network_options::settle_encryption(&mut request)?;
         if let Some(known) = self.known_network(&request).await? {
@@ -114,16 +114,16 @@ impl Controller {
         self.get_or_create(request).await
     }
 
-    /// Returns the network of that name that this node knows.
+    /// Returns the network with the requested name, if known. Fails if its settings differ.
     async fn known_network(&self, request: &NetworkCreate) -> Answer<Option<Definition>> {
         let Some(known) = self.definition_named(&request.name).await? else { return Ok(None) };
-        if let Err(what) = agree(&known, request) {
+        if let Err(what) = check_matches(&known, request) {
             return Err(ControlError::conflict(format!(
-                "network `{}` exists already with another {what}",
+                "network `{}` already exists with a different {what}",
                 known.name
             ))
             .with_hint(format!(
-                "`weft network inspect {}` shows it; take another name or agree",
+                "choose another name, or match the settings shown by `weft network inspect {}`",
                 known.name
             )));
         }
@@ -141,9 +141,9 @@ impl Controller {
         .await
     }
 
-    /// Ends attachments of containers that are gone, as all are after a reboot, and that their
-    /// runtime has not deleted yet, where another container names their address.
-    async fn end_gone_at(&self, network: NetworkId, addresses: Vec<IpAddr>) -> Answer<()> {
+    /// Deletes stale attachments that hold one of the requested addresses. Their containers are
+    /// gone, for example after a reboot, but the runtime has not sent DEL yet.
+    async fn remove_stale_at(&self, network: NetworkId, addresses: Vec<IpAddr>) -> Answer<()> {
         let gone = self.endpoints(move |all| {
             let gone = all.of(network).filter(|endpoint| {
                 let is_there = addresses.iter().any(|address| endpoint.has(*address));
@@ -152,7 +152,7 @@ impl Controller {
             gone.map(|endpoint| endpoint.id).collect::<Vec<_>>()
         });
         for id in gone.await? {
-            tracing::info!(endpoint = %id, "its container is gone and another names its address");
+            tracing::info!(endpoint = %id, "deleting stale attachment to reuse its address");
             self.end_attached(id).await?;
         }
         Ok(())
@@ -162,7 +162,7 @@ impl Controller {
         self.order(id, Order::End(End::Always)).await.map(drop)
     }
 
-    /// Ends an attachment. Of one that is not there: nothing.
+    /// Deletes an attachment. Succeeds if it does not exist.
     pub(crate) async fn end_attachment(&self, of: &AttachmentRef) -> Answer<()> {
         let _lock = self.lock_attachment(&of.key).await;
         self.end_attachment_locked(of).await
@@ -207,16 +207,16 @@ impl Controller {
         Ok(AttachmentResource { faults, ..found })
     }
 
-    /// Ends the attachments of a configuration that its runtime does not name. What engines and
-    /// people made is none.
+    /// Deletes a configuration's attachments that the runtime does not list as valid (CNI GC).
+    /// Endpoints created by Docker or by hand are not affected.
     pub(crate) async fn collect_attachments(
         &self,
         request: AttachmentGc,
     ) -> Answer<AttachmentsGone> {
         let unused = self.endpoints(move |all| {
             let valid: BTreeSet<&AttachmentKey> = request.valid.iter().collect();
-            // A configuration may have had another network before; one without a name has only
-            // that.
+            // A named configuration may have used another network earlier. An unnamed one is
+            // identified by its network alone.
             let named = !request.configuration.is_empty();
             let own = all.of_containers().filter(|(endpoint, container)| {
                 container.configuration == request.configuration
@@ -228,7 +228,7 @@ impl Controller {
         });
         let mut gone = AttachmentsGone::default();
         for (id, key) in unused.await? {
-            // Of one that ended meanwhile: nothing, for no other has its id.
+            // Harmless if the endpoint was deleted in the meantime, because ids are never reused.
             let _lock = self.lock_attachment(&key).await;
             match self.end_attached(id).await {
                 Ok(()) => gone.removed.push(key),
@@ -247,8 +247,8 @@ fn attachment_of(endpoint: &Endpoint) -> Option<AttachmentResource> {
     Some(AttachmentResource { key, endpoint: endpoint.resource(), faults: Vec::new() })
 }
 
-/// What is to be made, as the end of it will name it.
-fn named_by(request: &AttachmentAdd) -> AttachmentRef {
+/// Returns the reference by which a DEL will identify this attachment.
+fn reference_for(request: &AttachmentAdd) -> AttachmentRef {
     AttachmentRef {
         network: request.network.name.clone(),
         configuration: request.configuration.clone(),
@@ -256,13 +256,13 @@ fn named_by(request: &AttachmentAdd) -> AttachmentRef {
     }
 }
 
-/// The addresses that were asked for by name; a plugin's are its own affair.
-fn asked_by_name(definition: &Definition, asked: &[IpAddr]) -> Vec<IpAddr> {
+/// Returns the explicitly requested addresses, or none if an IPAM plugin manages them.
+fn explicit_addresses(definition: &Definition, asked: &[IpAddr]) -> Vec<IpAddr> {
     let is_ours = definition.ipam == crate::ipam_driver::NAME;
     if is_ours { asked.to_vec() } else { Vec::new() }
 }
 
-/// Puts limits into the driver's options.
+/// Converts bandwidth limits into driver options.
 fn limits(bandwidth: Bandwidth) -> BTreeMap<String, String> {
     let Bandwidth { ingress_rate, ingress_burst, egress_rate, egress_burst } = bandwidth;
     let all = [
@@ -275,23 +275,23 @@ fn limits(bandwidth: Bandwidth) -> BTreeMap<String, String> {
     given.map(|(label, bits)| (label.to_owned(), bits.to_string())).collect()
 }
 
-/// Tells whether an attachment is whole in this namespace. The MAC does not matter: a plugin
-/// chained behind may have set another.
-async fn stands_in(endpoint: &Endpoint, namespace: &Namespace) -> Answer<bool> {
+/// Returns whether the attachment's interface exists in this namespace. The MAC address is ignored,
+/// because a chained plugin may have changed it.
+async fn is_present_in(endpoint: &Endpoint, namespace: &Namespace) -> Answer<bool> {
     let Some(sandbox) = &endpoint.sandbox else { return Ok(false) };
     let same = Namespace::open(&sandbox.key).is_ok_and(|own| own.inode() == namespace.inode());
     Ok(same && interfaces(namespace).await?.contains(&sandbox.ifname))
 }
 
-/// What the request names and is not there is the request's fault.
-fn of_request(error: ControlError) -> ControlError {
+/// Reports a missing object that the request names as an invalid parameter.
+fn as_invalid_request(error: ControlError) -> ControlError {
     if error.kind == ErrorKind::NotFound {
         return ControlError { kind: ErrorKind::InvalidParameter, ..error };
     }
     error
 }
 
-/// Checks the container's id. What an interface may be called is the join's to say.
+/// Validates the container id. The interface name is validated by the join.
 fn check_key(key: &AttachmentKey) -> Answer<()> {
     let id = &key.container_id;
     let fits = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
@@ -299,18 +299,17 @@ fn check_key(key: &AttachmentKey) -> Answer<()> {
     if begins && id.len() <= CONTAINER_BYTES_MAX && id.chars().all(fits) {
         return Ok(());
     }
-    Err(ControlError::invalid(format!("`{id}` is no id of a container")).with_hint(format!(
+    Err(ControlError::invalid(format!("`{id}` is not a valid container id")).with_hint(format!(
         "use 1 to {CONTAINER_BYTES_MAX} letters, digits, `_`, `.` and `-`, and begin with a letter \
          or digit"
     )))
 }
 
-/// Compares what a request says about its network with the network there is; what it leaves out
-/// agrees with anything.
+/// Checks that a request matches the existing network. Omitted settings match any value.
 ///
 /// # Errors
-/// What differs, in one word.
-fn agree(known: &Definition, request: &NetworkCreate) -> Result<(), &'static str> {
+/// The name of the first setting that differs.
+fn check_matches(known: &Definition, request: &NetworkCreate) -> Result<(), &'static str> {
     let left_out = NetworkCreate::named(request.name.clone());
     let holds = |holds: bool, what| if holds { Ok(()) } else { Err(what) };
     let same = |asked: &str, default: &str, is: &str| asked == default || asked == is;
@@ -318,7 +317,7 @@ fn agree(known: &Definition, request: &NetworkCreate) -> Result<(), &'static str
     holds(encryption != Some(false) || !known.is_encrypted(), "driver")?;
     holds(same(&request.driver, &left_out.driver, &known.driver), "driver")?;
     holds(same(&request.ipam, &left_out.ipam, &known.ipam), "IPAM driver")?;
-    holds(!request.internal || known.internal, "way out")?;
+    holds(!request.internal || known.internal, "`internal` setting")?;
     holds(request.mtu.is_none() || request.mtu == known.mtu, "MTU")?;
     let has_v6 = known.subnets.iter().any(|subnet| subnet.pool.is_ipv6());
     holds(!request.ipv6 || has_v6, "address family")?;

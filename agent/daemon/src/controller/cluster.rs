@@ -1,4 +1,4 @@
-//! The cluster as a whole: made, joined, left, looked at.
+//! Cluster operations: init, join, leave and status.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,29 +21,29 @@ use crate::core::cluster::{MembershipError, is_unknown_address, misses_peers};
 use crate::ipam_driver::GLOBAL_SPACE;
 use crate::overlay_driver::DataPathStatus;
 
-/// The id of the one key a new cluster has.
+/// The id of a new cluster's only key.
 const FIRST_KEY: u8 = 1;
-/// How long a node that joined or started is waited for, until it knows what the cluster has.
-const IN_STEP_MAX: Duration = Duration::from_secs(3);
+/// How long to wait for the initial sync after a join or a start.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a starting agent checks whether the probe of its previous address has ended.
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The names of members.
+/// Member names by node id.
 pub(super) type Names = BTreeMap<NodeId, String>;
 
-/// Returns a member's name; the beginning of its id where nobody here has heard of it.
+/// Returns a member's name, or its short id if the name is unknown.
 pub(super) fn name(node: NodeId, names: &Names) -> String {
     names.get(&node).cloned().unwrap_or_else(|| node.short())
 }
 
-/// Names members in a sentence.
+/// Formats member names as a comma-separated list.
 pub(super) fn listed(nodes: &[NodeId], names: &Names) -> String {
     nodes.iter().map(|node| format!("`{}`", name(*node, names))).collect::<Vec<_>>().join(", ")
 }
 
 impl Controller {
     pub(crate) async fn init_cluster(&self, request: InitRequest) -> Answer<ClusterResource> {
-        let pools = overlay_pools(&self.settings.pools, &request)?;
+        let pools = merge_pools(&self.settings.pools, &request)?;
         self.core(move |core, now| {
             core.init(&pools, now)?;
             Ok(cluster_resource(core))
@@ -60,7 +60,7 @@ impl Controller {
             },
         )?;
         if request.seeds.is_empty() {
-            return Err(ControlError::invalid("no member to ask was named")
+            return Err(ControlError::invalid("no member address was given")
                 .with_hint("give the address of at least one member"));
         }
         let seeds = request.seeds;
@@ -71,20 +71,20 @@ impl Controller {
             .await
             .map_err(|_| super::stopping())?
             .map_err(membership_error)?;
-        // Whoever joins goes on with what the cluster has: `weft join` and then `weft attach blue`.
-        self.facts_in_step().await?;
+        // Wait for the sync, so that `weft attach blue` works right after `weft join`.
+        self.wait_for_sync().await?;
         self.core(|core, _| cluster_resource(core)).await?.ok_or_else(super::no_cluster)
     }
 
-    /// Waits until this node has heard what the cluster agreed on, but not for ever: a member that
-    /// is dead and not yet held so keeps it waiting.
-    pub(super) async fn facts_in_step(&self) -> Answer<()> {
-        let deadline = tokio::time::Instant::now() + IN_STEP_MAX;
+    /// Waits until this node has synced the cluster's facts. The wait is bounded, because a dead
+    /// peer blocks the sync until it is declared failed.
+    pub(super) async fn wait_for_sync(&self) -> Answer<()> {
+        let deadline = tokio::time::Instant::now() + SYNC_TIMEOUT;
         loop {
-            // Listening starts before the look, so that what comes between is not missed.
-            let heard = self.defined.notified();
+            // Subscribe before the check, so that no change is missed.
+            let changed = self.defined.notified();
             if self.node(|node, _| node.db().is_ready()).await?
-                || tokio::time::timeout_at(deadline, heard).await.is_err()
+                || tokio::time::timeout_at(deadline, changed).await.is_err()
             {
                 return Ok(());
             }
@@ -95,21 +95,20 @@ impl Controller {
         let endpoints = self.endpoints(|all| all.all().count()).await?;
         if endpoints > 0 && !request.force {
             return Err(ControlError::forbidden(format!("this node has {endpoints} endpoint(s)"))
-                .with_hint("detach them first, or `weft leave --force` to end them"));
+                .with_hint("detach them first, or run `weft leave --force` to delete them"));
         }
         if !request.force && self.node(|node, _| node.is_cut_off()).await? {
             return Err(ControlError::unavailable(
-                "no other member answers, and what only this node knows would be lost",
+                "no peer is reachable, so data that only this node has would be lost",
             )
             .with_hint(
-                "wait until one does (`weft members`); `weft forget` those that are gone for good, \
-                 or `weft leave --force`",
+                "wait for a peer (`weft members`), remove permanently lost peers with `weft forget`, or run `weft leave --force`",
             ));
         }
         let closed = self.node(|node, _| (!node.endpoints().is_closed()).then(|| node.close()));
         let endpoints = closed.await?.ok_or_else(|| {
-            ControlError::conflict("this node is leaving already")
-                .with_hint("`weft status` shows how far it is")
+            ControlError::conflict("this node is already leaving")
+                .with_hint("`weft status` shows the progress")
         })?;
         let left = self.end_and_leave(endpoints).await;
         if left.is_err() {
@@ -172,7 +171,7 @@ impl Controller {
         .await
     }
 
-    /// Returns the names of all members known.
+    /// Returns the names of all known members.
     pub(super) async fn node_names(&self) -> Names {
         self.node(|node, _| node.db().members().map(|m| (m.id, m.name.clone())).collect())
             .await
@@ -184,7 +183,7 @@ impl Controller {
         self.describe_status_with(path.as_ref()).await
     }
 
-    /// The same, with the data path as it was read.
+    /// Builds the status from a data path status that the caller has already read.
     pub(crate) async fn describe_status_with(
         &self,
         path: Option<&DataPathStatus>,
@@ -324,8 +323,8 @@ fn cluster_resource(core: &Core) -> Option<ClusterResource> {
     })
 }
 
-/// Lays what a request says over the configured pools.
-fn overlay_pools(configured: &ClusterPools, request: &InitRequest) -> Answer<ClusterPools> {
+/// Overrides the configured pools with the request's values, and validates the result.
+fn merge_pools(configured: &ClusterPools, request: &InitRequest) -> Answer<ClusterPools> {
     let block = |configured: &BlockPool, pool: Option<IpNetwork>, prefix: Option<u8>| BlockPool {
         pool: pool.unwrap_or(configured.pool),
         block_prefix: prefix.unwrap_or(configured.block_prefix),
@@ -337,11 +336,11 @@ fn overlay_pools(configured: &ClusterPools, request: &InitRequest) -> Answer<Clu
         default6: block(&configured.default6, request.default6, request.default6_prefix),
     };
     let refused = |what: String| {
-        Err(ControlError::invalid(what).with_hint("leave the option out for the default"))
+        Err(ControlError::invalid(what).with_hint("omit the option to use the default"))
     };
     if pools.vnis.is_empty() || *pools.vnis.start() == 0 || *pools.vnis.end() > weft_api::Vni::MAX {
         return refused(format!(
-            "VNIs `{}` to `{}` are no range within 1 to 16777215",
+            "VNIs `{}` to `{}` are not a valid range within 1 to 16777215",
             pools.vnis.start(),
             pools.vnis.end()
         ));
@@ -352,7 +351,7 @@ fn overlay_pools(configured: &ClusterPools, request: &InitRequest) -> Answer<Clu
         }
         if blocks.block_prefix < blocks.pool.prefix() || blocks.block_prefix > longest {
             return refused(format!(
-                "default pool `{}` cannot be cut to /{}",
+                "default pool `{}` cannot be split into /{} subnets",
                 blocks.pool, blocks.block_prefix
             ));
         }
@@ -365,10 +364,10 @@ fn membership_error(error: MembershipError) -> ControlError {
     let text = error.to_string();
     match error {
         MembershipError::Member(_) => ControlError::conflict(text)
-            .with_hint("`weft leave` first, to make or join another cluster"),
+            .with_hint("to create or join another cluster, run `weft leave` first"),
         MembershipError::NoCluster => super::no_cluster(),
         MembershipError::Busy => {
-            ControlError::conflict(text).with_hint("wait for it; `weft status` shows how far it is")
+            ControlError::conflict(text).with_hint("wait for it to finish; `weft status` shows the progress")
         }
         MembershipError::Refused(refusal) => {
             if let Some(reason) = refusal.dial_back_failure() {
@@ -380,24 +379,23 @@ fn membership_error(error: MembershipError) -> ControlError {
             let (kind, hint) = match refusal {
                 JoinRefusal::Unreachable(_) => (
                     ErrorKind::Unavailable,
-                    "check the address and port, that the agent there runs and is in the cluster, \
-                     and that the token is of that cluster",
+                    "check the address and port, that the agent there is running and in the cluster, and that the token belongs to that cluster",
                 ),
                 JoinRefusal::WrongKey => (
                     ErrorKind::Forbidden,
-                    "take a new token on a member that others hold alive: `weft token -o FILE`",
+                    "get a new token from a member that its peers see as alive: `weft token -o FILE`",
                 ),
                 JoinRefusal::ForeignCluster => {
-                    (ErrorKind::Forbidden, "take the token of the cluster that the address is in")
+                    (ErrorKind::Forbidden, "use the token of the cluster that the address belongs to")
                 }
                 JoinRefusal::Version { .. } => {
                     (ErrorKind::Forbidden, "run the same version on all nodes")
                 }
                 JoinRefusal::Full(_) => {
-                    (ErrorKind::Unavailable, "nodes that are gone must leave first")
+                    (ErrorKind::Unavailable, "remove unused nodes from the cluster first")
                 }
                 JoinRefusal::Left(_) | JoinRefusal::Forgotten(_) | JoinRefusal::RolledBack(_) => {
-                    (ErrorKind::Forbidden, "join again: the node takes a new id")
+                    (ErrorKind::Forbidden, "join again; the node will get a new id")
                 }
             };
             ControlError::new(kind, text).with_hint(hint)
@@ -429,7 +427,7 @@ impl Controller {
         drop(dialled.await);
     }
 
-    /// Tells whether this node is in a cluster.
+    /// Returns whether this node is in a cluster.
     pub(crate) async fn is_member(&self) -> bool {
         self.core(|core, _| core.identity().is_some()).await.unwrap_or(false)
     }

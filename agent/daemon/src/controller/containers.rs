@@ -1,5 +1,5 @@
-//! Which container a namespace belongs to, told by the processes in it. An engine names its
-//! endpoints by ids of its own, which no command of its shows.
+//! Finds the container that owns a namespace, from the processes in it. Docker identifies endpoints
+//! by internal ids that users do not recognise.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,12 +10,12 @@ use weft_api::control::{AttachmentKey, EndpointResource};
 
 use super::Controller;
 
-/// Hexadecimal digits of a container's id.
+/// Number of hexadecimal digits in a container id.
 const ID_DIGITS: usize = 64;
 
 impl Controller {
-    /// Names the containers of engines' endpoints, where they can be known: the agent has to see
-    /// the processes, and the engine has to name their control group by the container.
+    /// Adds container ids to Docker endpoints. This works only if the agent can see the container's
+    /// processes and their cgroup path contains the container id.
     pub(crate) async fn name_containers(
         &self,
         endpoints: Vec<EndpointResource>,
@@ -24,7 +24,7 @@ impl Controller {
             let of_engines = all.all().filter(|endpoint| endpoint.engine.is_some());
             of_engines.map(|endpoint| endpoint.id).collect()
         });
-        // Without names, where the agent stops.
+        // While the agent stops, the endpoints are returned without container ids.
         name(endpoints, &of_engines.await.unwrap_or_default()).await
     }
 }
@@ -46,7 +46,7 @@ async fn name(
     for endpoint in &mut endpoints {
         let id = unknown(endpoint).and_then(|inode| found.get(&inode).cloned().flatten());
         if let Some(container_id) = id {
-            // What the interface is called inside is the engine's affair.
+            // The engine chooses the interface name inside the container.
             endpoint.container = Some(AttachmentKey { container_id, ifname: String::new() });
         }
     }
@@ -57,7 +57,7 @@ fn inode(path: &str) -> Option<u64> {
     fs::metadata(path).ok().map(|metadata| metadata.ino())
 }
 
-/// Looks at each process once.
+/// Maps namespace inodes to container ids, in one pass over `/proc`.
 fn find(mut wanted: BTreeMap<u64, Option<String>>) -> BTreeMap<u64, Option<String>> {
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let path = entry.path();
@@ -69,7 +69,7 @@ fn find(mut wanted: BTreeMap<u64, Option<String>>) -> BTreeMap<u64, Option<Strin
     wanted
 }
 
-/// The container's id in /proc/PID/cgroup (cgroups(7)).
+/// Extracts the container id from the contents of `/proc/PID/cgroup` (cgroups(7)).
 fn container(cgroup: &str) -> Option<String> {
     let mut words = cgroup.rsplit(|c: char| !c.is_ascii_hexdigit());
     words.find(|word| word.len() == ID_DIGITS).map(ToOwned::to_owned)
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_is_read_from_the_groups_that_engines_make() {
+    fn container_id_is_parsed_from_cgroup_paths() {
         let id = "0123456789abcdef".repeat(4);
         for text in [
             format!("0::/system.slice/docker-{id}.scope\n"),

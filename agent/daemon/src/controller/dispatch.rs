@@ -1,4 +1,4 @@
-//! News of the core and the data path, brought to the drivers and the inventory in order.
+//! Dispatches events from the core and the data path to the drivers and the controller, in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,13 +18,13 @@ use crate::control::Answer;
 use crate::core::CoreEvent;
 use crate::overlay_driver::Vanished;
 
-/// Which driver hears of which table, and which keys it was told.
+/// The tables that drivers subscribe to, and the keys that each driver has received.
 #[derive(Default)]
 pub(super) struct Registrations {
     all: Mutex<BTreeMap<(NetworkId, String), Registration>>,
-    /// Held while a driver is told: what there is in one go, or one piece of news. News that came
-    /// between would be overwritten by what there was before them.
-    telling: tokio::sync::Mutex<()>,
+    /// Held while a replay or a single event is delivered to a driver. Otherwise a replay could
+    /// overwrite a newer event with older data.
+    delivery: tokio::sync::Mutex<()>,
 }
 
 struct Registration {
@@ -65,7 +65,8 @@ impl Registrations {
         self.with(|all| all.keys().cloned().collect())
     }
 
-    /// Notes what a driver is about to be told; `None` when no driver registered the table.
+    /// Records an event for a driver and returns that driver, or `None` if the table is not
+    /// registered.
     fn note(
         &self,
         network: NetworkId,
@@ -96,7 +97,7 @@ fn is_local_peer_record(node: &Node, entry: &Entry) -> bool {
 }
 
 impl Controller {
-    /// Lets a driver hear of a table: what there is, then what changes.
+    /// Subscribes a driver to a table. The driver receives the existing entries, then each change.
     pub(super) async fn register_table(
         &self,
         network: NetworkId,
@@ -109,11 +110,10 @@ impl Controller {
         self.replay(network, table).await
     }
 
-    /// Tells a driver every entry there is, and the end of those there are no more. News that
-    /// were under way repeat some of it afterwards, in their order, so the newest has the last
-    /// word.
+    /// Sends a driver all current entries, and a deletion for each entry that no longer exists.
+    /// Queued events may repeat some of these afterwards, but in order, so the newest value wins.
     async fn replay(&self, network: NetworkId, table: &str) -> Answer<()> {
-        let _telling = self.registrations.telling.lock().await;
+        let _delivery = self.registrations.delivery.lock().await;
         let name = table.to_owned();
         let entries = self.node(move |node, _| {
             let mut entries = node.db().walk_counting(network, &name);
@@ -128,10 +128,10 @@ impl Controller {
                 .unwrap_or_default()
         });
         for key in gone {
-            self.tell(EventType::Delete, network, table, &key, &[]).await;
+            self.deliver(EventType::Delete, network, table, &key, &[]).await;
         }
         for entry in entries {
-            self.tell(EventType::Create, network, table, &entry.key, &entry.value).await;
+            self.deliver(EventType::Create, network, table, &entry.key, &entry.value).await;
         }
         Ok(())
     }
@@ -144,12 +144,12 @@ impl Controller {
         key: &str,
         value: &[u8],
     ) {
-        let _telling = self.registrations.telling.lock().await;
-        self.tell(event, network, table, key, value).await;
+        let _delivery = self.registrations.delivery.lock().await;
+        self.deliver(event, network, table, key, value).await;
     }
 
-    /// The caller holds `telling`.
-    async fn tell(
+    /// The caller holds the `delivery` lock.
+    async fn deliver(
         &self,
         event: EventType,
         network: NetworkId,
@@ -163,22 +163,22 @@ impl Controller {
     }
 }
 
-/// Carries news to the controller until the agent stops.
+/// Delivers events to the controller until the agent stops.
 #[derive(Debug)]
 pub struct Dispatcher {
     controller: Arc<Controller>,
-    news: mpsc::Receiver<Vec<CoreEvent>>,
+    events: mpsc::Receiver<Vec<CoreEvent>>,
     vanished: mpsc::Receiver<Vanished>,
 }
 
 impl Dispatcher {
-    /// Makes the dispatcher.
+    /// Creates the dispatcher.
     pub const fn new(
         controller: Arc<Controller>,
-        news: mpsc::Receiver<Vec<CoreEvent>>,
+        events: mpsc::Receiver<Vec<CoreEvent>>,
         vanished: mpsc::Receiver<Vanished>,
     ) -> Self {
-        Self { controller, news, vanished }
+        Self { controller, events, vanished }
     }
 
     /// Runs until `stop`.
@@ -186,10 +186,10 @@ impl Dispatcher {
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                batch = self.news.recv() => {
+                batch = self.events.recv() => {
                     let Some(batch) = batch else { return };
-                    for news in batch {
-                        self.tell(news).await;
+                    for event in batch {
+                        self.dispatch(event).await;
                     }
                 }
                 Some(vanished) = self.vanished.recv() => {
@@ -199,8 +199,8 @@ impl Dispatcher {
         }
     }
 
-    async fn tell(&self, news: CoreEvent) {
-        match news {
+    async fn dispatch(&self, event: CoreEvent) {
+        match event {
             CoreEvent::Table(event) => self.table(event).await,
             CoreEvent::Defined(_) => self.controller.defined.notify_waiters(),
             CoreEvent::Deleted(network) => {
@@ -212,23 +212,24 @@ impl Dispatcher {
                 self.member(event);
             }
             CoreEvent::Ready => {
-                // Who waits may attach containers at once, to which others then send.
+                // Publish first: waiters may attach containers at once, and peers then send to
+                // them.
                 self.controller.publish_tunnel_end().await;
                 self.controller.defined.notify_waiters();
                 self.controller.became_ready().await;
             }
             CoreEvent::TunnelEnds => self.controller.tunnel_ends.notify_one(),
-            // What drivers have of it goes by their own way.
+            // Driver state is cleared separately, through the operation queue.
             CoreEvent::Ended => {
                 self.controller.third_party.wake();
                 self.controller.defined.notify_waiters();
             }
-            CoreEvent::Missed => self.start_over().await,
+            CoreEvent::Missed => self.resync().await,
         }
     }
 
-    /// A failed owner's entries are hidden from reads only: its data path stays, since an agent
-    /// that is down does not stop traffic.
+    /// Ignores changes that only hide or reveal a failed node's entries. The data path to that node
+    /// stays, because its containers keep running while its agent is down.
     async fn table(&self, event: TableEvent) {
         match event.cause {
             Cause::Hidden | Cause::Returned => return,
@@ -248,7 +249,7 @@ impl Dispatcher {
         match vanished.await {
             Ok(Some(lost)) => self.controller.note_endpoint(&lost, "lost its container"),
             Ok(None) => {}
-            Err(error) => tracing::debug!(%error, "a sandbox vanished with its cluster"),
+            Err(error) => tracing::debug!(%error, "ignoring a vanished sandbox outside a cluster"),
         }
         self.controller.dns.moved.notify_one();
         self.controller.engines.notify_one();
@@ -261,7 +262,7 @@ impl Dispatcher {
             tracing::warn!(
                 %network,
                 endpoints = here,
-                "network was deleted elsewhere; its endpoints here run on"
+                "network was deleted by a peer; its local endpoints keep running"
             );
         }
         self.controller.registrations.remove(network);
@@ -269,7 +270,7 @@ impl Dispatcher {
         self.controller.engines.notify_one();
     }
 
-    /// Every driver hears of nodes, as discovery has it.
+    /// Sends libnetwork's node discovery notification to every driver.
     fn member(&self, event: MemberEvent) {
         let MemberEvent::Up(member) = event else { return };
         let address = member.addr.ip().to_string();
@@ -277,26 +278,26 @@ impl Dispatcher {
             let Some(driver) = self.controller.registry.registered_network(&name) else {
                 continue;
             };
-            let news = Discovery::Node(NodeDiscoveryData {
+            let discovery = Discovery::Node(NodeDiscoveryData {
                 bind_address: address.clone(),
                 address: address.clone(),
                 is_self: false,
             });
-            let tell = async move {
-                if let Err(error) = driver.driver.discover_new(&news).await {
+            let notify = async move {
+                if let Err(error) = driver.driver.discover_new(&discovery).await {
                     tracing::debug!(driver = name, %error, "driver refused discovery");
                 }
             };
-            // A plugin that is slow must not keep news from the others.
-            self.controller.tasks.spawn(tell);
+            // A slow plugin must not delay events for the other drivers.
+            self.controller.tasks.spawn(notify);
         }
     }
 
-    async fn start_over(&self) {
-        tracing::warn!("news were missed; telling the drivers everything anew");
+    async fn resync(&self) {
+        tracing::warn!("events were dropped; replaying all tables to the drivers");
         for (network, table) in self.controller.registrations.all() {
             if let Err(error) = self.controller.replay(network, &table).await {
-                tracing::warn!(%network, table, %error, "table was not replayed");
+                tracing::warn!(%network, table, %error, "cannot replay table");
             }
         }
         self.controller.tunnel_ends.notify_one();

@@ -1,4 +1,4 @@
-//! Encrypted networks: which ones are, and who is at the other ends of their tunnels.
+//! Encrypted networks: decides whether a network is encrypted, and maintains the WireGuard peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -19,25 +19,25 @@ use weft_overlay::wireguard::{Encryption, KEYS_MAX, NAMESPACE as PLACE, PublicKe
 use super::Controller;
 use crate::control::Answer;
 
-/// How long a doctor waits until keys are agreed on. One that is not answered is tried again after
-/// five seconds by the kernel.
-const AGREEING_MAX: Duration = Duration::from_secs(2);
-/// How long it counts what came of trying whether this host can encrypt.
-const TRIED_FOR: Duration = Duration::from_secs(30);
-/// Between two probes of the tunnels in use.
+/// How long `weft doctor` waits for WireGuard handshakes. The kernel retries an unanswered
+/// handshake after five seconds.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the result of the check for encryption support is cached.
+const SUPPORT_CACHE_TTL: Duration = Duration::from_secs(30);
+/// Interval between probes of the tunnels in use.
 const PROBE_INTERVAL: Duration = Duration::from_secs(20);
-/// Between two looks.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Polling interval while waiting for a handshake.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Another member that takes part in an encrypted network.
-struct Other {
+/// A peer that is attached to an encrypted network.
+struct EncryptedPeer {
     name: String,
     key: PublicKey,
     port: u16,
 }
 
-/// Finds who is to be reached by encrypted tunnels from here.
-fn others_in_encrypted(node: &Node) -> BTreeMap<NodeId, Other> {
+/// Returns the live peers that share an encrypted network with a local endpoint.
+fn peers_in_encrypted_networks(node: &Node) -> BTreeMap<NodeId, EncryptedPeer> {
     let ends = ends::encrypted_ends(node);
     let used = node.db().definitions().filter(|network| {
         network.is_encrypted() && node.endpoints().of(network.id).any(|e| e.sandbox.is_some())
@@ -46,13 +46,13 @@ fn others_in_encrypted(node: &Node) -> BTreeMap<NodeId, Other> {
     let other = |id: NodeId| {
         let member = node.db().member(id).filter(|member| member.state == MemberState::Alive)?;
         let EncryptedEnd { key, port, .. } = *ends.get(&id)?;
-        Some((id, Other { name: member.name.clone(), key: PublicKey::from_bytes(key), port }))
+        Some((id, EncryptedPeer { name: member.name.clone(), key: PublicKey::from_bytes(key), port }))
     };
     attached.filter(|id| *id != node.id()).filter_map(other).collect()
 }
 
-/// Tells whether the keys of a tunnel are still good.
-fn is_agreed(tunnel: &EncryptedTunnel) -> bool {
+/// Returns whether the tunnel's session keys are still valid.
+fn has_session(tunnel: &EncryptedTunnel) -> bool {
     let at = tunnel.last_handshake_s;
     at.is_some_and(|at| UNIX_EPOCH + KEYS_MAX + Duration::from_secs(at) > SystemTime::now())
 }
@@ -64,26 +64,26 @@ pub(super) fn release() -> String {
 }
 
 impl Controller {
-    /// Settles whether a network that is asked for is encrypted. Who says nothing takes part in the
-    /// one of that name as it is, and has a new one as this host is configured.
+    /// Decides whether the requested network is encrypted. If the request does not specify it, an
+    /// existing network keeps its setting and a new one gets this host's default.
     pub(super) async fn settle_encryption(
         &self,
         mut request: NetworkCreate,
     ) -> Answer<NetworkCreate> {
-        let said = network_options::settle_encryption(&mut request)?;
+        let requested = network_options::settle_encryption(&mut request)?;
         let existing = self.definition_named(&request.name).await?;
-        if let (Some(said), Some(existing)) = (said, &existing)
+        if let (Some(requested), Some(existing)) = (requested, &existing)
             && Definition::is_built_in(&existing.driver)
-            && said != existing.is_encrypted()
+            && requested != existing.is_encrypted()
         {
-            let is = if said { "plain" } else { "encrypted" };
-            let error = format!("network `{}` exists already and is {is}, for ever", existing.name);
+            let is = if requested { "unencrypted" } else { "encrypted" };
+            let error = format!("network `{}` already exists and is {is}, which cannot be changed", existing.name);
             return Err(ControlError::conflict(error)
-                .with_hint("take another name, or remove that network first"));
+                .with_hint("choose another name, or remove that network first"));
         }
-        match said {
+        match requested {
             Some(true) => {}
-            // Releases before this one kept the option with the network.
+            // Older releases stored the option in the network definition.
             Some(false) => request.options.retain(|key, value| {
                 let is_kept = existing.as_ref().is_some_and(|n| n.options.contains_key(key));
                 is_kept || network_options::encryption(key, value) == network_options::Wish::Unsaid
@@ -108,7 +108,7 @@ impl Controller {
                 _ = probes.tick() => self.probe_encrypted_peers().await,
                 () = self.tunnel_ends.notified() => {
                     if let Err(error) = self.renew_encryption().await {
-                        tracing::debug!(%error, "in no cluster there is nobody to encrypt for");
+                        tracing::debug!(%error, "not in a cluster; no WireGuard peers to set");
                     }
                 }
             }
@@ -118,13 +118,13 @@ impl Controller {
     /// WireGuard ignores handshakes from a peer whose wall clock went back. Such a peer only gets a
     /// session if this host initiates one, even when its containers have nothing to send.
     async fn probe_encrypted_peers(&self) {
-        let peers = self.node(|node, _| others_in_encrypted(node)).await.unwrap_or_default();
+        let peers = self.node(|node, _| peers_in_encrypted_networks(node)).await.unwrap_or_default();
         if !peers.is_empty() {
-            self.greet_tunnels(peers.values().map(|peer| peer.key).collect()).await;
+            self.probe_tunnels(peers.values().map(|peer| peer.key).collect()).await;
         }
     }
 
-    /// Tells the data path this node's keys, and the members that have some.
+    /// Passes this node's WireGuard key and its peers to the data path.
     pub(crate) async fn renew_encryption(&self) -> Answer<()> {
         let port = self.settings.wireguard_port;
         let encryption = self.core(move |core, _| {
@@ -137,21 +137,22 @@ impl Controller {
         Ok(())
     }
 
-    /// Reads the encrypted tunnels to other members; none while no encrypted network is in use.
+    /// Returns the state of the tunnels to peers. Empty while no encrypted network is in use.
     pub(crate) async fn encrypted_tunnels(&self) -> BTreeMap<NodeId, EncryptedTunnel> {
-        self.greet_tunnels(BTreeSet::new()).await
+        self.probe_tunnels(BTreeSet::new()).await
     }
 
-    /// The same, and asks the members with these keys for new ones.
-    async fn greet_tunnels(
+    /// Triggers a handshake with the peers that have these keys, and returns the state of all
+    /// tunnels.
+    async fn probe_tunnels(
         &self,
-        greeted: BTreeSet<PublicKey>,
+        probed: BTreeSet<PublicKey>,
     ) -> BTreeMap<NodeId, EncryptedTunnel> {
-        let peers = match self.overlay.encrypted_peers(greeted).await {
+        let peers = match self.overlay.encrypted_peers(probed).await {
             Ok(peers) if !peers.is_empty() => peers,
             Ok(_) => return BTreeMap::new(),
             Err(error) => {
-                tracing::warn!(%error, "encrypted tunnels were not read");
+                tracing::warn!(%error, "cannot read the encrypted tunnels");
                 return BTreeMap::new();
             }
         };
@@ -172,73 +173,74 @@ impl Controller {
         ends.into_iter().filter_map(tunnel).collect()
     }
 
-    /// Tells whether keys are agreed on with a member, and at which port it takes packets.
+    /// Waits for a WireGuard session with a peer. Returns whether there is one, and the peer's
+    /// port.
     pub(crate) async fn agrees_with(
         &self,
         member: NodeId,
-        patience: Duration,
+        timeout: Duration,
     ) -> (bool, Option<u16>) {
         let end = self.node(move |node, _| ends::encrypted_ends(node).get(&member).copied()).await;
         let Ok(Some(EncryptedEnd { key, port, .. })) = end else { return (false, None) };
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         loop {
-            let tunnels = self.greet_tunnels(BTreeSet::from([PublicKey::from_bytes(key)])).await;
-            if tunnels.get(&member).is_some_and(is_agreed) {
+            let tunnels = self.probe_tunnels(BTreeSet::from([PublicKey::from_bytes(key)])).await;
+            if tunnels.get(&member).is_some_and(has_session) {
                 return (true, Some(port));
             }
             if Instant::now() >= deadline {
                 return (false, Some(port));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     async fn try_encryption(&self) -> Result<(), String> {
-        // The port is ours while the device stands.
+        // While our WireGuard device exists, it occupies the configured port.
         let stands = namespace::is_pinned(self.settings.run_dir.join("netns").join(PLACE));
         let port = if stands { 0 } else { self.settings.wireguard_port };
         let tried = async { wireguard::try_out(&Namespace::current()?, port).await };
         tried.await.map_err(|error| error.to_string())
     }
 
-    /// Tells why this host cannot encrypt, as it was found lately.
-    pub(super) async fn lack_of_encryption(&self) -> Option<String> {
-        let mut lately = self.lack_of_encryption.lock().await;
-        match &*lately {
-            Some((at, lack)) if at.elapsed() < TRIED_FOR => lack.clone(),
+    /// Returns the reason why this host cannot encrypt, if any. The result is cached.
+    pub(super) async fn encryption_error(&self) -> Option<String> {
+        let mut cached = self.encryption_error.lock().await;
+        match &*cached {
+            Some((at, lack)) if at.elapsed() < SUPPORT_CACHE_TTL => lack.clone(),
             Some(_) | None => {
                 let lack = self.try_encryption().await.err();
-                *lately = Some((Instant::now(), lack.clone()));
+                *cached = Some((Instant::now(), lack.clone()));
                 lack
             }
         }
     }
 
-    /// Looks whether this host can encrypt, and whether keys are agreed on with all members that
-    /// take part in the encrypted networks which are in use here.
+    /// Checks that this host supports encryption, and that it has a WireGuard session with every
+    /// peer in the encrypted networks that it uses.
     pub(crate) async fn encryption_checks(&self, networks: &[NetworkResource]) -> Vec<Check> {
         let tried = self.try_encryption().await;
         let mut checks = vec![judge::ability(tried, &release(), networks)];
         checks.extend(judge::misled(networks));
-        let Ok(others) = self.node(|node, _| others_in_encrypted(node)).await else {
+        let Ok(others) = self.node(|node, _| peers_in_encrypted_networks(node)).await else {
             return checks;
         };
-        let deadline = Instant::now() + AGREEING_MAX;
+        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
         let mut silent = others;
         while !silent.is_empty() {
             let keys = silent.values().map(|other| other.key).collect();
-            let tunnels = self.greet_tunnels(keys).await;
-            silent.retain(|id, _| !tunnels.get(id).is_some_and(is_agreed));
+            let tunnels = self.probe_tunnels(keys).await;
+            silent.retain(|id, _| !tunnels.get(id).is_some_and(has_session));
             if Instant::now() >= deadline {
                 break;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         checks.extend(silent.into_values().map(|other| judge::no_keys(&other.name, other.port)));
         checks
     }
 
-    /// Tells the cluster how this host takes tunnels.
+    /// Publishes this host's tunnel ports and WireGuard public key to the cluster.
     pub(super) async fn publish_tunnel_end(&self) {
         let (port, encrypted) = (self.settings.vxlan_port, self.settings.wireguard_port);
         let published = self.core(move |core, now| {
@@ -246,7 +248,7 @@ impl Controller {
             Some(ends::publish(core.node_mut()?, port, (key, encrypted), now))
         });
         if let Ok(Some(Err(error))) = published.await {
-            tracing::warn!(%error, "the ends of tunnels were not told");
+            tracing::warn!(%error, "cannot publish this host's tunnel endpoint");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Endpoints, as the command line and CNI runtimes ask for them: their words become one request to
-//! the node, with what only this host can tell (namespaces, interfaces).
+//! Endpoint operations for the CLI and CNI runtimes. Each becomes one request to the node, together
+//! with the host state that the node cannot read (namespaces, interfaces).
 
 use ipnetwork::IpNetwork;
 use weft_api::control::{
@@ -14,29 +14,29 @@ use weft_node::endpoints::{
 use super::Controller;
 use crate::control::{Answer, EndpointRef, ErrorKind, NetworkRef, resolve};
 
-/// Longest name of an endpoint, in bytes.
+/// Maximum length of an endpoint name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
-/// What is asked of an endpoint to be made.
-pub(super) struct Making {
+/// The parameters of a new endpoint.
+pub(super) struct EndpointSpec {
     pub(super) request: EndpointCreate,
-    /// Where addresses that nobody asked for come from, at most one range of each family; without
-    /// one, the network's.
+    /// Ranges for automatically allocated addresses, at most one per family. The default is the
+    /// network's range.
     pub(super) ranges: Vec<IpNetwork>,
-    /// What becomes of a family of which no address is asked for.
+    /// How to handle an address family for which no address is requested.
     pub(super) unasked: Unasked,
-    /// Whose interface it is to be.
+    /// The CNI container that the endpoint belongs to.
     pub(super) container: Option<Container>,
 }
 
-impl Making {
+impl EndpointSpec {
     const fn of(request: EndpointCreate) -> Self {
         Self { request, ranges: Vec::new(), unasked: Unasked::Given, container: None }
     }
 }
 
 impl Controller {
-    /// Reads the endpoints of this node. One that is in no cluster has none.
+    /// Reads this node's endpoints. Outside a cluster there are none.
     pub(crate) async fn endpoints<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Endpoints) -> T + Send + 'static,
@@ -81,7 +81,7 @@ impl Controller {
         self.endpoints(move |all| {
             let here = || all.all().filter(|e| only.is_none_or(|network| e.network == network));
             let named = resolve("endpoint", &name, here(), |e| (e.id.to_string(), e.name.clone()));
-            // What a container is called takes no other endpoint's name or id.
+            // Endpoint names and ids take precedence over container names.
             let called = here().filter(|e| e.hostnames().contains(&name));
             let found = match named {
                 Err(error) if error.kind == ErrorKind::NotFound => {
@@ -100,36 +100,36 @@ impl Controller {
         request: EndpointCreate,
     ) -> Answer<Endpoint> {
         let definition = self.definition(network).await?;
-        self.make_endpoint(&definition, Making::of(request), None).await
+        self.make_endpoint(&definition, EndpointSpec::of(request), None).await
     }
 
     pub(crate) async fn attach_endpoint(&self, request: AttachRequest) -> Answer<EndpointResource> {
         let definition = self.definition(&NetworkRef::new(request.network.clone())).await?;
         let (create, join) = request.into_steps();
-        let made = self.make_endpoint(&definition, Making::of(create), Some(join)).await?;
+        let made = self.make_endpoint(&definition, EndpointSpec::of(create), Some(join)).await?;
         Ok(made.resource())
     }
 
-    /// Makes an endpoint, and joins it where a sandbox is given. It is whole then, or nothing of it
-    /// is there.
+    /// Creates an endpoint, and joins it to the sandbox if one is given. A failure undoes all
+    /// steps.
     pub(super) async fn make_endpoint(
         &self,
         definition: &Definition,
-        making: Making,
+        spec: EndpointSpec,
         join: Option<EndpointJoin>,
     ) -> Answer<Endpoint> {
-        let Making { request, ranges, unasked, container } = making;
+        let EndpointSpec { request, ranges, unasked, container } = spec;
         let addresses = Wanted::of(definition, &request.addresses, &ranges, unasked)?;
         if let Some(mac) = request.mac
             && !mac.is_unicast()
         {
-            let what = format!("MAC address `{mac}` is not one interface's");
+            let what = format!("MAC address `{mac}` is not a unicast address");
             return Err(ControlError::invalid(what));
         }
         request.name.as_deref().map_or(Ok(()), check_name)?;
-        // What this host refuses is refused before an address is taken.
+        // Validate the sandbox before an address is allocated.
         let entrance = match join {
-            Some(join) => Some(self.look_into(join, container.is_some()).await?),
+            Some(join) => Some(self.prepare_join(join, container.is_some()).await?),
             None => None,
         };
         let (place, lock) = entrance.unzip();
@@ -147,22 +147,22 @@ impl Controller {
         let made = self.ask_for_endpoint(|node, call, now| node.make_endpoint(make, call, now));
         let made = made.await?;
         drop(lock);
-        self.lookups_answered(&made).await;
+        self.wait_for_dns(&made).await;
         Ok(made)
     }
 
-    /// Gives an order to an endpoint, and waits until it is carried out.
+    /// Sends a command to an endpoint, and waits until it completes.
     pub(super) async fn order(&self, id: EndpointId, order: Order) -> Answer<Reply> {
         self.ask(move |node, call, now| node.order(id, order, Some(call), now)).await
     }
 
-    /// Asks the node for an endpoint.
+    /// Sends the node a request that returns an endpoint.
     pub(super) async fn ask_for_endpoint(
         &self,
         ask: impl FnOnce(&mut weft_node::Node, Call, std::time::Instant) + Send + 'static,
     ) -> Answer<Endpoint> {
         let Reply::Endpoint(endpoint) = self.ask(ask).await? else {
-            return Err(ControlError::internal("an endpoint was asked for, and none was answered"));
+            return Err(ControlError::internal("unexpected reply to an endpoint request"));
         };
         Ok(*endpoint)
     }
@@ -174,22 +174,22 @@ impl Controller {
     ) -> Answer<Endpoint> {
         if let Some(sandbox) = &endpoint.sandbox {
             return Err(ControlError::forbidden(format!(
-                "endpoint `{}` is joined to sandbox `{}` already",
+                "endpoint `{}` is already joined to sandbox `{}`",
                 endpoint.name, sandbox.key
             ))
-            .with_hint("`weft endpoint leave` first"));
+            .with_hint("run `weft endpoint leave` first"));
         }
-        let (place, _lock) = self.look_into(request, endpoint.container.is_some()).await?;
+        let (place, _lock) = self.prepare_join(request, endpoint.container.is_some()).await?;
         let (id, order) = (endpoint.id, Order::Join(place));
         let joined =
             self.ask_for_endpoint(move |node, call, now| node.order(id, order, Some(call), now));
         let joined = joined.await?;
-        self.lookups_answered(&joined).await;
+        self.wait_for_dns(&joined).await;
         Ok(joined)
     }
 
-    /// Waits until an endpoint's sandbox can look names up: its user may do so at once.
-    async fn lookups_answered(&self, joined: &Endpoint) {
+    /// Waits until DNS works in the endpoint's sandbox, because the container may query it at once.
+    async fn wait_for_dns(&self, joined: &Endpoint) {
         if let Some(sandbox) = &joined.sandbox {
             self.dns.serves(&sandbox.key).await;
         }
@@ -203,7 +203,7 @@ impl Controller {
         self.order(id, Order::Leave(Leave::Its(sandbox))).await.map(drop)
     }
 
-    /// Deletes an endpoint that is in no sandbox.
+    /// Deletes an endpoint that is not joined to a sandbox.
     pub(crate) async fn remove_endpoint(&self, id: EndpointId) -> Answer<()> {
         self.order(id, Order::End(End::Apart)).await.map(drop)
     }
@@ -228,7 +228,7 @@ fn check_name(name: &str) -> Answer<()> {
     Ok(())
 }
 
-/// The id of an endpoint to come.
+/// Generates a random endpoint id.
 pub(super) fn fresh_endpoint() -> Answer<EndpointId> {
     super::random().map(EndpointId::from_bytes)
 }

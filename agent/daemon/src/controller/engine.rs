@@ -1,7 +1,7 @@
-//! What engines on this host ask of the controller: networks held, addresses booked ahead of their
-//! endpoints, endpoints whose interface the engine places itself.
+//! Operations for a Docker Engine on this host: holds on networks, address reservations, and
+//! endpoints whose interface the engine moves into the container.
 //!
-//! Engines repeat calls, so each of these is idempotent, and durable before it is answered.
+//! Engines repeat calls, so each operation is idempotent, and durable before it returns.
 
 mod endpoints;
 mod holds;

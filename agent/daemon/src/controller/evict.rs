@@ -49,9 +49,9 @@ impl Controller {
         request: &ForgetRequest,
     ) -> Answer<(Eviction, BTreeSet<NodeId>)> {
         if request.nodes.is_empty() {
-            return Err(ControlError::invalid("no node is named").with_hint("name at least one"));
+            return Err(ControlError::invalid("no node was specified").with_hint("name at least one"));
         }
-        self.facts_in_step().await?;
+        self.wait_for_sync().await?;
         let members = self.list_members().await?;
         let named = request.nodes.iter().map(|text| find_member(text, &members));
         let named = named.collect::<Answer<BTreeSet<NodeId>>>()?;

@@ -1,4 +1,4 @@
-//! Members that are forgotten: which ones are meant, and in which words it fails.
+//! `weft forget`: resolves the named members, submits the claim and explains refusals.
 
 use std::collections::BTreeSet;
 
@@ -12,11 +12,10 @@ use super::cluster::{Names, listed};
 use super::keys::reach;
 use crate::control::{Answer, ErrorKind, resolve};
 
-const FORCE: &str = "or `weft forget --force`, when it is certain that all who are named are \
-     stopped for good; addresses that an absent member has of them may then be given out twice";
+const FORCE: &str = "or run `weft forget --force` if all named members are permanently stopped; addresses that an unreachable member got from them may then be allocated twice";
 
 impl Controller {
-    /// Forgets members and lists them; those who left or were forgotten before are no error.
+    /// Forgets members and returns them. Members that already left or were forgotten are accepted.
     pub(crate) async fn forget_members(
         &self,
         request: ForgetRequest,
@@ -24,7 +23,7 @@ impl Controller {
         let members = self.list_members().await?;
         let victims = named(&request.nodes, &members)?;
         if !self.node(|node, _| node.ipam().knows_owners()).await? {
-            return Err(ControlError::unavailable("this node has not heard yet who owns what")
+            return Err(ControlError::unavailable("this node has not synced address ownership yet")
                 .with_hint("try again when `weft status` shows `ready`, or on another member"));
         }
         let reach = reach(request.force);
@@ -42,7 +41,7 @@ impl Controller {
             | Outcome::Joined(_)
             | Outcome::Deleted(_)
             | Outcome::Rotated(_) => {
-                return Err(ControlError::internal("the claim of a forget ended as another one"));
+                return Err(ControlError::internal("unexpected outcome of a forget claim"));
             }
         }
         let members = self.list_members().await?;
@@ -53,7 +52,7 @@ impl Controller {
 /// Finds the nodes to forget. Among nodes with one name, the name selects the only failed one.
 fn named(wanted: &[String], members: &[MemberResource]) -> Answer<BTreeSet<NodeId>> {
     if wanted.is_empty() {
-        return Err(ControlError::invalid("no member is named").with_hint("name at least one"));
+        return Err(ControlError::invalid("no member was specified").with_hint("name at least one"));
     }
     let find = |text: &String| match only_named(text, members, |state| state == MemberState::Failed)
     {
@@ -90,8 +89,8 @@ pub(super) fn find_member(text: &str, members: &[MemberResource]) -> Answer<Node
         error.with_hint("`weft members` lists the members this node knows, with their ids")
     })?;
     if member.this {
-        return Err(ControlError::invalid(format!("`{text}` is the node that is asked"))
-            .with_hint("`weft leave` takes this node out of the cluster"));
+        return Err(ControlError::invalid(format!("`{text}` is this node"))
+            .with_hint("run `weft leave` to remove this node from the cluster"));
     }
     Ok(member.id)
 }
@@ -99,21 +98,21 @@ pub(super) fn find_member(text: &str, members: &[MemberResource]) -> Answer<Node
 fn refused(error: &ClaimError, names: &Names) -> ControlError {
     match error {
         ClaimError::Answers { nodes } => {
-            ControlError::conflict(format!("member {} still answers", listed(nodes, names)))
+            ControlError::conflict(format!("member {} is still reachable", listed(nodes, names)))
                 .with_hint(
-                    "run `weft leave` there, or stop it; it is taken for failed some seconds later",
+                    "run `weft leave` there, or stop its agent and wait a few seconds",
                 )
         }
         ClaimError::Unanswered { members } => ControlError::new(
             ErrorKind::Unavailable,
             format!(
-                "nothing is forgotten: no answer from {}, who must agree too",
+                "cannot forget: no answer from {}, whose consent is required",
                 listed(members, names)
             ),
         )
-        .with_hint(format!("start it and try again; name it too, if it is gone; {FORCE}")),
+        .with_hint(format!("start it and try again; if it is permanently gone, name it too; {FORCE}")),
         ClaimError::Half { named, members } => ControlError::forbidden(format!(
-            "{named} of {members} members are named; the others could forget this half likewise"
+            "cannot forget {named} of {members} members: in a partition, they could also forget this side"
         ))
         .with_hint(format!("start some of them and try again, {FORCE}")),
         ClaimError::Contended { node, .. } => ControlError::conflict(format!(
@@ -167,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_means_the_member_that_is_not_gone_and_an_id_any() {
+    fn name_prefers_current_member_and_id_selects_any() {
         let ids = |wanted: &[&str]| {
             let wanted: Vec<String> = wanted.iter().map(|text| (*text).to_owned()).collect();
             let found = named(&wanted, &members()).map_err(|error| error.kind)?;
@@ -182,10 +181,10 @@ mod tests {
     }
 
     #[test]
-    fn who_is_waited_for_is_named_and_force_is_hinted() {
-        let away = vec![NodeId::from_bytes([3; 16])];
+    fn refusal_names_unreachable_members_and_suggests_force() {
+        let unreachable = vec![NodeId::from_bytes([3; 16])];
         let names = members().into_iter().map(|member| (member.id, member.name)).collect();
-        let error = refused(&ClaimError::Unanswered { members: away }, &names);
+        let error = refused(&ClaimError::Unanswered { members: unreachable }, &names);
         assert!(error.error.contains("no answer from `b`"), "{error:?}");
         let hint = |error: ControlError| error.hint.unwrap();
         assert!(hint(error).contains("--force"));

@@ -1,5 +1,5 @@
-//! What others change of this host while the agent runs, and is followed or put right: the uplink's
-//! MTU, and the bounds of the kernel's neighbour tables.
+//! Monitors host settings that may change while the agent runs: tracks the uplink's MTU, and raises
+//! the limits of the kernel's neighbour tables.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -11,8 +11,7 @@ use weft_overlay::netlink::{Connection, Namespace, NetlinkError, link::Link, upl
 
 use super::Controller;
 
-/// Between two looks.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The MTU of the interface that holds the advertised address, in bytes.
 #[derive(Debug)]
@@ -25,7 +24,7 @@ impl UplinkMtu {
 }
 
 impl Controller {
-    /// The uplink's MTU as it was seen last, in bytes.
+    /// The uplink's last observed MTU, in bytes.
     pub(crate) fn uplink_mtu(&self) -> u32 {
         self.uplink_mtu.0.load(Ordering::Relaxed)
     }
@@ -36,7 +35,7 @@ impl Controller {
         uplink::find(&mut connection, self.settings.local_address).await.ok()?
     }
 
-    /// Follows the host until `stop`.
+    /// Polls the host's settings until `stop`.
     pub(crate) async fn follow_host(&self, stop: CancellationToken) {
         let mut refused = false;
         loop {
@@ -44,34 +43,34 @@ impl Controller {
                 Ok(Ok(raised)) => {
                     refused = false;
                     for Low { key, is, wanted } in raised {
-                        tracing::info!(setting = key, before = is, now = wanted, "bound raised");
+                        tracing::info!(setting = key, before = is, now = wanted, "limit raised");
                     }
                 }
                 Ok(Err(error)) if !std::mem::replace(&mut refused, true) => {
-                    tracing::warn!(%error, "the bounds of neighbour tables were not raised");
+                    tracing::warn!(%error, "cannot raise the neighbour table limits");
                 }
                 Ok(Err(_)) | Err(_) => {}
             }
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
             self.follow_uplink().await;
         }
     }
 
-    /// An uplink that is away, or has lost its address, leaves all as it is.
+    /// Applies a changed uplink MTU. Does nothing if the uplink is missing or has lost its address.
     pub(crate) async fn follow_uplink(&self) {
         let Some(Link { name, mtu, .. }) = self.uplink().await else { return };
         let before = self.uplink_mtu.0.swap(mtu, Ordering::Relaxed);
         if before != mtu {
-            tracing::info!(uplink = name, before, mtu, "the uplink has another MTU");
+            tracing::info!(uplink = name, before, mtu, "uplink MTU changed");
             self.overlay.set_uplink_mtu(mtu).await;
             let [plain, encrypted] = [Definition::OVERLAY, Definition::ENCRYPTED_OVERLAY]
                 .map(|driver| self.largest_mtu(driver));
             let of =
                 move |network: &Definition| if network.is_encrypted() { encrypted } else { plain };
-            // In no cluster there is no endpoint.
+            // Outside a cluster there are no endpoints to update.
             drop(self.node(move |node, now| node.note_mtu(of, now)).await);
         }
     }

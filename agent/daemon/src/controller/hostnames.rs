@@ -1,4 +1,4 @@
-//! Containers by name: what the tables of the networks tell of all hosts.
+//! Lists the containers of all hosts by name, from the networks' tables.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::Controller;
 use crate::control::{Answer, NetworkRef};
 
 impl Controller {
-    /// Lists the containers of one network, or of all that this node takes part in.
+    /// Lists the containers of one network, or of all networks that this node is attached to.
     pub(crate) async fn list_containers(
         &self,
         query: ContainerQuery,
@@ -48,8 +48,8 @@ pub(crate) fn is_called(one: &ContainerResource, name: &str) -> bool {
     place.meant(name).any(|meant| one.names.iter().any(|its| its.eq_ignore_ascii_case(meant)))
 }
 
-/// The containers of a network, those of hosts whose agent is away as well: they run on. Members of
-/// an earlier release tell addresses and no names.
+/// Returns a network's containers, including those of unreachable nodes, which keep running. Nodes
+/// of older releases publish addresses but no names.
 pub(crate) fn containers(node: &Node, network: &Definition) -> Vec<ContainerResource> {
     let entries = |table| node.db().walk_counting(network.id, table).into_iter();
     let nameless = entries(PEER_TABLE).filter_map(|entry| {

@@ -1,4 +1,4 @@
-//! The cluster's key: listed, rotated and retired, in the words of operators.
+//! Lists, rotates and retires cluster keys.
 
 use weft_api::control::{ControlError, KeyQuery, KeyResource, KeyRole, RotateRequest};
 use weft_networkdb::{ClaimError, Key, KeyStatus, Outcome, Reach, RetireError};
@@ -16,7 +16,7 @@ impl Controller {
     }
 
     pub(crate) async fn rotate_key(&self, request: RotateRequest) -> Answer<Vec<KeyResource>> {
-        // Asked first, because an answer that is dropped says the same of a stopped agent.
+        // Check for a cluster first, because a dropped claim would be reported as a stopping agent.
         self.list_keys().await?;
         let key = random()?;
         let reach = reach(request.force);
@@ -30,7 +30,7 @@ impl Controller {
             | Outcome::Joined(_)
             | Outcome::Deleted(_)
             | Outcome::Forgotten(_) => {
-                return Err(ControlError::internal("the claim of a rotation ended as another one"));
+                return Err(ControlError::internal("unexpected outcome of a key rotation claim"));
             }
         }
         self.list_keys().await
@@ -80,26 +80,23 @@ fn refused(error: &ClaimError, names: &Names) -> ControlError {
     match error {
         ClaimError::Unanswered { members } => ControlError::new(
             ErrorKind::Unavailable,
-            format!("the key is not rotated: no answer from {}", listed(members, names)),
+            format!("cannot rotate the key: no answer from {}", listed(members, names)),
         )
         .with_hint(
-            "start it and try again; `weft forget` it, if it is gone for good; or `weft key rotate \
-             --force`: a member that is away for more than one rotation, or while the old key is \
-             removed, has to join again by a new token then",
+            "start it and try again, `weft forget` it if it is permanently gone, or run `weft key rotate --force`; a member that misses more than one rotation, or the old key's removal, must then rejoin with a new token",
         ),
         ClaimError::Contended { node, .. } => {
-            ControlError::conflict(format!("{} is rotating the key, too", listed(&[*node], names)))
+            ControlError::conflict(format!("{} is also rotating the key", listed(&[*node], names)))
                 .with_hint(
-                    "`weft key ls` shows its rotation; if that node is away it ends when the node \
-                     is back or forgotten",
+                    "`weft key ls` shows its rotation; if that node is unreachable, the rotation ends when it returns or is forgotten",
                 )
         }
         ClaimError::Rotated => ControlError::conflict(
-            "the key was rotated by another node in the same moment, not by this command",
+            "another node rotated the key at the same time, so this rotation was not applied",
         )
-        .with_hint("`weft key ls` shows the new key; rotate again if that does not serve"),
+        .with_hint("`weft key ls` shows the new key; rotate again if necessary"),
         ClaimError::Rotating => ControlError::conflict(error.to_string())
-            .with_hint("wait for it; `weft key ls` shows who is waited for"),
+            .with_hint("wait for it to finish; `weft key ls` shows the pending nodes"),
         ClaimError::NameTaken { .. }
         | ClaimError::PoolOverlap { .. }
         | ClaimError::VniTaken { .. }
@@ -124,20 +121,19 @@ fn not_retired(error: &RetireError, names: &Names) -> ControlError {
         RetireError::Unknown(_) => ControlError::not_found(error.to_string())
             .with_hint("`weft key ls` lists the keys this node knows"),
         RetireError::Primary(key) => {
-            ControlError::forbidden(format!("key `{key}` is what the members speak with"))
-                .with_hint("`weft key rotate` first; then it can be removed")
+            ControlError::forbidden(format!("key `{key}` is the cluster's primary key"))
+                .with_hint("run `weft key rotate` first, then remove the key")
         }
         RetireError::Pending(key) => {
-            ControlError::conflict(format!("key `{key}` is on its way to the members"))
-                .with_hint("its rotation ends by itself; `weft key ls` shows who asked for it")
+            ControlError::conflict(format!("key `{key}` is still being distributed"))
+                .with_hint("wait for the rotation to finish; `weft key ls` shows which node started it")
         }
         RetireError::Unconfirmed(nodes) => ControlError::forbidden(format!(
             "{} would be cut off: not known to have a newer key",
             listed(nodes, names)
         ))
         .with_hint(
-            "start it and wait until `weft key ls` waits for nobody; `weft forget` it, if it is \
-             gone for good; or `weft key rm --force`: it has to join again by a new token then",
+            "start it and wait until `weft key ls` shows no pending nodes, `weft forget` it if it is permanently gone, or run `weft key rm --force`; it must then rejoin with a new token",
         ),
     }
 }
@@ -155,18 +151,18 @@ mod tests {
     }
 
     #[test]
-    fn who_is_waited_for_is_named_and_what_to_do_is_hinted() {
-        let away = vec![NodeId::from_bytes([3; 16])];
-        let error = refused(&ClaimError::Unanswered { members: away.clone() }, &names());
+    fn refusals_name_pending_members_and_suggest_force() {
+        let unreachable = vec![NodeId::from_bytes([3; 16])];
+        let error = refused(&ClaimError::Unanswered { members: unreachable.clone() }, &names());
         assert!(error.error.contains("no answer from `b`"), "{error:?}");
         assert!(error.hint.unwrap().contains("--force"));
-        let error = not_retired(&RetireError::Unconfirmed(away), &names());
+        let error = not_retired(&RetireError::Unconfirmed(unreachable), &names());
         assert!(error.error.contains("`b` would be cut off"), "{error:?}");
         assert!(error.hint.unwrap().contains("--force"));
     }
 
     #[test]
-    fn a_resource_holds_no_more_of_a_key_than_its_fingerprint() {
+    fn key_resource_exposes_only_the_fingerprint() {
         let key = Key::from_bytes([0xab; 32]);
         let status = KeyStatus {
             id: key.fingerprint(),

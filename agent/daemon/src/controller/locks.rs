@@ -7,7 +7,8 @@ use weft_api::control::AttachmentKey;
 
 pub(super) type LockGuard = crate::locks::LockGuard<LockKey>;
 
-/// What is locked. A task must take locks in the order of these variants; debug builds check it.
+/// A lockable resource. A task must take locks in the order of these variants; debug builds check
+/// this.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LockKey {
     /// A CNI attachment. Runtimes repeat and abort calls, and a spooled DEL must run first.

@@ -1,4 +1,4 @@
-//! Networks: made and deleted by claims, listed from the facts.
+//! Creates and deletes networks through claims, and lists them from the replicated facts.
 
 use std::collections::BTreeMap;
 
@@ -21,11 +21,11 @@ use crate::overlay_driver::options::VXLAN_IDS;
 use crate::registry::IpamDriver;
 use crate::third_party;
 
-/// Longest name of a network, in bytes.
+/// Maximum length of a network name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
-/// How often a definition is tried that another node's may be ahead of.
-const DEFINITIONS_RACED_MAX: usize = 1;
+/// Number of retries when a peer creates the same network concurrently.
+const CONFLICT_RETRIES: usize = 1;
 
 impl Controller {
     pub(crate) async fn list_networks(&self, filter: ListFilter) -> Answer<Vec<NetworkResource>> {
@@ -61,16 +61,16 @@ impl Controller {
         Ok(network)
     }
 
-    /// Makes a network that is clear of what members have on their own links, or joins the one of
-    /// that name that agrees.
+    /// Creates a network unless it overlaps a member's on-link subnets. Returns the existing
+    /// network if its name and settings match.
     pub(crate) async fn define_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
-        // A node that has just joined may not have told them yet.
+        // A node that has just joined may not have published its routes yet.
         self.publish_host_routes().await;
-        self.check_clearance(&request).await?;
+        self.check_subnet_overlap(&request).await?;
         self.define_overlapping_network(request).await
     }
 
-    /// Makes a network wherever it is asked for.
+    /// Creates a network without the subnet overlap check.
     pub(crate) async fn define_overlapping_network(
         &self,
         request: NetworkCreate,
@@ -81,10 +81,10 @@ impl Controller {
         self.check_releases(&request).await?;
         let scope = self.third_party.network_driver(&request.driver).await?.capability.data_scope;
         let ipam = self.third_party.ipam_driver(&request.ipam).await?;
-        for _ in 0..DEFINITIONS_RACED_MAX {
+        for _ in 0..CONFLICT_RETRIES {
             let defined = self.define_with_pools(request.clone(), &ipam, scope).await;
             match defined {
-                // Another node made it meanwhile, with pools of its own: those count.
+                // A peer created the network concurrently. Retry to adopt its pools.
                 Err(error) if error.kind == ErrorKind::Conflict && !ipam.driver.is_built_in() => {}
                 settled => return settled,
             }
@@ -118,7 +118,7 @@ impl Controller {
             node.define_network(id, request, vnis, call, now);
         };
         let Reply::Network(definition) = self.ask(define).await? else {
-            return Err(ControlError::internal("a network was asked for, and none was answered"));
+            return Err(ControlError::internal("unexpected reply to a network request"));
         };
         if definition.id == id {
             tracing::info!(network = %id, name = definition.name, "network created");
@@ -130,12 +130,12 @@ impl Controller {
     fn check_mtu(&self, request: &NetworkCreate) -> Answer<()> {
         let maximum = self.largest_mtu(&request.driver);
         let is_encrypted = request.driver == Definition::ENCRYPTED_OVERLAY;
-        let around = if is_encrypted { "VXLAN and WireGuard" } else { "VXLAN" };
+        let overhead = if is_encrypted { "VXLAN and WireGuard" } else { "VXLAN" };
         match request.mtu {
             Some(mtu) if mtu > maximum => Err(ControlError::invalid(format!(
-                "MTU `{mtu}` is more than this host's uplink carries inside {around}"
+                "MTU `{mtu}` is too large for this host's uplink with the overhead of {overhead}"
             ))
-            .with_hint(format!("use at most {maximum}, or leave --mtu out"))),
+            .with_hint(format!("use at most {maximum}, or omit --mtu"))),
             Some(mtu) if mtu < 68 => {
                 Err(ControlError::invalid(format!("MTU `{mtu}` is too small for IPv4"))
                     .with_hint("use at least 68, or 1280 with IPv6"))
@@ -144,12 +144,12 @@ impl Controller {
         }
     }
 
-    /// What endpoints of a network with this driver can send: the uplink's MTU less what tunnels
-    /// put around.
+    /// Returns the largest MTU for a network with this driver: the uplink's MTU minus the
+    /// encapsulation overhead.
     pub(crate) fn largest_mtu(&self, driver: &str) -> u32 {
         let is_encrypted = driver == Definition::ENCRYPTED_OVERLAY;
-        let around = weft_overlay::mtu::overhead(self.settings.advertise.ip(), is_encrypted);
-        self.uplink_mtu().saturating_sub(around)
+        let overhead = weft_overlay::mtu::overhead(self.settings.advertise.ip(), is_encrypted);
+        self.uplink_mtu().saturating_sub(overhead)
     }
 
     pub(crate) async fn undefine_network(&self, network: &NetworkRef) -> Answer<()> {
@@ -177,13 +177,13 @@ impl Controller {
             | Outcome::Joined(_)
             | Outcome::Forgotten(_)
             | Outcome::Rotated(_) => {
-                Err(ControlError::internal("the claim of a deletion ended as another one"))
+                Err(ControlError::internal("unexpected outcome of a deletion claim"))
             }
         }
     }
 }
 
-/// Everything about a request that needs no state.
+/// Runs the checks that need no cluster state.
 fn validate(request: &NetworkCreate) -> Answer<()> {
     let name = &request.name;
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
@@ -204,10 +204,10 @@ fn validate(request: &NetworkCreate) -> Answer<()> {
     }
     if request.options.contains_key(third_party::CHOICE) {
         return Err(ControlError::invalid(format!(
-            "option `{}` is the agent's own",
+            "option `{}` is reserved for the agent",
             third_party::CHOICE
         ))
-        .with_hint("options of an IPAM driver are given with --ipam-opt"));
+        .with_hint("pass IPAM driver options with --ipam-opt"));
     }
     for (index, subnet) in request.subnets.iter().enumerate() {
         validate_subnet(subnet)?;
@@ -229,7 +229,7 @@ fn explicit_vnis(options: &BTreeMap<String, String>) -> Answer<Vec<Vni>> {
         .map(|part| {
             part.trim().parse::<u32>().ok().and_then(|number| Vni::new(number).ok()).ok_or_else(
                 || {
-                    ControlError::invalid(format!("option `{VXLAN_IDS}` has no VNI in `{part}`"))
+                    ControlError::invalid(format!("option `{VXLAN_IDS}` has an invalid VNI `{part}`"))
                         .with_hint("use numbers from 1 to 16777215, separated by commas")
                 },
             )
@@ -237,7 +237,7 @@ fn explicit_vnis(options: &BTreeMap<String, String>) -> Answer<Vec<Vni>> {
         .collect()
 }
 
-/// A network with its endpoints on this node.
+/// Builds the API resource for a network, with its local endpoints.
 fn resource(node: &Node, definition: &Definition) -> NetworkResource {
     let definition = definition.clone();
     NetworkResource {

@@ -1,5 +1,5 @@
-//! Carries out what the node asks of drivers, and tells it what came of it: the overlay driver's
-//! part by typed calls, that of others by libnetwork's contract ([`crate::third_party`]).
+//! Runs the driver operations that the node requests, and returns their results. The overlay driver
+//! is called directly, and other drivers through libnetwork's contract ([`crate::third_party`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,44 +24,44 @@ use crate::overlay_driver::options::limits_of;
 use crate::overlay_driver::portmap;
 use crate::third_party::AllocationError;
 
-/// Attempts to join a sandbox that is there, at start.
+/// Number of attempts to rejoin an existing sandbox at start-up.
 const JOIN_ATTEMPTS: u32 = 5;
-/// First pause between two of them; doubles.
+/// Initial delay between those attempts. It doubles each time.
 const JOIN_RETRY: Duration = Duration::from_millis(200);
 
 impl Controller {
-    /// Works until `stop`. What comes together is done together; what a membership left is gone
-    /// before the next one begins.
+    /// Runs operations concurrently until `stop`. The state of an ended membership is cleared
+    /// before any operation of the next one starts.
     pub(crate) async fn work(
         self: Arc<Self>,
         mut tasks: mpsc::UnboundedReceiver<Task>,
         stop: CancellationToken,
     ) {
-        let mut under_way = JoinSet::new();
+        let mut running = JoinSet::new();
         loop {
             let task = tokio::select! {
                 () = stop.cancelled() => return,
-                Some(_) = under_way.join_next() => continue,
+                Some(_) = running.join_next() => continue,
                 task = tasks.recv() => task,
             };
             match task {
                 None => return,
                 Some(Task::Work { membership, id, work }) => {
                     let controller = self.clone();
-                    under_way.spawn(async move {
-                        let outcome = controller.clone().perform_whole(*work).await;
-                        let told = move |core: &mut crate::core::Core, now| {
+                    running.spawn(async move {
+                        let outcome = controller.clone().perform_isolated(*work).await;
+                        let report = move |core: &mut crate::core::Core, now| {
                             core.worked(membership, id, outcome, now);
                         };
-                        // The agent stops; the next start finds out by itself.
-                        let _ = controller.core.call(told).await;
+                        // Fails only while the agent stops. The next run recovers the state.
+                        let _ = controller.core.call(report).await;
                         controller.dns.moved.notify_one();
                     });
                 }
                 Some(Task::Clear) => {
-                    self.dns.whole.send_replace(false);
+                    self.dns.synced.send_replace(false);
                     self.overlay.set_synced(false).await;
-                    while under_way.join_next().await.is_some() {}
+                    while running.join_next().await.is_some() {}
                     self.registrations.clear();
                     self.overlay.clear().await;
                     self.third_party.wake();
@@ -71,12 +71,12 @@ impl Controller {
         }
     }
 
-    /// Tells also of work that broke off: the node waits for it.
-    async fn perform_whole(self: Arc<Self>, work: Work) -> Outcome {
+    /// Returns an outcome even if the operation's task dies, because the node waits for one.
+    async fn perform_isolated(self: Arc<Self>, work: Work) -> Outcome {
         let mut one = JoinSet::new();
         one.spawn(async move { self.perform(work).await });
         let ended = one.join_next().await.and_then(Result::ok);
-        ended.unwrap_or_else(|| Err(ControlError::internal("the operation broke off")))
+        ended.unwrap_or_else(|| Err(ControlError::internal("the driver operation was aborted")))
     }
 
     async fn perform(&self, work: Work) -> Outcome {
@@ -97,15 +97,15 @@ impl Controller {
                 if !Definition::is_built_in(&definition.driver) {
                     return self.third_party.create_endpoint(&definition, &endpoint, taken).await;
                 }
-                self.introduce(&endpoint).await?;
+                self.create_overlay_endpoint(&endpoint).await?;
                 return Ok(Done::Made(endpoint.mac));
             }
             Work::EndEndpoint { network, endpoint } => {
                 if !self.third_party.drives(endpoint)
                     && let Err(error) = self.overlay.end_endpoint(network, endpoint).await
                 {
-                    // One that was not taken up after a restart is not known.
-                    tracing::debug!(%endpoint, %error, "endpoint was not ended");
+                    // The driver does not know an endpoint that was not restored after a restart.
+                    tracing::debug!(%endpoint, %error, "cannot delete endpoint");
                 }
                 self.third_party.delete_endpoint(endpoint).await;
             }
@@ -150,11 +150,11 @@ impl Controller {
         if self.third_party.may_have_network(network) {
             self.third_party.delete_network(network).await;
         } else if let Err(error) = self.overlay.end_network(network).await {
-            tracing::warn!(%network, %error, "something of the network was left");
+            tracing::warn!(%network, %error, "cannot fully remove the network");
         }
     }
 
-    async fn introduce(&self, endpoint: &Endpoint) -> Answer<()> {
+    async fn create_overlay_endpoint(&self, endpoint: &Endpoint) -> Answer<()> {
         let Endpoint { id, network, address: v4, address_ipv6: v6, stamp, .. } = endpoint;
         let mac = endpoint.mac.ok_or_else(|| {
             ControlError::internal(format!("endpoint `{}` has no MAC address", endpoint.name))
@@ -164,8 +164,8 @@ impl Controller {
         self.overlay.make_endpoint(*network, *id, addresses, limits).await.map_err(driver_error)
     }
 
-    /// Joins a sandbox. What fails after a restart while the namespace is there is tried again: an
-    /// endpoint is not given up for a kernel that was busy.
+    /// Joins a sandbox. After a restart, failures are retried while the namespace exists, so that a
+    /// transient kernel error does not cost the container its endpoint.
     async fn join(
         &self,
         definition: &Definition,
@@ -186,11 +186,11 @@ impl Controller {
             match entered {
                 Ok(record) => break record,
                 Err(error) if left > 0 && Namespace::open(&sandbox.key).is_ok() => {
-                    tracing::warn!(endpoint = %endpoint.id, %error, "sandbox not joined yet");
+                    tracing::warn!(endpoint = %endpoint.id, %error, "cannot join sandbox; will retry");
                     tokio::time::sleep(pause).await;
                     pause *= 2;
                 }
-                Err(error) => return Err(in_words(definition, error)),
+                Err(error) => return Err(join_error(definition, error)),
             }
         };
         if !is_ours {
@@ -217,11 +217,11 @@ impl Controller {
             self.overlay.keep(network).await;
         }
         if let Err(error) = self.overlay.exit(network, endpoint).await {
-            tracing::warn!(%endpoint, %error, "something of the endpoint was left in its sandbox");
+            tracing::warn!(%endpoint, %error, "cannot fully remove the endpoint from its sandbox");
         }
     }
 
-    /// Publishes ports, and returns them as they were settled.
+    /// Publishes ports, and returns the resulting bindings.
     async fn publish(&self, endpoint: &Endpoint, ports: Value) -> Outcome {
         let (network, id) = (endpoint.network, endpoint.id);
         let bindings = portmap::bindings_of(&ports).map_err(|error| driver_error(error.into()))?;
@@ -232,8 +232,8 @@ impl Controller {
     }
 }
 
-/// Says what to do where this host cannot encrypt.
-fn in_words(definition: &Definition, error: DriverError) -> ControlError {
+/// Converts a driver error, and adds a hint if this host cannot encrypt.
+fn join_error(definition: &Definition, error: DriverError) -> ControlError {
     let lacks = definition.is_encrypted() && error.kind() == Kind::Forbidden;
     let control = driver_error(error);
     let hint = lacks.then(|| encryption::remedy(&control.error, &super::encryption::release()));

@@ -1,4 +1,4 @@
-//! What the node refuses, in words that say what to do.
+//! Converts the node's refusals into API errors with hints.
 
 use std::net::IpAddr;
 
@@ -13,7 +13,7 @@ use weft_node::{Node, holders};
 use super::{Controller, ipam_error, table_error};
 
 impl Controller {
-    /// Puts a refusal into words.
+    /// Converts a refusal into an API error.
     pub(super) async fn refused(&self, refusal: Refusal) -> ControlError {
         match refusal {
             Refusal::Driver(error) => error,
@@ -40,12 +40,12 @@ impl Controller {
             | Refusal::Elsewhere(..)
             | Refusal::Differs(_)
             | Refusal::InUse(..)) => {
-                self.node(move |node, _| words(node, &refusal)).await.unwrap_or_else(|e| e)
+                self.node(move |node, _| refusal_error(node, &refusal)).await.unwrap_or_else(|e| e)
             }
         }
     }
 
-    /// Says why an IPAM driver, of others or the built-in one, gives no address.
+    /// Explains why an IPAM driver, built-in or third-party, did not allocate an address.
     pub(super) async fn no_such_address(
         &self,
         network: NetworkId,
@@ -58,10 +58,10 @@ impl Controller {
         }
     }
 
-    /// Says why no address of a network could be had.
+    /// Explains why automatic allocation in a network failed.
     async fn no_address(&self, network: NetworkId, error: IpamError) -> ControlError {
         let is_full = matches!(error, IpamError::NoAvailableIps);
-        let may_pass = error.kind() == weft_api::Kind::Unavailable;
+        let is_transient = error.kind() == weft_api::Kind::Unavailable;
         let refused = ipam_error(error);
         let name = self.node(move |node, _| node.network_name(network)).await.unwrap_or_default();
         let refused =
@@ -71,14 +71,14 @@ impl Controller {
             None if is_full => {
                 refused.with_hint("detach endpoints, or use a network with a larger pool")
             }
-            None if may_pass => {
-                refused.with_hint("try again in a moment; `weft doctor` says what is wrong")
+            None if is_transient => {
+                refused.with_hint("try again in a moment; run `weft doctor` to find the cause")
             }
             None => refused,
         }
     }
 
-    /// Says why an address that was asked for is refused.
+    /// Explains why a specific address was refused.
     pub(super) async fn address_refused(
         &self,
         network: NetworkId,
@@ -95,12 +95,12 @@ impl Controller {
         if let Some(Holder { what, hint }) = holder {
             return ControlError::forbidden(format!("{subject}: {error}{what}")).with_hint(hint);
         }
-        let is_away = error.kind() == weft_api::Kind::Unavailable;
+        let is_unavailable = error.kind() == weft_api::Kind::Unavailable;
         let refused = ipam_error(error);
         let refused = ControlError { error: format!("{subject}: {}", refused.error), ..refused };
-        if is_away && refused.hint.is_none() {
+        if is_unavailable && refused.hint.is_none() {
             return refused.with_hint(
-                "`weft members` shows who is away; another address can be had meanwhile",
+                "`weft members` shows unreachable nodes; use another address until they return",
             );
         }
         refused
@@ -112,7 +112,7 @@ fn exhaustion_hint(node: &Node, error: &weft_ipam::Error) -> Option<String> {
     let weft_ipam::Error::NoAvailableIps(shortage) = error else { return None };
     if let Some(owner) = shortage.away.first() {
         return Some(format!(
-            "start the agent on `{}`; if that host is gone for good, `weft forget {}` frees its \
+            "start the agent on `{}`; if that host is permanently gone, `weft forget {}` frees its \
              addresses",
             node.member_name(*owner),
             owner.short()
@@ -125,7 +125,7 @@ fn exhaustion_hint(node: &Node, error: &weft_ipam::Error) -> Option<String> {
 /// Returns the remedy for a name that a local endpoint already has.
 fn name_conflict_hint(node: &Node, network: NetworkId, name: &str) -> String {
     if !node.endpoints().of(network).any(|endpoint| endpoint.name == name && endpoint.stale) {
-        return "take another --name; `weft endpoint ls` shows it".to_owned();
+        return "choose another --name; `weft endpoint ls` shows the existing endpoint".to_owned();
     }
     let endpoint = format!("{}/{name}", node.network_name(network));
     format!(
@@ -137,7 +137,7 @@ fn name_conflict_hint(node: &Node, network: NetworkId, name: &str) -> String {
 /// Returns the remedy for a name that an endpoint on a peer already has.
 fn remote_name_conflict_hint(node: &Node, owner: NodeId) -> String {
     if !node.db().members().any(|peer| peer.id == owner && peer.state == MemberState::Failed) {
-        return "take another --name".to_owned();
+        return "choose another --name".to_owned();
     }
     format!(
         "that node is unreachable; if it will not return, `weft forget {}` frees the name",
@@ -145,18 +145,17 @@ fn remote_name_conflict_hint(node: &Node, owner: NodeId) -> String {
     )
 }
 
-/// What only the node's own knowledge is needed for.
-fn words(node: &Node, refusal: &Refusal) -> ControlError {
+/// Converts the refusals that need only the node's state.
+fn refusal_error(node: &Node, refusal: &Refusal) -> ControlError {
     match refusal {
         Refusal::Leaving => ControlError::unavailable("this node is leaving its cluster")
             .with_hint("do this on another node"),
         Refusal::NoNetwork(network) => {
             let name = node.network_name(*network);
-            ControlError::not_found(format!("network `{name}` does not exist any more"))
+            ControlError::not_found(format!("network `{name}` no longer exists"))
         }
         Refusal::Frozen(network) => ControlError::forbidden(format!(
-            "network `{}` is frozen: another network has its name or pool since two halves of \
-             the cluster met",
+            "network `{}` is frozen: its name or subnet conflicts with a network from the other side of a partition",
             node.network_name(*network)
         ))
         .with_hint("use the other network, or delete one of the two; `weft doctor` names them"),
@@ -165,14 +164,14 @@ fn words(node: &Node, refusal: &Refusal) -> ControlError {
             ControlError::not_found(format!("network `{name}` has no subnet `{pool}`"))
         }
         Refusal::NoEndpoint(id) => {
-            ControlError::not_found(format!("endpoint `{id}` does not exist any more"))
+            ControlError::not_found(format!("endpoint `{id}` no longer exists"))
         }
         Refusal::NameTaken(network, name, None) => {
-            ControlError::conflict(format!("endpoint `{name}` exists already in this network"))
+            ControlError::conflict(format!("endpoint `{name}` already exists in this network"))
                 .with_hint(name_conflict_hint(node, *network, name))
         }
         Refusal::NameTaken(network, name, Some(owner)) => ControlError::conflict(format!(
-            "endpoint `{name}` exists already in network `{}`, on node `{}`",
+            "endpoint `{name}` already exists in network `{}`, on node `{}`",
             node.network_name(*network),
             node.member_name(*owner)
         ))
@@ -187,26 +186,26 @@ fn words(node: &Node, refusal: &Refusal) -> ControlError {
             "MAC address `{mac}` of network `{}` is in use by {holder}",
             node.network_name(*network)
         ))
-        .with_hint("take another MAC address, or leave it out to get one of its own"),
+        .with_hint("choose another MAC address, or omit it to generate one"),
         Refusal::Joined(name, sandbox) => {
             ControlError::forbidden(format!("endpoint `{name}` is joined to sandbox `{sandbox}`"))
-                .with_hint("`weft endpoint leave` first, or `weft detach` to do both")
+                .with_hint("run `weft endpoint leave` first, or `weft detach` to do both")
         }
         Refusal::NotJoined(name) => {
-            ControlError::forbidden(format!("endpoint `{name}` is joined to no sandbox"))
+            ControlError::forbidden(format!("endpoint `{name}` is not joined to a sandbox"))
         }
         Refusal::Elsewhere(name, sandbox) => ControlError::not_found(format!(
             "endpoint `{name}` is not joined to sandbox `{sandbox}`"
         )),
         Refusal::Differs(id) => {
-            ControlError::conflict(format!("endpoint `{id}` exists already with other addresses"))
+            ControlError::conflict(format!("endpoint `{id}` already exists with different addresses"))
                 .with_hint("delete it first; `weft endpoint ls` shows it")
         }
         Refusal::InUse(network, endpoints) => ControlError::forbidden(format!(
             "network `{}` has {endpoints} endpoint(s) on this node",
             node.network_name(*network)
         ))
-        .with_hint("`weft endpoint ls` shows them; `weft detach` ends one"),
+        .with_hint("`weft endpoint ls` shows them; `weft detach` deletes one"),
         Refusal::Address { error, .. } | Refusal::Block(_, error) => {
             ControlError::unavailable(error.to_string())
         }
@@ -219,15 +218,15 @@ fn words(node: &Node, refusal: &Refusal) -> ControlError {
 fn refused_block(want: BlockWant, error: &weft_ipam::Error) -> ControlError {
     match (want, error) {
         (BlockWant::ExactVni(vni), weft_ipam::Error::IpOutOfRange) => ControlError::invalid(
-            format!("VNI {vni} is not one that this cluster gives to its networks"),
+            format!("VNI {vni} is outside this cluster's VNI range"),
         )
         .with_hint(
             "`weft ipam ls` shows the range in the line `vni`; `vni_first` and `vni_last` set it",
         ),
         (BlockWant::ExactVni(vni), weft_ipam::Error::IpAlreadyAllocated) => {
-            ControlError::forbidden(format!("VNI {vni} is another network's, or was once"))
+            ControlError::forbidden(format!("VNI {vni} is or was used by another network"))
                 .with_hint(
-                    "a VNI is one network's for ever, even of one that was refused; take another",
+                    "choose another VNI; VNIs are never reused, even those of refused networks",
                 )
         }
         (BlockWant::Vni | BlockWant::ExactVni(_), error) => {
@@ -240,28 +239,28 @@ fn refused_block(want: BlockWant, error: &weft_ipam::Error) -> ControlError {
     }
 }
 
-/// What has an address, and what helps.
+/// A description of an address's current user, and a hint.
 struct Holder {
     what: String,
     hint: &'static str,
 }
 
 fn holder_of(node: &Node, network: NetworkId, address: IpAddr) -> Holder {
-    let other = |what: String| Holder { what, hint: "take another address, or end that one" };
+    let other = |what: String| Holder { what, hint: "choose another address, or delete that endpoint" };
     let Some(definition) = node.db().definition(network) else { return other(String::new()) };
     let Definition { subnets, .. } = definition;
     let subnet = subnets.iter().find(|subnet| subnet.pool.contains(address));
-    if let Some(holder) = subnet.and_then(|subnet| set_aside(subnet, address)) {
+    if let Some(holder) = subnet.and_then(|subnet| reserved_in_subnet(subnet, address)) {
         return holder;
     }
-    if let Some(name) = endpoint_here(node, network, address) {
+    if let Some(name) = local_endpoint(node, network, address) {
         let of = node.member_name(node.id());
         return other(format!(" by endpoint `{name}` on node `{of}`"));
     }
     let space = subnet.map(|subnet| Space::Subnet { network, pool: subnet.pool });
     let held = space.and_then(|space| node.ipam().allocation(space, address));
     if let Some(purpose) = held {
-        return held_for(&purpose);
+        return holder_by_purpose(&purpose);
     }
     let elsewhere = holders::endpoint_elsewhere(node, network, address);
     let by = elsewhere.or_else(|| {
@@ -271,24 +270,24 @@ fn holder_of(node: &Node, network: NetworkId, address: IpAddr) -> Holder {
     other(by.map_or_else(String::new, |by| format!(" by {by}")))
 }
 
-/// Names the endpoint of this node that has an address, or that it waits for.
-fn endpoint_here(node: &Node, network: NetworkId, address: IpAddr) -> Option<String> {
+/// Returns the name of the local endpoint that has or has reserved the address.
+fn local_endpoint(node: &Node, network: NetworkId, address: IpAddr) -> Option<String> {
     let endpoints = node.endpoints();
     let there = endpoints.of(network).find(|endpoint| endpoint.has(address));
     let coming = || endpoints.booking(network, address).map(|booking| booking.endpoint.short());
     there.map(Endpoint::called).or_else(coming)
 }
 
-/// What no endpoint of a subnet may have.
-fn set_aside(subnet: &Subnet, address: IpAddr) -> Option<Holder> {
+/// Describes the address if the subnet reserves it, for example as its gateway.
+fn reserved_in_subnet(subnet: &Subnet, address: IpAddr) -> Option<Holder> {
     let pool = subnet.pool;
     let is_point_to_point = pool.prefix() + 1 >= if pool.is_ipv4() { 32 } else { 128 };
-    let hint = "take another address of the subnet";
+    let hint = "choose another address in the subnet";
     let what = if subnet.gateway == Some(address) {
-        let hint = "take another address; whoever makes a network moves its gateway by `--gateway`";
+        let hint = "choose another address, or create the network with a different `--gateway`";
         return Some(Holder { what: ": it is the gateway of the network".to_owned(), hint });
     } else if let Some((name, _)) = subnet.auxiliary.iter().find(|(_, aside)| **aside == address) {
-        format!(": it is set aside as auxiliary address `{name}`")
+        format!(": it is reserved as auxiliary address `{name}`")
     } else if is_point_to_point {
         return None;
     } else if address == pool.network() {
@@ -301,16 +300,16 @@ fn set_aside(subnet: &Subnet, address: IpAddr) -> Option<Holder> {
     Some(Holder { what, hint })
 }
 
-/// What the cluster has allocated without an endpoint.
-fn held_for(purpose: &Purpose) -> Holder {
+/// Describes an allocation by its purpose.
+fn holder_by_purpose(purpose: &Purpose) -> Holder {
     let what = match purpose {
         Purpose::Gateway => ": it is the gateway of the network".to_owned(),
         Purpose::Auxiliary(name) => match ServiceName::of(purpose) {
             Some(service) => format!(": it is the address of service `{}`", service.name),
-            None => format!(": it is set aside as auxiliary address `{name}`"),
+            None => format!(": it is reserved as auxiliary address `{name}`"),
         },
         Purpose::Swarm => ": a Swarm has allocated it".to_owned(),
         Purpose::Endpoint(endpoint) => format!(" by endpoint `{}`", endpoint.short()),
     };
-    Holder { what, hint: "take another address of the subnet" }
+    Holder { what, hint: "choose another address in the subnet" }
 }

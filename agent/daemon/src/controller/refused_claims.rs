@@ -1,4 +1,4 @@
-//! Claims about networks that the cluster refused, in words that say what to do.
+//! Converts refused network claims into API errors with hints.
 
 use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId};
@@ -9,8 +9,8 @@ use super::cluster::listed;
 use crate::control::ErrorKind;
 
 impl Controller {
-    /// What a network has that another of its name may lack; nothing of one that is gone.
-    async fn shape_in_words(&self, id: NetworkId) -> String {
+    /// Summarises a network's settings for a name conflict error. Empty if the network was deleted.
+    async fn settings_summary(&self, id: NetworkId) -> String {
         let definition = self.node(move |node, _| node.db().definition(id).cloned()).await;
         let Ok(Some(Definition { subnets, internal, mtu, .. })) = definition else {
             return String::new();
@@ -25,32 +25,30 @@ impl Controller {
         let names = self.node_names().await;
         match error {
             ClaimError::NameTaken { name, id } => ControlError::conflict(format!(
-                "network `{name}` exists already with another shape{} (id {})",
-                self.shape_in_words(id).await,
+                "network `{name}` already exists with different settings{} (id {})",
+                self.settings_summary(id).await,
                 id.short()
             ))
             .with_hint(format!(
-                "`weft network inspect {name}` shows it; take another name or agree"
+                "choose another name, or match the settings shown by `weft network inspect {name}`"
             )),
             ClaimError::PoolOverlap { pool, other_pool, other } => ControlError::forbidden(
                 format!("subnet `{pool}` overlaps `{other_pool}` of network `{other}`"),
             )
             .with_hint(
-                "`weft network ls` shows the pools in use; leave --subnet out for a free one",
+                "`weft network ls` shows the pools in use; omit --subnet to get a free one",
             ),
             error @ ClaimError::VniTaken { .. } => ControlError::forbidden(error.to_string())
-                .with_hint("take another VNI, or leave it out"),
+                .with_hint("choose another VNI, or omit it"),
             ClaimError::InUse { network, nodes } => {
                 let refused = ControlError::forbidden(format!(
                     "the network is in use on {}",
                     listed(&nodes, &names)
                 ));
                 refused.with_hint(if self.is_held(network).await.unwrap_or_default() {
-                    "the Docker Engine of this host has it: `docker network rm` there; if the \
-                     engine forgot it, `weft network rm --force`"
+                    "the Docker Engine on this host uses it: run `docker network rm`, or `weft network rm --force` if the engine no longer lists it"
                 } else {
-                    "there, detach its endpoints (`weft endpoint ls`), and `docker network rm` \
-                     what a Docker Engine has of it"
+                    "on those nodes, detach its endpoints (`weft endpoint ls`), and run `docker network rm` if Docker uses the network"
                 })
             }
             ClaimError::Unanswered { members } => ControlError::new(
@@ -61,7 +59,7 @@ impl Controller {
                 "try again when they answer or are declared failed; `weft members` shows them",
             ),
             ClaimError::NoSuchNetwork(id) => {
-                ControlError::not_found(format!("network `{id}` does not exist any more"))
+                ControlError::not_found(format!("network `{id}` no longer exists"))
             }
             error @ ClaimError::Invalid { .. } => ControlError::invalid(error.to_string()),
             error @ (ClaimError::Contended { .. }

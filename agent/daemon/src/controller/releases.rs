@@ -1,4 +1,4 @@
-//! What cannot be had while a member runs an earlier release.
+//! Refuses features that members running an older release do not support.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use weft_node::Node;
 use super::Controller;
 use crate::control::Answer;
 
-/// How long a member that has just come may take to tell of its tunnels.
-const TOLD_MAX: Duration = Duration::from_secs(3);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// How long a member that has just joined may take to publish its tunnel endpoint.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Controller {
-    /// Refuses a new network in which containers answer ARP themselves: a host of 0.1.0 lets no
-    /// such answer out, so its containers would be cut off.
+    /// Refuses a new network whose containers answer ARP themselves while a member runs 0.1.0. That
+    /// release drops such replies, so its containers would be unreachable.
     pub(super) async fn check_releases(&self, request: &NetworkCreate) -> Answer<()> {
         let mut options = [Definition::MULTICAST, Definition::FLOATING].into_iter();
         let Some(option) = options.find(|option| network_options::wants(&request.options, option))
@@ -30,22 +30,22 @@ impl Controller {
         if !is_ours || self.definition_named(&request.name).await?.is_some() {
             return Ok(());
         }
-        let deadline = Instant::now() + TOLD_MAX;
+        let deadline = Instant::now() + PUBLISH_TIMEOUT;
         while let Some(member) = self.node(|node, _| of_first_release(node)).await? {
             if Instant::now() >= deadline {
-                let error = format!("`{member}` runs 0.1.0, which has no {option} networks");
+                let error = format!("`{member}` runs 0.1.0, which does not support {option} networks");
                 return Err(ControlError::invalid(error).with_hint("upgrade all members first"));
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 }
 
-/// Names a member that is alive and has never told of its tunnels.
+/// Returns the name of a live peer that has never published its tunnel endpoint.
 fn of_first_release(node: &Node) -> Option<String> {
-    let told = ends::ports(node);
+    let ports = ends::ports(node);
     let mut others = node.db().members().filter(|member| member.id != node.id());
-    let found = others.find(|one| one.state == MemberState::Alive && !told.contains_key(&one.id));
+    let found = others.find(|one| one.state == MemberState::Alive && !ports.contains_key(&one.id));
     found.map(|member| member.name.clone())
 }

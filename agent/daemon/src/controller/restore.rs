@@ -1,5 +1,4 @@
-//! Endpoints of an earlier start, taken up again: what of them this host still has is looked for
-//! before anything is joined.
+//! Restores the endpoints of the previous run. All sandboxes are checked before any is rejoined.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,25 +14,25 @@ use super::sandboxes::{is_among, is_host};
 use crate::boot::is_of_earlier_boot;
 use crate::control::Answer;
 
-/// After facts are in step the tables of the networks follow; entries that nobody has named by
-/// then are strays.
-const TABLES_SETTLE: Duration = Duration::from_secs(10);
+/// Time for the networks' tables to sync after the facts. Entries that are still unaccounted for
+/// after that are orphans.
+const TABLE_SYNC_DELAY: Duration = Duration::from_secs(10);
 
-/// What a restore found.
+/// The result of a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RestoreOutcome {
-    /// Endpoints taken up again, in their sandboxes or not.
+    /// Number of restored endpoints, with or without a sandbox.
     pub endpoints: usize,
-    /// Endpoints whose sandbox was gone.
+    /// Number of endpoints whose sandbox no longer exists.
     pub stale: usize,
 }
 
 impl Controller {
-    /// Takes up the endpoints of an earlier start: their networks, addresses and sandboxes. What
-    /// the kernel still holds is adopted as it is.
+    /// Restores the endpoints of the previous run, with their networks, addresses and sandboxes.
+    /// Existing kernel state is adopted unchanged.
     ///
     /// # Errors
-    /// The state file does not decode, or the agent is stopping.
+    /// The state file cannot be decoded, or the agent is stopping.
     pub async fn restore(&self) -> Answer<RestoreOutcome> {
         self.third_party.restore().await?;
         let endpoints: Vec<Endpoint> = self.endpoints(|all| all.all().cloned().collect()).await?;
@@ -43,27 +42,28 @@ impl Controller {
         let Reply::Resumed(failed) = resumed else { return Ok(RestoreOutcome::default()) };
         for (network, endpoint, refusal) in failed {
             let (endpoint, error) = (endpoint.map(|id| id.short()), self.refused(refusal).await);
-            tracing::warn!(%network, endpoint, %error, "not taken up as it was");
+            tracing::warn!(%network, endpoint, %error, "restore failed");
         }
         let stale = self.endpoints(|all| all.all().filter(|endpoint| endpoint.stale).count());
         Ok(RestoreOutcome { endpoints: endpoints.len(), stale: stale.await? })
     }
 
-    /// Lets the data path be compared with the plan: what was to be restored is.
+    /// Enables reconciliation of the data path. Call this once the restore is complete.
     pub async fn begin_reconciling(&self) {
         self.overlay.set_restored().await;
     }
 
-    /// Finds the endpoints whose sandbox is gone or another's. All are looked at before any is
-    /// joined: a join that failed would take its network down, and others' interfaces with it.
+    /// Finds the endpoints whose sandbox is gone or was replaced. This runs before any join,
+    /// because a failed join would tear down its network, and other endpoints' interfaces with it.
     async fn lost_sandboxes(&self, endpoints: &[Endpoint]) -> BTreeSet<EndpointId> {
-        let standing = self.standing_networks();
+        let surviving = self.surviving_networks();
         let mut lost = BTreeSet::new();
         for endpoint in endpoints {
-            // A plugin is told itself that its endpoint has left.
+            // A plugin's endpoints are checked on rejoin, because the plugin must be notified of a
+            // leave.
             if let Some(sandbox) = &endpoint.sandbox
                 && !self.third_party.drives(endpoint.id)
-                && is_lost(endpoint, sandbox, &standing).await
+                && is_lost(endpoint, sandbox, &surviving).await
             {
                 lost.insert(endpoint.id);
             }
@@ -71,18 +71,19 @@ impl Controller {
         lost
     }
 
-    /// Names the namespaces of networks that outlived the last stop.
-    fn standing_networks(&self) -> BTreeSet<String> {
+    /// Returns the names of the networks' namespaces that survived the restart.
+    fn surviving_networks(&self) -> BTreeSet<String> {
         match namespace::list_pinned(self.settings.run_dir.join("netns")) {
             Ok(names) => names.into_iter().collect(),
             Err(error) => {
-                tracing::warn!(%error, "namespaces of networks were not listed");
+                tracing::warn!(%error, "cannot list the networks' namespaces");
                 BTreeSet::new()
             }
         }
     }
 
-    /// Facts are in step: this host's routes are told, and soon strays may be removed.
+    /// Runs once the facts are synced: publishes this host's routes and schedules the removal of
+    /// orphans.
     pub(super) async fn became_ready(self: &Arc<Self>) {
         self.publish_host_routes().await;
         self.publish_tunnel_end().await;
@@ -92,8 +93,8 @@ impl Controller {
             return;
         };
         self.tasks.spawn(async move {
-            tokio::time::sleep(TABLES_SETTLE).await;
-            // A node that left meanwhile, or is another one, has not heard of its peers yet.
+            tokio::time::sleep(TABLE_SYNC_DELAY).await;
+            // A node that has since left or changed its identity does not know its peers yet.
             let is_still = || async {
                 let now = core.call(|core, _| core.identity().map(|identity| identity.node)).await;
                 now.is_ok_and(|now| now.is_some() && now == ready)
@@ -102,14 +103,14 @@ impl Controller {
                 return;
             }
             controller.overlay.set_synced(true).await;
-            controller.dns.whole.send_replace(true);
-            // Nobody can have told this node what its disk lacks while nobody answers.
-            // What an earlier start left is taken up first: some of it is needed.
+            controller.dns.synced.send_replace(true);
+            // An isolated node cannot have received the data that its disk lacks. The restore must
+            // also finish first, because it needs some of the previous run's state.
             let waits = |node: &mut weft_node::Node, _| {
                 node.is_cut_off() || node.endpoints().is_from_before()
             };
             while controller.node(waits).await.unwrap_or(true) {
-                tokio::time::sleep(TABLES_SETTLE).await;
+                tokio::time::sleep(TABLE_SYNC_DELAY).await;
                 if !is_still().await {
                     return;
                 }
@@ -118,36 +119,34 @@ impl Controller {
         });
     }
 
-    /// Tells the cluster which routes and name servers this host has, so that default pools do
-    /// not overlap them.
+    /// Publishes this host's routes and name servers, so that default pools avoid them.
     pub(crate) async fn publish_host_routes(&self) {
         let routes = crate::host_routes::read().await;
         let published =
             self.node(move |node, now| crate::host_routes::publish(node, &routes, now)).await;
         if let Ok(Err(error)) = published {
-            tracing::warn!(%error, "host routes were not told");
+            tracing::warn!(%error, "cannot publish host routes");
         }
     }
 }
 
-/// Tells whether an endpoint's sandbox is gone, or another stands in its place. A path is soon
-/// somebody else's, one with a process's number in it most of all, and so is an inode's number.
-/// What tells is the interface: while its network's namespace stands, it goes only with the
-/// sandbox.
-async fn is_lost(endpoint: &Endpoint, sandbox: &Sandbox, standing: &BTreeSet<String>) -> bool {
+/// Returns whether an endpoint's sandbox is gone or was replaced. Paths, especially those with a
+/// PID, and inode numbers are reused quickly, so the interface is checked instead. While the
+/// network's namespace exists, the interface disappears only together with the sandbox.
+async fn is_lost(endpoint: &Endpoint, sandbox: &Sandbox, surviving: &BTreeSet<String>) -> bool {
     if is_of_earlier_boot(sandbox) {
         return true;
     }
     if sandbox.placed_by == PlacedBy::Engine {
-        // Its path is the engine's affair; what is left of the interface is its port in the
-        // network's namespace, which the join looks for.
-        return !standing.contains(&weft_overlay::names::namespace(endpoint.network));
+        // The engine manages the path. The join checks the interface's port in the network's
+        // namespace instead.
+        return !surviving.contains(&weft_overlay::names::namespace(endpoint.network));
     }
     let Ok(namespace) = Namespace::open(&sandbox.key) else { return true };
     if is_host(&namespace) {
         return true;
     }
-    if !standing.contains(&weft_overlay::names::namespace(endpoint.network)) {
+    if !surviving.contains(&weft_overlay::names::namespace(endpoint.network)) {
         return false;
     }
     let links = async { link::list(&mut Connection::open(&namespace).await?).await };
@@ -197,14 +196,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_namespace_without_the_interface_is_another_while_its_network_stands() {
+    async fn sandbox_without_interface_is_lost_if_its_network_survived() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("web");
         let _pinned = namespace::make_pinned(&path).unwrap();
         let (endpoint, sandbox) = (endpoint(), sandbox(&path));
-        let standing = BTreeSet::from([weft_overlay::names::namespace(endpoint.network)]);
-        assert!(is_lost(&endpoint, &sandbox, &standing).await);
-        // The network went as well, and the interface with it: it is made anew.
+        let surviving = BTreeSet::from([weft_overlay::names::namespace(endpoint.network)]);
+        assert!(is_lost(&endpoint, &sandbox, &surviving).await);
+        // The interface was deleted with the network's namespace, so it is recreated.
         assert!(!is_lost(&endpoint, &sandbox, &BTreeSet::new()).await);
         let rebooted = Sandbox { boot: Some("another".to_owned()), ..sandbox };
         assert!(is_lost(&endpoint, &rebooted, &BTreeSet::new()).await);
@@ -212,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_hosts_own_namespace_is_no_sandbox() {
+    async fn host_namespace_is_not_a_sandbox() {
         let sandbox = sandbox(std::path::Path::new("/proc/self/ns/net"));
         assert!(is_lost(&endpoint(), &sandbox, &BTreeSet::new()).await);
     }

@@ -1,5 +1,4 @@
-//! Sandboxes, as this host has them: the namespaces that endpoints are joined to, and what is in
-//! them.
+//! Inspects and validates sandboxes, the network namespaces that endpoints join.
 
 use weft_api::control::{ControlError, EndpointJoin};
 use weft_api::{EndpointId, Mac};
@@ -14,18 +13,18 @@ use super::locks::{LockGuard, LockKey};
 use crate::boot::host_boot;
 use crate::control::Answer;
 
-/// Interfaces a sandbox may have that were named by us.
+/// Maximum number of automatically named interfaces in a sandbox.
 const INTERFACES_MAX: usize = 256;
 
 impl Controller {
-    /// Looks into the namespace that an endpoint is to join. Whoever else joins it waits until the
-    /// lock is dropped, and sees what is there then.
-    pub(super) async fn look_into(
+    /// Locks and inspects the namespace that an endpoint is about to join. Other joins wait for the
+    /// returned lock, so they see this one's result.
+    pub(super) async fn prepare_join(
         &self,
         request: EndpointJoin,
         is_containers: bool,
     ) -> Answer<(Box<Place>, LockGuard)> {
-        let request = EndpointJoin { netns: without_links(&request.netns), ..request };
+        let request = EndpointJoin { netns: resolve_parent(&request.netns), ..request };
         self.leave_vanished(&request).await?;
         let lock = self.locks.lock(LockKey::Namespace(request.netns.clone())).await;
         let namespace = open(&request.netns)?;
@@ -35,7 +34,8 @@ impl Controller {
             None => free_ifname(&namespace).await?,
         };
         let there = links(&namespace).await?.into_iter().map(|link| (link.name, link.mac));
-        // Another plugin's default route stays: a runtime attaches a container to several networks.
+        // Keep another plugin's default route: a runtime may attach a container to several
+        // networks.
         let is_routed = is_containers && is_routed(&namespace).await?;
         let place = Place {
             key: request.netns,
@@ -69,8 +69,9 @@ impl Controller {
         last.await.ok().flatten().map_or(now_s, |last| now_s.max(last.saturating_add(1)))
     }
 
-    /// Lets an endpoint leave whose interface is to be another's: its namespace was made anew at
-    /// its path, or whoever has the namespace took the interface away and asks for it again.
+    /// Removes an endpoint from the sandbox if it has the requested interface name but its
+    /// interface is gone. Either the namespace was recreated at the same path, or its owner deleted
+    /// the interface.
     async fn leave_vanished(&self, request: &EndpointJoin) -> Answer<()> {
         let Some(ifname) = request.ifname.clone() else { return Ok(()) };
         let netns = request.netns.clone();
@@ -87,7 +88,7 @@ impl Controller {
                 continue;
             }
             let id: EndpointId = endpoint.id;
-            tracing::info!(endpoint = %id, netns = request.netns, "its interface is gone");
+            tracing::info!(endpoint = %id, netns = request.netns, "endpoint's interface is gone");
             self.order(id, Order::Leave(Leave::Lost)).await?;
         }
         Ok(())
@@ -98,11 +99,11 @@ impl Controller {
 async fn is_routed(namespace: &Namespace) -> Answer<bool> {
     let is_routed = async { route::has_default(&mut Connection::open(namespace).await?).await };
     is_routed.await.map_err(|error| {
-        ControlError::internal(format!("the routes of the namespace were not read: {error}"))
+        ControlError::internal(format!("cannot read the namespace's routes: {error}"))
     })
 }
 
-/// Checks that there is such a namespace and that the interface's name is free in it.
+/// Checks that the namespace exists and that the interface name is free in it.
 pub(super) async fn check_join(request: &EndpointJoin) -> Answer<()> {
     let namespace = open(&request.netns)?;
     match &request.ifname {
@@ -111,7 +112,7 @@ pub(super) async fn check_join(request: &EndpointJoin) -> Answer<()> {
     }
 }
 
-/// Checks the form of a namespace's path.
+/// Checks that a namespace path is absolute.
 fn check_path(path: &str) -> Answer<()> {
     if !path.starts_with('/') {
         return Err(ControlError::invalid(format!("namespace path `{path}` is not absolute"))
@@ -120,9 +121,9 @@ fn check_path(path: &str) -> Answer<()> {
     Ok(())
 }
 
-/// The path with its directories as they are: one namespace is one sandbox, also where /var/run
-/// leads to /run. The last part stays, for what leads from /proc to a namespace is no path.
-fn without_links(path: &str) -> String {
+/// Resolves symlinks in the directory part, so that `/var/run` and `/run` name the same sandbox.
+/// The last component is kept, because a namespace link in `/proc` does not resolve to a path.
+fn resolve_parent(path: &str) -> String {
     let path = std::path::Path::new(path);
     if !path.is_absolute() {
         return path.to_string_lossy().into_owned();
@@ -136,19 +137,19 @@ pub(super) fn open(path: &str) -> Answer<Namespace> {
     check_path(path)?;
     let namespace = Namespace::open(path).map_err(|error| {
         ControlError::not_found(error.to_string()).with_hint(
-            "`ip netns add NAME` makes one under /run/netns; --pid takes that of a process",
+            "`ip netns add NAME` creates one under /run/netns; --pid uses a process's namespace",
         )
     })?;
     if is_host(&namespace) {
         return Err(ControlError::forbidden(format!(
-            "namespace `{path}` is that of this host, whose routes would change"
+            "namespace `{path}` is the host's own; attaching it would change the host's routes"
         ))
-        .with_hint("give that of a container, or one that `ip netns add NAME` made"));
+        .with_hint("use a container's namespace, or create one with `ip netns add NAME`"));
     }
     Ok(namespace)
 }
 
-/// Tells whether a namespace is the one the agent itself is in.
+/// Returns whether this is the agent's own namespace.
 pub(super) fn is_host(namespace: &Namespace) -> bool {
     Namespace::current().is_ok_and(|host| host.inode() == namespace.inode())
 }
@@ -160,11 +161,12 @@ pub(super) async fn interfaces(namespace: &Namespace) -> Answer<Vec<String>> {
 async fn links(namespace: &Namespace) -> Answer<Vec<Link>> {
     let read = async { link::list(&mut Connection::open(namespace).await?).await };
     read.await.map_err(|error| {
-        ControlError::internal(format!("interfaces of the namespace were not read: {error}"))
+        ControlError::internal(format!("cannot list the namespace's interfaces: {error}"))
     })
 }
 
-/// Whether an endpoint's interface is there, under its name or, renamed, by its MAC address.
+/// Returns whether the endpoint's interface is among `links`, by name or, if renamed, by MAC
+/// address.
 pub(super) fn is_among(links: &[Link], endpoint: &Endpoint, sandbox: &Sandbox) -> bool {
     links.iter().any(|link| link.name == sandbox.ifname || link.mac == endpoint.mac)
 }
@@ -173,14 +175,14 @@ async fn checked_ifname(namespace: &Namespace, name: String) -> Answer<String> {
     let fits = |c: char| c.is_ascii_graphic() && c != '/' && c != ':';
     if name.is_empty() || name.len() > 15 || !name.chars().all(fits) || name == "." || name == ".."
     {
-        return Err(ControlError::invalid(format!("`{name}` cannot name an interface"))
+        return Err(ControlError::invalid(format!("`{name}` is not a valid interface name"))
             .with_hint("use 1 to 15 letters or digits, such as eth0"));
     }
     if interfaces(namespace).await?.contains(&name) {
         return Err(ControlError::conflict(format!(
-            "interface `{name}` exists already in that namespace"
+            "interface `{name}` already exists in that namespace"
         ))
-        .with_hint("take another --ifname, or leave it out for the first free one"));
+        .with_hint("choose another --ifname, or omit it to use the first free name"));
     }
     Ok(name)
 }

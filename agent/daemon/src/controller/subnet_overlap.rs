@@ -1,5 +1,5 @@
-//! Hosts keep what they reach without Weft: new networks are clear of what is on members' own
-//! links, and the host's routing spares what only its default route leads to.
+//! Keeps Weft's subnets from breaking a host's connectivity. New networks must not overlap members'
+//! on-link subnets, and the addresses of peers and name servers are exempt from Weft's routes.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -23,25 +23,25 @@ use super::Controller;
 use crate::control::{Answer, NetworkRef};
 use crate::host_routes::{self, HostRoute, Reach};
 
-/// Changes that come together are told together.
-const SETTLE: Duration = Duration::from_secs(1);
-/// How often it is looked which single addresses the host needs.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// Delay that batches route changes before they are published.
+const DEBOUNCE: Duration = Duration::from_secs(1);
+/// Interval for refreshing the routing exceptions.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What the host's routing has to treat specially.
+/// The exceptions to install in the host's routing.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Exceptions {
     /// Addresses of members and name servers within a subnet that Weft routes here.
-    spared: BTreeSet<IpAddr>,
+    exempt: BTreeSet<IpAddr>,
     /// Subnets of all encrypted networks, in use here or not.
     encrypted: BTreeSet<IpNetwork>,
 }
 
 impl Controller {
-    /// Refuses subnets of a new network that would stand in place of what a member has on its own
-    /// links. A network that exists is joined as it is.
-    pub(super) async fn check_clearance(&self, request: &NetworkCreate) -> Answer<()> {
-        // Another driver's network may be meant to be a host's LAN.
+    /// Refuses a new network whose subnets overlap a member's on-link subnets. Existing networks
+    /// are not checked.
+    pub(super) async fn check_subnet_overlap(&self, request: &NetworkCreate) -> Answer<()> {
+        // A third-party driver may use the host's LAN on purpose.
         if request.subnets.is_empty() || !Definition::is_built_in(&request.driver) {
             return Ok(());
         }
@@ -59,15 +59,14 @@ impl Controller {
             None => Ok(()),
             Some(NetworkOverlap { subnet, member, route, .. }) => {
                 Err(ControlError::forbidden(format!(
-                    "subnet `{subnet}` overlaps `{route}`, which `{member}` has on a link of its \
-                     own or as a name server"
+                    "subnet `{subnet}` overlaps `{route}`, which is an on-link subnet or a name server of `{member}`"
                 ))
-                .with_hint(forcing(subnet, &request.name)))
+                .with_hint(force_hint(subnet, &request.name)))
             }
         }
     }
 
-    /// Lists where routes of hosts and subnets of a network meet.
+    /// Lists the overlaps between members' host routes and a network's subnets.
     pub(crate) async fn overlaps_of(&self, network: &NetworkRef) -> Answer<Vec<NetworkOverlap>> {
         let definition = self.definition(network).await?;
         let routes = self.node(|node, _| host_routes::of_members(node)).await?;
@@ -86,37 +85,37 @@ impl Controller {
             return Ok(Exceptions::default());
         }
         let is_taken = |ip: &IpAddr| used.union(&encrypted).any(|subnet| subnet.contains(*ip));
-        let spared = members.into_iter().chain(name_servers::read()).filter(is_taken).collect();
-        Ok(Exceptions { spared, encrypted })
+        let exempt = members.into_iter().chain(name_servers::read()).filter(is_taken).collect();
+        Ok(Exceptions { exempt, encrypted })
     }
 
-    /// Follows what this host reaches without Weft, until `stop`: tells the cluster, and spares
-    /// what pools would take.
+    /// Watches the host's routes until `stop`, publishes them to the cluster, and maintains the
+    /// routing exceptions.
     pub(crate) async fn follow_host_routes(&self, stop: CancellationToken) {
         let mut changes = Changes::listen()
-            .inspect_err(|error| tracing::warn!(%error, "changes of routes are not followed"))
+            .inspect_err(|error| tracing::warn!(%error, "cannot watch for route changes"))
             .ok();
-        // Whatever an earlier agent spared is looked through first.
+        // The first pass also cleans up the previous run's exceptions.
         let mut is_clean = false;
         let mut changed = true;
         loop {
-            // First what would cut this host off: a change may be a pool that was routed just now.
-            // Somebody may have flushed routes, so what is to be there is set each time.
+            // Apply the exceptions first, because a newly routed subnet could cut this host off.
+            // Apply them every time, because the routes may have been flushed.
             let defined = self.defined.notified();
             if let Ok(exceptions) = self.routing_exceptions().await {
                 let is_empty = exceptions == Exceptions::default();
                 if !(is_empty && is_clean) {
                     let applied = apply(&exceptions).await.inspect_err(|error| {
-                        tracing::warn!(%error, "throw and unreachable routes were not set");
+                        tracing::warn!(%error, "cannot set throw and unreachable routes");
                     });
                     is_clean = is_empty && applied.is_ok();
                 }
             }
             if changed {
-                open_barred().await;
+                bypass_blocking_routes().await;
                 tokio::select! {
                     () = stop.cancelled() => return,
-                    () = tokio::time::sleep(SETTLE) => {}
+                    () = tokio::time::sleep(DEBOUNCE) => {}
                 }
                 if self.is_member().await {
                     self.publish_host_routes().await;
@@ -132,7 +131,7 @@ impl Controller {
                 () = stop.cancelled() => return,
                 () = change => true,
                 () = defined => false,
-                () = tokio::time::sleep(LOOK_EVERY) => false,
+                () = tokio::time::sleep(POLL_INTERVAL) => false,
             };
         }
     }
@@ -140,8 +139,8 @@ impl Controller {
 
 async fn apply(exceptions: &Exceptions) -> Result<(), NetlinkError> {
     let mut connection = Connection::open(&Namespace::current()?).await?;
-    exempt_addresses::set(&mut connection, &exceptions.spared).await?;
-    unreachable::set(&mut connection, &exceptions.encrypted, &exceptions.spared).await
+    exempt_addresses::set(&mut connection, &exceptions.exempt).await?;
+    unreachable::set(&mut connection, &exceptions.encrypted, &exceptions.exempt).await
 }
 
 fn subnets(node: &Node, of: impl Fn(&Definition) -> bool) -> BTreeSet<IpNetwork> {
@@ -149,38 +148,38 @@ fn subnets(node: &Node, of: impl Fn(&Definition) -> bool) -> BTreeSet<IpNetwork>
     networks.flat_map(|network| &network.subnets).map(|subnet| subnet.pool).collect()
 }
 
-/// Leads pools past routes of the host that lead nowhere.
-async fn open_barred() {
+/// Routes Weft's subnets around host routes that would block them.
+async fn bypass_blocking_routes() {
     let opened = async {
         let mut connection = Connection::open(&Namespace::current()?).await?;
         blocking_routes::open(&mut connection).await
     };
     if let Err(error) = opened.await {
-        tracing::warn!(%error, "the host may not reach endpoints that a route of its own bars");
+        tracing::warn!(%error, "cannot bypass blocking routes; the host may not reach endpoints");
     }
 }
 
-/// How to make a network all the same.
-fn forcing(subnet: IpNetwork, name: &str) -> String {
-    // An engine's own name is another one at each try.
+/// Builds the hint for creating the network despite the overlap.
+fn force_hint(subnet: IpNetwork, name: &str) -> String {
+    // An engine-generated name changes with each attempt.
     let (name, then) = if is_engine_local(name) {
-        ("NAME", ", then this with `-o network=NAME`")
+        ("NAME", ", then repeat this command with `-o network=NAME`")
     } else {
         (name, "")
     };
     format!(
-        "take another subnet; who means it adds --force: `weft network create --force --subnet \
+        "choose another subnet, or create it anyway with --force: `weft network create --force --subnet \
          {subnet} {name}`{then}"
     )
 }
 
-/// The addresses of members that are still there.
+/// Returns the addresses of members that have not left or been forgotten.
 fn members(node: &Node) -> Vec<IpAddr> {
     let members = node.db().members().filter(|member| !member.state.is_gone());
     members.map(|member| member.addr.ip()).collect()
 }
 
-/// The first route of each member that meets a pool; what is on its own link goes before.
+/// Returns each member's first route that overlaps each pool. On-link routes take precedence.
 pub(super) fn overlaps(
     pools: impl Iterator<Item = IpNetwork>,
     routes: &[HostRoute],
@@ -210,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_named_once_with_what_is_on_its_link() {
+    fn each_member_is_listed_once_preferring_on_link_routes() {
         let routes = [
             route("node-a", "10.0.0.0/8", Reach::Routed),
             route("node-a", "10.98.0.0/24", Reach::OnLink),

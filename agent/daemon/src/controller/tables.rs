@@ -1,4 +1,5 @@
-//! Tables: read by anybody, written by hand where no driver registered them.
+//! The table API. Users can read all tables, and write to those that Weft and its drivers do not
+//! own.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,9 +17,9 @@ use weft_node::Node;
 use super::{Controller, table_error};
 use crate::control::{Answer, ErrorKind, NetworkRef};
 
-/// Longest name of a table, in bytes.
+/// Maximum length of a table name, in bytes.
 const TABLE_BYTES_MAX: usize = 64;
-/// Lines that may wait for a watcher.
+/// Maximum number of lines queued for a watcher.
 const LINES_QUEUED_MAX: usize = 256;
 
 impl Controller {
@@ -97,7 +98,7 @@ impl Controller {
                 db.create_entry(id, table, &key, value, now)
             });
             if created.is_err() {
-                // The attachment was for this entry, unless something else needs it.
+                // Undo the attachment made for this entry, unless something else needs it.
                 node.spare_network(id, now);
             }
             created.map_err(table_error)?;
@@ -138,16 +139,15 @@ impl Controller {
         self.write(network, table, write).await.map(drop)
     }
 
-    /// Finds the network, writes to a table of it and reads what came of it, all in one turn of
-    /// the core: each of many callers waits for one commit, and shares it with whoever came
-    /// meanwhile.
+    /// Resolves the network, writes to its table and reads the result in one call to the core. Each
+    /// caller thus waits for only one commit, which concurrent callers share.
     async fn write<T: Send + 'static>(
         self: &Arc<Self>,
         network: &NetworkRef,
         table: String,
         write: impl Fn(&mut Node, NetworkId, &str, Instant) -> Answer<T> + Clone + Send + 'static,
     ) -> Answer<(Definition, T)> {
-        let turn = || {
+        let attempt = || {
             let controller = self.clone();
             let (network, table, write) = (network.clone(), table.clone(), write.clone());
             self.node(move |node, now| -> Answer<Answer<_>> {
@@ -158,10 +158,10 @@ impl Controller {
                 Ok(written.map(|written| (definition, written)))
             })
         };
-        match turn().await? {
+        match attempt().await? {
             Err(unknown) if unknown.kind == ErrorKind::NotFound => {
                 self.definition(network).await?;
-                turn().await??
+                attempt().await??
             }
             found => found?,
         }
@@ -179,7 +179,7 @@ impl Controller {
             ..WatchFilter::default()
         };
         let network = definition.id;
-        // One call, so no change falls between what there is and what follows.
+        // A single call, so that no change is lost between the snapshot and the watch.
         let (id, mut events, present) = self
             .core(move |core, _| {
                 let (id, events) = core.watch(filter)?;
@@ -218,7 +218,7 @@ impl Controller {
                     break;
                 }
             }
-            // The agent is stopping if the core does not take it.
+            // Fails only while the agent stops.
             let _ = self.core.call(move |core, _| core.unwatch(id)).await;
         });
         Ok(receiver)
@@ -232,11 +232,11 @@ impl Controller {
             return Ok(definition);
         }
         Err(ControlError::forbidden(format!(
-            "this node takes no part in network `{}` and holds none of its tables",
+            "this node is not attached to network `{}`, so it has none of its tables",
             definition.name
         ))
         .with_hint(format!(
-            "attach an endpoint or create an entry here first, or ask a node that takes part \
+            "attach an endpoint or create an entry here first, or query an attached node \
              (`weft network inspect {} --verbose` lists them)",
             definition.name
         )))
@@ -247,12 +247,12 @@ impl Controller {
         if table.is_empty() || table.len() > TABLE_BYTES_MAX || !table.chars().all(fits) {
             return Err(ControlError::invalid(format!("table name `{table}` is not allowed"))
                 .with_hint(format!(
-                    "use 1 to {TABLE_BYTES_MAX} printable letters, without a slash"
+                    "use 1 to {TABLE_BYTES_MAX} printable characters, without a slash"
                 )));
         }
         if [weft_node::NAMES_TABLE, weft_node::HOSTNAMES_TABLE].contains(&table) {
             return Err(ControlError::forbidden(format!("table `{table}` belongs to Weft"))
-                .with_hint("write to a table of another name"));
+                .with_hint("use another table name"));
         }
         if table == weft_overlay::PEER_TABLE
             || self.registrations.tables(definition.id).iter().any(|name| name == table)
@@ -261,7 +261,7 @@ impl Controller {
                 "table `{table}` belongs to network driver `{}`",
                 definition.driver
             ))
-            .with_hint("write to a table of another name"));
+            .with_hint("use another table name"));
         }
         Ok(())
     }
@@ -329,7 +329,7 @@ impl Controller {
         {
             return BTreeMap::new();
         }
-        // A plugin has no tables, so only drivers that are registered are asked.
+        // Plugins have no tables, so only registered drivers are consulted.
         self.registry
             .registered_network(&definition.driver)
             .map(|driver| driver.driver.decode_table_entry(table, key, value).1)
@@ -337,10 +337,9 @@ impl Controller {
     }
 }
 
-/// An entry as it was just written.
+/// An entry and its owner's name.
 struct Written {
     entry: Entry,
-    /// The name of its owner.
     owner: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! What others ask of the core, beyond plain reads.
+//! The operations that other components call on the core.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -12,24 +12,24 @@ use weft_node::dns_updates;
 use weft_node::endpoints::{Answer, Call, Outcome, WorkId};
 use weft_node::{AGENTS_CHANNEL, Node};
 
-use super::{Core, WATCH_QUEUED_MAX, WORDS_QUEUED_MAX};
+use super::{Core, WATCH_QUEUED_MAX, PEER_MESSAGES_QUEUED_MAX};
 use crate::store::{Record, StoreError};
 use crate::tunnel_keys::TunnelKeys;
 
-/// How ipam answers.
+/// The result of an IPAM request.
 pub type Grant = Result<Granted, weft_ipam::Error>;
 
-/// How a claim ended.
+/// The result of a claim.
 #[derive(Debug)]
 pub struct Decision {
-    /// How.
+    /// The claim's outcome.
     pub outcome: weft_networkdb::Outcome,
-    /// Whether others were asked to accept it.
+    /// Whether peers were asked to accept the claim.
     pub asked: bool,
 }
 
 impl Core {
-    /// Returns the node, while there is one that is a member.
+    /// Returns the node, or `None` outside a cluster.
     pub const fn node(&self) -> Option<&Node> {
         self.node.as_ref()
     }
@@ -39,12 +39,12 @@ impl Core {
         self.tunnel_keys.as_ref()
     }
 
-    /// Returns the node to change it.
+    /// Returns the node mutably, or `None` outside a cluster.
     pub const fn node_mut(&mut self) -> Option<&mut Node> {
         self.node.as_mut()
     }
 
-    /// Returns how the agent is set up.
+    /// Returns the core's settings.
     pub const fn settings(&self) -> &super::Settings {
         &self.settings
     }
@@ -57,7 +57,7 @@ impl Core {
         self.store.load(space)
     }
 
-    /// Asks for an address. Without a cluster the answer is dropped.
+    /// Requests an address. Outside a cluster, `answer` is dropped.
     pub fn request(&mut self, request: Request, answer: oneshot::Sender<Grant>, now: Instant) {
         let ticket = self.ticket(answer);
         if let Some(node) = &mut self.node {
@@ -65,7 +65,7 @@ impl Core {
         }
     }
 
-    /// Asks for a block. Without a cluster the answer is dropped.
+    /// Requests a block. Outside a cluster, `answer` is dropped.
     pub fn take_block(
         &mut self,
         want: BlockWant,
@@ -87,8 +87,8 @@ impl Core {
         Ticket(self.next_ticket)
     }
 
-    /// Asks the node about endpoints, networks or addresses. Without a cluster the answer is
-    /// dropped.
+    /// Sends the node a request about endpoints, networks or addresses. Outside a cluster, `answer`
+    /// is dropped.
     pub fn ask(
         &mut self,
         ask: impl FnOnce(&mut Node, Call, Instant),
@@ -102,7 +102,7 @@ impl Core {
         ask(node, call, now);
     }
 
-    /// Tells the node what came of a piece of work, if it is still a member of that time.
+    /// Passes a driver operation's result to the node, unless its membership has ended since.
     pub fn worked(&mut self, membership: u64, id: WorkId, outcome: Outcome, now: Instant) {
         self.operations.finish();
         if let Some(node) = self.node.as_mut().filter(|_| membership == self.membership) {
@@ -110,7 +110,7 @@ impl Core {
         }
     }
 
-    /// Makes a claim. Without a cluster the answer is dropped.
+    /// Submits a claim. Outside a cluster, `answer` is dropped.
     pub fn claim(
         &mut self,
         make: impl FnOnce(&mut Node, Instant) -> ClaimId,
@@ -118,12 +118,12 @@ impl Core {
         now: Instant,
     ) {
         let Some(node) = &mut self.node else { return };
-        // The outcome is an output of the node, so it comes after this entry stands.
+        // The outcome is emitted by a later drain, so it cannot precede this insertion.
         let id = make(node, now);
         self.claims.insert(id, answer);
     }
 
-    /// Follows entries; first what there is, then what changes. The channel ends when the
+    /// Watches entries: first the existing ones, then each change. The channel closes when the
     /// receiver falls behind or the node leaves its cluster.
     pub fn watch(&mut self, filter: WatchFilter) -> Option<(WatchId, mpsc::Receiver<TableEvent>)> {
         let node = self.node.as_mut()?;
@@ -141,23 +141,23 @@ impl Core {
         }
     }
 
-    /// Follows containers of all hosts, those of hosts that are away as well: what there is, then
-    /// what changes. The channel ends as one of [`Self::watch`] does, or when another one follows.
+    /// Returns the containers of all hosts, including unreachable ones, and a channel of changes.
+    /// The channel closes like that of [`Self::watch`], or on the next call of this method.
     pub(crate) fn follow_containers(&mut self) -> Option<(Vec<Update>, mpsc::Receiver<Update>)> {
         let present = dns_updates::present(self.node.as_ref()?);
         let (sender, receiver) = mpsc::channel(WATCH_QUEUED_MAX);
-        self.teller = Some(sender);
+        self.dns_sender = Some(sender);
         Some((present, receiver))
     }
 
-    /// Hears what other members' agents say to this one, instead of whoever did before.
+    /// Subscribes to messages from peer agents, replacing any previous subscriber.
     pub(crate) fn hear_agents(&mut self) -> mpsc::Receiver<(NodeId, Vec<u8>)> {
-        let (sender, receiver) = mpsc::channel(WORDS_QUEUED_MAX);
-        self.hearer = Some(sender);
+        let (sender, receiver) = mpsc::channel(PEER_MESSAGES_QUEUED_MAX);
+        self.peer_message_sender = Some(sender);
         receiver
     }
 
-    /// Says something to another member's agent, which may be lost on the way.
+    /// Sends a message to a peer agent. Delivery is not guaranteed.
     pub(crate) fn say(&mut self, to: NodeId, bytes: Vec<u8>, now: Instant) {
         if let Some(node) = &mut self.node {
             node.with_db(now, |db| db.send(to, AGENTS_CHANNEL, bytes, now));
@@ -169,7 +169,7 @@ impl Core {
         &self.counters
     }
 
-    /// Returns what an operator must hear of, and how often it was said.
+    /// Returns the alarms for the operator, and how often each was raised.
     pub const fn alarms(&self) -> &BTreeMap<String, u64> {
         &self.alarms
     }

@@ -1,4 +1,4 @@
-//! The node's membership of a cluster: resumed, founded, joined, left, lost.
+//! The node's cluster membership: resume, init, join, leave and rollback.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -17,7 +17,7 @@ use crate::identity::{self, Identity};
 use crate::store::Store;
 use crate::tunnel_keys::TunnelKeys;
 
-/// Spaces that end with a membership.
+/// The store's spaces that are wiped when a membership ends.
 const CLUSTER_SPACES: [Space; 8] = [
     Space::Node,
     Space::Controller,
@@ -29,28 +29,28 @@ const CLUSTER_SPACES: [Space; 8] = [
     Space::Keys,
 ];
 
-/// Why the node's membership cannot change as asked.
+/// The reason why a membership change failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
-    /// There is one already.
-    #[error("this node is in cluster {0} already")]
+    /// The node is already in a cluster.
+    #[error("this node is already in cluster {0}")]
     Member(weft_api::ClusterId),
-    /// There is none.
-    #[error("this node is in no cluster")]
+    /// The node is not in a cluster.
+    #[error("this node is not in a cluster")]
     NoCluster,
-    /// A join or leave is under way.
-    #[error("a join or leave is under way")]
+    /// A join or leave is in progress.
+    #[error("a join or leave is in progress")]
     Busy,
-    /// The cluster refused, or nobody answered.
+    /// The cluster refused the join, or no seed responded.
     #[error(transparent)]
     Refused(#[from] JoinRefusal),
-    /// The system failed.
+    /// A system error occurred.
     #[error("{0:#}")]
     System(#[from] anyhow::Error),
 }
 
-/// Tells whether other members failed and none is alive: this node is cut off, or they are.
-pub(crate) fn hears_nobody(node: &Node) -> bool {
+/// Returns whether some peer has failed and none is live, as on one side of a partition.
+pub(crate) fn is_isolated(node: &Node) -> bool {
     let others = node.db().members().filter(|member| member.id != node.id());
     let states: Vec<MemberState> = others.map(|member| member.state).collect();
     states.contains(&MemberState::Failed) && !states.iter().any(|state| state.is_live())
@@ -68,7 +68,7 @@ pub(crate) fn is_unknown_address(node: &Node, address: SocketAddr) -> bool {
     node.db().members().all(|member| member.addr != address || member.state == MemberState::Left)
 }
 
-/// Makes the node that a store holds.
+/// Restores the node from the store.
 pub(crate) fn restore_node(
     store: &Store,
     identity: &Identity,
@@ -91,24 +91,24 @@ pub(crate) fn restore_node(
         } else {
             KeyRing::of_token(identity.key_id, Key::from_bytes(identity.key))
         },
-        seed: identity::random().context("no randomness")?,
+        seed: identity::random().context("cannot get random bytes")?,
         rest: settings.rest,
     };
     Ok(Node::new(config, restored, now)?)
 }
 
 impl Core {
-    /// Starts the node of an earlier membership, at its next boot, on disk before any packet.
+    /// Resumes the stored membership. The new boot counter is committed before any packet is sent.
     pub(super) fn resume(&mut self, now: Instant) -> anyhow::Result<()> {
         let Some(mut identity) = Identity::load(&self.store)? else { return Ok(()) };
         if !identity.joined {
-            // The cluster never let this NodeId in: begin again when asked to.
+            // The join never completed. Discard its state and wait for a new request.
             self.wipe(&CLUSTER_SPACES);
             let writes = std::mem::take(&mut self.writes);
             self.store.commit(&writes)?;
             return Ok(());
         }
-        identity.next_boot().context("no randomness")?;
+        identity.next_boot().context("cannot get random bytes")?;
         self.store.commit(&[identity.to_write()])?;
         self.start_node(identity, now)
     }
@@ -117,7 +117,7 @@ impl Core {
         let mut node = restore_node(&self.store, &identity, &self.settings, now)?;
         node.with_db(now, NetworkDb::require_dial_back);
         self.tunnel_keys = match identity.boot.counter {
-            // What is on disk may be that of the node before this one.
+            // On the first boot, any stored keys may belong to a previous identity.
             1 => None,
             _ => TunnelKeys::load(&self.store)?,
         };
@@ -135,13 +135,13 @@ impl Core {
         Ok(())
     }
 
-    /// Founds a cluster with this node as its only member.
+    /// Creates a cluster with this node as its only member.
     ///
     /// # Errors
-    /// [`MembershipError::Member`] when there is one already.
+    /// [`MembershipError::Member`] if the node is already in a cluster.
     pub fn init(&mut self, pools: &ClusterPools, now: Instant) -> Result<(), MembershipError> {
         self.no_membership()?;
-        let identity = Identity::found().context("no randomness")?;
+        let identity = Identity::found().context("cannot get random bytes")?;
         self.writes.push(identity.to_write());
         self.start_node(identity, now)?;
         if let Some(node) = &mut self.node {
@@ -150,7 +150,7 @@ impl Core {
         Ok(())
     }
 
-    /// Asks members of a cluster to let this node in; the answer comes when they have.
+    /// Joins a cluster through the seeds. `answer` receives the result.
     pub fn join(
         &mut self,
         (cluster, key_id, key): (weft_api::ClusterId, u8, [u8; 32]),
@@ -162,7 +162,7 @@ impl Core {
             return self.rejoin(Key::from_bytes(key), seeds, answer, now);
         }
         let begun = self.no_membership().and_then(|()| {
-            let identity = Identity::new(cluster, key_id, key).context("no randomness")?;
+            let identity = Identity::new(cluster, key_id, key).context("cannot get random bytes")?;
             self.writes.push(identity.to_write());
             Ok(self.start_node(identity, now)?)
         });
@@ -177,7 +177,8 @@ impl Core {
         }
     }
 
-    /// Returns whether this node is in the cluster already, and the seeds may lead to more of it.
+    /// Returns whether this node is already in the cluster, and the seeds may reach peers that it
+    /// cannot.
     fn can_rejoin(&self, cluster: weft_api::ClusterId, seeds: &[SocketAddr]) -> bool {
         let joined = self.identity.as_ref().is_some_and(|identity| identity.joined);
         let own = self.identity.as_ref().is_some_and(|identity| identity.cluster == cluster);
@@ -188,7 +189,7 @@ impl Core {
         joined && own && idle && self.node.as_ref().is_some_and(useful)
     }
 
-    /// Gets in touch with the cluster by a key that came after this node was last in it.
+    /// Reconnects to the cluster with a key that was introduced while this node was disconnected.
     fn rejoin(
         &mut self,
         key: Key,
@@ -204,7 +205,7 @@ impl Core {
         });
     }
 
-    /// Puts the key that seals from now on into the commit of what made it so.
+    /// Stores a new primary key in the same commit as the change that made it primary.
     pub(super) fn keep_keys(&mut self, effects: &[Effect]) {
         let last = effects
             .iter()
@@ -233,7 +234,7 @@ impl Core {
         }
     }
 
-    /// Hands everything over and leaves; the answer comes when the members know.
+    /// Hands over this node's ranges and leaves. `answer` is completed once the peers are notified.
     pub fn leave(&mut self, answer: oneshot::Sender<Result<(), MembershipError>>, now: Instant) {
         if self.joining.is_some() || self.leaving.is_some() {
             drop(answer.send(Err(MembershipError::Busy)));
@@ -245,7 +246,7 @@ impl Core {
         }
     }
 
-    /// Puts the joined mark into the same commit as the facts that came with it.
+    /// Stores the `joined` flag in the same commit as the facts received with the join.
     pub(super) fn mark_joined(&mut self, effects: &[Effect]) {
         if effects.contains(&Effect::Joined)
             && let Some(identity) = &mut self.identity
@@ -275,7 +276,7 @@ impl Core {
             let now = Instant::now();
             return node.with_db(now, |db| db.join(&others, now));
         }
-        // Not asked for, as after a rollback: networkdb goes on trying.
+        // If no caller requested the join, as after a rollback, networkdb keeps retrying.
         if let Some(answer) = self.joining.take() {
             let goes_on = self.identity.as_ref().is_some_and(|identity| identity.joined)
                 && !matches!(refusal, JoinRefusal::Left(_) | JoinRefusal::Forgotten(_));
@@ -293,7 +294,7 @@ impl Core {
     pub(super) fn handed_over(&mut self, unacknowledged: &[weft_api::NodeId]) {
         if !unacknowledged.is_empty() {
             let members = self.names(unacknowledged);
-            tracing::warn!(members, "ranges handed over without every acknowledgement");
+            tracing::warn!(members, "some peers did not acknowledge the handover of ranges");
         }
         let now = Instant::now();
         if let Some(node) = &mut self.node {
@@ -309,25 +310,26 @@ impl Core {
         }
     }
 
-    /// This NodeId was seen with another life, or was forgotten: it may not write, allocate or
-    /// donate any more.
+    /// Rejoins with a new identity after this node was rolled back, cloned or forgotten. The old id
+    /// must no longer write, allocate or donate ranges.
     pub(super) fn rolled_back(&mut self, reason: RolledBackBy) {
         let Some(identity) = self.identity.clone() else { return };
         let others = self.live_members();
-        // One that is forgotten may know others that are, and have not heard of it either.
+        // Prefer the peer that notified this node. Others may have been forgotten too, without
+        // knowing it.
         let told_by = self.node.as_ref().and_then(|node| node.db().told_by());
         let seeds = told_by.map_or_else(|| others.clone(), |seed| vec![seed]);
         self.end_membership();
         self.other_seeds = others;
-        let became = what_became_of(&self.settings.name, identity.node, reason);
+        let became = rollback_explanation(&self.settings.name, identity.node, reason);
         let removals = std::mem::take(&mut self.writes);
         if let Err(error) = self.store.commit(&removals) {
-            // The next start finds the old identity, and the cluster tells it the same again.
-            tracing::error!(%error, "records of the rolled-back node were not removed");
+            // The next start loads the old identity, and the cluster rejects it again.
+            tracing::error!(%error, "cannot remove the rolled-back node's records");
             return;
         }
         let renewed = Identity::new(identity.cluster, identity.key_id, identity.key)
-            .context("no randomness")
+            .context("cannot get random bytes")
             .and_then(|renewed| {
                 self.writes.push(renewed.to_write());
                 let id = renewed.node;
@@ -369,14 +371,14 @@ impl Core {
         self.membership += 1;
         self.operations.clear();
         self.watches.clear();
-        self.teller = None;
+        self.dns_sender = None;
         self.other_seeds.clear();
         self.writes.clear();
         self.wipe(&CLUSTER_SPACES);
-        self.news.push(CoreEvent::Ended);
+        self.pending_events.push(CoreEvent::Ended);
     }
 
-    /// Returns who this node is, while it is in a cluster.
+    /// Returns this node's identity, or `None` outside a cluster.
     pub const fn identity(&self) -> Option<&Identity> {
         self.identity.as_ref()
     }
@@ -385,7 +387,7 @@ impl Core {
         self.secrets.foreign_hosts()
     }
 
-    /// Tells whether a join or a leave is under way.
+    /// Returns whether a join and whether a leave is in progress.
     pub const fn in_transit(&self) -> (bool, bool) {
         (self.joining.is_some(), self.leaving.is_some())
     }
@@ -396,8 +398,8 @@ impl Core {
     }
 }
 
-/// Why a NodeId is not used any more, for people.
-fn what_became_of(name: &str, id: weft_api::NodeId, reason: RolledBackBy) -> String {
+/// Explains to the operator why a node id is no longer used.
+fn rollback_explanation(name: &str, id: weft_api::NodeId, reason: RolledBackBy) -> String {
     let node = format!("node `{name}` ({})", id.short());
     let known = match reason {
         RolledBackBy::Boot(_) => "another start of it",

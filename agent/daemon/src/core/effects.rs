@@ -1,4 +1,4 @@
-//! What follows a commit: packets, answers, news.
+//! Applies the node's effects after a commit: packets, responses and events.
 
 use weft_api::control::ControlError;
 use weft_networkdb::TableEvent;
@@ -10,11 +10,11 @@ use super::calls::Decision;
 use super::{Core, CoreEvent};
 
 impl Core {
-    pub(super) fn carry_out(&mut self, effect: Effect) {
+    pub(super) fn apply_effect(&mut self, effect: Effect) {
         match effect {
             Effect::Persist(write) => self.writes.push(write),
             Effect::Datagram { to, bytes } => {
-                // A datagram that the socket does not take now is lost, as datagrams are.
+                // A datagram is dropped if the socket cannot accept it now.
                 if self.udp.try_send_to(&bytes, to).is_err() {
                     self.count("datagrams_not_sent");
                 }
@@ -23,13 +23,13 @@ impl Core {
             Effect::StreamFrame { stream, bytes } => self.streams.send(stream, bytes),
             Effect::CloseStream { stream } => self.streams.close(stream),
             Effect::Table(event) => {
-                self.tell_of_container(&event);
-                self.news.push(CoreEvent::Table(event));
+                self.send_dns_update(&event);
+                self.pending_events.push(CoreEvent::Table(event));
             }
             Effect::Watch { id, event } => self.notify_watcher(id, event),
             Effect::Member(event) => {
                 self.log_member(&event);
-                self.news.push(CoreEvent::Member(event));
+                self.pending_events.push(CoreEvent::Member(event));
             }
             Effect::Claim { id, outcome, asked } => {
                 if let Some(waiting) = self.claims.remove(&id) {
@@ -42,26 +42,26 @@ impl Core {
                 }
             }
             Effect::TunnelEnds => {
-                if self.news.last() != Some(&CoreEvent::TunnelEnds) {
-                    self.news.push(CoreEvent::TunnelEnds);
+                if self.pending_events.last() != Some(&CoreEvent::TunnelEnds) {
+                    self.pending_events.push(CoreEvent::TunnelEnds);
                 }
             }
-            Effect::Defined(definition) => self.news.push(CoreEvent::Defined(definition)),
-            Effect::Deleted(network) => self.news.push(CoreEvent::Deleted(network)),
+            Effect::Defined(definition) => self.pending_events.push(CoreEvent::Defined(definition)),
+            Effect::Deleted(network) => self.pending_events.push(CoreEvent::Deleted(network)),
             Effect::Joined => self.answer_join(),
             Effect::JoinFailed(refusal) => self.join_failed(refusal),
             Effect::HandedOver(unacknowledged) => self.handed_over(&unacknowledged),
             Effect::Left => self.left(),
             Effect::Ready => {
-                tracing::info!("facts are in step with every live member");
-                self.news.push(CoreEvent::Ready);
+                tracing::info!("facts are synced with every live member");
+                self.pending_events.push(CoreEvent::Ready);
             }
             Effect::RolledBack(reason) => self.rolled_back(reason),
             Effect::Keys(ring) => self.use_keys(ring),
             Effect::PeerMessage { from, bytes } => {
-                // Words may be lost: who waits for an answer asks again, or does without.
-                if let Some(hearer) = &self.hearer {
-                    drop(hearer.try_send((from, bytes)));
+                // Messages may be dropped. A sender that needs a response retries or gives up.
+                if let Some(peer_message_sender) = &self.peer_message_sender {
+                    drop(peer_message_sender.try_send((from, bytes)));
                 }
             }
             Effect::Alarm(alarm) => {
@@ -76,7 +76,7 @@ impl Core {
             }
             Effect::Overflow(bound) => {
                 let counter = format!("overflow_{bound}");
-                tracing::warn!(counter, "a bound was met: something was refused or dropped");
+                tracing::warn!(counter, "limit reached; input was refused or dropped");
                 self.count(&counter);
             }
             _ => unreachable!("clippy checks that this match names every effect"),
@@ -103,18 +103,18 @@ impl Core {
         }
     }
 
-    fn tell_of_container(&mut self, event: &TableEvent) {
-        let (Some(teller), Some(node)) = (&self.teller, &self.node) else { return };
-        // Too slow or gone: the channel's end tells that something was missed.
-        if dns_updates::change(node, event).is_some_and(|told| teller.try_send(told).is_err()) {
-            self.teller = None;
+    fn send_dns_update(&mut self, event: &TableEvent) {
+        let (Some(dns_sender), Some(node)) = (&self.dns_sender, &self.node) else { return };
+        // The receiver is slow or gone. Closing the channel signals that it missed updates.
+        if dns_updates::change(node, event).is_some_and(|update| dns_sender.try_send(update).is_err()) {
+            self.dns_sender = None;
         }
     }
 
     fn notify_watcher(&mut self, id: weft_networkdb::WatchId, event: TableEvent) {
         let Some(watcher) = self.watches.get(&id) else { return };
         if watcher.try_send(event).is_err() {
-            // Too slow or gone: the channel's end tells the watcher that it missed something.
+            // The watcher is slow or gone. Closing the channel signals that it missed events.
             self.watches.remove(&id);
             if let Some(node) = &mut self.node {
                 node.with_db(std::time::Instant::now(), |db| db.unwatch(id));

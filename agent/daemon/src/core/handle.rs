@@ -1,4 +1,4 @@
-//! How the rest of the agent reaches the core.
+//! The handle through which other components call the core.
 
 use std::time::Instant;
 
@@ -10,12 +10,12 @@ use weft_node::endpoints::Endpoints;
 use super::{Core, Job};
 use crate::errors::{no_cluster, stopping};
 
-/// The core is gone: the agent is stopping.
+/// The core task has ended, because the agent is stopping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the agent is stopping")]
 pub struct Stopped;
 
-/// Reaches the core; cheap to clone.
+/// A handle to the core task; cheap to clone.
 #[derive(Debug, Clone)]
 pub struct CoreHandle {
     calls: mpsc::Sender<Job>,
@@ -26,7 +26,7 @@ impl CoreHandle {
         Self { calls }
     }
 
-    /// Tells whether the core is gone.
+    /// Returns whether the core task has ended.
     pub fn has_ended(&self) -> bool {
         self.calls.is_closed()
     }
@@ -34,7 +34,7 @@ impl CoreHandle {
     /// Runs `work` on the core's state and returns its result once everything it wrote is on disk.
     ///
     /// # Errors
-    /// [`Stopped`]; whether the work was done is then not known.
+    /// [`Stopped`]. The closure may or may not have run.
     pub async fn call<T, F>(&self, work: F) -> Result<T, Stopped>
     where
         T: Send + 'static,
@@ -43,14 +43,14 @@ impl CoreHandle {
         let (sender, receiver) = oneshot::channel();
         let call: Job = Box::new(move |core, now| {
             let result = work(core, now);
-            // A caller that went away has nobody to answer to.
+            // The result is discarded if the caller is gone.
             core.deferred.push(Box::new(move || drop(sender.send(result))));
         });
         self.calls.send(call).await.map_err(|_| Stopped)?;
         receiver.await.map_err(|_| Stopped)
     }
 
-    /// Like [`CoreHandle::call`] for work whose answer comes later through a channel.
+    /// Like [`CoreHandle::call`], for a result that is sent later through a channel.
     ///
     /// # Errors
     /// [`Stopped`]; also when the core dropped the answer because the node left its cluster.

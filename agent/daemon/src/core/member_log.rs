@@ -1,11 +1,11 @@
-//! Log lines about members, by their names.
+//! Logs membership changes with member names.
 
 use weft_networkdb::MemberEvent;
 
 use super::Core;
 
 impl Core {
-    /// Logs a change among the members.
+    /// Logs a membership change.
     pub(super) fn log_member(&self, event: &MemberEvent) {
         let (member, state) = match event {
             MemberEvent::Up(member) => (member.id, "alive"),
@@ -18,7 +18,7 @@ impl Core {
         tracing::info!(member = name, id = member.short(), state, "member changed");
     }
 
-    /// Names members, for a log line.
+    /// Formats member names for a log line.
     pub(super) fn names(&self, members: &[weft_api::NodeId]) -> String {
         let name = |id: &weft_api::NodeId| {
             self.node.as_ref().map_or_else(|| id.short(), |node| node.member_name(*id))

@@ -1,17 +1,18 @@
-//! A bound on what datagrams cost that are not authentic.
+//! Limits the CPU time spent on unauthenticated datagrams.
 //!
-//! Whoever reaches the port can send at the rate of the line. Reading one that is refused takes a
-//! few microseconds, so only so many are read in a time; what more there is the kernel drops.
+//! Any host that reaches the port can send at line rate, and rejecting a datagram takes a few
+//! microseconds. After too many rejections in one window, reading pauses and the kernel drops the
+//! excess.
 
 use std::time::{Duration, Instant};
 
 use weft_networkdb::Counters;
 
 const WINDOW: Duration = Duration::from_millis(10);
-/// Refused ones in a window: far more than restarts and late packets ever make.
+/// Maximum number of rejections per window, far above what restarts and late packets cause.
 const REFUSED_MAX: u64 = 256;
 
-/// What is left for datagrams that are refused.
+/// Counts the rejected datagrams in the current window.
 #[derive(Debug)]
 pub(super) struct RateLimit {
     ends: Instant,
@@ -23,12 +24,12 @@ impl RateLimit {
         Self { ends: now, refused: 0 }
     }
 
-    /// Until when no datagram is to be read, if so.
+    /// Returns the time until which reading is paused, if it is.
     pub(super) fn held_until(&self, now: Instant) -> Option<Instant> {
         (self.refused >= REFUSED_MAX && now < self.ends).then_some(self.ends)
     }
 
-    /// Datagrams were refused. Returns whether that was the last of this window.
+    /// Counts rejected datagrams. Returns whether this call reached the window's limit.
     pub(super) fn refuse(&mut self, count: u64, now: Instant) -> bool {
         if now >= self.ends {
             *self = Self { ends: now + WINDOW, refused: 0 };
@@ -39,8 +40,8 @@ impl RateLimit {
     }
 }
 
-/// How many datagrams a node refused since its start. Each costs about the same: of what it takes
-/// to read one, to decrypt it is little.
+/// Returns the number of datagrams rejected since the node started. All kinds cost about the same,
+/// because decryption is cheap compared with reading.
 pub(super) const fn refused(counters: &Counters) -> u64 {
     counters.foreign_cluster
         + counters.bad_auth
@@ -56,14 +57,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn so_many_are_refused_in_a_window_and_the_next_one_begins_anew() {
+    fn limit_pauses_reading_until_the_next_window() {
         let now = Instant::now();
         let mut limit = RateLimit::new(now);
         assert!(!limit.refuse(REFUSED_MAX - 1, now));
         assert_eq!(limit.held_until(now), None);
         assert!(limit.refuse(1, now));
         assert_eq!(limit.held_until(now), Some(now + WINDOW));
-        assert!(!limit.refuse(1, now), "told once");
+        assert!(!limit.refuse(1, now), "reported only once");
         let next = now + WINDOW;
         assert_eq!(limit.held_until(next), None);
         assert!(!limit.refuse(1, next));

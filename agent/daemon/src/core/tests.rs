@@ -1,4 +1,4 @@
-//! What a call costs the core, with its real disk.
+//! Tests how many core iterations an API call takes, with a real state file.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -23,8 +23,8 @@ use crate::overlay_driver::OverlayDriver;
 use crate::registry::Registry;
 use crate::store::Store;
 
-/// A core that takes one call at a time, and the control API in front of it.
-struct Bed {
+/// A core that processes one call at a time, and its control API.
+struct Fixture {
     directory: tempfile::TempDir,
     core: Core,
     inputs: Inputs,
@@ -61,8 +61,8 @@ fn definition() -> Definition {
     }
 }
 
-impl Bed {
-    /// The only member of a cluster that has the network `blue`.
+impl Fixture {
+    /// Creates a single-node cluster with the network `blue`.
     async fn new() -> Self {
         let whole = tempfile::tempdir().unwrap();
         let directory = whole.path();
@@ -116,53 +116,53 @@ impl Bed {
         Self { directory: whole, core, inputs, api: Api(Arc::new(controller)) }
     }
 
-    /// Lets a call come to its end; returns how many turns of the core it took.
-    async fn turns<T: Send + 'static>(
+    /// Runs a call to completion. Returns its result and the number of core iterations it took.
+    async fn rounds<T: Send + 'static>(
         &mut self,
         call: impl Future<Output = Answer<T>> + Send + 'static,
     ) -> (Answer<T>, usize) {
         let mut call = tokio::spawn(call);
-        let mut turns = 0;
+        let mut rounds = 0;
         loop {
             tokio::select! {
-                answer = &mut call => return (answer.unwrap(), turns),
+                answer = &mut call => return (answer.unwrap(), rounds),
                 Some(job) = self.inputs.calls.recv() => {
                     job(&mut self.core, Instant::now());
                     self.core.drain().unwrap();
-                    turns += 1;
+                    rounds += 1;
                 }
             }
         }
     }
 }
 
-impl Drop for Bed {
+impl Drop for Fixture {
     fn drop(&mut self) {
-        // What stays mounted keeps the directory from being removed.
+        // Remaining mounts would prevent the directory's removal.
         let _ = namespace::release_directory(self.directory.path().join("netns"));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_and_its_answer_are_one_turn_of_the_core() {
-    let mut bed = Bed::new().await;
+async fn table_write_takes_one_core_iteration() {
+    let mut fixture = Fixture::new().await;
     let blue = || NetworkRef::new("blue");
     let (table, value) = ("t".to_owned(), || TableValue::Text("v".to_owned()));
     let create = EntryCreate { key: "k".to_owned(), value: value() };
 
-    let (api, of) = (bed.api.clone(), table.clone());
-    let (made, turns) = bed.turns(async move { api.create_entry(blue(), of, create).await }).await;
+    let (api, of) = (fixture.api.clone(), table.clone());
+    let (made, rounds) = fixture.rounds(async move { api.create_entry(blue(), of, create).await }).await;
     let made = made.unwrap();
-    assert_eq!((&*made.key, made.owner_name.as_deref(), turns), ("k", Some("one"), 1));
+    assert_eq!((&*made.key, made.owner_name.as_deref(), rounds), ("k", Some("one"), 1));
 
-    let (api, of) = (bed.api.clone(), table.clone());
+    let (api, of) = (fixture.api.clone(), table.clone());
     let update = EntryUpdate { value: value() };
     let call = async move { api.update_entry(blue(), of, "k".to_owned(), update).await };
-    let (changed, turns) = bed.turns(call).await;
-    assert_eq!((changed.unwrap().value, turns), (value(), 1));
+    let (changed, rounds) = fixture.rounds(call).await;
+    assert_eq!((changed.unwrap().value, rounds), (value(), 1));
 
-    let api = bed.api.clone();
+    let api = fixture.api.clone();
     let call = async move { api.delete_entry(blue(), table, "k".to_owned()).await };
-    let (gone, turns) = bed.turns(call).await;
-    assert_eq!((gone.unwrap(), turns), ((), 1));
+    let (gone, rounds) = fixture.rounds(call).await;
+    assert_eq!((gone.unwrap(), rounds), ((), 1));
 }

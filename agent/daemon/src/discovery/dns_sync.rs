@@ -23,23 +23,23 @@ use super::resolver_process::Resolver;
 use crate::control::Answer;
 use crate::controller::Controller;
 
-/// The resolver's socket in the run directory, by which the next one finds it.
+/// The resolver's socket in the run directory, through which its successor finds it.
 const SOCKET: &str = "dns.sock";
-/// What stands behind the names of networks for the host's programs, whose own resolver can send
-/// all that ends so to this one.
+/// The domain suffix of network names for programs on the host. The host's resolver can forward
+/// this domain to Weft.
 const DOMAIN: &str = "weft";
-/// After which pause a resolver that ended is started again; doubles where it ends again.
-const AGAIN: Duration = Duration::from_millis(250);
-const AGAIN_MAX: Duration = Duration::from_secs(30);
-/// How often it is looked whether this node is in a cluster.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Initial delay before the resolver is restarted. It doubles on repeated exits.
+const RESTART_DELAY: Duration = Duration::from_millis(250);
+const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
+/// Interval for checking whether this node is in a cluster.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whose lookups are answered.
+/// Selects the sandboxes whose DNS queries are answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Serves {
-    /// Those of an engine, too.
+pub(crate) enum DnsScope {
+    /// All sandboxes, including the engine's.
     All,
-    /// Those of an engine for their services only: in a Swarm it knows all names itself.
+    /// Engine sandboxes get only services, because a Swarm engine resolves all names itself.
     AllButEngines,
 }
 
@@ -54,20 +54,20 @@ impl DnsSync {
         Self { controller }
     }
 
-    /// Keeps a resolver beside this agent until `stop`. It goes on then.
-    pub(crate) async fn run(&self, serves: Serves, stop: CancellationToken) {
+    /// Keeps a resolver process running until `stop`. The process outlives the agent.
+    pub(crate) async fn run(&self, serves: DnsScope, stop: CancellationToken) {
         let keep = async {
             let socket = self.controller.settings().run_dir.join(SOCKET);
-            let mut pause = AGAIN;
+            let mut pause = RESTART_DELAY;
             loop {
                 self.needs_resolver(serves, &socket).await;
                 let begun = Instant::now();
                 let error = self.run_resolver(&socket, serves).await;
-                // One that worked before is missed; one that does not is no news.
+                // Reset the backoff if the resolver had been running for a while.
                 pause =
-                    if begun.elapsed() > AGAIN_MAX { AGAIN } else { (pause * 2).min(AGAIN_MAX) };
+                    if begun.elapsed() > RESTART_DELAY_MAX { RESTART_DELAY } else { (pause * 2).min(RESTART_DELAY_MAX) };
                 let again_ms = pause.as_millis();
-                tracing::warn!(%error, again_ms, "the resolver is started again");
+                tracing::warn!(%error, again_ms, "restarting the resolver");
                 self.controller.dns().lost(error.to_string());
                 tokio::time::sleep(pause).await;
             }
@@ -78,16 +78,16 @@ impl DnsSync {
         }
     }
 
-    /// Starts a resolver, and tells it all until it ends. Returns how it did.
-    async fn run_resolver(&self, socket: &Path, serves: Serves) -> io::Error {
+    /// Starts a resolver and sends it updates until it exits. Returns the exit reason.
+    async fn run_resolver(&self, socket: &Path, serves: DnsScope) -> io::Error {
         let mut resolver = match Resolver::start(socket) {
             Ok(resolver) => resolver,
             Err(error) => return error,
         };
         self.controller.dns().begun();
-        let Err(lost) = self.tell_all(&mut resolver, serves).await;
-        // It may have said why.
-        let last_words = async {
+        let Err(lost) = self.sync_all(&mut resolver, serves).await;
+        // Read the resolver's last reports, which may explain the exit.
+        let last_reports = async {
             loop {
                 match resolver.report().await {
                     Ok(report) => self.controller.dns().note(report),
@@ -95,76 +95,76 @@ impl DnsSync {
                 }
             }
         };
-        tokio::time::timeout(LOOK_EVERY, last_words).await.unwrap_or(lost)
+        tokio::time::timeout(POLL_INTERVAL, last_reports).await.unwrap_or(lost)
     }
 
-    /// Waits until there is something for a resolver to do: a sandbox, or one of an earlier start
-    /// that is to hear what became of its own.
-    async fn needs_resolver(&self, serves: Serves, socket: &Path) {
-        // An engine's first container looks names up as soon as it runs.
-        let is_asked = serves == Serves::All || self.controller.settings().names.listen.is_some();
+    /// Waits until a resolver is needed: there is a sandbox, or the previous run's resolver still
+    /// needs updates about its sandboxes.
+    async fn needs_resolver(&self, serves: DnsScope, socket: &Path) {
+        // An engine's first container sends DNS queries as soon as it starts.
+        let is_asked = serves == DnsScope::All || self.controller.settings().names.listen.is_some();
         if is_asked || UnixStream::connect(socket).await.is_ok() {
             return;
         }
-        // After a reboot only files are left of the last one.
+        // After a reboot, only the previous resolver's files remain.
         weft_agent_dns::sweep(socket);
         while self.sandboxes(serves).await.sandboxes.is_empty() {
             self.controller.dns().moved.notified().await;
         }
     }
 
-    /// Tells a resolver all there is, and what changes from then on.
+    /// Sends the resolver the full state, and then each change.
     ///
     /// # Errors
-    /// It ended.
-    async fn tell_all(&self, resolver: &mut Resolver, serves: Serves) -> io::Result<Infallible> {
+    /// The resolver exited.
+    async fn sync_all(&self, resolver: &mut Resolver, serves: DnsScope) -> io::Result<Infallible> {
         loop {
             let mut served = Served::default();
-            resolver.tell(&[Update::SyncStart]).await?;
+            resolver.send(&[Update::SyncStart]).await?;
             let changes = self.changes(&mut served, serves).await;
             let follow = self.controller.core(|core, _| core.follow_containers());
             let Some((present, mut more)) = unless_stopping(follow).await else {
-                // Without a cluster there are none.
-                resolver.tell(&changes).await?;
-                resolver.tell(&[Update::SyncEnd]).await?;
+                // Outside a cluster there are no containers.
+                resolver.send(&changes).await?;
+                resolver.send(&[Update::SyncEnd]).await?;
                 // The first attachment after `weft init` or `weft join` must not wait for a poll.
                 let _ =
-                    tokio::time::timeout(LOOK_EVERY, self.controller.dns().moved.notified()).await;
+                    tokio::time::timeout(POLL_INTERVAL, self.controller.dns().moved.notified()).await;
                 continue;
             };
-            resolver.tell(&self.with_identities(present).await).await?;
-            resolver.tell(&changes).await?;
-            self.tell_changes(resolver, &mut more, &mut served, serves).await?;
+            resolver.send(&self.with_identities(present).await).await?;
+            resolver.send(&changes).await?;
+            self.send_changes(resolver, &mut more, &mut served, serves).await?;
         }
     }
 
-    /// Tells what changes, until all is to be told anew.
-    async fn tell_changes(
+    /// Sends changes until a full resync is needed.
+    async fn send_changes(
         &self,
         resolver: &mut Resolver,
         more: &mut mpsc::Receiver<Update>,
         served: &mut Served,
-        serves: Serves,
+        serves: DnsScope,
     ) -> io::Result<()> {
-        let mut whole = self.controller.dns().whole.subscribe();
-        let mut is_whole = false;
+        let mut synced = self.controller.dns().synced.subscribe();
+        let mut is_synced = false;
         loop {
             tokio::select! {
-                told = more.recv() => {
-                    // The node left its cluster, or this fell behind.
-                    let Some(told) = told else { return Ok(()) };
-                    let records = [told].into_iter().chain(queued(more)).collect();
-                    resolver.tell(&self.with_identities(records).await).await?;
+                update = more.recv() => {
+                    // The node left its cluster, or this task fell behind.
+                    let Some(update) = update else { return Ok(()) };
+                    let records = [update].into_iter().chain(queued(more)).collect();
+                    resolver.send(&self.with_identities(records).await).await?;
                 }
                 () = self.controller.dns().moved.notified() => {
                     let changes = self.changes(served, serves).await;
                     // A view releases held queries, which may ask for the container's own name.
-                    resolver.tell(&self.with_identities(queued(more)).await).await?;
-                    resolver.tell(&changes).await?;
+                    resolver.send(&self.with_identities(queued(more)).await).await?;
+                    resolver.send(&changes).await?;
                 }
-                () = becomes_true(&mut whole), if !is_whole => {
-                    resolver.tell(&[Update::SyncEnd]).await?;
-                    is_whole = true;
+                () = becomes_true(&mut synced), if !is_synced => {
+                    resolver.send(&[Update::SyncEnd]).await?;
+                    is_synced = true;
                 }
                 report = resolver.report() => self.controller.dns().note(report?),
             }
@@ -183,8 +183,8 @@ impl DnsSync {
         unless_stopping(updates).await
     }
 
-    /// What changed of the sandboxes since it was told.
-    async fn changes(&self, served: &mut Served, serves: Serves) -> Vec<Update> {
+    /// Returns the changes to sandboxes, services and host settings since the last update.
+    async fn changes(&self, served: &mut Served, serves: DnsScope) -> Vec<Update> {
         let now = self.sandboxes(serves).await;
         let mut changes = Vec::new();
         if served.services != now.services {
@@ -212,7 +212,7 @@ impl DnsSync {
         changes
     }
 
-    /// What is to be done for this host's own programs.
+    /// Returns the DNS settings for programs on this host.
     async fn host_names(&self) -> Host {
         let config::Names { listen, servers } = self.controller.settings().names.clone();
         let networks = self.controller.core(|core, _| {
@@ -220,7 +220,7 @@ impl DnsSync {
             let attached = node.db().own_attachments().into_iter();
             let of = |network| {
                 let name = &node.db().definition(network)?.name;
-                // The first name is the one that an address is said to have.
+                // Reverse lookups return the first name.
                 let names = [format!("{name}.{DOMAIN}"), name.clone()];
                 Some(names.map(|name| InNetwork { network, name }))
             };
@@ -230,7 +230,7 @@ impl DnsSync {
         Host { listen, networks, servers }
     }
 
-    /// The services of all networks that this node takes part in.
+    /// Returns the services of all networks that this node is attached to.
     async fn own_services(&self) -> Vec<weft_names::Served> {
         let services =
             self.controller.core(|core, _| {
@@ -243,8 +243,8 @@ impl DnsSync {
         unless_stopping(services).await
     }
 
-    /// The sandboxes that endpoints are in, with all their networks.
-    async fn sandboxes(&self, serves: Serves) -> Served {
+    /// Returns the sandboxes that have endpoints, with all their networks.
+    async fn sandboxes(&self, serves: DnsScope) -> Served {
         let joined = self.controller.core(move |core, _| {
             let Some(node) = core.node() else { return Vec::new() };
             let joined = node.endpoints().all().filter_map(|one| Joined::of(node, one, serves));
@@ -284,8 +284,8 @@ fn identities(node: &Node, records: &[Update]) -> Vec<Update> {
     ids.collect()
 }
 
-/// Waits for what the core answers. One that stops answers nothing, which is not to say that there
-/// is nothing: the resolver goes on with what it was told.
+/// Waits for the core's response, and forever if the agent is stopping. An empty result would clear
+/// the resolver's records, which it must keep serving.
 async fn unless_stopping<T>(answer: impl Future<Output = Answer<T>>) -> T {
     match answer.await {
         Ok(answer) => answer,
@@ -293,16 +293,16 @@ async fn unless_stopping<T>(answer: impl Future<Output = Answer<T>>) -> T {
     }
 }
 
-async fn becomes_true(told: &mut watch::Receiver<bool>) {
-    if told.wait_for(|told| *told).await.is_err() {
+async fn becomes_true(flag: &mut watch::Receiver<bool>) {
+    if flag.wait_for(|value| *value).await.is_err() {
         std::future::pending().await
     }
 }
 
-/// What the resolver was told beside the names.
+/// The state last sent to the resolver, apart from container records.
 #[derive(Debug, Default)]
 struct Served {
-    /// Nothing is none of these, and not that there are none: an earlier resolver may know some.
+    /// `None` means not sent yet, rather than empty: an earlier resolver may still have such data.
     host: Option<Host>,
     services: Option<Vec<weft_names::Served>>,
     sandboxes: BTreeMap<String, (Sandbox, View)>,

@@ -18,33 +18,34 @@ use weft_overlay::netlink::namespace::run_in;
 use crate::control::Answer;
 use crate::controller::Controller;
 
-/// How often it is looked who is well.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How long a container may take to take a connection from itself.
-const PATIENCE: Duration = Duration::from_millis(250);
-/// Connections that are tried at the same time.
-const AT_ONCE: usize = 16;
+/// Interval between health checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout for a health check's connection, which is opened inside the container.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
+/// Maximum number of concurrent health checks.
+const CONCURRENT_CHECKS: usize = 16;
 
-/// What the last look found.
+/// The results of the previous round of checks.
 #[derive(Debug, Default)]
-struct Known {
+struct LastRound {
     services: Vec<Service>,
-    /// Those that did not say whether they take connections. Who is busy may be so once.
-    silent: BTreeSet<EndpointId>,
+    /// Backends whose check was inconclusive. One such check is tolerated, because a backend may be
+    /// busy.
+    inconclusive: BTreeSet<EndpointId>,
 }
 
-/// A container that a service is about.
+/// A container that may be a service's backend.
 #[derive(Debug, Clone)]
 struct Candidate {
     endpoint: EndpointId,
     engine_endpoint: Option<String>,
-    /// The path of its namespace.
+    /// The path of the container's namespace.
     sandbox: String,
     addresses: Vec<IpAddr>,
-    /// Each service's addresses, and the port that says whether it is well.
+    /// Each service's virtual addresses and health check port.
     services: Vec<(Vec<IpAddr>, Option<u16>)>,
-    /// What the members were told.
-    told: Vec<IpAddr>,
+    /// The virtual addresses for which the container is currently published as a backend.
+    published: Vec<IpAddr>,
 }
 
 /// Checks this host's service backends, and publishes the healthy ones.
@@ -58,22 +59,22 @@ impl HealthChecker {
         Self { controller }
     }
 
-    /// Tells the members who gets connections, until `stop`.
+    /// Checks the backends and publishes the healthy ones, until `stop`.
     pub(crate) async fn run(&self, stop: CancellationToken) {
-        let mut known = Known::default();
+        let mut known = LastRound::default();
         loop {
             // Without a cluster there are no services.
-            if let Err(error) = self.look_at_backends(&mut known).await {
-                tracing::trace!(%error, "nobody gets connections of services");
+            if let Err(error) = self.check_backends(&mut known).await {
+                tracing::trace!(%error, "health checks skipped");
             }
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
         }
     }
 
-    async fn look_at_backends(&self, known: &mut Known) -> Answer<()> {
+    async fn check_backends(&self, known: &mut LastRound) -> Answer<()> {
         let look = |node: &mut Node, _| {
             let services = services::here(node);
             (candidates(node, &services), services)
@@ -81,12 +82,13 @@ impl HealthChecker {
         let (candidates, services) = self.controller.node(look).await?;
         if known.services != services {
             known.services = services;
-            // Their names mean others now.
+            // The services' DNS records have changed.
             self.controller.dns().moved.notify_one();
         }
         let ours = {
             let containers = self.controller.dns().containers();
-            // What the engine has not told of yet stays as it is. Tasks of a Swarm are its to tell.
+            // Skip containers that the engine has not reported yet, and Swarm tasks, which Swarm
+            // manages.
             let is_ours = |one: &Candidate| {
                 one.engine_endpoint.as_ref().is_none_or(|id| containers.is_own(id))
             };
@@ -99,19 +101,19 @@ impl HealthChecker {
             }
             ours
         };
-        let silent = &known.silent;
-        let looked_at = futures_util::stream::iter(ours)
-            .map(async |candidate| (candidate.served(silent).await, candidate))
-            .buffer_unordered(AT_ONCE)
+        let inconclusive = &known.inconclusive;
+        let checked = futures_util::stream::iter(ours)
+            .map(async |candidate| (candidate.served(inconclusive).await, candidate))
+            .buffer_unordered(CONCURRENT_CHECKS)
             .collect::<Vec<_>>();
-        let mut silent = BTreeSet::new();
-        for ((serves, is_silent), candidate) in looked_at.await {
-            silent.extend(is_silent.then_some(candidate.endpoint));
-            if serves != candidate.told {
+        let mut inconclusive = BTreeSet::new();
+        for ((serves, is_inconclusive), candidate) in checked.await {
+            inconclusive.extend(is_inconclusive.then_some(candidate.endpoint));
+            if serves != candidate.published {
                 self.controller.serve(candidate.endpoint, serves).await?;
             }
         }
-        known.silent = silent;
+        known.inconclusive = inconclusive;
         Ok(())
     }
 }
@@ -126,43 +128,44 @@ fn candidates(node: &Node, services: &[Service]) -> Vec<Candidate> {
         };
         let its = services.iter().filter(is_of);
         let its: Vec<_> = its.map(|one| (one.addresses.clone(), one.name.port)).collect();
-        let is_about = !its.is_empty() || !sandbox.serves.is_empty();
-        is_about.then(|| Candidate {
+        let is_relevant = !its.is_empty() || !sandbox.serves.is_empty();
+        is_relevant.then(|| Candidate {
             endpoint: endpoint.id,
             engine_endpoint: endpoint.engine.as_ref().map(|engine| engine.engine_endpoint.clone()),
             sandbox: sandbox.key.clone(),
             addresses: endpoint.addresses().map(|address| address.ip()).collect(),
             services: its,
-            told: sandbox.serves.clone(),
+            published: sandbox.serves.clone(),
         })
     };
     node.endpoints().all().filter_map(candidate).collect()
 }
 
 impl Candidate {
-    /// The addresses whose connections it is to get, and whether it did not say if it takes any.
-    async fn served(&self, silent: &BTreeSet<EndpointId>) -> (Vec<IpAddr>, bool) {
-        let (mut serves, mut is_silent) = (Vec::new(), false);
+    /// Returns the virtual addresses that this backend should serve, and whether any check was
+    /// inconclusive.
+    async fn served(&self, inconclusive: &BTreeSet<EndpointId>) -> (Vec<IpAddr>, bool) {
+        let (mut serves, mut is_inconclusive) = (Vec::new(), false);
         for (addresses, port) in &self.services {
-            // A server may listen for one version of IP alone.
+            // A server may listen on only one IP version.
             for address in addresses {
-                let is_well = match port {
-                    Some(port) => self.takes_connections(*port, address.is_ipv4()).await,
+                let is_healthy = match port {
+                    Some(port) => self.accepts_connections(*port, address.is_ipv4()).await,
                     None => Some(true),
                 };
-                is_silent |= is_well.is_none();
-                let was_well = self.told.contains(address);
-                if is_well.unwrap_or(was_well && !silent.contains(&self.endpoint)) {
+                is_inconclusive |= is_healthy.is_none();
+                let was_healthy = self.published.contains(address);
+                if is_healthy.unwrap_or(was_healthy && !inconclusive.contains(&self.endpoint)) {
                     serves.push(*address);
                 }
             }
         }
         serves.truncate(SERVES_MAX);
-        (serves, is_silent)
+        (serves, is_inconclusive)
     }
 
-    /// Whether it takes connections at a port, by one version of IP; none where it does not say.
-    async fn takes_connections(&self, port: u16, by_ipv4: bool) -> Option<bool> {
+    /// Returns whether the port accepts connections over one IP version, or `None` if inconclusive.
+    async fn accepts_connections(&self, port: u16, by_ipv4: bool) -> Option<bool> {
         let Some(address) = self.addresses.iter().copied().find(|ip| ip.is_ipv4() == by_ipv4)
         else {
             return Some(false);
@@ -170,7 +173,7 @@ impl Candidate {
         let sandbox = self.sandbox.clone();
         let connect = move || {
             let namespace = weft_agent_dns::namespace(&sandbox)?;
-            let connect = || TcpStream::connect_timeout(&SocketAddr::new(address, port), PATIENCE);
+            let connect = || TcpStream::connect_timeout(&SocketAddr::new(address, port), CONNECT_TIMEOUT);
             run_in(&namespace, connect).ok()
         };
         match tokio::task::spawn_blocking(connect).await.ok()?? {

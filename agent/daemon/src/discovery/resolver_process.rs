@@ -8,40 +8,40 @@ use tokio::process::{Child, ChildStdin, ChildStdout};
 use weft_agent_dns::Report;
 use weft_names::Update;
 
-/// A resolver that this agent started. It goes on when this is dropped.
+/// A resolver process that this agent started. It keeps running when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Resolver {
     process: Child,
-    told: ChildStdin,
+    input: ChildStdin,
     reports: Lines<BufReader<ChildStdout>>,
 }
 
 impl Resolver {
-    /// Starts one, which takes over from the one that is found at the socket.
+    /// Starts a resolver, which takes over from any resolver that listens on `socket`.
     pub(crate) fn start(socket: &Path) -> io::Result<Self> {
         let mut process = weft_agent_dns::command(socket).spawn()?;
-        let lost = || io::Error::other("it was started without its streams");
-        let told = process.stdin.take().ok_or_else(lost)?;
+        let lost = || io::Error::other("the resolver has no stdin or stdout pipe");
+        let input = process.stdin.take().ok_or_else(lost)?;
         let reports = BufReader::new(process.stdout.take().ok_or_else(lost)?).lines();
-        Ok(Self { process, told, reports })
+        Ok(Self { process, input, reports })
     }
 
-    /// Tells it some things in one go.
-    pub(crate) async fn tell(&mut self, told: &[Update]) -> io::Result<()> {
+    /// Sends a batch of updates.
+    pub(crate) async fn send(&mut self, updates: &[Update]) -> io::Result<()> {
         let mut text = Vec::new();
-        for one in told {
+        for one in updates {
             serde_json::to_writer(&mut text, one)?;
             text.push(b'\n');
         }
-        self.told.write_all(&text).await
+        self.input.write_all(&text).await
     }
 
-    /// Waits for what it reports.
+    /// Waits for the resolver's next report.
     pub(crate) async fn report(&mut self) -> io::Result<Report> {
         loop {
             let Some(line) = self.reports.next_line().await? else {
                 let ended = self.process.wait().await?;
-                return Err(io::Error::other(format!("it ended: {ended}")));
+                return Err(io::Error::other(format!("the process exited: {ended}")));
             };
             if let Ok(report) = serde_json::from_str(&line) {
                 return Ok(report);

@@ -29,62 +29,62 @@ impl Services {
         Self { controller }
     }
 
-    /// Sets an address of each family aside for a name.
+    /// Creates a service by allocating one virtual address per address family.
     pub(crate) async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
         let definition = self.controller.definition(&NetworkRef::new(request.network)).await?;
         let name = ServiceName { name: request.name.to_ascii_lowercase(), port: request.port };
         if !name.is_valid() {
-            return Err(ControlError::invalid(format!("`{}` cannot be looked up", request.name))
+            return Err(ControlError::invalid(format!("`{}` is not a valid DNS name", request.name))
                 .with_hint(
-                    "take the name that the containers have: letters, digits, `-` and `_`",
+                    "use the containers' name: letters, digits, `-` and `_`",
                 ));
         }
         if request.port == Some(0) {
-            return Err(ControlError::invalid("no container takes connections at port 0"));
+            return Err(ControlError::invalid("the health check port must not be 0"));
         }
         if !Definition::is_built_in(&definition.driver) || definition.ipam != IPAM {
             let network = &definition.name;
-            return Err(ControlError::invalid(format!("`{network}` is a network of a plugin"))
-                .with_hint("services are for networks of Weft's own drivers"));
+            return Err(ControlError::invalid(format!("`{network}` uses a third-party plugin"))
+                .with_hint("services require a network with Weft's built-in drivers"));
         }
-        let standing = self.services_named(&definition, &name.name).await?;
-        if let Some(other) = standing.iter().find(|service| service.name.port != name.port) {
+        let existing = self.services_named(&definition, &name.name).await?;
+        if let Some(other) = existing.iter().find(|service| service.name.port != name.port) {
             let (name, network) = (&name.name, &definition.name);
             let port = other.name.port.map_or("no port".to_owned(), |port| format!("port {port}"));
-            let text = format!("service `{name}` of `{network}` is there, with {port}");
-            let hint = format!("`weft service rm {name} --network {network}` first");
+            let text = format!("service `{name}` already exists in `{network}`, with {port}");
+            let hint = format!("run `weft service rm {name} --network {network}` first");
             return Err(ControlError::new(ErrorKind::Conflict, text).with_hint(hint));
         }
         for v6 in [false, true] {
             let mut subnets = definition.subnets.iter();
             let Some(subnet) = subnets.find(|subnet| subnet.pool.is_ipv6() == v6) else { continue };
             let (network, purpose) = (definition.id, name.purpose());
-            let set_aside = self
+            let allocated = self
                 .controller
                 .allocate_held(network, subnet.pool, Want::First, subnet.range, purpose)
                 .await;
-            if let Err(error) = set_aside {
-                if standing.is_empty() {
+            if let Err(error) = allocated {
+                if existing.is_empty() {
                     self.release_service(&definition, &name.name).await?;
                 }
                 return Err(error);
             }
         }
         self.controller.dns().moved.notify_one();
-        if standing.is_empty() {
+        if existing.is_empty() {
             self.controller
                 .note_network(&definition.name, &format!("got the service `{}`", name.name));
         }
         let query = ServiceQuery { network: Some(definition.id.to_string()) };
         let mut made = self.list_services(query).await?.into_iter();
         made.find(|service| service.name == name.name).ok_or_else(|| {
-            ControlError::unavailable(format!("service `{}` was removed meanwhile", name.name))
+            ControlError::unavailable(format!("service `{}` was removed concurrently", name.name))
         })
     }
 
-    /// Makes the service that the label of an engine's container asks for, where that is in a
-    /// network of ours. Nobody waits for an answer, so a refusal is an event. False where it is
-    /// to be tried again.
+    /// Creates the service that a Docker container's label requests, if the container is in a Weft
+    /// network. No caller waits for the result, so a refusal is recorded as an event. Returns
+    /// `false` if the call should be retried.
     pub(crate) async fn create_labelled_service(&self, engine_endpoint: &str, label: &str) -> bool {
         let Ok(Some(endpoint)) = self.controller.engine_endpoint(engine_endpoint).await else {
             return true;
@@ -95,7 +95,7 @@ impl Services {
             let port = port.map(|port| port.trim().parse()).transpose();
             let port = port.map_err(|_| ControlError::invalid("write `NAME` or `NAME:PORT`"))?;
             if !endpoint.hostnames().iter().any(|its| its.eq_ignore_ascii_case(name)) {
-                return Err(ControlError::invalid("give a name or an alias that it has there"));
+                return Err(ControlError::invalid("use one of the container's names or aliases in this network"));
             }
             let network = endpoint.network.to_string();
             self.create_service(ServiceCreate { name: name.to_owned(), network, port }).await
@@ -104,12 +104,12 @@ impl Services {
         if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Timeout) {
             return false;
         }
-        tracing::warn!(endpoint = %endpoint.id, label, %error, "its label makes no service");
+        tracing::warn!(endpoint = %endpoint.id, label, %error, "cannot create service from label");
         self.controller.note_endpoint(&endpoint, &format!("gets no service `{label}`: {error}"));
         true
     }
 
-    /// Gives the addresses of a service back.
+    /// Deletes a service and releases its addresses.
     pub(crate) async fn delete_service(&self, network: &NetworkRef, name: &str) -> Answer<()> {
         let definition = self.controller.definition(network).await?;
         if self.release_service(&definition, &name.to_ascii_lowercase()).await? {
@@ -123,8 +123,8 @@ impl Services {
     }
 
     async fn release_service(&self, definition: &Definition, name: &str) -> Answer<bool> {
-        let standing = self.services_named(definition, name).await?;
-        for service in &standing {
+        let existing = self.services_named(definition, name).await?;
+        for service in &existing {
             for address in &service.addresses {
                 let mut subnets = definition.subnets.iter();
                 let of = subnets.find(|subnet| subnet.pool.contains(*address));
@@ -134,7 +134,7 @@ impl Services {
                     .await?;
             }
         }
-        Ok(!standing.is_empty())
+        Ok(!existing.is_empty())
     }
 
     async fn services_named(&self, definition: &Definition, name: &str) -> Answer<Vec<Service>> {
@@ -165,7 +165,7 @@ impl Services {
             .await
     }
 
-    /// Lists services without a container, in the networks whose containers this node knows.
+    /// Lists the services without backends, in the networks that this node is attached to.
     pub(crate) async fn unserved(&self) -> Answer<Vec<ServiceResource>> {
         self.controller
             .node(|node, _| {
@@ -178,16 +178,16 @@ impl Services {
     }
 }
 
-/// The services of a network, and those that a Swarm has there.
+/// Returns a network's services, including Swarm services.
 fn services(node: &Node, network: &Definition) -> Vec<ServiceResource> {
-    let mut behind: BTreeMap<IpAddr, Vec<ContainerResource>> = BTreeMap::new();
-    let is_away = |container: &ContainerResource| {
+    let mut backends: BTreeMap<IpAddr, Vec<ContainerResource>> = BTreeMap::new();
+    let is_unreachable = |container: &ContainerResource| {
         let member = node.db().member(container.node);
         member.is_some_and(|member| member.state == MemberState::Failed)
     };
-    for container in containers(node, network).into_iter().filter(|one| !is_away(one)) {
+    for container in containers(node, network).into_iter().filter(|one| !is_unreachable(one)) {
         for address in &container.serves {
-            behind.entry(*address).or_default().push(container.clone());
+            backends.entry(*address).or_default().push(container.clone());
         }
     }
     let service = |name, port, addresses, containers| ServiceResource {
@@ -199,13 +199,13 @@ fn services(node: &Node, network: &Definition) -> Vec<ServiceResource> {
         containers,
     };
     let own = of_network(node, network).into_iter().map(|Service { name, addresses, .. }| {
-        let its = addresses.iter().filter_map(|address| behind.remove(address));
-        // Who has both addresses is behind both.
+        let its = addresses.iter().filter_map(|address| backends.remove(address));
+        // A dual-stack backend is listed under both addresses.
         let its = its.max_by_key(Vec::len).unwrap_or_default();
         service(name.name, name.port, addresses, its)
     });
     let mut all: Vec<ServiceResource> = own.collect();
-    all.extend(behind.into_iter().filter_map(|(address, its)| {
+    all.extend(backends.into_iter().filter_map(|(address, its)| {
         let names = &its.first()?.names;
         let name = names.iter().find_map(|name| name.strip_prefix(TASKS))?.to_owned();
         Some(service(name, None, vec![address], its))

@@ -1,4 +1,4 @@
-//! Waiting for files to arrive in a directory.
+//! Waits for files to be moved into a directory, using inotify.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -7,41 +7,41 @@ use std::path::Path;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use tokio::net::unix::pipe::Receiver;
 
-/// Bytes of events that are read at once, at least as many as one event may have.
+/// Size of the read buffer, in bytes. It must hold at least one inotify event.
 const EVENTS_BYTES: usize = 4096;
 
 /// A watch on one directory.
-pub(super) struct Arrivals {
-    /// The kernel writes an event for each change; it is waited for and read as a pipe is.
+pub(super) struct DirectoryWatch {
+    /// The inotify descriptor, which is polled and read like a pipe.
     events: Receiver,
 }
 
-impl Arrivals {
-    /// Begins to watch. What is there already is not told.
+impl DirectoryWatch {
+    /// Starts watching. Existing files are not reported.
     ///
     /// # Errors
-    /// When there is no such directory, or the kernel gives no more watches.
+    /// The directory does not exist, or the inotify watch limit is reached.
     pub(super) fn watch(directory: &Path) -> io::Result<Self> {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
-        let told = AddWatchFlags::IN_MOVED_TO
+        let mask = AddWatchFlags::IN_MOVED_TO
             | AddWatchFlags::IN_DELETE_SELF
             | AddWatchFlags::IN_MOVE_SELF
             | AddWatchFlags::IN_ONLYDIR;
-        inotify.add_watch(directory, told)?;
+        inotify.add_watch(directory, mask)?;
         Ok(Self { events: Receiver::from_owned_fd_unchecked(OwnedFd::from(inotify))? })
     }
 
-    /// Returns when a file was renamed into the directory, or the directory is there no more.
+    /// Waits until a file is renamed into the directory, or the directory is deleted or moved.
     ///
     /// # Errors
-    /// When the kernel does not tell any more.
+    /// The inotify descriptor cannot be read.
     pub(super) async fn next(&self) -> io::Result<()> {
         let mut events = [0; EVENTS_BYTES];
         loop {
             self.events.readable().await?;
             match self.events.try_read(&mut events) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                told => return told.map(drop),
+                result => return result.map(drop),
             }
         }
     }
@@ -54,11 +54,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn each_arrival_and_the_end_of_the_directory_are_told() {
+    async fn reports_new_files_and_directory_removal() {
         let directory = tempfile::tempdir().unwrap();
         let (watched, outside) = (directory.path().join("in"), directory.path().join("out"));
         fs::create_dir(&watched).unwrap();
-        let arrivals = Arrivals::watch(&watched).unwrap();
+        let arrivals = DirectoryWatch::watch(&watched).unwrap();
         for name in ["a", "b"] {
             fs::write(&outside, name).unwrap();
             fs::rename(&outside, watched.join(name)).unwrap();
@@ -66,6 +66,6 @@ mod tests {
         }
         fs::remove_dir_all(&watched).unwrap();
         arrivals.next().await.unwrap();
-        assert!(Arrivals::watch(&watched).is_err());
+        assert!(DirectoryWatch::watch(&watched).is_err());
     }
 }

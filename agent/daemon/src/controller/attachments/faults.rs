@@ -1,4 +1,4 @@
-//! What of an attachment is not as it was made: a look at its namespace and at the peer table.
+//! Compares an attachment with its namespace and the peer table, for CNI CHECK.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,26 +12,26 @@ use weft_overlay::netlink::{Connection, Namespace, NetlinkError, address, link, 
 use crate::control::Answer;
 use crate::controller::Controller;
 
-/// An interface as the kernel has it.
+/// An interface's state in the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct InterfaceState {
     pub(super) up: bool,
     pub(super) mac: Option<Mac>,
     pub(super) mtu: u32,
     pub(super) addresses: BTreeSet<IpNetwork>,
-    /// Next hops of its default routes, of all tables.
+    /// Next hops of the interface's default routes, in all routing tables.
     pub(super) gateways: BTreeSet<IpAddr>,
 }
 
 impl Controller {
     pub(super) async fn faults_of(&self, endpoint: &Endpoint) -> Answer<Vec<String>> {
         let Some(sandbox) = &endpoint.sandbox else {
-            return Ok(vec!["its namespace is gone".to_owned()]);
+            return Ok(vec!["its namespace no longer exists".to_owned()]);
         };
         let mut faults = match Namespace::open(&sandbox.key) {
             Ok(namespace) => {
-                let seen = look(&namespace, &sandbox.ifname).await.map_err(|error| {
-                    ControlError::internal(format!("the namespace was not read: {error}"))
+                let seen = read_interface(&namespace, &sandbox.ifname).await.map_err(|error| {
+                    ControlError::internal(format!("cannot inspect the namespace: {error}"))
                 })?;
                 match seen {
                     Some(seen) => differences(endpoint, sandbox, &seen),
@@ -51,19 +51,19 @@ impl Controller {
             })
             .await?;
         if missing > 0 {
-            faults.push("other nodes are not told of it".to_owned());
+            faults.push("the endpoint is not announced to other nodes".to_owned());
         }
         Ok(faults)
     }
 }
 
-async fn look(namespace: &Namespace, ifname: &str) -> Result<Option<Seen>, NetlinkError> {
+async fn read_interface(namespace: &Namespace, ifname: &str) -> Result<Option<InterfaceState>, NetlinkError> {
     let mut inside = Connection::open(namespace).await?;
     let Some(link) = link::find(&mut inside, ifname).await? else { return Ok(None) };
     let addresses = address::list(&mut inside).await?;
     let routes = route::list(&mut inside).await?;
     let defaults = routes.iter().filter(|e| e.link == link.index && e.route.to.prefix() == 0);
-    Ok(Some(Seen {
+    Ok(Some(InterfaceState {
         up: link.up,
         mac: link.mac,
         mtu: link.mtu,
@@ -76,8 +76,9 @@ async fn look(namespace: &Namespace, ifname: &str) -> Result<Option<Seen>, Netli
     }))
 }
 
-/// A smaller MTU is none: a plugin chained behind may have set it. Nor is an address more.
-pub(super) fn differences(endpoint: &Endpoint, sandbox: &Sandbox, seen: &Seen) -> Vec<String> {
+/// Lists the deviations from the expected state. A smaller MTU or an additional address is
+/// accepted, because a chained plugin may have set it.
+pub(super) fn differences(endpoint: &Endpoint, sandbox: &Sandbox, seen: &InterfaceState) -> Vec<String> {
     let ifname = &sandbox.ifname;
     let mut faults = Vec::new();
     if !seen.up {
@@ -99,7 +100,7 @@ pub(super) fn differences(endpoint: &Endpoint, sandbox: &Sandbox, seen: &Seen) -
     }
     for gateway in sandbox.gateway.iter().chain(&sandbox.gateway_ipv6) {
         if !seen.gateways.contains(gateway) {
-            faults.push(format!("no default route leads to `{gateway}`"));
+            faults.push(format!("there is no default route via `{gateway}`"));
         }
     }
     faults

@@ -1,5 +1,5 @@
-//! Ends that no agent was there to hear of: DELs that were written down beside the control socket,
-//! and sandboxes that ended with the machine's uptime.
+//! Runs deferred deletions: CNI DELs that were spooled beside the control socket while the agent
+//! was down, and attachments whose sandboxes did not survive a reboot.
 
 use std::io;
 use std::time::Duration;
@@ -10,43 +10,43 @@ use weft_agent_client::spool::{Listed, Spool};
 use weft_api::control::{AttachmentRef, ControlError};
 use weft_node::endpoints::Endpoint;
 
-use super::directory_watch::Arrivals;
+use super::directory_watch::DirectoryWatch;
 use crate::boot::host_boot;
 use crate::control::Answer;
 use crate::controller::Controller;
 
-/// When the agent looks again where something could not be ended, or the kernel does not tell.
-const LOOK_AGAIN: Duration = Duration::from_secs(2);
+/// Retry delay after a deletion or the directory watch has failed.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl Controller {
-    /// Ends what was written down, now and whenever there is more, until `stop`.
+    /// Processes existing and newly spooled DELs, until `stop`.
     pub async fn end_detached_until(&self, stop: CancellationToken) {
-        let mut told = false;
+        let mut warned = false;
         loop {
-            // Watched before it is read, so that nothing arrives unseen.
+            // Watch before reading, so that no file is missed.
             let watched = self.watch_detached();
             let ended = match self.end_detached().await {
                 Ok(()) => watched.as_ref().map(drop).map_err(internal),
                 failed => failed,
             };
             match &ended {
-                Ok(()) => told = false,
-                Err(error) if !told => {
-                    tracing::warn!(%error, "detached containers are ended later");
-                    told = true;
+                Ok(()) => warned = false,
+                Err(error) if !warned => {
+                    tracing::warn!(%error, "cannot process spooled DELs; will retry");
+                    warned = true;
                 }
-                Err(error) => tracing::debug!(%error, "detached containers are ended later"),
+                Err(error) => tracing::debug!(%error, "cannot process spooled DELs; will retry"),
             }
             let arrived = async {
                 let Ok(arrivals) = &watched else { return std::future::pending().await };
                 if arrivals.next().await.is_err() {
-                    tokio::time::sleep(LOOK_AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             };
             let again = async {
                 match ended {
                     Ok(()) => std::future::pending().await,
-                    Err(_) => tokio::time::sleep(LOOK_AGAIN).await,
+                    Err(_) => tokio::time::sleep(RETRY_DELAY).await,
                 }
             };
             tokio::select! {
@@ -57,21 +57,20 @@ impl Controller {
         }
     }
 
-    /// Watches for what is written down: a DEL may give up on an agent just when that is there
-    /// again.
-    fn watch_detached(&self) -> io::Result<Arrivals> {
+    /// Watches the spool directory. A DEL may be spooled just after the agent has come back.
+    fn watch_detached(&self) -> io::Result<DirectoryWatch> {
         let spool = self.spool();
         spool.make()?;
-        Arrivals::watch(spool.directory())
+        DirectoryWatch::watch(spool.directory())
     }
 
-    /// Goes through all that is written down; the last failure is told.
+    /// Processes all spooled DELs. Returns the last error.
     async fn end_detached(&self) -> Answer<()> {
         let spool = self.spool();
         let Listed { detached, damaged } =
             spawn_blocking(move || spool.list()).await.map_err(internal)?.map_err(internal)?;
         for path in damaged {
-            tracing::warn!(path = %path.display(), "a detached container cannot be read");
+            tracing::warn!(path = %path.display(), "cannot read a spooled DEL");
         }
         let mut ended = Ok(());
         for one in detached {
@@ -83,8 +82,8 @@ impl Controller {
         ended
     }
 
-    /// Carries a DEL out that was written down, if one was. The caller holds the attachment's lock:
-    /// what is made after it is another attachment.
+    /// Runs the spooled DEL for this attachment, if there is one. The caller holds the attachment's
+    /// lock, so that the DEL cannot affect a later attachment with the same key.
     pub(super) async fn end_if_detached(&self, one: &AttachmentRef) -> Answer<()> {
         let (spool, one) = (self.spool(), one.clone());
         if !spool.has(&one) {
@@ -96,15 +95,15 @@ impl Controller {
         spawn_blocking(move || spool.remove(&one)).await.map_err(internal)?.map_err(internal)
     }
 
-    /// Writes down the containers of an earlier boot: their runtime may have let go of them, or
-    /// will, and no sandbox outlives the machine's uptime.
+    /// Spools a DEL for each container from an earlier boot. No sandbox survives a reboot, and the
+    /// runtime may no longer know the container.
     pub(in crate::controller) async fn note_earlier_boot(&self, endpoints: &[Endpoint]) {
         let ended = of_earlier_boot(endpoints, host_boot().as_deref());
         let spool = self.spool();
         let write = move || ended.iter().try_for_each(|one| spool.add(one));
         let written = spawn_blocking(write).await.map_err(internal);
         if let Err(error) = written.and_then(|written| written.map_err(internal)) {
-            tracing::warn!(%error, "containers of an earlier boot stay until they are deleted");
+            tracing::warn!(%error, "cannot spool DELs for containers of an earlier boot");
         }
     }
 
@@ -113,7 +112,7 @@ impl Controller {
     }
 }
 
-/// The containers among `endpoints` whose sandboxes are of another boot than this one.
+/// Returns the attachments among `endpoints` whose sandboxes belong to an earlier boot.
 fn of_earlier_boot(endpoints: &[Endpoint], boot: Option<&str>) -> Vec<AttachmentRef> {
     let ended = endpoints.iter().filter_map(|endpoint| {
         let (container, sandbox) = (endpoint.container.as_ref()?, endpoint.sandbox.as_ref()?);
@@ -129,7 +128,7 @@ fn of_earlier_boot(endpoints: &[Endpoint], boot: Option<&str>) -> Vec<Attachment
 }
 
 fn internal(error: impl std::fmt::Display) -> ControlError {
-    ControlError::internal(format!("detached containers: {error}"))
+    ControlError::internal(format!("cannot access the DEL spool: {error}"))
 }
 
 #[cfg(test)]
@@ -138,7 +137,7 @@ mod tests {
     use crate::controller::attachments::tests::joined;
 
     #[test]
-    fn only_containers_of_another_boot_ended_with_it() {
+    fn selects_only_containers_of_an_earlier_boot() {
         let of_boot = |boot: Option<&str>| {
             let (mut endpoint, mut sandbox) = joined();
             sandbox.boot = boot.map(str::to_owned);
@@ -151,6 +150,6 @@ mod tests {
         let ended = of_earlier_boot(&all, Some("now"));
         assert_eq!(ended.len(), 1);
         assert_eq!((&ended[0].network[..], &ended[0].key.container_id[..]), ("blue", "web"));
-        assert!(of_earlier_boot(&all, None).is_empty(), "nothing is known of this boot");
+        assert!(of_earlier_boot(&all, None).is_empty(), "the current boot id is unknown");
     }
 }

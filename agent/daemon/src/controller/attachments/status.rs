@@ -1,4 +1,5 @@
-//! Whether a container could be attached now, from memory: runtimes ask every few seconds.
+//! Reports whether a container could be attached now (CNI STATUS). Uses only in-memory state,
+//! because runtimes poll every few seconds.
 
 use weft_api::Definition;
 use weft_api::control::{AttachmentStatus, ClusterState};
@@ -8,7 +9,7 @@ use crate::control::Answer;
 use crate::controller::Controller;
 use crate::controller::cluster::state_of;
 use crate::core::Core;
-use crate::core::cluster::hears_nobody;
+use crate::core::cluster::is_isolated;
 
 impl Controller {
     pub(crate) async fn attachment_status(
@@ -19,19 +20,19 @@ impl Controller {
             _ if core.node().is_some_and(|node| node.endpoints().is_closed()) => {
                 Err(unready("this node is leaving its cluster"))
             }
-            ClusterState::None => Err(unready("this node is in no cluster")),
+            ClusterState::None => Err(unready("this node is not in a cluster")),
             ClusterState::Joining => Err(unready("this node is joining its cluster")),
             ClusterState::Leaving => Err(unready("this node is leaving its cluster")),
             ClusterState::Syncing => {
-                let limited_connectivity = core.node().is_some_and(hears_nobody);
-                let syncing = unready("this node does not know yet what its cluster has");
+                let limited_connectivity = core.node().is_some_and(is_isolated);
+                let syncing = unready("this node is still syncing with its cluster");
                 Err(AttachmentStatus { limited_connectivity, ..syncing })
             }
             ClusterState::Ready => of_network(core, network.as_deref()),
         });
         let lack = match found.await? {
             Err(status) => return Ok(status),
-            Ok(true) => self.lack_of_encryption().await,
+            Ok(true) => self.encryption_error().await,
             Ok(false) => None,
         };
         let ready =
@@ -44,15 +45,15 @@ fn unready(reason: impl Into<String>) -> AttachmentStatus {
     AttachmentStatus { ready: false, limited_connectivity: false, reason: reason.into() }
 }
 
-/// Finds what keeps containers from a network; without that, tells whether it is encrypted. One
-/// that is not there yet is made by the first container that asks for it.
+/// Returns whether the network is encrypted, or the reason why containers cannot attach to it. A
+/// missing network is fine, because its first container creates it.
 fn of_network(core: &Core, network: Option<&str>) -> Result<bool, AttachmentStatus> {
-    let node = core.node().ok_or_else(|| unready("this node is in no cluster"))?;
+    let node = core.node().ok_or_else(|| unready("this node is not in a cluster"))?;
     let named = network.and_then(|network| node.db().definition_by_name(network));
     let Some(definition) = named else { return Ok(false) };
     let name = &definition.name;
     if node.db().is_frozen(definition.id) {
-        return Err(unready(format!("network `{name}` is frozen: another has its name or pool")));
+        return Err(unready(format!("network `{name}` is frozen: its name or subnet conflicts with another network")));
     }
     if is_full(definition, &node.ipam().holdings()) {
         return Err(unready(format!("network `{name}` has no address left")));
@@ -60,8 +61,8 @@ fn of_network(core: &Core, network: Option<&str>) -> Result<bool, AttachmentStat
     Ok(definition.is_encrypted())
 }
 
-/// Tells whether no subnet of a family has a free address anywhere: this node owns all of it and
-/// has none. What others own they may have free.
+/// Returns whether all subnets of one address family are exhausted. This is only known when this
+/// node owns the whole subnet, because a peer's range may have free addresses.
 pub(super) fn is_full(definition: &Definition, holdings: &[Holding]) -> bool {
     let is_exhausted = |pool| {
         let space = Space::Subnet { network: definition.id, pool };

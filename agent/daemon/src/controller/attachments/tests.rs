@@ -5,7 +5,7 @@ use weft_api::{Mac, NetworkId, NodeId, Stamp, Subnet, Vni};
 use weft_ipam::{Holding, Local, Space};
 use weft_node::endpoints::{PlacedBy, Sandbox};
 
-use super::faults::{Seen, differences};
+use super::faults::{InterfaceState, differences};
 use super::status::is_full;
 use super::*;
 
@@ -35,8 +35,8 @@ fn container(id: &str, ifname: &str) -> AttachmentKey {
 }
 
 #[test]
-fn what_a_configuration_leaves_out_agrees_with_any_network() {
-    assert_eq!(agree(&known(), &NetworkCreate::named("blue")), Ok(()));
+fn omitted_settings_match_any_network() {
+    assert_eq!(check_matches(&known(), &NetworkCreate::named("blue")), Ok(()));
     let all = NetworkCreate {
         subnets: vec![SubnetRequest::of("10.1.0.0/24".parse().unwrap())],
         ipv6: true,
@@ -45,11 +45,11 @@ fn what_a_configuration_leaves_out_agrees_with_any_network() {
         options: known().options,
         ..NetworkCreate::named("blue")
     };
-    assert_eq!(agree(&known(), &all), Ok(()));
+    assert_eq!(check_matches(&known(), &all), Ok(()));
 }
 
 #[test]
-fn what_a_configuration_says_must_be_so() {
+fn explicit_settings_must_match() {
     let named = || NetworkCreate::named("blue");
     let subnet = |pool: &str| SubnetRequest::of(pool.parse().unwrap());
     let gateway = Some("10.1.0.9".parse().unwrap());
@@ -74,16 +74,16 @@ fn what_a_configuration_says_must_be_so() {
         ),
     ];
     for (request, what) in rows {
-        assert_eq!(agree(&known(), &request), Err(what));
+        assert_eq!(check_matches(&known(), &request), Err(what));
     }
     let open = Definition { internal: false, ..known() };
-    assert_eq!(agree(&open, &NetworkCreate { internal: true, ..named() }), Err("way out"));
+    assert_eq!(check_matches(&open, &NetworkCreate { internal: true, ..named() }), Err("`internal` setting"));
     let v4 = Definition { subnets: known().subnets[..1].to_vec(), ..known() };
-    assert_eq!(agree(&v4, &NetworkCreate { ipv6: true, ..named() }), Err("address family"));
+    assert_eq!(check_matches(&v4, &NetworkCreate { ipv6: true, ..named() }), Err("address family"));
 }
 
 #[test]
-fn a_containers_id_has_no_character_that_parts_a_path() {
+fn container_id_rejects_path_separators() {
     for id in ["a", "cnitool-77383ca0", "0.9_x"] {
         assert!(check_key(&container(id, "eth0")).is_ok(), "{id}");
     }
@@ -103,7 +103,7 @@ fn a_network_is_full_when_no_node_can_have_a_free_address_of_a_family() {
         local: (owner == 1).then_some(Local { used: 1, free, resting: 0 }),
     };
     let v6 = || holding("fd01::/64", 1, 9);
-    assert!(!is_full(&definition, &[]), "no pool was begun");
+    assert!(!is_full(&definition, &[]), "no pool is initialised");
     assert!(!is_full(&definition, &[holding("10.1.0.0/24", 1, 1), v6()]));
     assert!(is_full(&definition, &[holding("10.1.0.0/24", 1, 0), v6()]));
     let shared = [holding("10.1.0.0/24", 1, 0), holding("10.1.0.0/24", 2, 0), v6()];
@@ -151,24 +151,24 @@ pub(super) fn joined() -> (Endpoint, Sandbox) {
 }
 
 #[test]
-fn each_thing_that_is_not_as_it_was_made_is_a_fault() {
+fn each_deviation_is_reported_as_a_fault() {
     let (endpoint, sandbox) = joined();
-    let whole = Seen {
+    let whole = InterfaceState {
         up: true,
         mac: endpoint.mac,
         mtu: 1400,
         addresses: BTreeSet::from(["10.1.0.2/24".parse().unwrap()]),
         gateways: BTreeSet::from(["10.1.0.1".parse().unwrap()]),
     };
-    let faults = |seen: Seen| differences(&endpoint, &sandbox, &seen);
+    let faults = |seen: InterfaceState| differences(&endpoint, &sandbox, &seen);
     assert_eq!(faults(whole.clone()), Vec::<String>::new());
-    assert_eq!(faults(Seen { mtu: 1300, ..whole.clone() }), Vec::<String>::new(), "tuned down");
+    assert_eq!(faults(InterfaceState { mtu: 1300, ..whole.clone() }), Vec::<String>::new(), "tuned down");
     let rows = [
-        (Seen { up: false, ..whole.clone() }, "is down"),
-        (Seen { mac: None, ..whole.clone() }, "the MAC address of `eth0` is `none`"),
-        (Seen { mtu: 1500, ..whole.clone() }, "more than 1400"),
-        (Seen { addresses: BTreeSet::new(), ..whole.clone() }, "no address `10.1.0.2/24`"),
-        (Seen { gateways: BTreeSet::new(), ..whole }, "no default route leads to `10.1.0.1`"),
+        (InterfaceState { up: false, ..whole.clone() }, "is down"),
+        (InterfaceState { mac: None, ..whole.clone() }, "the MAC address of `eth0` is `none`"),
+        (InterfaceState { mtu: 1500, ..whole.clone() }, "more than 1400"),
+        (InterfaceState { addresses: BTreeSet::new(), ..whole.clone() }, "no address `10.1.0.2/24`"),
+        (InterfaceState { gateways: BTreeSet::new(), ..whole }, "no default route via `10.1.0.1`"),
     ];
     for (seen, words) in rows {
         let found = faults(seen);
@@ -177,7 +177,7 @@ fn each_thing_that_is_not_as_it_was_made_is_a_fault() {
 }
 
 #[test]
-fn an_endpoint_of_before_there_were_containers_can_be_read() {
+fn endpoint_without_container_field_deserialises() {
     let (endpoint, _) = joined();
     let mut record = serde_json::to_value(&endpoint).unwrap();
     assert_eq!(serde_json::from_value::<Endpoint>(record.clone()).unwrap(), endpoint);

@@ -1,4 +1,4 @@
-//! Endpoints an engine makes: their addresses are settled, and the engine places the interface.
+//! Endpoints of a Docker Engine, which supplies the addresses and moves the interface itself.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,45 +17,45 @@ use crate::control::Answer;
 use crate::controller::Controller;
 use crate::controller::endpoints::fresh_endpoint;
 
-/// Label of published ports, in options of endpoints and in what a driver tells of them.
+/// The label for published ports, in endpoint options and in a driver's endpoint information.
 pub(crate) const PORT_MAP: &str = "com.docker.network.portmap";
 
-/// An endpoint to be made.
+/// The parameters of a new engine endpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct EndpointWanted {
-    /// The engine's id of its network.
+    /// The engine's id of the network.
     pub(crate) engine_network: String,
-    /// The engine's id of it.
+    /// The engine's id of the endpoint.
     pub(crate) engine_endpoint: String,
-    /// At most one of each family; none lets this node choose.
+    /// At most one address per family. If empty, this node allocates them.
     pub(crate) addresses: Vec<IpAddr>,
-    /// MAC; none lets the driver choose.
+    /// The MAC address. If `None`, the driver chooses one.
     pub(crate) mac: Option<Mac>,
     /// Driver options.
     pub(crate) options: BTreeMap<String, String>,
 }
 
-/// What an engine needs to place an interface.
+/// The information that an engine needs to move and configure an interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Handed {
-    /// Its name in the host's namespace.
+    /// The interface's name in the host's namespace.
     pub(crate) src_name: String,
-    /// Default gateways, where Weft leads out.
+    /// The IPv4 default gateway, if Weft provides egress.
     pub(crate) gateway: Option<IpAddr>,
-    /// IPv6.
+    /// The IPv6 default gateway, if Weft provides egress.
     pub(crate) gateway_ipv6: Option<IpAddr>,
     /// Routes to the network's other subnets: destination and next hop.
     pub(crate) routes: Vec<(IpNetwork, IpAddr)>,
 }
 
 impl Controller {
-    /// Returns the endpoint an engine knows by this id.
+    /// Finds an endpoint by the engine's id.
     pub(crate) async fn engine_endpoint(&self, engine_endpoint: &str) -> Answer<Option<Endpoint>> {
         let id = engine_endpoint.to_owned();
         self.endpoints(move |all| all.of_engine(&id).cloned()).await
     }
 
-    /// Returns those of these endpoints that are in a sandbox, by the engine's ids.
+    /// Returns the given endpoints that are joined to a sandbox, keyed by the engine's ids.
     pub(crate) async fn engine_endpoints_in_place(
         &self,
         engine_endpoints: Vec<String>,
@@ -71,25 +71,25 @@ impl Controller {
         .await
     }
 
-    /// Lets an endpoint have connections of virtual addresses, and of no others.
+    /// Sets the virtual addresses for which the endpoint is a backend.
     pub(crate) async fn serve(&self, endpoint: EndpointId, addresses: Vec<IpAddr>) -> Answer<()> {
         self.order(endpoint, Order::Serve(addresses)).await.map(drop)
     }
 
-    /// Returns the endpoints of engines that are in no sandbox.
+    /// Returns the engine endpoints that are not joined to a sandbox.
     pub(crate) async fn engine_endpoints_apart(&self) -> Answer<Vec<Endpoint>> {
         let apart = |e: &&Endpoint| e.engine.is_some() && e.sandbox.is_none();
         self.endpoints(move |all| all.all().filter(apart).cloned().collect()).await
     }
 
-    /// Returns the endpoints of a network of an engine.
+    /// Returns the endpoints of an engine's network.
     pub(crate) async fn engine_endpoints(&self, engine_network: &str) -> Answer<Vec<Endpoint>> {
         let id = engine_network.to_owned();
         let of = move |e: &&Endpoint| e.engine.as_ref().is_some_and(|of| of.engine_network == id);
         self.endpoints(move |all| all.all().filter(of).cloned().collect()).await
     }
 
-    /// Makes an endpoint; one that is there with the same addresses is returned.
+    /// Creates an endpoint, or returns the existing one if it has the same addresses.
     pub(crate) async fn make_engine_endpoint(
         &self,
         definition: &Definition,
@@ -100,7 +100,7 @@ impl Controller {
         let make = Make {
             id: fresh_endpoint()?,
             network: definition.id,
-            // What the engine shows its user, cut as the engine cuts ids.
+            // The short form of the id, truncated as Docker does.
             name: Some(engine_endpoint.chars().take(12).collect()),
             addresses: Wanted::of(definition, &addresses, &[], unasked)?,
             mac,
@@ -118,14 +118,14 @@ impl Controller {
         self.ask_for_endpoint(move |node, call, now| node.make_endpoint(make, call, now)).await
     }
 
-    /// Joins an endpoint to a sandbox that the engine places its interface in. A repeated call is
-    /// answered as the first one was; another sandbox takes the place of the one joined.
+    /// Joins an endpoint to a sandbox into which the engine moves the interface. A repeated call
+    /// returns the same result. A different sandbox replaces the current one.
     pub(crate) async fn hand_over(
         &self,
         endpoint: EndpointId,
         definition: &Definition,
         sandbox_key: &str,
-        way_out: WayOutBy,
+        egress: WayOutBy,
     ) -> Answer<Handed> {
         let place = Place {
             key: sandbox_key.to_owned(),
@@ -145,15 +145,15 @@ impl Controller {
         let sandbox = joined.sandbox.as_ref().ok_or_else(|| {
             ControlError::unavailable(format!("endpoint `{}` has left its sandbox", joined.name))
         })?;
-        Ok(handed(definition, &joined, sandbox, way_out))
+        Ok(handed(definition, &joined, sandbox, egress))
     }
 
-    /// Takes an endpoint out of its sandbox, if it is in one.
+    /// Removes an endpoint from its sandbox, if it has one.
     pub(crate) async fn take_back(&self, endpoint: EndpointId) -> Answer<()> {
         self.order(endpoint, Order::Leave(Leave::Any)).await.map(drop)
     }
 
-    /// Ends an endpoint, in a sandbox or not. Of one that is not there: nothing.
+    /// Deletes an endpoint, joined or not. Succeeds if it does not exist.
     pub(crate) async fn end_engine_endpoint(&self, engine_endpoint: &str) -> Answer<()> {
         let id = engine_endpoint.to_owned();
         let end = move |node: &mut weft_node::Node, call, now| {
@@ -162,8 +162,8 @@ impl Controller {
         self.ask(end).await.map(drop)
     }
 
-    /// Ends an endpoint that is in no sandbox and of which `is_left` holds. Both are judged in its
-    /// turn: one that is being made or joined meanwhile stays.
+    /// Deletes an endpoint if it has no sandbox and `is_left` returns true. Both conditions are
+    /// checked after earlier operations on the endpoint, so a concurrent create or join is safe.
     pub(crate) async fn end_endpoint_apart(
         &self,
         engine_endpoint: &str,
@@ -176,7 +176,7 @@ impl Controller {
         self.ask(end).await.map(drop)
     }
 
-    /// Notes what an engine calls the container of an endpoint. Others are passed over.
+    /// Records the engine's names for an endpoint's container. Ignores unknown endpoints.
     pub(crate) async fn rename_engine_endpoint(
         &self,
         engine_endpoint: &str,
@@ -202,7 +202,7 @@ impl Controller {
         self.order(endpoint, Order::Publish(ports)).await.map(drop)
     }
 
-    /// Ends the publishing of an endpoint's ports.
+    /// Unpublishes an endpoint's ports.
     pub(crate) async fn unpublish_ports(&self, endpoint: EndpointId) -> Answer<()> {
         self.order(endpoint, Order::Unpublish).await.map(drop)
     }
@@ -212,7 +212,7 @@ fn handed(
     definition: &Definition,
     endpoint: &Endpoint,
     sandbox: &Sandbox,
-    way_out: WayOutBy,
+    egress: WayOutBy,
 ) -> Handed {
     let mut handed = Handed {
         src_name: sandbox.ifname.clone(),
@@ -225,7 +225,7 @@ fn handed(
         let Some((pool, gateway)) = own.and_then(|own| Some((own.pool, own.gateway?))) else {
             continue;
         };
-        match way_out {
+        match egress {
             WayOutBy::Weft if !definition.internal => {
                 let slot =
                     if gateway.is_ipv4() { &mut handed.gateway } else { &mut handed.gateway_ipv6 };

@@ -1,4 +1,4 @@
-//! Networks that an engine has: this node stays attached to them without an endpoint.
+//! Holds keep this node attached to a network that the engine uses, even without endpoints.
 
 use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId, NodeId, Space, Write};
@@ -8,13 +8,13 @@ use crate::control::{Answer, NetworkRef};
 use crate::controller::Controller;
 
 impl Controller {
-    /// Makes records durable that a way in keeps beside the controller's.
+    /// Durably stores a front end's records, such as the Docker plugin's, beside the controller's.
     pub(crate) async fn keep(&self, writes: impl IntoIterator<Item = Write>) -> Answer<()> {
         let writes: Vec<Write> = writes.into_iter().collect();
         self.core(move |core, _| core.persist(writes)).await
     }
 
-    /// Reads the records whose keys begin so.
+    /// Reads the records whose keys start with `prefix`.
     pub(crate) async fn kept(&self, prefix: &'static [u8]) -> Answer<Vec<(Vec<u8>, Vec<u8>)>> {
         let records = self
             .core(|core, _| core.load(Space::Controller))
@@ -28,30 +28,30 @@ impl Controller {
         self.node(|node, _| node.id()).await
     }
 
-    /// Returns a network as the engine has it.
+    /// Returns the hold for an engine's network.
     pub(crate) async fn hold_of(&self, engine_network: &str) -> Answer<Option<Hold>> {
         let id = engine_network.to_owned();
         self.endpoints(move |all| all.hold(&id).cloned()).await
     }
 
-    /// Tells whether an engine on this host keeps this node attached to the network.
+    /// Returns whether an engine on this host holds the network.
     pub(crate) async fn is_held(&self, network: NetworkId) -> Answer<bool> {
         self.endpoints(move |all| all.is_held(network)).await
     }
 
-    /// Attaches this node to a network for as long as the engine has it.
+    /// Attaches this node to a network until the engine releases it.
     pub(crate) async fn hold_network(&self, definition: &Definition, hold: Hold) -> Answer<()> {
         only_built_in(definition)?;
         self.ask(move |node, call, now| node.hold_network(hold, call, now)).await.map(drop)
     }
 
-    /// Keeps what an engine says anew of a network that it has.
+    /// Updates an existing hold with the engine's latest data.
     pub(crate) async fn renew_hold(&self, hold: Hold) -> Answer<()> {
         self.node(move |node, _| node.renew_hold(hold)).await
     }
 
-    /// Ends a hold, and this node's part in the network with the last use of it. Returns the
-    /// network; `None` when there was no hold.
+    /// Releases a hold, and detaches this node from the network if nothing else uses it. Returns
+    /// the network, or `None` if there was no hold.
     pub(crate) async fn release_hold(&self, engine_network: &str) -> Answer<Option<NetworkId>> {
         let Some(hold) = self.hold_of(engine_network).await? else { return Ok(None) };
         let id = engine_network.to_owned();
@@ -59,8 +59,9 @@ impl Controller {
         Ok(Some(hold.network))
     }
 
-    /// Ends this host's holds of a network, and endpoints that are in no container: its engine
-    /// forgot them, or could not tell of their end. Nothing ends while a container uses it.
+    /// Deletes a network's unjoined engine endpoints and releases this host's holds on it, for when
+    /// the engine forgot them or could not report their deletion. The holds stay while any endpoint
+    /// remains.
     pub(crate) async fn forget_holds(&self, network: &NetworkRef) -> Answer<()> {
         let network = self.definition(network).await?.id;
         for endpoint in self.engine_endpoints_apart().await? {
@@ -69,7 +70,7 @@ impl Controller {
             }
         }
         if !self.endpoints_of(network).await?.is_empty() {
-            // The deletion is refused for them, in its own words.
+            // The network's deletion will fail with its own error about these endpoints.
             return Ok(());
         }
         let engines = self.endpoints(move |all| {
@@ -77,15 +78,15 @@ impl Controller {
             of.map(|hold| hold.engine_network.clone()).collect::<Vec<_>>()
         });
         for engine_network in engines.await? {
-            tracing::warn!(%network, engine_network, "the engine's part is ended");
+            tracing::warn!(%network, engine_network, "releasing the engine's hold on the network");
             self.release_hold(&engine_network).await?;
         }
         Ok(())
     }
 }
 
-/// An engine's network is the overlay's, with addresses of ours: what is a plugin's, the engine can
-/// have of the plugin itself.
+/// Refuses networks with a third-party network or IPAM driver. An engine can use such a plugin
+/// directly.
 pub(crate) fn only_built_in(definition: &Definition) -> Answer<()> {
     let parts = [
         ("network", &definition.driver, Definition::is_built_in(&definition.driver)),
@@ -94,9 +95,9 @@ pub(crate) fn only_built_in(definition: &Definition) -> Answer<()> {
     match parts.into_iter().find(|(.., is_own)| !is_own) {
         None => Ok(()),
         Some((what, name, _)) => Err(ControlError::forbidden(format!(
-            "network `{}` is served by {what} driver `{name}`, and engines are not let in",
+            "network `{}` uses third-party {what} driver `{name}`, so Docker cannot use it through Weft",
             definition.name
         ))
-        .with_hint("attach containers with `weft attach`, or take another network")),
+        .with_hint("attach containers with `weft attach`, or use another network")),
     }
 }

@@ -1,4 +1,4 @@
-//! Networks of the cluster, as calls of engines look for them.
+//! Network and address operations for calls from a Docker Engine.
 
 use std::time::Duration;
 
@@ -13,17 +13,17 @@ use crate::control::{Answer, ErrorKind, NetworkRef};
 use crate::controller::{Controller, ipam_error, no_cluster};
 use crate::ipam_driver;
 
-/// Members that take part in a network.
+/// The names of the members that are attached to a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct TakingPart {
-    /// Those that run, as far as this node knows.
+pub(crate) struct AttachedMembers {
+    /// Members that this node considers live.
     pub(crate) here: Vec<String>,
-    /// Those that do not: their part stays until they are back.
+    /// Unreachable members. They stay attached until they return.
     pub(crate) away: Vec<String>,
 }
 
 impl Controller {
-    /// Lists the networks in force.
+    /// Lists the cluster's networks.
     pub(crate) async fn definitions(&self) -> Answer<Vec<Definition>> {
         self.node(|node, _| node.db().definitions().cloned().collect()).await
     }
@@ -39,8 +39,8 @@ impl Controller {
         self.node(move |node, _| node.db().definition_by_name(&name).cloned()).await
     }
 
-    /// Finds the network that has exactly this subnet. Two have it where two halves of the cluster
-    /// met: then the one that this host's engine has goes first.
+    /// Finds the network with exactly this subnet. After a partition heals, two networks may have
+    /// it; the one that this host's engine holds is preferred.
     pub(crate) async fn definition_with(&self, pool: IpNetwork) -> Answer<Option<Definition>> {
         self.node(move |node, _| {
             let has = |d: &&Definition| d.subnets.iter().any(|subnet| subnet.pool == pool);
@@ -51,34 +51,34 @@ impl Controller {
         .await
     }
 
-    /// Finds a network, and waits for it where it was defined elsewhere a moment ago.
+    /// Finds a network, and waits for it in case a peer has just created it.
     pub(crate) async fn awaited(
         &self,
-        patience: Duration,
+        timeout: Duration,
         find: impl Fn(&Definition) -> bool + Send + Sync + Clone + 'static,
     ) -> Answer<Option<Definition>> {
         let look = || {
             let find = find.clone();
             self.node(move |node, _| node.db().definitions().find(|d| find(d)).cloned())
         };
-        self.once_defined(patience, look).await
+        self.once_defined(timeout, look).await
     }
 
-    /// Makes a network, or joins the one of that name that agrees.
+    /// Creates a network, or returns the existing one with the same name and matching settings.
     pub(crate) async fn get_or_create(&self, request: NetworkCreate) -> Answer<Definition> {
         let made = self.define_network(request).await?;
         self.definition(&NetworkRef::new(made.id.to_string())).await
     }
 
-    /// Tells which members take part in a network, this one included.
+    /// Returns the members that are attached to a network, including this node.
     pub(crate) async fn attached_members(&self, network: NetworkId) -> Answer<Vec<NodeId>> {
         self.node(move |node, _| node.db().attached(network).into_iter().collect()).await
     }
 
-    /// Tells by name which members take part in a network, this one included.
-    pub(crate) async fn taking_part(&self, network: NetworkId) -> Answer<TakingPart> {
+    /// Returns the names of the members that are attached to a network, including this node.
+    pub(crate) async fn taking_part(&self, network: NetworkId) -> Answer<AttachedMembers> {
         self.node(move |node, _| {
-            let mut part = TakingPart::default();
+            let mut part = AttachedMembers::default();
             for id in node.db().attached(network) {
                 let member = node.db().member(id);
                 let name = member.map_or_else(|| id.short(), |member| member.name.clone());
@@ -92,7 +92,7 @@ impl Controller {
         .await
     }
 
-    /// Deletes a network that nothing uses; `false` when it is in use, here or elsewhere.
+    /// Deletes an unused network. Returns `false` if it is in use on any node.
     pub(crate) async fn retire_network(&self, network: NetworkId) -> Answer<bool> {
         if self.endpoints(move |all| all.in_use(network)).await? {
             return Ok(false);
@@ -112,8 +112,8 @@ impl Controller {
         }
     }
 
-    /// Takes a block of the default pools that overlaps none of `avoid` and nothing that members
-    /// have on their own links.
+    /// Reserves a block from the default pools that overlaps neither `avoid` nor any member's
+    /// on-link subnets.
     pub(crate) async fn reserve_pool(
         &self,
         want: BlockWant,
@@ -121,12 +121,12 @@ impl Controller {
     ) -> Answer<IpNetwork> {
         let reserve = move |node: &mut Node, call, now| node.reserve_pool(want, avoid, call, now);
         let Reply::Block(Block::Pool(pool)) = self.ask(reserve).await? else {
-            return Err(ControlError::internal("a pool was asked for, and none was answered"));
+            return Err(ControlError::internal("unexpected reply to a pool request"));
         };
         Ok(pool)
     }
 
-    /// Gives a block back that no network came to use.
+    /// Returns a reserved block that no network has used.
     pub(crate) async fn return_pool(&self, pool: IpNetwork) -> Answer<()> {
         self.node(move |node, now| {
             node.with_ipam(now, |ipam| ipam.return_block(Block::Pool(pool), Fate::Unused, now));
@@ -134,7 +134,7 @@ impl Controller {
         .await
     }
 
-    /// Allocates an address that no endpoint has.
+    /// Allocates an address that does not belong to an endpoint.
     pub(crate) async fn allocate_held(
         &self,
         network: NetworkId,
@@ -155,7 +155,7 @@ impl Controller {
         }
     }
 
-    /// Lists the addresses of a pool that are held for a purpose.
+    /// Lists the addresses of a pool that are allocated for `purpose`.
     pub(crate) async fn held_for(
         &self,
         network: NetworkId,
@@ -166,7 +166,7 @@ impl Controller {
         Ok(held.into_iter().filter(|(_, one)| one == purpose).map(|(address, _)| address).collect())
     }
 
-    /// Lists the addresses of a pool that are set aside, each under its own text.
+    /// Lists a pool's auxiliary addresses whose name is the address itself.
     pub(crate) async fn set_aside(
         &self,
         network: NetworkId,
@@ -189,7 +189,7 @@ impl Controller {
         self.node(move |node, _| node.ipam().allocations(space)).await
     }
 
-    /// Releases an address that no endpoint has, if it is held for this purpose.
+    /// Releases an address that does not belong to an endpoint, if it is allocated for `purpose`.
     pub(crate) async fn release_held(
         &self,
         network: NetworkId,

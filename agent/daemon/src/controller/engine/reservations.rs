@@ -1,4 +1,4 @@
-//! Addresses an engine asks for ahead of their endpoints.
+//! Address reservations that an engine makes before it creates the endpoints.
 
 use std::net::IpAddr;
 use std::sync::LazyLock;
@@ -14,32 +14,32 @@ use crate::control::Answer;
 use crate::controller::Controller;
 use crate::controller::endpoints::fresh_endpoint;
 
-/// How long an address of a Swarm's leader that was let go stays for whoever named it last and is
-/// yet to come, in seconds.
+/// How long a released address that a Swarm leader allocated stays reserved for its last requester,
+/// whose endpoint may not exist yet, in seconds.
 pub(crate) const LINGERING_S_MAX: u64 = 30;
-/// Pause after an attempt to give addresses back that failed.
+/// Retry delay after a failure to expire reservations.
 const EXPIRY_RETRY: Duration = Duration::from_secs(30);
 
-/// Which address is wanted.
+/// A request for an address reservation.
 #[derive(Debug, Clone)]
 pub(crate) struct AddressWanted {
-    /// Its network.
+    /// The network.
     pub(crate) network: NetworkId,
-    /// The pool of that network.
+    /// The subnet within that network.
     pub(crate) pool: IpNetwork,
-    /// This one, or any.
+    /// A specific address, or `None` for any free one.
     pub(crate) address: Option<IpAddr>,
-    /// Sub-pool that any address is taken from.
+    /// The range to allocate from if no address is specified.
     pub(crate) within: Option<IpNetwork>,
     /// The interface's MAC.
     pub(crate) mac: Option<Mac>,
-    /// Who allocates it.
+    /// The allocator of the address.
     pub(crate) by: AllocatedBy,
 }
 
 impl Controller {
-    /// Takes an address for an endpoint to come. A request repeated before that endpoint is made,
-    /// which the MAC tells, gets the same address.
+    /// Reserves an address for a future endpoint. A repeated request, recognised by its MAC
+    /// address, gets the same address until the endpoint is created.
     pub(crate) async fn book_address(&self, wanted: AddressWanted) -> Answer<IpNetwork> {
         let AddressWanted { network, pool, address, within, mac, by } = wanted;
         let (endpoint, now_s) = (fresh_endpoint()?, now_s());
@@ -47,20 +47,20 @@ impl Controller {
         let reply = self.ask(move |node, call, now| node.book_address(book, call, now)).await?;
         self.engines.notify_one();
         let Reply::Address(address) = reply else {
-            return Err(ControlError::internal("an address was asked for, and none was answered"));
+            return Err(ControlError::internal("unexpected reply to an address request"));
         };
         Ok(address)
     }
 
-    /// Lets an address go that no endpoint took.
+    /// Releases a reservation that no endpoint has used.
     pub(crate) async fn let_go(&self, network: NetworkId, address: IpAddr) -> Answer<()> {
         let now_s = now_s();
         self.node(move |node, now| node.let_go(network, address, now_s, now)).await
     }
 
-    /// Gives back what no endpoint took, when it has waited for `waiting_s_max` or lingered for
-    /// `lingering_s_max` seconds, or when its network is gone. Returns how many seconds the next
-    /// one has left.
+    /// Frees unused reservations that have waited for `waiting_s_max` seconds, were released
+    /// `lingering_s_max` seconds ago, or whose network was deleted. Returns the seconds until the
+    /// next expiry.
     pub(crate) async fn expire_bookings(
         &self,
         waiting_s_max: u64,
@@ -76,20 +76,20 @@ impl Controller {
         let (given_back, next_s): (Vec<_>, _) = expired.await?;
         for (is_gone, one) in given_back {
             let (network, address, by) = (one.network, one.address.ip(), one.by.name());
-            let why = if is_gone { "its network is gone" } else { "no endpoint took it" };
-            tracing::info!(%network, %address, by, "{why}; it is given back");
+            let why = if is_gone { "network deleted" } else { "reservation expired" };
+            tracing::info!(%network, %address, by, "{why}; address released");
         }
         Ok(next_s)
     }
 
-    /// Gives back what no endpoint took until `stop`, on a node without a Docker plugin, which does
-    /// so among its chores.
+    /// Expires unused reservations until `stop`. Only for nodes without the Docker plugin, whose
+    /// garbage collection does this otherwise.
     pub(crate) async fn expire_until(&self, stop: tokio_util::sync::CancellationToken) {
         loop {
             let pause = match self.expire_bookings(LINGERING_S_MAX, LINGERING_S_MAX).await {
                 Ok(left) => left.map(|left_s| Duration::from_secs(left_s.max(1))),
                 Err(error) => {
-                    tracing::debug!(%error, "unused addresses were not given back");
+                    tracing::debug!(%error, "cannot release unused addresses");
                     Some(EXPIRY_RETRY)
                 }
             };
@@ -107,14 +107,14 @@ impl Controller {
         }
     }
 
-    /// Waits until an address is booked or a sandbox of an engine is gone.
+    /// Waits until an address is reserved or an engine's sandbox disappears.
     pub(crate) async fn engines_changed(&self) {
         self.engines.notified().await;
     }
 }
 
-/// Seconds since 1970 by the wall clock at this agent's start, and by the monotonic one since: only
-/// ages are told from it, and a clock that is set while the agent runs changes none.
+/// Returns Unix time in seconds: the wall clock at the agent's start plus the monotonic time since.
+/// It is only used for ages, which changes to the wall clock must not affect.
 pub(crate) fn now_s() -> u64 {
     static START: LazyLock<(u64, Instant)> = LazyLock::new(|| {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -123,8 +123,8 @@ pub(crate) fn now_s() -> u64 {
     START.0 + START.1.elapsed().as_secs()
 }
 
-/// What an earlier start kept as a time: where the clock was set back since, it is now. Else what
-/// waits would wait until the clock is there again.
+/// Clamps a timestamp from an earlier run to the current time. Otherwise, setting the clock back
+/// would delay expiry until the clock caught up.
 pub(crate) fn since_s(kept_s: u64) -> u64 {
     kept_s.min(now_s())
 }

@@ -8,10 +8,10 @@ use weft_names::{Behind, Inspection, Sandbox, View, ViewNetwork};
 use weft_node::Node;
 use weft_node::endpoints::{Endpoint, PlacedBy};
 
-use super::Serves;
+use super::DnsScope;
 use crate::engine_api::{Containers, Place};
 
-/// Where `ip netns` has its namespaces.
+/// The directory of `ip netns` namespaces.
 const NAMED_NAMESPACES: &str = "/run/netns";
 
 /// One endpoint in its sandbox.
@@ -27,14 +27,14 @@ pub(super) struct Joined {
 }
 
 impl Joined {
-    pub(super) fn of(node: &Node, endpoint: &Endpoint, serves: Serves) -> Option<Self> {
+    pub(super) fn of(node: &Node, endpoint: &Endpoint, serves: DnsScope) -> Option<Self> {
         let sandbox = endpoint.sandbox.as_ref()?;
         let (behind, id) = match sandbox.placed_by {
-            PlacedBy::Engine if serves == Serves::AllButEngines => (Behind::Swarm, String::new()),
+            PlacedBy::Engine if serves == DnsScope::AllButEngines => (Behind::Swarm, String::new()),
             PlacedBy::Engine => (Behind::Engine, String::new()),
             PlacedBy::Driver => (Behind::Host, sandbox.id.clone()),
         };
-        // A runtime gives its containers a file of their own.
+        // A CNI runtime gives its containers their own `resolv.conf`.
         let netns = Path::new(&sandbox.key).strip_prefix(NAMED_NAMESPACES).ok();
         let netns = netns.filter(|_| endpoint.container.is_none()).and_then(Path::to_str);
         let mut network = ViewNetwork::weft(endpoint.network, endpoint.network_name.clone());
