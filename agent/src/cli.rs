@@ -119,7 +119,7 @@ impl Invocation {
 }
 
 /// The top-level commands.
-#[expect(missing_docs, reason = "a variant's words are those of its arguments")]
+#[expect(missing_docs, reason = "each variant's help is on its argument type")]
 #[derive(Debug, Subcommand)]
 pub enum Command {
     Agent(AgentArgs),

@@ -1,4 +1,4 @@
-//! What each command does: one file and one `exec` a command.
+//! The implementations of the commands. Each command has one file with an `exec` function.
 //!
 //! Data goes to standard output, everything else to standard error.
 
@@ -51,11 +51,11 @@ use crate::cli::{Command, Invocation};
 
 pub use names::answer_shell;
 
-/// Threads of the agent: one for the task that owns the state, one for what waits on sockets.
+/// The agent's worker threads: one for the core task, and one for socket I/O.
 const AGENT_THREADS: usize = 2;
 
-/// Runs one command line and returns the exit code: 0 done, 1 it could not be done, 2 wrong usage
-/// or configuration. `serve` is the agent: it runs until its token is cancelled.
+/// Runs a command line and returns the exit code: 0 for success, 1 for failure, 2 for invalid usage
+/// or configuration. `serve` runs the agent until its token is cancelled.
 pub fn run<S>(arguments: impl IntoIterator<Item = OsString>, serve: S) -> ExitCode
 where
     S: AsyncFnOnce(Config, CancellationToken) -> Result<(), Failure>,
@@ -64,28 +64,28 @@ where
     let invocation = match Invocation::parse(&arguments) {
         Ok(invocation) => invocation,
         Err(error) if error.use_stderr() && arguments.iter().any(|word| may_be_token(word)) => {
-            // What clap says has the word in it.
-            let failure = Failure::usage("a join token is a secret, and no argument of a command")
-                .with_hint("`weft join --token-file FILE ADDR`, or give it on standard input");
-            output::complain(&failure);
+            // The error from clap would print the token.
+            let failure = Failure::usage("a join token is a secret and must not be passed as an argument")
+                .with_hint("use `weft join --token-file FILE ADDR`, or standard input");
+            output::print_failure(&failure);
             return ExitCode::from(failure.code());
         }
         Err(error) => {
-            // Nothing can be done about a terminal that does not take the text.
+            // A failure to print the error cannot be reported.
             let _ = error.print();
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2));
         }
     };
     let done = runtime(&invocation).and_then(|runtime| {
         let done = runtime.block_on(dispatch(invocation, serve));
-        // A read of standard input may still hang on a thread of its own.
+        // A read of standard input may still be blocking another thread.
         runtime.shutdown_background();
         done
     });
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            output::complain(&failure);
+            output::print_failure(&failure);
             ExitCode::from(failure.code())
         }
     }
@@ -101,7 +101,7 @@ fn runtime(invocation: &Invocation) -> Result<Runtime, Failure> {
     } else {
         Builder::new_current_thread().enable_all().build()
     };
-    built.map_err(|error| Failure::failed(format!("the runtime cannot be started: {error}")))
+    built.map_err(|error| Failure::failed(format!("cannot start the async runtime: {error}")))
 }
 
 async fn dispatch<S>(invocation: Invocation, serve: S) -> Result<(), Failure>

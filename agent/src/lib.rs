@@ -9,10 +9,10 @@ pub use compat::exports::*;
 pub use compat::{last_end, pulse, told, word};
 pub use weft_node as node;
 
-/// Runs the program under the name it was called by.
+/// Runs the program selected by the executable's name (`argv[0]`).
 ///
-/// It is compiled here and not in the binary, which is linked more than once: the static one would
-/// compile the whole agent again. The crate's own tests do without it.
+/// This is in the library because the binary is built more than once, and the static build would
+/// otherwise recompile the whole agent. The crate's unit tests do not need it.
 #[cfg(not(test))]
 pub fn program() -> std::process::ExitCode {
     if cni_plugin::is_called_by(std::env::args_os().next().as_deref()) {

@@ -1,4 +1,4 @@
-//! The daemon and command line `weft`, and by its other name the CNI plugin `weft-cni`.
+//! The `weft` daemon and command line. Under the name `weft-cni`, it is the CNI plugin.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! The page of `weft ui`: its files, and what it may ask the agent for. It changes nothing.
+//! The server of the web UI: its static files and a read-only proxy for the agent's API.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use weft_api::control::{
     ContainerQuery, ControlError, EventQuery, ListFilter, Secret, TraceRequest,
 };
 
-/// What the page may load: its own files, and nothing of anybody else.
+/// The content security policy: the UI may only load its own files.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 const HEADERS: [(HeaderName, &str); 4] = [
@@ -28,24 +28,24 @@ const HEADERS: [(HeaderName, &str); 4] = [
     (header::CACHE_CONTROL, "no-store"),
 ];
 
-/// Who may ask, and whom for.
-struct Page {
+/// The agent's client and the digest of the access token.
+struct UiState {
     client: Client,
     token: [u8; 32],
 }
 
-type Shared = State<Arc<Page>>;
+type Shared = State<Arc<UiState>>;
 
-/// Serves the page, on the loopback interface, to whoever has the token.
+/// Returns the web UI's routes, for the loopback interface. API requests need the token.
 pub fn routes(client: Client, token: &Secret) -> Router {
-    let page = Arc::new(Page { client, token: digest(token.reveal()) });
+    let page = Arc::new(UiState { client, token: digest(token.reveal()) });
     let api = Router::new()
-        .route("/status", get(async |State(page): Shared| told(page.client.status().await)))
-        .route("/members", get(async |State(page): Shared| told(page.client.members().await)))
+        .route("/status", get(async |State(page): Shared| json_reply(page.client.status().await)))
+        .route("/members", get(async |State(page): Shared| json_reply(page.client.members().await)))
         .route("/networks", get(networks))
         .route("/containers", get(containers))
-        .route("/traffic", get(async |State(page): Shared| told(page.client.traffic().await)))
-        .route("/doctor", get(async |State(page): Shared| told(page.client.doctor().await)))
+        .route("/traffic", get(async |State(page): Shared| json_reply(page.client.traffic().await)))
+        .route("/doctor", get(async |State(page): Shared| json_reply(page.client.doctor().await)))
         .route("/trace", post(trace))
         .route("/events/follow", get(events))
         .layer(from_fn_with_state(page.clone(), with_token));
@@ -54,7 +54,7 @@ pub fn routes(client: Client, token: &Secret) -> Router {
         .route("/page.css", get(async || file("text/css", include_str!("ui/page.css"))))
         .route("/page.js", get(async || file("text/javascript", include_str!("ui/page.js"))))
         .nest("/api", api)
-        .layer(from_fn(by_its_name))
+        .layer(from_fn(check_host))
         .layer(map_response(async |mut response: Response| {
             let headers = HEADERS.map(|(name, value)| (name, value.parse().expect("plain text")));
             response.headers_mut().extend(HeaderMap::from_iter(headers));
@@ -71,8 +71,9 @@ fn digest(token: &str) -> [u8; 32] {
     Sha256::digest(token.as_bytes()).into()
 }
 
-/// Another name is a foreign page's, led here by DNS. The port may be that of a way through SSH.
-async fn by_its_name(request: Request, next: Next) -> Response {
+/// Refuses other host names, to prevent DNS rebinding. Any port is allowed, for SSH port
+/// forwarding.
+async fn check_host(request: Request, next: Next) -> Response {
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
     let name = host.map(|host| host.rsplit_once(':').map_or(host, |(name, _)| name));
     if name.is_some_and(|name| ["127.0.0.1", "localhost"].contains(&name)) {
@@ -86,7 +87,7 @@ async fn by_its_name(request: Request, next: Next) -> Response {
 async fn with_token(State(page): Shared, request: Request, next: Next) -> Response {
     let given = request.headers().get(header::AUTHORIZATION).and_then(|given| given.to_str().ok());
     let given = given.and_then(|given| given.strip_prefix("Bearer "));
-    // Digests are compared, so that the time it takes tells nothing.
+    // Compare digests, so that timing reveals nothing about the token.
     if given.is_some_and(|given| digest(given) == page.token) {
         return next.run(request).await;
     }
@@ -94,7 +95,7 @@ async fn with_token(State(page): Shared, request: Request, next: Next) -> Respon
     Refusal::with_status(StatusCode::UNAUTHORIZED, error).into_response()
 }
 
-fn told<T: Serialize>(answer: Result<T, ClientError>) -> Reply {
+fn json_reply<T: Serialize>(answer: Result<T, ClientError>) -> Reply {
     answer.map(|value| Json(value).into_response()).map_err(refused)
 }
 
@@ -110,18 +111,18 @@ fn refused(error: ClientError) -> Refusal {
 }
 
 async fn networks(State(page): Shared) -> Reply {
-    told(page.client.networks(&ListFilter::default()).await)
+    json_reply(page.client.networks(&ListFilter::default()).await)
 }
 
 async fn containers(State(page): Shared) -> Reply {
-    told(page.client.containers(&ContainerQuery::default()).await)
+    json_reply(page.client.containers(&ContainerQuery::default()).await)
 }
 
 async fn trace(State(page): Shared, Json(request): Json<TraceRequest>) -> Reply {
-    told(page.client.trace(&request).await)
+    json_reply(page.client.trace(&request).await)
 }
 
-/// One line of JSON an event, until either side has enough.
+/// Streams one JSON line per event, until either side disconnects.
 async fn events(State(page): Shared, Query(query): Query<EventQuery>) -> Reply {
     let events = page.client.follow_events(&query).await.map_err(refused)?;
     let lines = stream::try_unfold(events, async |mut events| {

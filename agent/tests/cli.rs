@@ -1,11 +1,11 @@
-//! The program itself: exit codes, and what goes to which stream.
+//! Tests of the `weft` binary: exit codes, and the use of standard output and standard error.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-/// Runs `weft` with nothing in its environment and `input` on standard input.
+/// Runs `weft` with an empty environment and `input` on standard input.
 fn weft(arguments: &[&str], input: &str) -> Output {
     let mut child = Command::new(env!("CARGO_BIN_EXE_weft"))
         .args(arguments)
@@ -15,7 +15,7 @@ fn weft(arguments: &[&str], input: &str) -> Output {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    // A command that needs no input may be gone before it is written.
+    // A command that needs no input may exit before the write.
     let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     child.wait_with_output().unwrap()
 }
@@ -24,8 +24,8 @@ fn stderr(output: &Output) -> String {
     String::from_utf8(output.stderr.clone()).unwrap()
 }
 
-/// Checks that a command fails in the house's form: nothing on standard output, one sentence with
-/// `words` and one hint on standard error.
+/// Checks that a command fails in the standard format: empty standard output, and on standard error
+/// one message that contains `words`, and one hint.
 fn fails(arguments: &[&str], input: &str, code: i32, words: &str) {
     let output = weft(arguments, input);
     let text = stderr(&output);
@@ -38,7 +38,7 @@ fn fails(arguments: &[&str], input: &str, code: i32, words: &str) {
 }
 
 #[test]
-fn help_and_version_are_data_and_no_failure() {
+fn help_and_version_go_to_stdout_and_succeed() {
     for arguments in [&["--help"][..], &["network", "create", "--help"], &["--version"]] {
         let output = weft(arguments, "");
         assert_eq!(output.status.code(), Some(0));
@@ -56,7 +56,7 @@ fn wrong_usage_exits_with_2() {
 }
 
 #[test]
-fn without_an_agent_each_command_says_so_once() {
+fn each_command_reports_a_missing_agent_once() {
     let directory = tempfile::tempdir().unwrap();
     let absent = directory.path().join("absent.sock");
     let socket = absent.to_str().unwrap();
@@ -91,13 +91,13 @@ fn doctor_without_an_agent_still_reports() {
 }
 
 #[test]
-fn a_token_that_is_none_never_reaches_the_agent_nor_the_screen() {
+fn invalid_token_is_neither_sent_nor_printed() {
     let arguments = ["join", "192.0.2.1", "--socket", "/nonexistent/weft.sock"];
     fails(&arguments, "", 1, "the join token is empty");
     fails(&arguments, "swordfish\n", 1, "does not begin with `weft1-`");
     assert!(!stderr(&weft(&arguments, "swordfish\n")).contains("swordfish"));
     let absent = [&arguments[..], &["--token-file", "/nonexistent/token"]].concat();
-    fails(&absent, "", 1, "`/nonexistent/token` cannot be read");
+    fails(&absent, "", 1, "cannot read token file `/nonexistent/token`");
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn a_wrong_configuration_exits_with_2_before_anything_is_bound() {
 }
 
 #[test]
-fn a_check_says_what_a_configuration_means_and_starts_nothing() {
+fn check_explains_the_configuration_and_starts_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let [file, token, run] = ["weft.toml", "token", "run"].map(|name| directory.path().join(name));
     std::fs::write(&token, "swordfish\n").unwrap();
@@ -156,8 +156,8 @@ fn a_check_says_what_a_configuration_means_and_starts_nothing() {
         port.map(|port| (&port["value"], &port["source"])),
         Some((&7951.into(), &"flag".into()))
     );
-    // The token is none, and stays out of sight all the same.
-    assert!(stderr(&table).contains("no token can be taken from"), "{table:?}");
+    // The token is invalid, but is still not printed.
+    assert!(stderr(&table).contains("no valid token in"), "{table:?}");
     assert_eq!(answer["warnings"].as_array().map(Vec::len), Some(2));
     assert!(stderr(&table).contains("`192.0.2.1` is on no interface"), "{table:?}");
     assert!(!format!("{table:?}{json:?}").contains("swordfish"));
@@ -170,7 +170,7 @@ fn a_check_says_what_a_configuration_means_and_starts_nothing() {
 #[test]
 fn a_gateway_without_its_subnet_is_wrong_usage() {
     let arguments = ["network", "create", "blue", "--gateway", "10.1.0.1"];
-    fails(&arguments, "", 2, "`10.1.0.1` lies in no subnet given");
+    fails(&arguments, "", 2, "`10.1.0.1` is not in any given subnet");
 }
 
 #[test]

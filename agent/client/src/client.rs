@@ -1,7 +1,7 @@
-//! The other end of the control socket: what the command line and the lab call.
+//! The client of the control socket, used by the command line and the lab.
 //!
-//! One typed method an operation, one connection a call. Networks and endpoints go by full id,
-//! unique prefix, or name.
+//! Each operation has a typed method, and each call opens its own connection. Networks and
+//! endpoints are identified by full id, unique id prefix, or name.
 
 mod error;
 mod lines;
@@ -31,7 +31,7 @@ pub use error::ClientError;
 pub use options::{Detail, HeldByEngine};
 pub use watch::WatchStream;
 
-/// The control socket, unless another is named.
+/// The default path of the control socket.
 pub const DEFAULT_SOCKET: &str = "/run/weft/weft.sock";
 
 /// A client of one agent.
@@ -50,15 +50,15 @@ pub struct Client {
     socket: PathBuf,
 }
 
-/// What every call gives back.
+/// The result of a call to the agent.
 ///
 /// # Errors
-/// [`ClientError::Socket`] when no agent answers on the socket, [`ClientError::Refused`] when it
-/// answers no, [`ClientError::Broken`] when the answer cannot be read.
+/// [`ClientError::Socket`] if the agent is unreachable, [`ClientError::Refused`] if it returns an
+/// error, [`ClientError::Broken`] if the response cannot be read.
 pub type Called<T> = Result<T, ClientError>;
 
 impl Client {
-    /// Makes a client of the agent that listens on `socket`. Nothing is opened yet.
+    /// Creates a client for the agent that listens on `socket`. Does not connect yet.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self { socket: socket.into() }
     }
@@ -68,22 +68,22 @@ impl Client {
         &self.socket
     }
 
-    /// Makes a cluster of the agent's node.
+    /// Creates a cluster with the agent's node as its first member.
     pub async fn init(&self, request: &InitRequest) -> Called<ClusterResource> {
         self.send(Method::POST, Target::new("/cluster/init"), request).await
     }
 
-    /// Lets the agent's node join a cluster; returns once it is a member.
+    /// Joins a cluster. Returns once the agent's node is a member.
     pub async fn join(&self, request: &JoinRequest) -> Called<ClusterResource> {
         self.send(Method::POST, Target::new("/cluster/join"), request).await
     }
 
-    /// Lets the agent's node leave its cluster.
+    /// Removes the agent's node from its cluster.
     pub async fn leave(&self, request: &LeaveRequest) -> Called<()> {
         self.send_done(Method::POST, Target::new("/cluster/leave"), request).await
     }
 
-    /// Lets the cluster forget members that are stopped for good; returns them.
+    /// Removes permanently stopped nodes from the cluster, and returns them.
     pub async fn forget(&self, request: &ForgetRequest) -> Called<Vec<MemberResource>> {
         self.send(Method::POST, Target::new("/cluster/forget"), request).await
     }
@@ -98,12 +98,12 @@ impl Client {
         self.get(Target::new("/cluster/keys")).await
     }
 
-    /// Lets every member seal with a new key; returns once all have it.
+    /// Switches all nodes to a new cluster key. Returns once all of them have it.
     pub async fn rotate_key(&self, request: &RotateRequest) -> Called<Vec<KeyResource>> {
         self.send(Method::POST, Target::new("/cluster/keys"), request).await
     }
 
-    /// Retires a key that seals no more.
+    /// Removes a key that is no longer used for sending.
     pub async fn retire_key(&self, key: &str, query: &KeyQuery) -> Called<()> {
         let target = Target::new(format!("/cluster/keys/{}", segment(key)));
         self.delete(if query.force { target.query("force", "true") } else { target }).await
@@ -119,28 +119,28 @@ impl Client {
         self.get(Target::new("/members")).await
     }
 
-    /// Sends a packet through the tunnel to a member and waits for its answer.
+    /// Sends a packet through the tunnel to a peer and waits for the reply.
     pub async fn ping(&self, member: &str, request: &PingRequest) -> Called<PingResource> {
         let target = Target::new(format!("/members/{}/ping", segment(member)));
         self.send(Method::POST, target, request).await
     }
 
-    /// Follows the way of a packet.
+    /// Traces a packet's path.
     pub async fn trace(&self, request: &TraceRequest) -> Called<TraceReport> {
         self.send(Method::POST, Target::new("/trace"), request).await
     }
 
-    /// Tells how the agent's node is.
+    /// Returns the status of the agent's node.
     pub async fn status(&self) -> Called<StatusResource> {
         self.get(Target::new("/status")).await
     }
 
-    /// Lets the agent look for what could be wrong.
+    /// Runs the agent's doctor checks.
     pub async fn doctor(&self) -> Called<DoctorReport> {
         self.get(Target::new("/doctor")).await
     }
 
-    /// Counts for a second who talks to whom.
+    /// Measures the traffic between hosts for one second.
     pub async fn traffic(&self) -> Called<TrafficReport> {
         self.get(Target::new("/traffic")).await
     }
@@ -155,12 +155,12 @@ impl Client {
         self.get(Target::new("/networks").filter(filter)).await
     }
 
-    /// Makes a network.
+    /// Creates a network.
     pub async fn create_network(&self, request: &NetworkCreate) -> Called<NetworkResource> {
         self.send(Method::POST, Target::new("/networks"), request).await
     }
 
-    /// Makes a network although a subnet overlaps what is on a member's own links.
+    /// Creates a network even if a subnet overlaps a host's directly connected network.
     pub async fn create_overlapping_network(
         &self,
         request: &NetworkCreate,
@@ -169,7 +169,7 @@ impl Client {
         self.send(Method::POST, target, request).await
     }
 
-    /// Lists where routes of hosts and subnets of a network meet.
+    /// Lists the overlaps between host routes and a network's subnets.
     pub async fn network_overlaps(&self, network: &str) -> Called<Vec<NetworkOverlap>> {
         self.get(Target::new(format!("/networks/{}/overlaps", segment(network)))).await
     }
@@ -196,9 +196,9 @@ impl Client {
 
     /// Lists the containers of networks, on all hosts.
     pub async fn containers(&self, query: &ContainerQuery) -> Called<Vec<ContainerResource>> {
-        let asked = [("network", &query.network), ("name", &query.name)];
+        let parameters = [("network", &query.network), ("name", &query.name)];
         let target =
-            asked.into_iter().fold(
+            parameters.into_iter().fold(
                 Target::new("/containers"),
                 |target, (key, value)| match value {
                     Some(value) => target.query(key, value),
@@ -218,7 +218,7 @@ impl Client {
         .await
     }
 
-    /// Makes a service.
+    /// Creates a service.
     pub async fn create_service(&self, request: &ServiceCreate) -> Called<ServiceResource> {
         self.send(Method::POST, Target::new("/services"), request).await
     }
@@ -242,7 +242,7 @@ impl Client {
         self.get(target.filter(filter)).await
     }
 
-    /// Makes an endpoint.
+    /// Creates an endpoint.
     pub async fn create_endpoint(
         &self,
         network: &str,
@@ -252,7 +252,7 @@ impl Client {
         self.send(Method::POST, target, request).await
     }
 
-    /// Returns an endpoint, of one network or of any.
+    /// Returns an endpoint from the given network, or from any network.
     pub async fn endpoint(
         &self,
         network: Option<&str>,
@@ -280,7 +280,7 @@ impl Client {
         self.send(Method::POST, endpoint_target(network, endpoint, "/sandboxes"), request).await
     }
 
-    /// Lets an endpoint leave its sandbox: `sandbox`, or (none) the one it is in.
+    /// Removes an endpoint from `sandbox`, or from its current sandbox if `sandbox` is `None`.
     pub async fn leave_sandbox(
         &self,
         network: &str,
@@ -294,22 +294,22 @@ impl Client {
         self.delete(endpoint_target(network, endpoint, &rest)).await
     }
 
-    /// Makes an endpoint and joins it to a sandbox.
+    /// Creates an endpoint and joins it to a sandbox.
     pub async fn attach(&self, request: &AttachRequest) -> Called<EndpointResource> {
         self.send(Method::POST, Target::new("/attach"), request).await
     }
 
-    /// Lets an endpoint leave its sandbox and deletes it.
+    /// Removes an endpoint from its sandbox and deletes the endpoint.
     pub async fn detach(&self, request: &DetachRequest) -> Called<()> {
         self.send_done(Method::POST, Target::new("/detach"), request).await
     }
 
-    /// Attaches a CNI container to a network, which is made where there is none.
+    /// Attaches a CNI container to a network. Creates the network if it does not exist.
     pub async fn add_attachment(&self, request: &AttachmentAdd) -> Called<AttachmentResource> {
         self.send(Method::POST, Target::new("/attachments"), request).await
     }
 
-    /// Does the same for a container that others find by name.
+    /// Attaches a CNI container like `add_attachment`, and gives the container DNS names.
     pub async fn add_named_attachment(
         &self,
         request: &NamedAttachmentAdd,
@@ -317,27 +317,27 @@ impl Client {
         self.send(Method::POST, Target::new("/attachments/named"), request).await
     }
 
-    /// Lists the attachments of the agent's node, to the network of one name or to all.
+    /// Lists this node's attachments to the named network, or to all networks.
     pub async fn attachments(&self, network: Option<&str>) -> Called<Vec<AttachmentResource>> {
         self.get(of_network(Target::new("/attachments"), network)).await
     }
 
-    /// Returns an attachment, with what in the kernel is not as it was made.
+    /// Returns an attachment, including any differences from its expected kernel state.
     pub async fn attachment(&self, of: &AttachmentRef) -> Called<AttachmentResource> {
         self.get(attachment_target(of)).await
     }
 
-    /// Ends an attachment; success as well when it is absent.
+    /// Deletes an attachment. Succeeds if the attachment does not exist.
     pub async fn delete_attachment(&self, of: &AttachmentRef) -> Called<()> {
         self.delete(attachment_target(of)).await
     }
 
-    /// Ends the attachments that a runtime does not name.
+    /// Deletes the attachments that the runtime does not list as valid.
     pub async fn collect_attachments(&self, request: &AttachmentGc) -> Called<AttachmentsGone> {
         self.send(Method::POST, Target::new("/attachments/gc"), request).await
     }
 
-    /// Tells whether a container could be attached now.
+    /// Returns whether a container could be attached now.
     pub async fn attachment_status(&self, network: Option<&str>) -> Called<AttachmentStatus> {
         self.get(of_network(Target::new("/attachments/status"), network)).await
     }
@@ -367,7 +367,7 @@ impl Client {
         self.get(entry_target(network, table, key)).await
     }
 
-    /// Rewrites an entry.
+    /// Replaces an entry's value.
     pub async fn update_entry(
         &self,
         network: &str,
@@ -383,17 +383,17 @@ impl Client {
         self.delete(entry_target(network, table, key)).await
     }
 
-    /// Reads what happened, on all hosts.
+    /// Returns the events of all hosts.
     pub async fn events(&self, query: &EventQuery) -> Called<Vec<EventResource>> {
         self.get(events_target("/events", query)).await
     }
 
-    /// Follows what happens, on all hosts: first what a query names, then each event.
+    /// Streams the events of all hosts: first the past events that match `query`, then new ones.
     pub async fn follow_events(&self, query: &EventQuery) -> Called<WatchStream<EventResource>> {
         self.open_watch(events_target("/events/follow", query)).await
     }
 
-    /// Follows a network's tables: first what there is, then each change.
+    /// Streams a network's tables: first the current entries, then each change.
     pub async fn watch(&self, network: &str, query: &WatchQuery) -> Called<WatchStream> {
         let mut target = Target::new(format!("/networks/{}/watch", segment(network)));
         if let Some(table) = &query.table {
@@ -416,7 +416,7 @@ fn endpoint_target(network: &str, endpoint: &str, rest: &str) -> Target {
     Target::new(format!("/networks/{}/endpoints/{}{rest}", segment(network), segment(endpoint)))
 }
 
-/// Where an attachment is.
+/// Returns an attachment's request path and query.
 pub fn attachment_target(of: &AttachmentRef) -> Target {
     let AttachmentRef { network, configuration, key } = of;
     let (container, ifname) = (segment(&key.container_id), segment(&key.ifname));

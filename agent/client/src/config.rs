@@ -1,7 +1,6 @@
-//! What the agent is told: flag over environment over file over default.
+//! The agent's configuration. Precedence: flags, environment, file, defaults.
 //!
-//! [`Config::load`] reads all of it, checks all of it, and binds nothing; an agent that gets past
-//! it was configured in a way that makes sense.
+//! [`Config::load`] reads and validates the whole configuration before any socket is bound.
 
 mod advertise;
 mod effective;
@@ -36,73 +35,72 @@ pub use plugins::Directories;
 pub use pools::Pools;
 pub use sources::{Source, Sources};
 
-/// Where the configuration is looked for when `--config` names nothing.
+/// The configuration file that is used without `--config`.
 pub const DEFAULT_FILE: &str = "/etc/weft/weft.toml";
-/// Where WireGuard listens by default, as its own tools have it.
+/// The default port of WireGuard's own tools.
 const WIREGUARD_PORT: u16 = 51820;
-/// Longest path a unix socket can have, in bytes (`sun_path` less its final zero).
+/// Maximum length of a Unix socket path, in bytes (`sun_path` without its terminating zero).
 const SOCKET_PATH_MAX: usize = 107;
-/// Longest name of a node, in bytes.
+/// Maximum length of a node name, in bytes.
 const NAME_MAX: usize = 64;
 
-/// How log lines look.
+/// The log format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// For programs, one object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// What the agent does about its cluster at start. All of it is idempotent: a node that is in a
-/// cluster already does nothing.
+/// How the agent enters a cluster at startup. Ignored if the node is already in a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StartUp {
     /// Wait for `weft init` or `weft join`.
     Wait,
-    /// Make a cluster.
+    /// Create a cluster.
     Init,
-    /// Join one.
+    /// Join a cluster.
     Join {
-        /// Members to ask, any of them; none where an engine in a Swarm tells who is there.
+        /// Nodes to join through; one is enough. Empty if a Docker Engine in a Swarm reports the
+        /// nodes.
         seeds: Vec<Seed>,
         /// The file that holds the token.
         token_file: PathBuf,
     },
 }
 
-/// The plugin of a Docker Engine.
+/// Settings of the Docker plugin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Docker {
-    /// Its socket, where the engine looks for it.
+    /// The plugin's socket, at a path that the engine searches.
     pub socket: PathBuf,
-    /// Where the engine's networks are known.
+    /// The scope of the engine's networks.
     pub scope: Scope,
-    /// What the engine calls the plugin, as its user has to.
+    /// The plugin's name in the engine, which users give as the driver name.
     pub name: String,
-    /// The engine's own socket, where it tells what containers are called.
+    /// The engine's API socket, used to read container names.
     pub engine: PathBuf,
-    /// How long a pool or an address may wait for its network or endpoint.
+    /// How long an allocated pool or address is kept without a network or endpoint that uses it.
     pub unused: Duration,
 }
 
-/// Everything the agent is told, checked.
+/// The agent's validated configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// Durable state.
+    /// Directory for persistent state.
     pub data_dir: PathBuf,
-    /// What ends with the machine's uptime: sockets, pinned namespaces.
+    /// Directory for files that do not survive a reboot: sockets and pinned namespaces.
     pub run_dir: PathBuf,
     /// The control socket.
     pub socket: PathBuf,
     /// The node's name.
     pub name: String,
-    /// The underlay address other members and VTEPs reach this node at.
+    /// The underlay address at which peers and their VTEPs reach this node.
     pub advertise: IpAddr,
-    /// This host's own address on the underlay; another one than [`Self::advertise`] where that is
-    /// translated on the way.
+    /// This host's own underlay address. Differs from [`Self::advertise`] behind NAT.
     pub local_address: IpAddr,
     /// Gossip port, UDP and TCP.
     pub port: u16,
@@ -110,45 +108,45 @@ pub struct Config {
     pub vxlan_port: u16,
     /// Port of encrypted tunnels, UDP.
     pub wireguard_port: u16,
-    /// Networks that are made here are encrypted where nobody says otherwise.
+    /// Whether networks created on this node are encrypted by default.
     pub encrypted: bool,
-    /// Packets of endpoints skip the bridge and the VXLAN device where they can.
+    /// Enables the eBPF fast path, which bypasses the bridge and the VXLAN device where possible.
     pub shortcut: bool,
-    /// Where metrics for Prometheus are asked for, if they may be.
+    /// Where Prometheus metrics are served, if enabled.
     pub metrics: Option<MetricsAt>,
-    /// How log lines look.
+    /// The log format.
     pub log_format: LogFormat,
-    /// Which log lines there are, in the syntax of `tracing`'s `EnvFilter`.
+    /// The log filter, in the syntax of `tracing`'s `EnvFilter`.
     pub log: String,
-    /// What to do at start.
+    /// How the node enters a cluster at startup.
     pub start_up: StartUp,
-    /// Where third parties' plugins are looked for.
+    /// Directories to search for third-party plugins.
     pub plugins: Directories,
-    /// The Docker plugin, where it is served.
+    /// The Docker plugin's settings, if the plugin is enabled.
     pub docker: Option<Docker>,
-    /// What a cluster made here hands out.
+    /// The default subnet pools and VNI range of a cluster created on this node.
     pub pools: Pools,
-    /// How long a released address rests before reuse.
+    /// The reuse delay of a released address.
     pub rest: Duration,
-    /// Names, beside what the cluster knows.
+    /// This host's DNS settings.
     pub names: Names,
 }
 
-/// What the resolver does for this host.
+/// This host's DNS settings.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Names {
-    /// Where programs of the host may look containers up.
+    /// The address at which the resolver serves container names to the host's processes.
     pub listen: Option<SocketAddr>,
-    /// Who is asked about other names; none are the host's own servers.
+    /// Upstream DNS servers for all other names. If empty, the host's own servers are used.
     pub servers: Vec<IpAddr>,
 }
 
 impl Config {
-    /// Reads the file (`flags.config`, else the default one where it exists), lays environment
-    /// and flags over it, fills in the rest from the host, and checks the whole.
+    /// Reads `file`, or the default file if that exists, and overrides it with the environment and
+    /// the flags. Then fills in defaults from the host and validates the result.
     ///
     /// # Errors
-    /// [`ConfigError`], which names the key, and where it came from, that is to be changed.
+    /// [`ConfigError`], which names the invalid key and its source.
     pub fn load(
         file: Option<&Path>,
         flags: Layer,
@@ -158,7 +156,7 @@ impl Config {
         Sources::read(file, flags, env)?.config(host)
     }
 
-    /// Fills in what no layer says, and checks the whole.
+    /// Fills in defaults for unset keys, and validates the result.
     fn resolve(layer: Layer, host: &dyn Host) -> Result<Self, ConfigError> {
         let start_up = start_up(&layer)?;
         let pools = Pools::checked(&layer)?;
@@ -177,11 +175,11 @@ impl Config {
             MetricsAt::Socket(path) => MetricsAt::Socket(absolute(path)),
             MetricsAt::Address(_) => at,
         });
-        let asked = match &metrics {
+        let metrics_socket = match &metrics {
             Some(MetricsAt::Socket(path)) => Some(path),
             Some(MetricsAt::Address(_)) | None => None,
         };
-        for path in docker.iter().map(|docker| &docker.socket).chain([&socket]).chain(asked) {
+        for path in docker.iter().map(|docker| &docker.socket).chain([&socket]).chain(metrics_socket) {
             if path.as_os_str().len() > SOCKET_PATH_MAX {
                 let path = path.clone();
                 return Err(ConfigError::SocketPath { path, max: SOCKET_PATH_MAX });
@@ -189,7 +187,7 @@ impl Config {
         }
         let port = checked_port("port", layer.port, DEFAULT_PORT)?;
         let vxlan_port = checked_port("vxlan_port", layer.vxlan_port, 4789)?;
-        // Whoever has one of the others there since before there was this one keeps it.
+        // The default avoids both other ports, so configurations that already use it stay valid.
         let free = (WIREGUARD_PORT..).find(|free| ![port, vxlan_port].contains(free));
         let default = free.unwrap_or(WIREGUARD_PORT);
         let wireguard_port = checked_port("wireguard_port", layer.wireguard_port, default)?;
@@ -247,13 +245,13 @@ impl Config {
         })
     }
 
-    /// Returns where other members reach this node.
+    /// Returns the gossip address at which peers reach this node.
     pub const fn advertise_addr(&self) -> SocketAddr {
         SocketAddr::new(self.advertise, self.port)
     }
 }
 
-/// An engine calls a plugin as its socket is called, without the ending.
+/// Docker names a plugin after its socket file, without the extension.
 fn name_by_socket(socket: &Path) -> String {
     socket.file_stem().map_or_else(String::new, |stem| stem.to_string_lossy().into_owned())
 }
@@ -264,7 +262,7 @@ fn start_up(layer: &Layer) -> Result<StartUp, ConfigError> {
         (true, false) => Err(ConfigError::InitAndJoin),
         (true, true) => Ok(StartUp::Init),
         (false, true) if layer.docker_socket.is_none() => Ok(StartUp::Wait),
-        // An engine in a Swarm tells who is there; only the token is missing.
+        // An engine in a Swarm reports the nodes, so only the token is needed.
         (false, true) => Ok(match layer.token_file.clone() {
             Some(token_file) => StartUp::Join { seeds: Vec::new(), token_file },
             None => StartUp::Wait,

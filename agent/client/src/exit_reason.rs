@@ -10,7 +10,7 @@ use crate::failure::Failure;
 
 /// Appended to the socket's path.
 const SUFFIX: &str = ".ended";
-/// The longest reason that is read.
+/// Maximum length of a reason that is read.
 const REASON_BYTES_MAX: usize = 4096;
 
 /// Why an agent exited.
@@ -18,7 +18,7 @@ const REASON_BYTES_MAX: usize = 4096;
 pub struct ExitReason {
     /// The error, as in the agent's log.
     pub reason: String,
-    /// How long ago; none when the clock was set back since.
+    /// Time since the exit. `None` if the clock was set back since then.
     pub ago: Option<Duration>,
 }
 
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bad_end_is_kept_until_an_agent_runs_and_not_where_another_one_does() {
+    fn exit_reason_is_stored_unless_another_agent_listens() {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("weft.sock");
         assert_eq!(ExitReason::read(&socket), None);

@@ -1,70 +1,70 @@
-//! How a command ends when it does not end well: one sentence, one hint, one exit code.
+//! The error type of commands: one message, one hint and one exit code.
 
 use std::fmt;
 
 use crate::client::ClientError;
 
-/// Why a command failed; what is printed is this and nothing more.
+/// Why a command failed. Nothing else is printed about the failure.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
     message: String,
     hint: Option<String>,
-    blame: Blame,
+    kind: FailureKind,
 }
 
-/// Whose it is to change something, told by the exit code.
+/// The kind of failure, which determines the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Blame {
-    /// It could not be done (1).
-    World,
-    /// It was asked or configured wrongly (2).
+enum FailureKind {
+    /// The operation failed (1).
+    Operation,
+    /// The usage or configuration is invalid (2).
     Usage,
-    /// Nobody: whoever read the output has read enough (0).
-    Nobody,
+    /// The reader closed standard output, which is not an error (0).
+    BrokenPipe,
 }
 
 impl Failure {
-    /// It could not be done: exit code 1.
+    /// Creates a failure of the operation: exit code 1.
     pub fn failed(message: impl Into<String>) -> Self {
-        Self { message: message.into(), hint: None, blame: Blame::World }
+        Self { message: message.into(), hint: None, kind: FailureKind::Operation }
     }
 
-    /// It was asked or configured wrongly: exit code 2.
+    /// Creates a usage or configuration error: exit code 2.
     pub fn usage(message: impl Into<String>) -> Self {
-        Self { message: message.into(), hint: None, blame: Blame::Usage }
+        Self { message: message.into(), hint: None, kind: FailureKind::Usage }
     }
 
-    /// Whoever read the output has read enough (`weft members | head -1`): exit code 0, no word.
+    /// The reader closed standard output (`weft members | head -1`): exit code 0, no message.
     pub fn reader_left() -> Self {
         Self {
-            message: "the reader of the output has left".to_owned(),
+            message: "standard output was closed by its reader".to_owned(),
             hint: None,
-            blame: Blame::Nobody,
+            kind: FailureKind::BrokenPipe,
         }
     }
 
-    /// Adds what to do about it.
+    /// Adds a suggested fix.
     #[must_use]
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
     }
 
-    /// Returns what to do about it.
+    /// Returns the suggested fix.
     pub fn hint(&self) -> Option<&str> {
         self.hint.as_deref()
     }
 
     /// Returns the exit code.
     pub const fn code(&self) -> u8 {
-        match self.blame {
-            Blame::Nobody => 0,
-            Blame::World => 1,
-            Blame::Usage => 2,
+        match self.kind {
+            FailureKind::BrokenPipe => 0,
+            FailureKind::Operation => 1,
+            FailureKind::Usage => 2,
         }
     }
 
-    /// Returns what goes to standard error: the sentence and, on its own line, the hint.
+    /// Returns the text for standard error: the message, then the hint on its own line.
     pub fn report(&self) -> String {
         let report = match &self.hint {
             Some(hint) => format!("weft: {}\nhint: {hint}", self.message),
@@ -101,7 +101,7 @@ impl From<ClientError> for Failure {
 }
 
 impl From<anyhow::Error> for Failure {
-    /// Keeps a failure that is in the chain; prints the chain otherwise.
+    /// Returns the `Failure` in the error chain, or else uses the whole chain as the message.
     fn from(error: anyhow::Error) -> Self {
         match error.downcast::<Self>() {
             Ok(failure) => failure,
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_is_a_sentence_a_hint_and_a_code() {
+    fn failure_has_a_message_a_hint_and_a_code() {
         let failure = Failure::usage("`x` is not a name").with_hint("use letters");
         let report = failure.report();
         assert_eq!(report, "weft: `x` is not a name\nhint: use letters");

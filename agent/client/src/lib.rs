@@ -1,5 +1,5 @@
-//! What a program needs to configure, find and call an agent: the control socket's client, the
-//! configuration, join tokens, and the files that an agent leaves beside its socket.
+//! Support for configuring, finding and calling an agent: the control socket's client, the
+//! configuration, join tokens, and the files that an agent writes beside its socket.
 //!
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 

@@ -1,4 +1,4 @@
-//! Log lines: to standard error, as text or as JSON.
+//! Logging to standard error, as text or JSON.
 
 use std::io::{self, IsTerminal};
 
@@ -7,13 +7,13 @@ use tracing_subscriber::EnvFilter;
 use crate::config::{Config, LogFormat};
 use crate::failure::Failure;
 
-/// Reads the filter.
+/// Parses the log filter.
 ///
 /// # Errors
-/// When it cannot be understood.
+/// The filter is invalid.
 pub fn filter(config: &Config) -> Result<EnvFilter, Failure> {
     EnvFilter::builder().parse(with_internal_crates(&config.log)).map_err(|error| {
-        Failure::usage(format!("the log filter `{}` cannot be understood: {error}", config.log))
+        Failure::usage(format!("the log filter `{}` is invalid: {error}", config.log))
             .with_hint("a filter is a level, or levels by module: info,weft_agent=debug")
     })
 }
@@ -31,7 +31,7 @@ fn with_internal_crates(filter: &str) -> String {
 /// Starts logging as configured.
 ///
 /// # Errors
-/// When the filter cannot be understood.
+/// The filter is invalid.
 pub fn start(config: &Config) -> Result<(), Failure> {
     let filter = filter(config)?;
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr);
@@ -41,5 +41,5 @@ pub fn start(config: &Config) -> Result<(), Failure> {
         LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).try_init(),
         LogFormat::Json => lines.json().flatten_event(true).try_init(),
     };
-    started.map_err(|error| Failure::failed(format!("logging cannot be started: {error}")))
+    started.map_err(|error| Failure::failed(format!("cannot start logging: {error}")))
 }

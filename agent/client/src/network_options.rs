@@ -19,9 +19,9 @@ pub const VXLAN_IDS: &str = "com.docker.network.driver.overlay.vxlanid_list";
 pub const MTU: &str = "com.docker.network.driver.mtu";
 /// No egress.
 pub const INTERNAL: &str = "com.docker.network.internal";
-/// How libnetwork's labels begin.
+/// The prefix of libnetwork's labels.
 pub(super) const LABELS: &str = "com.docker.network.";
-/// Names that people look for the driver's options by, and the right ones.
+/// Names that users may try for the driver's options, each with the correct name.
 const NAMES: [(&str, &str); 9] = [
     ("driver.mtu", MTU),
     ("mtu", MTU),
@@ -33,33 +33,33 @@ const NAMES: [(&str, &str); 9] = [
     ("multicast", Definition::MULTICAST),
     ("floating", Definition::FLOATING),
 ];
-/// Options that are said or not.
-const SWITCHES: [&str; 2] = [Definition::MULTICAST, Definition::FLOATING];
-/// Names by which Docker's own overlay, or its users, ask for encryption.
+/// Boolean options.
+const BOOLEAN_OPTIONS: [&str; 2] = [Definition::MULTICAST, Definition::FLOATING];
+/// Option names that request encryption: that of Docker's overlay driver, and common variants.
 const ENCRYPTION: [&str; 3] = ["encrypted", "encrypt", "encryption"];
-/// How the agent's own options begin.
-const OURS: &str = "weft.";
-/// Values that say no.
+/// The prefix of the agent's own options.
+const WEFT_PREFIX: &str = "weft.";
+/// Values that mean false.
 const NO: [&str; 6] = ["false", "f", "0", "no", "n", "off"];
-/// Values that say yes. An option without one does, too.
+/// Values that mean true, including the empty value.
 const YES: [&str; 7] = ["", "true", "t", "1", "yes", "y", "on"];
-/// The option that people are told of.
+/// The documented name of the encryption option.
 const ENCRYPTED: &str = "encrypted";
 
-/// What an option says of encryption.
+/// Whether an option requests encryption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wish {
-    /// It is about something else.
+    /// The option is unrelated to encryption.
     Unsaid,
-    /// Tunnels are to be encrypted.
+    /// The option enables encryption.
     Wanted,
-    /// They are not to be.
+    /// The option disables encryption.
     Unwanted,
-    /// Probably it asks for it. Nobody is to go without who does.
+    /// The option probably requests encryption, so ignoring it would be unsafe.
     Unclear,
 }
 
-/// Reads whether an option asks for encrypted tunnels, as Docker's own overlay spells it or not.
+/// Returns whether an option requests encryption, in Docker's spelling or a similar one.
 pub fn encryption(key: &str, value: &str) -> Wish {
     let word = key.rsplit('.').next().unwrap_or(key).to_ascii_lowercase();
     let value = value.trim().to_ascii_lowercase();
@@ -74,88 +74,88 @@ pub fn encryption(key: &str, value: &str) -> Wish {
     }
 }
 
-/// Reads whether the options of a network ask for encrypted tunnels; `None` where none says so.
+/// Returns whether a network's options request encryption, or `None` if no option mentions it.
 ///
 /// # Errors
-/// Invalid when it is not clear.
+/// An encryption option is ambiguous, or two options conflict.
 pub fn encryption_of(options: &BTreeMap<String, String>) -> Answer<Option<bool>> {
     let mut found = None;
     for (key, value) in options {
-        let said = match encryption(key, value) {
+        let parsed = match encryption(key, value) {
             Wish::Unsaid => continue,
             Wish::Wanted => true,
             Wish::Unwanted => false,
             Wish::Unclear => return Err(unclear(key, value)),
         };
-        if found.replace(said).is_some_and(|before| before != said) {
-            return Err(ControlError::invalid("one option says `encrypted`, and another one not")
-                .with_hint("leave out one of them"));
+        if found.replace(parsed).is_some_and(|before| before != parsed) {
+            return Err(ControlError::invalid("one option enables encryption, and another disables it")
+                .with_hint("remove one of them"));
         }
     }
     Ok(found)
 }
 
-/// Makes of an option that asks for encryption the driver that encrypts, so that an agent which
-/// cannot refuses the network. Returns what is asked for; `None` where nothing is said.
+/// Replaces an option that requests encryption with the encrypted driver, so that an agent without
+/// encryption support refuses the network. Returns the requested setting, or `None` if unspecified.
 ///
 /// # Errors
-/// Invalid when it is not clear.
+/// An option is ambiguous, or conflicts with another option or the driver.
 pub fn settle_encryption(request: &mut NetworkCreate) -> Answer<Option<bool>> {
     if !Definition::is_built_in(&request.driver) {
         return Ok(None);
     }
-    settle_switches(&mut request.options)?;
-    let said = encryption_of(&request.options)?;
+    normalise_booleans(&mut request.options)?;
+    let parsed = encryption_of(&request.options)?;
     let by_driver = request.driver == Definition::ENCRYPTED_OVERLAY;
-    if by_driver && said == Some(false) {
-        let error = format!("driver `{}` encrypts, and an option says not to", request.driver);
-        return Err(ControlError::invalid(error).with_hint("leave out one of them"));
+    if by_driver && parsed == Some(false) {
+        let error = format!("driver `{}` encrypts, but an option disables encryption", request.driver);
+        return Err(ControlError::invalid(error).with_hint("remove one of them"));
     }
-    if by_driver || said == Some(true) {
+    if by_driver || parsed == Some(true) {
         Definition::ENCRYPTED_OVERLAY.clone_into(&mut request.driver);
         request.options.retain(|key, value| encryption(key, value) == Wish::Unsaid);
         return Ok(Some(true));
     }
-    Ok(said)
+    Ok(parsed)
 }
 
-/// Tells whether options ask for something that is said or not.
+/// Returns whether a boolean option is enabled.
 pub fn wants(options: &BTreeMap<String, String>, switch: &str) -> bool {
-    options.get(switch).is_some_and(|value| !says_no(value))
+    options.get(switch).is_some_and(|value| !is_false(value))
 }
 
-/// Makes whatever says yes to a switch one word, and nothing of what says no.
-fn settle_switches(options: &mut BTreeMap<String, String>) -> Answer<()> {
-    for switch in SWITCHES {
+/// Normalises boolean options: true values become `true`, and false options are removed.
+fn normalise_booleans(options: &mut BTreeMap<String, String>) -> Answer<()> {
+    for switch in BOOLEAN_OPTIONS {
         let Some(value) = options.remove(switch) else { continue };
-        let said = value.trim().to_ascii_lowercase();
-        if YES.contains(&said.as_str()) {
+        let parsed = value.trim().to_ascii_lowercase();
+        if YES.contains(&parsed.as_str()) {
             options.insert(switch.to_owned(), "true".to_owned());
-        } else if !NO.contains(&said.as_str()) {
+        } else if !NO.contains(&parsed.as_str()) {
             return Err(ControlError::invalid(format!("option `{switch}` is `{value}`"))
-                .with_hint("say `true`, or leave it out"));
+                .with_hint("set the option to `true`, or remove it"));
         }
     }
     Ok(())
 }
 
-/// Refuses an option that may ask for encryption.
+/// Returns the error for an ambiguous encryption option.
 pub fn unclear(key: &str, value: &str) -> ControlError {
     ControlError::invalid(format!("option `{key}` is `{value}`"))
-        .with_hint(format!("for encrypted tunnels say `{ENCRYPTED}=true`, else leave it out"))
+        .with_hint(format!("to encrypt traffic, use `{ENCRYPTED}=true`; otherwise remove the option"))
 }
 
-/// Checks the options that a network of the overlay driver is made with.
+/// Validates the options of a new network of the overlay driver.
 ///
 /// # Errors
-/// Invalid when one is probably a known one misspelt, or an unsupported bridge option.
+/// An option is probably a misspelling of a known one, or is an unsupported bridge option.
 pub fn check(options: &BTreeMap<String, String>) -> Answer<()> {
     for (key, value) in options {
         bridge::check(key, value)?;
         let meant = misspelt(key);
-        if meant.unwrap_or(key) == INTERNAL && !says_no(value) {
-            return Err(ControlError::invalid(format!("`{key}` is not given as an option"))
-                .with_hint("a network without a way out is made with --internal"));
+        if meant.unwrap_or(key) == INTERNAL && !is_false(value) {
+            return Err(ControlError::invalid(format!("`{key}` cannot be set as an option"))
+                .with_hint("to create a network without egress, use --internal"));
         }
         if let Some(right) = meant {
             return Err(no_such(key, right));
@@ -164,7 +164,7 @@ pub fn check(options: &BTreeMap<String, String>) -> Answer<()> {
     Ok(())
 }
 
-/// Returns the option of the driver that was probably meant by one that it does not know.
+/// Returns the driver option that an unknown key is probably a misspelling of.
 pub fn misspelt(key: &str) -> Option<&'static str> {
     if is_read(key) {
         return None;
@@ -174,22 +174,22 @@ pub fn misspelt(key: &str) -> Option<&'static str> {
     NAMES.iter().find(|(known, _)| *known == name).map(|(_, right)| *right)
 }
 
-/// Tells whether the driver reads an option, or the agent that made it.
+/// Returns whether the driver or the agent uses an option.
 pub fn is_read(key: &str) -> bool {
-    NAMES.iter().any(|(_, right)| *right == key) || key.starts_with(OURS)
+    NAMES.iter().any(|(_, right)| *right == key) || key.starts_with(WEFT_PREFIX)
 }
 
-/// Refuses an option that there is not, and names the one there is.
+/// Returns the error for an unknown option, with the correct name as the hint.
 pub fn no_such(key: &str, right: &str) -> ControlError {
     ControlError::invalid(format!("there is no option `{key}`"))
         .with_hint(format!("did you mean `{right}`?"))
 }
 
-pub(super) fn says_yes(value: &str) -> bool {
+pub(super) fn is_true(value: &str) -> bool {
     YES.contains(&value.trim().to_ascii_lowercase().as_str())
 }
 
-pub(super) fn says_no(value: &str) -> bool {
+pub(super) fn is_false(value: &str) -> bool {
     NO.contains(&value.trim().to_ascii_lowercase().as_str())
 }
 
@@ -202,11 +202,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_or_not_is_asked_for_in_one_word() {
-        for switch in SWITCHES {
+    fn boolean_options_are_normalised() {
+        for switch in BOOLEAN_OPTIONS {
             let settled = |value: &str| {
                 let mut options = BTreeMap::from([(switch.to_owned(), value.to_owned())]);
-                settle_switches(&mut options).map(|()| options.remove(switch))
+                normalise_booleans(&mut options).map(|()| options.remove(switch))
             };
             for yes in ["", "true", "Yes", "1"] {
                 assert_eq!(settled(yes).unwrap().as_deref(), Some("true"), "{yes}");
@@ -214,12 +214,12 @@ mod tests {
             assert_eq!(settled("off").unwrap(), None);
             assert!(settled("224.0.0.251").is_err());
         }
-        assert!(checked("mutlicast", "true").is_err(), "nobody is to go without who misspells it");
+        assert!(checked("mutlicast", "true").is_err(), "a misspelled option must not be ignored");
     }
 
     #[test]
     fn every_spelling_of_encryption_encrypts_or_is_refused() {
-        let said = |key: &str, value: &str| {
+        let parsed = |key: &str, value: &str| {
             encryption_of(&BTreeMap::from([(key.to_owned(), value.to_owned())]))
         };
         for key in [
@@ -231,18 +231,18 @@ mod tests {
             "com.docker.network.driver.overlay.encrypted",
         ] {
             for value in ["", "true", "1", "yes", "TRUE"] {
-                assert_eq!(said(key, value), Ok(Some(true)), "{key}={value}");
+                assert_eq!(parsed(key, value), Ok(Some(true)), "{key}={value}");
             }
             for value in ["false", "False", "0", "off"] {
-                assert_eq!(said(key, value), Ok(Some(false)), "{key}={value}");
+                assert_eq!(parsed(key, value), Ok(Some(false)), "{key}={value}");
             }
-            let refused = said(key, "aes").unwrap_err();
+            let refused = parsed(key, "aes").unwrap_err();
             assert!(
                 refused.error.contains(key) && refused.hint.unwrap().contains("encrypted=true")
             );
         }
-        assert!(said("encypted", "true").is_err());
-        assert_eq!(said("foo", "true"), Ok(None));
+        assert!(parsed("encypted", "true").is_err());
+        assert_eq!(parsed("foo", "true"), Ok(None));
         let both = [("encrypted", "true"), ("encryption", "0")];
         let both = both.map(|(key, value)| (key.to_owned(), value.to_owned()));
         assert!(encryption_of(&BTreeMap::from(both)).is_err());
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_of_engines_and_options_of_others_pass() {
+    fn engine_labels_and_third_party_options_are_accepted() {
         for key in [
             MTU,
             VXLAN_IDS,

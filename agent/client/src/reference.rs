@@ -5,7 +5,7 @@ use std::fmt;
 use serde::Deserialize;
 use weft_api::control::ControlError;
 
-/// Defines a reference: text that one resolver reads, so that no other text is taken for it.
+/// Defines a newtype for one kind of reference, so that it cannot be confused with other strings.
 macro_rules! reference {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -13,7 +13,7 @@ macro_rules! reference {
         pub struct $name(String);
 
         impl $name {
-            /// Takes the text as it is.
+            /// Wraps the text without validating it.
             pub fn new(text: impl Into<String>) -> Self {
                 Self(text.into())
             }
@@ -42,7 +42,7 @@ reference! {
 }
 
 impl EndpointRef {
-    /// Parts `NETWORK/NAME`; the network is none where no slash stands.
+    /// Splits `NETWORK/NAME`. The network is `None` if there is no slash.
     pub fn parts(&self) -> (Option<NetworkRef>, &str) {
         match self.0.split_once('/') {
             Some((network, name)) => (Some(NetworkRef::new(network)), name),
@@ -51,14 +51,14 @@ impl EndpointRef {
     }
 }
 
-/// Finds the one of `candidates` that `wanted` means. `describe` gives a candidate's id and name.
+/// Finds the candidate that `wanted` refers to. `describe` returns a candidate's id and name.
 ///
-/// The full id goes before the name, the name before a prefix: a network called `ab` stays
-/// reachable however many ids begin so.
+/// A full id takes precedence over a name, and a name over an id prefix. A network called `ab`
+/// therefore stays addressable even if ids begin with `ab`.
 ///
 /// # Errors
-/// Not found when nothing goes by `wanted`; a conflict when several do. `subject` says what they
-/// are, in the singular ("network").
+/// Not found if no candidate matches; a conflict if several do. `subject` is the singular noun for
+/// the message ("network").
 pub fn resolve<T>(
     subject: &str,
     wanted: &str,
@@ -91,10 +91,10 @@ pub fn resolve<T>(
                 .map(|each| format!("`{}`", describe(each).0))
                 .collect();
             return Err(ControlError::conflict(format!(
-                "`{wanted}` means {count} {subject}s, among them {}",
+                "`{wanted}` matches {count} {subject}s, including {}",
                 ids.join(", ")
             ))
-            .with_hint(format!("give the full id of the {subject}")));
+            .with_hint(format!("use the full id of the {subject}")));
         }
     }
     Err(ControlError::not_found(format!("{subject} `{wanted}` does not exist"))
@@ -115,14 +115,14 @@ mod tests {
     }
 
     #[test]
-    fn a_full_id_goes_before_a_name_and_a_name_before_a_prefix() {
+    fn precedence_is_full_id_then_name_then_prefix() {
         assert_eq!(find("abc1"), Ok("abc1"));
         assert_eq!(find("db"), Ok("abc2"));
         assert_eq!(find("de"), Ok("def3"));
     }
 
     #[test]
-    fn what_means_several_is_a_conflict_and_what_means_none_is_not_found() {
+    fn several_matches_conflict_and_no_match_is_not_found() {
         assert_eq!(find("abc"), Err(ErrorKind::Conflict));
         assert_eq!(find("web"), Err(ErrorKind::Conflict));
         assert_eq!(find("x"), Err(ErrorKind::NotFound));

@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use crate::spool::target;
 
 /// Appended to the socket's path.
-const PLACES: &str = ".places";
-const EXPECTED: &str = ".expected";
-/// The largest file that is read.
-const PLACES_BYTES_MAX: u64 = 16 << 10;
+const INFO_SUFFIX: &str = ".places";
+const EXPECTED_SUFFIX: &str = ".expected";
+/// Maximum size of the runtime info file.
+const INFO_BYTES_MAX: u64 = 16 << 10;
 /// How long callers wait for an agent that is stopping or starting.
 pub const EXPECTED_FOR: Duration = Duration::from_secs(10);
 
@@ -30,42 +30,42 @@ pub struct RuntimeInfo {
     pub state: PathBuf,
     /// The directory of runtime files.
     pub run_dir: PathBuf,
-    /// Its network namespace, by its inode.
+    /// The inode of the agent's network namespace.
     pub namespace: Option<u64>,
 }
 
 impl RuntimeInfo {
-    /// Writes this beside the control socket.
+    /// Writes the runtime info beside the control socket.
     pub fn keep(&self, socket: &Path) {
-        leave(&beside(socket, PLACES), &serde_json::to_vec(self).unwrap_or_default());
+        write_atomically(&beside(socket, INFO_SUFFIX), &serde_json::to_vec(self).unwrap_or_default());
     }
 
-    /// Reads what the last agent of this socket wrote.
+    /// Reads the runtime info of the socket's last agent.
     pub fn read(socket: &Path) -> Option<Self> {
-        let file = File::open(beside(socket, PLACES)).ok()?;
-        serde_json::from_reader(io::BufReader::new(file.take(PLACES_BYTES_MAX))).ok()
+        let file = File::open(beside(socket, INFO_SUFFIX)).ok()?;
+        serde_json::from_reader(io::BufReader::new(file.take(INFO_BYTES_MAX))).ok()
     }
 }
 
 /// Marks the agent as stopping or starting, as in an upgrade, so that callers wait for it.
 pub fn expect(socket: &Path) {
-    leave(&beside(socket, EXPECTED), &[]);
+    write_atomically(&beside(socket, EXPECTED_SUFFIX), &[]);
 }
 
 /// Removes the mark, because the agent runs or has failed.
 pub fn expect_no_more(socket: &Path) {
-    // A mark that stays expires.
-    let _ = fs::remove_file(beside(socket, EXPECTED));
+    // If the removal fails, the mark expires anyway.
+    let _ = fs::remove_file(beside(socket, EXPECTED_SUFFIX));
 }
 
 /// Returns whether callers should wait for the agent.
 pub fn is_expected(socket: &Path) -> bool {
-    let since = fs::metadata(beside(socket, EXPECTED)).and_then(|file| file.modified());
+    let since = fs::metadata(beside(socket, EXPECTED_SUFFIX)).and_then(|file| file.modified());
     since.is_ok_and(|since| since.elapsed().is_ok_and(|passed| passed < EXPECTED_FOR))
 }
 
 /// Replaces a file atomically, without following a symbolic link.
-fn leave(path: &Path, bytes: &[u8]) {
+fn write_atomically(path: &Path, bytes: &[u8]) {
     let new = path.with_extension("new");
     // Usually there is none.
     let _ = fs::remove_file(&new);
@@ -88,15 +88,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_is_expected_for_a_while_also_by_a_link_to_its_socket() {
+    fn restart_mark_is_visible_through_a_symlink_and_expires() {
         let directory = tempfile::tempdir().unwrap();
         let [socket, link] = ["weft.sock", "link"].map(|name| directory.path().join(name));
         std::os::unix::fs::symlink(&socket, &link).unwrap();
         assert!(!is_expected(&link));
         expect(&socket);
         assert!(is_expected(&link));
-        let word = File::open(beside(&socket, EXPECTED)).unwrap();
-        word.set_modified(SystemTime::now() - EXPECTED_FOR).unwrap();
+        let marker = File::open(beside(&socket, EXPECTED_SUFFIX)).unwrap();
+        marker.set_modified(SystemTime::now() - EXPECTED_FOR).unwrap();
         assert!(!is_expected(&link));
     }
 }

@@ -1,4 +1,4 @@
-//! Addresses of members to ask, as people write them.
+//! Seeds: the addresses of nodes to join a cluster through.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use crate::failure::Failure;
 
-/// The gossip port where none is given.
+/// The default gossip port.
 pub const DEFAULT_PORT: u16 = 7950;
 
 /// `ADDR[:PORT]` of a member: an IPv4 address, an IPv6 address (in brackets before a port), or a
@@ -17,7 +17,7 @@ pub struct Seed {
     port: u16,
 }
 
-/// Says why a text is not the address of a member.
+/// The text is not a valid seed address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "`{0}` is not an address like 192.0.2.1, 192.0.2.1:7950, [2001:db8::1]:7950 or node-a:7950"
@@ -51,8 +51,8 @@ impl FromStr for Seed {
     }
 }
 
-/// RFC 1123's host names, and the underscore that container runtimes put into theirs. A name of
-/// digits and dots alone would be a mistyped address.
+/// Accepts RFC 1123 hostnames, plus the underscores that container runtimes use. Rejects names
+/// without a letter, which are probably mistyped addresses.
 fn is_host_name(text: &str) -> bool {
     (1..=253).contains(&text.len())
         && text.split('.').all(|label| {
@@ -64,17 +64,17 @@ fn is_host_name(text: &str) -> bool {
 }
 
 impl Seed {
-    /// Looks up the addresses it stands for; an address stands for itself.
+    /// Resolves the seed to socket addresses. An IP address needs no lookup.
     ///
     /// # Errors
-    /// When the name is not known to the host's resolver.
+    /// The host's resolver cannot resolve the name.
     pub async fn resolve(&self) -> Result<Vec<SocketAddr>, Failure> {
         if let Ok(address) = self.host.parse::<IpAddr>() {
             return Ok(vec![SocketAddr::new(address, self.port)]);
         }
         let unknown = |why: String| {
-            Failure::failed(format!("the host name `{}` cannot be resolved{why}", self.host))
-                .with_hint("give the member's address")
+            Failure::failed(format!("cannot resolve the host name `{}`{why}", self.host))
+                .with_hint("use the node's IP address")
         };
         let found: Vec<SocketAddr> = tokio::net::lookup_host((self.host.as_str(), self.port))
             .await
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_way_to_write_an_address_is_read() {
+    fn all_address_forms_are_parsed() {
         let rows = [
             ("192.0.2.1", "192.0.2.1:7950"),
             (" 192.0.2.1 ", "192.0.2.1:7950"),
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused() {
+    fn invalid_addresses_are_refused() {
         for text in [
             "",
             ":",

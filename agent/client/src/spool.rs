@@ -1,9 +1,9 @@
-//! What DEL could not tell the agent: one file an attachment, in `cni-detached` beside the control
-//! socket, until the agent has ended it.
+//! The spool of CNI DEL requests that could not reach the agent. Each attachment has one file in
+//! `cni-detached`, beside the control socket, until the agent has deleted the attachment.
 //!
-//! A file's name is a digest, so no name of a container or a network can lead out of the directory,
-//! and a DEL that is repeated writes the same file again. Like the sandboxes it speaks of, the
-//! directory need not outlive the machine's uptime.
+//! File names are digests, so container and network names cannot cause path traversal, and a
+//! repeated DEL rewrites the same file. Like the sandboxes, the directory need not survive a
+//! reboot.
 
 use std::fmt::Write as _;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -18,51 +18,51 @@ use weft_api::control::AttachmentRef;
 
 /// The directory's name.
 pub(crate) const DIRECTORY: &str = "cni-detached";
-/// Files in it, at most.
+/// Maximum number of files in the directory.
 const FILES_MAX: usize = 10_000;
-/// Bytes of a file, at most.
+/// Maximum size of a file.
 const BYTES_MAX: u64 = 64 << 10;
-/// How the names of files end that are whole.
-const WHOLE: &str = ".json";
-/// How they end before that.
+/// The suffix of a complete file.
+const COMPLETE: &str = ".json";
+/// The suffix of a file that is being written.
 const PARTIAL: &str = ".part";
-/// How old a partial file is whose writer is dead.
+/// The age at which a partial file's writer is assumed to have died.
 const PARTIAL_AGE: Duration = Duration::from_secs(60);
-/// Bytes of the digest that a file is named by.
+/// Number of digest bytes in a file name.
 const DIGEST_BYTES: usize = 20;
 
-/// Links that a socket's path may lead through.
+/// Maximum number of symbolic links to follow from the socket's path.
 const LINKS_MAX: usize = 8;
-/// Bits of a mode by which others may write.
+/// The write permission bits for the group and other users.
 const OTHERS_WRITE: u32 = 0o022;
 
-/// What is in the directory.
+/// The spool's contents.
 #[derive(Debug, Default)]
 pub struct Listed {
-    /// What is to be ended.
+    /// The attachments to delete.
     pub detached: Vec<AttachmentRef>,
-    /// Files that say nothing: they are removed.
+    /// Invalid files, which were removed.
     pub damaged: Vec<PathBuf>,
 }
 
-/// The directory.
+/// The spool directory.
 #[derive(Debug, Clone)]
 pub struct Spool {
     directory: PathBuf,
 }
 
 impl Spool {
-    /// The one beside a control socket; of one that is a link, beside what it leads to.
+    /// Returns the spool beside a control socket, after following symbolic links.
     pub fn beside(socket: &Path) -> Self {
         Self { directory: target(socket).with_file_name(DIRECTORY) }
     }
 
-    /// Where it is.
+    /// Returns the directory's path.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Writes an attachment down, durably, or not at all.
+    /// Records an attachment atomically and durably.
     ///
     /// # Errors
     /// When the directory is full, cannot be written, or can be written by other users.
@@ -70,7 +70,7 @@ impl Spool {
         self.make()?;
         let files = fs::read_dir(&self.directory)?.take(FILES_MAX).count();
         if files == FILES_MAX && !self.has(detached) {
-            return Err(io::Error::other(format!("{FILES_MAX} wait for the agent already")));
+            return Err(io::Error::other(format!("{FILES_MAX} deletions already wait for the agent")));
         }
         let bytes = serde_json::to_vec(detached)?;
         if bytes.len() as u64 > BYTES_MAX {
@@ -79,21 +79,21 @@ impl Spool {
         let digest = digest(detached);
         let partial = self.directory.join(format!("{digest}.{}{PARTIAL}", std::process::id()));
         let written = write_durably(&partial, &bytes)
-            .and_then(|()| fs::rename(&partial, self.directory.join(digest + WHOLE)))
+            .and_then(|()| fs::rename(&partial, self.directory.join(digest + COMPLETE)))
             .and_then(|()| File::open(&self.directory)?.sync_all());
         if written.is_err() {
-            // What failed is told; a partial file counts for nothing.
+            // The original error is returned, and a leftover partial file is harmless.
             let _ = fs::remove_file(&partial);
         }
         written
     }
 
-    /// Whether an attachment is written down.
+    /// Returns whether an attachment is recorded.
     pub fn has(&self, detached: &AttachmentRef) -> bool {
         self.check().is_ok() && self.path(detached).exists()
     }
 
-    /// Strikes an attachment out, if it is written down.
+    /// Removes an attachment's record, if there is one.
     ///
     /// # Errors
     /// When the directory cannot be written.
@@ -104,11 +104,11 @@ impl Spool {
         }
     }
 
-    /// Reads all there is, and clears away what can never be read.
+    /// Reads all records, and removes invalid files.
     ///
     /// # Errors
     /// When the directory or a file in it cannot be read, or the directory can be written by other
-    /// users; that there is none is no error.
+    /// users. A missing directory is not an error.
     pub fn list(&self) -> io::Result<Listed> {
         let mut listed = Listed::default();
         match self.check() {
@@ -126,12 +126,13 @@ impl Spool {
                 Ok(Some(detached)) if self.path(&detached) == path => {
                     listed.detached.push(detached);
                 }
-                // Struck out meanwhile.
+                // The file was removed concurrently.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                // It may be readable the next time.
+                // The error may be temporary, so the file is kept.
                 Err(error) => return Err(error),
                 Ok(_) => {
-                    // It is told; one that stays is met again.
+                    // The file is reported either way. If the removal fails, the next call retries
+                    // it.
                     let _ = fs::remove_file(&path);
                     listed.damaged.push(path);
                 }
@@ -140,11 +141,11 @@ impl Spool {
         Ok(listed)
     }
 
-    /// Makes the directory where there is none, and the one it is in where no agent has run yet;
-    /// sees that nobody else writes into it.
+    /// Creates the directory if needed, and its parent if no agent has run yet. Checks that no
+    /// other user can write to the directory.
     ///
     /// # Errors
-    /// When it cannot be made, is something else, or can be written by other users.
+    /// When the path cannot be created, is not a directory, or can be written by other users.
     pub fn make(&self) -> io::Result<()> {
         let make = |directory: &Path, mode| match DirBuilder::new().mode(mode).create(directory) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
@@ -165,16 +166,16 @@ impl Spool {
         }
         Err(io::Error::new(
             io::ErrorKind::PermissionDenied,
-            format!("`{}` is no directory of this user's alone", self.directory.display()),
+            format!("`{}` is not a directory that only this user can write to", self.directory.display()),
         ))
     }
 
     fn path(&self, detached: &AttachmentRef) -> PathBuf {
-        self.directory.join(digest(detached) + WHOLE)
+        self.directory.join(digest(detached) + COMPLETE)
     }
 }
 
-/// Follows links, also to what is not there now.
+/// Follows symbolic links, including dangling ones.
 pub(crate) fn target(socket: &Path) -> PathBuf {
     let mut path = socket.to_owned();
     for _ in 0..LINKS_MAX {
@@ -184,8 +185,8 @@ pub(crate) fn target(socket: &Path) -> PathBuf {
     path
 }
 
-/// Names an attachment by what tells it apart. A zero byte is in no name and no network is without
-/// one, so no two attachments are spelled alike.
+/// Hashes the fields that identify an attachment. Names contain no zero byte and a network name is
+/// never empty, so different attachments have different hash inputs.
 fn digest(AttachmentRef { network, configuration, key }: &AttachmentRef) -> String {
     let of = if configuration.is_empty() { network.clone() } else { format!("\0{configuration}") };
     let spelled = [&of[..], &key.container_id, &key.ifname].join("\0");
@@ -197,14 +198,14 @@ fn digest(AttachmentRef { network, configuration, key }: &AttachmentRef) -> Stri
 }
 
 fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    // Left by a process of the same number.
+    // An earlier process with the same PID may have left this file.
     let _ = fs::remove_file(path);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     file.write_all(bytes)?;
     file.sync_all()
 }
 
-/// Reads a file; what is no file, or says nothing, is none.
+/// Reads a record. Returns `None` if the path is not a regular file or its content is invalid.
 fn read(path: &Path) -> io::Result<Option<AttachmentRef>> {
     if !fs::symlink_metadata(path)?.is_file() {
         return Ok(None);
@@ -220,7 +221,7 @@ fn clear_if_old(path: &Path) {
     let modified = fs::metadata(path).and_then(|metadata| metadata.modified());
     let age = modified.ok().and_then(|modified| modified.elapsed().ok());
     if age.is_some_and(|age| age > PARTIAL_AGE) {
-        // Gone already, or met again.
+        // The file is already gone, or the next call retries.
         let _ = fs::remove_file(path);
     }
 }
@@ -246,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_listed_until_it_is_struck_out() {
+    fn record_is_listed_until_removed() {
         let (_directory, spool) = spool();
         assert!(spool.list().unwrap().detached.is_empty());
         let (web, db) = (detached("web", "eth0"), detached("db", "eth0"));
@@ -261,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn no_name_leads_out_of_the_directory() {
+    fn names_cannot_escape_the_directory() {
         let (directory, spool) = spool();
         for name in ["../../../out", "/out", "", ".", "a\0b"] {
             let configuration = name.into();
@@ -275,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attachment_goes_by_its_configuration_or_else_by_its_network() {
+    fn attachment_is_keyed_by_configuration_or_else_network() {
         let (_directory, spool) = spool();
         let before = AttachmentRef { network: "green".into(), ..detached("web", "eth0") };
         spool.add(&before).unwrap();
@@ -290,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn the_directory_of_the_socket_is_made_and_none_above_it() {
+    fn socket_directory_is_created_but_not_its_parents() {
         let directory = tempfile::tempdir().unwrap();
         let near = Spool::beside(&directory.path().join("run/weft.sock"));
         near.add(&detached("web", "eth0")).unwrap();
@@ -301,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_that_is_a_link_leads_to_the_agents_own_directory() {
+    fn symlinked_socket_uses_the_agents_directory() {
         let (directory, spool) = spool();
         let (first, second) = (directory.path().join("a.sock"), directory.path().join("b.sock"));
         symlink("run/weft.sock", &first).unwrap();
@@ -314,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_others_write_or_that_is_a_link_is_not_used() {
+    fn world_writable_or_symlinked_directory_is_refused() {
         use std::os::unix::fs::PermissionsExt;
         let (directory, spool) = spool();
         spool.add(&detached("web", "eth0")).unwrap();
@@ -331,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_and_read_is_followed_nowhere() {
+    fn reads_and_writes_do_not_follow_symlinks() {
         let (directory, spool) = spool();
         spool.make().unwrap();
         let inside = directory.path().join("run").join(DIRECTORY);
@@ -339,16 +340,16 @@ mod tests {
         fs::write(&outside, serde_json::to_vec(&detached("web", "eth0")).unwrap()).unwrap();
         let name = digest(&detached("web", "eth0"));
         symlink(&outside, inside.join(format!("{name}.{}{PARTIAL}", std::process::id()))).unwrap();
-        symlink(&outside, inside.join(name + WHOLE)).unwrap();
-        assert_eq!(spool.list().unwrap().damaged.len(), 1, "a link is no file");
+        symlink(&outside, inside.join(name + COMPLETE)).unwrap();
+        assert_eq!(spool.list().unwrap().damaged.len(), 1, "a symlink is not a valid record");
         spool.add(&detached("web", "eth0")).unwrap();
         assert_eq!(spool.list().unwrap().detached.len(), 1);
         let kept: AttachmentRef = serde_json::from_slice(&fs::read(&outside).unwrap()).unwrap();
-        assert_eq!(kept, detached("web", "eth0"), "what a link led to is as it was");
+        assert_eq!(kept, detached("web", "eth0"), "the symlink's target is unchanged");
     }
 
     #[test]
-    fn damaged_and_renamed_files_are_told_and_cleared() {
+    fn damaged_and_renamed_files_are_reported_and_removed() {
         let (directory, spool) = spool();
         spool.add(&detached("web", "eth0")).unwrap();
         let inside = directory.path().join("run").join(DIRECTORY);
@@ -362,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partial_file_counts_for_nothing_and_goes_when_its_writer_is_dead() {
+    fn partial_file_is_ignored_and_removed_when_old() {
         let (directory, spool) = spool();
         spool.add(&detached("web", "eth0")).unwrap();
         let partial = directory.path().join("run").join(DIRECTORY).join("x.1.part");
@@ -376,12 +377,12 @@ mod tests {
     }
 
     #[test]
-    fn a_full_directory_takes_no_more() {
+    fn full_directory_refuses_new_records() {
         let (directory, spool) = spool();
         spool.add(&detached("web", "eth0")).unwrap();
         let inside = directory.path().join("run").join(DIRECTORY);
         for number in 1..FILES_MAX {
-            File::create(inside.join(format!("{number}{WHOLE}"))).unwrap();
+            File::create(inside.join(format!("{number}{COMPLETE}"))).unwrap();
         }
         assert!(spool.add(&detached("db", "eth0")).is_err());
     }

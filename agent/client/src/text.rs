@@ -1,7 +1,7 @@
-//! Texts that people write: files as their editors save them, and words as they are typed.
+//! Tolerant parsing of user-written files and values.
 //!
-//! Every file that an operator writes for Weft (token, configuration, CNI configuration) is read
-//! here, so that all of them may be saved in the same ways.
+//! Every file that an operator writes for Weft (token, configuration, CNI configuration) is decoded
+//! here, so all of them support the same encodings.
 
 mod address;
 mod encoding;
@@ -17,13 +17,13 @@ pub use nearest::nearest;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Says why a file has no text.
+/// Why a file cannot be read as text.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The operating system does not give it.
+    /// The file cannot be read.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// It is in no encoding that it could be told by.
+    /// The file's encoding is not recognised.
     #[error(transparent)]
     Encoding(#[from] EncodingError),
 }
@@ -40,7 +40,7 @@ pub fn read(path: &Path) -> Result<Decoded, ReadError> {
     Ok(decode(&bytes)?)
 }
 
-/// Takes white space and one pair of quotes off, as `docker run --env-file` leaves them on.
+/// Strips surrounding whitespace and one pair of quotes, which `docker run --env-file` keeps.
 pub fn bare(text: &str) -> &str {
     let text = text.trim();
     let pairs = [('"', '"'), ('\'', '\''), ('\u{201c}', '\u{201d}'), ('\u{2018}', '\u{2019}')];
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quotes_and_spaces_around_a_value_are_none_of_it() {
+    fn surrounding_quotes_and_spaces_are_stripped() {
         for text in ["7951", " 7951\r", "\"7951\"", " '7951' ", "\u{201c}7951\u{201d}"] {
             assert_eq!(bare(text), "7951");
         }

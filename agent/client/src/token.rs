@@ -1,8 +1,8 @@
-//! The join token: what a node needs to be let into a cluster, and nothing it may show.
+//! The join token: the secret that a node needs to join a cluster.
 //!
-//! Text: `weft1-` and, in lower-case base32 (RFC 4648, section 6, without padding), the version
-//! (1 byte, 1), the cluster id (16), the cluster key (32), and the first four bytes of the XXH3
-//! digest of those, which finds a token that was cut or mistyped.
+//! Format: `weft1-`, followed by lower-case base32 (RFC 4648, section 6, without padding) of the
+//! version (1 byte, 1), the cluster id (16), the cluster key (32), and a checksum. The checksum is
+//! the first four bytes of the XXH3 digest of the other fields, and detects truncation and typos.
 
 mod source;
 
@@ -20,60 +20,60 @@ pub use source::{TokenSource, read_token, write_token};
 const PREFIX: &str = "weft";
 const VERSION: u8 = 1;
 const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
-/// Longest part of a host's name between dots (RFC 1123).
+/// Maximum length of a hostname label (RFC 1123).
 const HOST_NAME_MAX: usize = 63;
 const CHECKED_BYTES: usize = 1 + 16 + 32;
 const BYTES: usize = CHECKED_BYTES + 4;
 /// Base32 digits of [`BYTES`]: five bits each, rounded up.
 const DIGITS: usize = (BYTES * 8).div_ceil(5);
 
-/// What a node needs to be let into a cluster. It prints as `Token(..)`; its text comes from
-/// [`Token::to_text`] only.
+/// The secret that a node needs to join a cluster. It prints as `Token(..)`; only
+/// [`Token::to_text`] reveals it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
-    /// The cluster it is for.
+    /// The cluster's id.
     pub cluster: ClusterId,
     /// The cluster's key.
     pub key: [u8; 32],
 }
 
-/// Says why a text is not a token. The text itself is never part of it.
+/// Why a text is not a valid token. The error never includes the text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// There is nothing.
+    /// The text is empty.
     #[error("the join token is empty")]
     Empty,
-    /// It does not begin as a token does.
+    /// The text lacks the token prefix.
     #[error("this is not a join token: it does not begin with `weft1-`")]
     NotAToken,
-    /// It is of a later version of Weft.
-    #[error("the join token is of version `{0}`, and this Weft reads version 1")]
+    /// The token is from a later version of Weft.
+    #[error("the join token has version `{0}`, but this Weft only supports version 1")]
     Version(String),
-    /// It was cut or something was added.
+    /// The token is too short or too long.
     #[error("the join token has {0} digits after `weft1-` where it should have {DIGITS}")]
     Length(usize),
-    /// A character that no token has.
+    /// The token has an invalid character at this position.
     #[error("digit {0} of the join token is not one of `a` to `z` and `2` to `7`")]
     Digit(usize),
-    /// It was mistyped.
+    /// The checksum does not match.
     #[error("the join token is damaged: its checksum does not match")]
     Checksum,
 }
 
 impl TokenError {
-    /// Says what to do about it.
+    /// Returns a suggested fix.
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::Version(_) => "bring this node to the version its cluster runs",
+            Self::Version(_) => "upgrade this node to the version that the cluster runs",
             Self::Empty | Self::NotAToken | Self::Length(_) | Self::Digit(_) | Self::Checksum => {
-                "take it anew: `weft token -o FILE` on a member of the cluster"
+                "get the token again: run `weft token -o FILE` on a member of the cluster"
             }
         }
     }
 }
 
 impl Token {
-    /// Returns the text. It is a secret: whoever has it can join.
+    /// Returns the token's text. Keep it secret: it grants access to the cluster.
     pub fn to_text(&self) -> String {
         let mut bytes = Vec::with_capacity(BYTES);
         bytes.push(VERSION);
@@ -94,12 +94,12 @@ impl fmt::Debug for Token {
 impl FromStr for Token {
     type Err = TokenError;
 
-    /// Reads a token. White space, quotes and invisible marks are no part of it, wherever they are:
-    /// terminals and mail programs break long lines, and editors and shells quote.
+    /// Parses a token. Whitespace, quotes and invisible characters are ignored anywhere, because
+    /// terminals and mail programs wrap long lines, and editors and shells add quotes.
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let answer = saved_answer(text);
+        let answer = token_from_json(text);
         let text = answer.as_deref().unwrap_or(text);
-        let text: String = text.chars().filter(|character| !is_wrapping(*character)).collect();
+        let text: String = text.chars().filter(|character| !is_paste_artefact(*character)).collect();
         if text.is_empty() {
             return Err(TokenError::Empty);
         }
@@ -137,16 +137,16 @@ impl FromStr for Token {
     }
 }
 
-/// Whether a word of a command line is a token, or most of one. Hosts may be called `weft1-a`, but
-/// no host's name is as long.
+/// Returns whether a command-line argument looks like a whole or truncated token. A host may be
+/// called `weft1-a`, but no hostname is this long.
 pub fn may_be_token(word: &OsStr) -> bool {
     let word = word.to_string_lossy();
     let word = text::bare(&word);
     word.len() > HOST_NAME_MAX && word.starts_with(&format!("{PREFIX}{VERSION}-"))
 }
 
-/// The token in what `weft token --json` printed.
-fn saved_answer(text: &str) -> Option<String> {
+/// Extracts the token from the output of `weft token --json`.
+fn token_from_json(text: &str) -> Option<String> {
     #[derive(serde::Deserialize)]
     struct Answer {
         token: String,
@@ -156,10 +156,10 @@ fn saved_answer(text: &str) -> Option<String> {
     Some(answer.token)
 }
 
-/// Whether a character comes from what a token was copied through.
-fn is_wrapping(character: char) -> bool {
+/// Returns whether a character is an artefact of copying and pasting.
+fn is_paste_artefact(character: char) -> bool {
     let is_quote = "\"'`\u{2018}\u{2019}\u{201c}\u{201d}\u{ab}\u{bb}".contains(character);
-    // Soft hyphen, zero-width characters, marks of direction, byte order mark.
+    // Soft hyphen, zero-width characters, directional marks, byte order mark.
     let is_invisible =
         matches!(character, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}');
     character.is_whitespace() || is_quote || is_invisible
@@ -192,7 +192,7 @@ fn digit(value: u32) -> char {
     char::from(ALPHABET[(value & 31) as usize])
 }
 
-/// Reads [`DIGITS`] digits of either case into [`BYTES`] bytes.
+/// Decodes [`DIGITS`] digits of either case into [`BYTES`] bytes.
 fn decode(digits: &str) -> Result<Vec<u8>, TokenError> {
     let mut bytes = Vec::with_capacity(BYTES);
     let (mut pool, mut bits) = (0_u32, 0_u32);
@@ -210,7 +210,7 @@ fn decode(digits: &str) -> Result<Vec<u8>, TokenError> {
             pool &= (1 << bits) - 1;
         }
     }
-    // The bits that remain are padding; a token has only one text.
+    // The remaining bits are padding. They must be zero, so that each token has one encoding.
     if pool != 0 {
         return Err(TokenError::Checksum);
     }
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_told_from_the_name_of_a_host() {
+    fn token_is_distinguished_from_a_hostname() {
         let text = token().to_text();
         assert!(may_be_token(text.as_ref()) && may_be_token(text[..70].as_ref()));
         assert!(!may_be_token("weft1-a".as_ref()));
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_token_was_copied_through_does_not_matter() {
+    fn paste_artefacts_are_ignored() {
         let text = token().to_text();
         let (line, rest) = text.split_at(50);
         for copied in [
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_damage_has_its_own_sentence() {
+    fn each_kind_of_damage_has_its_own_error() {
         let text = token().to_text();
         let mut swapped = text.clone().into_bytes();
         swapped.swap(10, 20);
@@ -299,7 +299,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_token_survives_its_text(cluster: [u8; 16], key: [u8; 32]) {
+        fn any_token_round_trips(cluster: [u8; 16], key: [u8; 32]) {
             let token = Token { cluster: ClusterId::from_bytes(cluster), key };
             prop_assert_eq!(token.to_text().parse::<Token>(), Ok(token));
         }

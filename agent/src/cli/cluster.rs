@@ -213,7 +213,7 @@ pub struct IpamArgs {
 }
 
 /// The commands of `weft ipam`.
-#[expect(missing_docs, reason = "a variant's words are those of its arguments")]
+#[expect(missing_docs, reason = "each variant's help is on its argument type")]
 #[derive(Debug, Subcommand)]
 pub enum IpamCommand {
     Ls(IpamLsArgs),

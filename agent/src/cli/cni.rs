@@ -20,7 +20,7 @@ pub struct CniArgs {
 }
 
 /// The commands of `weft cni`.
-#[expect(missing_docs, reason = "a variant's words are those of its arguments")]
+#[expect(missing_docs, reason = "each variant's help is on its argument type")]
 #[derive(Debug, Subcommand)]
 pub enum CniCommand {
     Install(CniInstallArgs),

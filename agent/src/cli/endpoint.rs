@@ -110,7 +110,7 @@ pub struct EndpointArgs {
 }
 
 /// The commands of `weft endpoint`.
-#[expect(missing_docs, reason = "a variant's words are those of its arguments")]
+#[expect(missing_docs, reason = "each variant's help is on its argument type")]
 #[derive(Debug, Subcommand)]
 pub enum EndpointCommand {
     Ls(EndpointLsArgs),

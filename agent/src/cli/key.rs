@@ -20,7 +20,7 @@ pub struct KeyArgs {
 }
 
 /// The commands of `weft key`.
-#[expect(missing_docs, reason = "a variant's words are those of its arguments")]
+#[expect(missing_docs, reason = "each variant's help is on its argument type")]
 #[derive(Debug, Subcommand)]
 pub enum KeyCommand {
     Ls(KeyLsArgs),

@@ -22,7 +22,7 @@ pub struct LabArgs {
 }
 
 /// The commands of `weft lab`.
-#[expect(missing_docs, reason = "a variant's words are those of its arguments")]
+#[expect(missing_docs, reason = "each variant's help is on its argument type")]
 #[derive(Debug, Subcommand)]
 pub enum LabCommand {
     Run(LabRunArgs),

@@ -26,7 +26,7 @@ pub struct NetworkArgs {
 }
 
 /// The commands of `weft network`.
-#[expect(missing_docs, reason = "a variant's words are those of its arguments")]
+#[expect(missing_docs, reason = "each variant's help is on its argument type")]
 #[derive(Debug, Subcommand)]
 pub enum NetworkCommand {
     Create(NetworkCreateArgs),

@@ -32,7 +32,7 @@ pub struct PodArgs {
 }
 
 /// The commands of `weft pod`.
-#[expect(missing_docs, reason = "a variant's words are those of its arguments")]
+#[expect(missing_docs, reason = "each variant's help is on its argument type")]
 #[derive(Debug, Subcommand)]
 pub enum PodCommand {
     Add(PodAddArgs),
@@ -290,7 +290,7 @@ pub struct CniPairs(pub Vec<(String, String)>);
 pub struct Capabilities(pub BTreeMap<String, Value>);
 
 /// Parses a colon-separated list of directories. An empty variable gives an empty list.
-#[expect(clippy::unnecessary_wraps, reason = "the form of a parser")]
+#[expect(clippy::unnecessary_wraps, reason = "clap requires this signature")]
 fn search_path(text: &str) -> Result<SearchPath, String> {
     let parts = text.split(':').filter(|part| !part.is_empty());
     Ok(SearchPath(parts.map(PathBuf::from).collect()))
@@ -315,7 +315,7 @@ fn capabilities(text: &str) -> Result<Capabilities, String> {
     }
     if text.trim_start().starts_with('{') {
         let all: Map<String, Value> =
-            serde_json::from_str(text).map_err(|error| format!("it is no JSON object: {error}"))?;
+            serde_json::from_str(text).map_err(|error| format!("not a JSON object: {error}"))?;
         return Ok(Capabilities(all.into_iter().collect()));
     }
     let (name, value) = text
@@ -323,13 +323,13 @@ fn capabilities(text: &str) -> Result<Capabilities, String> {
         .filter(|(name, _)| !name.is_empty())
         .ok_or("a capability is NAME=JSON, as in mac='\"02:00:00:00:00:01\"'")?;
     let value = serde_json::from_str(value)
-        .map_err(|error| format!("the value of `{name}` is no JSON: {error}"))?;
+        .map_err(|error| format!("the value of `{name}` is not valid JSON: {error}"))?;
     Ok(Capabilities(BTreeMap::from([(name.to_owned(), value)])))
 }
 
 /// Validates a container ID against the CNI specification.
 fn container_id(text: &str) -> Result<String, String> {
-    let rule = "it begins with a letter or digit, then letters, digits, `_`, `.` and `-`";
+    let rule = "expected a letter or digit, followed by letters, digits, `_`, `.` and `-`";
     cni::validate::container_id(text).map(|()| text.to_owned()).map_err(|_| rule.to_owned())
 }
 
@@ -340,7 +340,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arguments_come_one_by_one_or_as_the_environment_has_them() {
+    fn arguments_parse_singly_or_as_a_list() {
         let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
         assert_eq!(cni_pairs("A=1;B=;").unwrap().0, [pair("A", "1"), pair("B", "")]);
         assert_eq!(cni_pairs("").unwrap().0, []);
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn capabilities_come_one_by_one_or_as_the_environment_has_them() {
+    fn capabilities_parse_singly_or_as_a_json_object() {
         let of = |text| capabilities(text).unwrap().0;
         assert_eq!(of("ips=[\"10.1.0.2/24\"]")["ips"], json!(["10.1.0.2/24"]));
         assert_eq!(of("mac=\"a=b\"")["mac"], json!("a=b"));

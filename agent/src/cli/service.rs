@@ -23,7 +23,7 @@ pub struct ServiceArgs {
 }
 
 /// The commands of `weft service`.
-#[expect(missing_docs, reason = "a variant's words are those of its arguments")]
+#[expect(missing_docs, reason = "each variant's help is on its argument type")]
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
     Create(ServiceCreateArgs),

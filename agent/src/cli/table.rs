@@ -25,7 +25,7 @@ pub struct TableArgs {
 }
 
 /// The commands of `weft table`.
-#[expect(missing_docs, reason = "a variant's words are those of its arguments")]
+#[expect(missing_docs, reason = "each variant's help is on its argument type")]
 #[derive(Debug, Subcommand)]
 pub enum TableCommand {
     Ls(TableLsArgs),

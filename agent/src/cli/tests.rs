@@ -31,7 +31,7 @@ fn every_help_mentions_an_example_of_its_own_command() {
 }
 
 #[test]
-fn a_long_help_says_more_than_its_first_line() {
+fn long_help_includes_the_description() {
     let command = command();
     let create = command.find_subcommand("network").unwrap().find_subcommand("create").unwrap();
     assert!(create.clone().render_long_help().to_string().contains("Every live member"));
@@ -76,7 +76,7 @@ fn every_reader_has_json_and_every_client_a_socket() {
 }
 
 #[test]
-fn good_lines_are_understood_and_bad_ones_are_usage_errors() {
+fn valid_command_lines_parse_and_invalid_ones_are_usage_errors() {
     let rows: [(&str, bool); 75] = [
         ("weft agent", true),
         ("weft agent --port 7951 --log-format json --advertise ::1", true),
@@ -164,7 +164,7 @@ fn good_lines_are_understood_and_bad_ones_are_usage_errors() {
 }
 
 #[test]
-fn the_lab_has_the_shape_of_the_demo_by_default() {
+fn lab_defaults_match_the_demo() {
     let command = LabArgs::augment_args(clap::Command::new("lab"));
     let matches = command.try_get_matches_from(["lab", "run", "--ipv6"]).unwrap();
     let LabCommand::Run(run) = LabArgs::from_arg_matches(&matches).unwrap().command else {
@@ -176,7 +176,7 @@ fn the_lab_has_the_shape_of_the_demo_by_default() {
 }
 
 #[test]
-fn values_are_read_as_our_own_output_prints_them_and_as_people_paste_them() {
+fn pasted_values_are_accepted() {
     let parsed = |line: &[&str]| Cli::try_parse_from(line).map(|cli| cli.command);
     let attach = parsed(&["weft", "attach", "blue", "--pid", "7", "--ip", "10.128.48.77/20"]);
     let Ok(Command::Attach(attach)) = attach else { panic!("{attach:?}") };
@@ -195,7 +195,7 @@ fn values_are_read_as_our_own_output_prints_them_and_as_people_paste_them() {
 }
 
 #[test]
-fn an_empty_name_is_no_name() {
+fn empty_name_is_refused() {
     for line in [["weft", "detach", ""], ["weft", "join", ""]] {
         assert!(Cli::try_parse_from(line).is_err());
     }

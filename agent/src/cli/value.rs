@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_how_long_ago_or_what_the_clock_had_last() {
+    fn time_is_a_duration_ago_or_the_latest_matching_clock_time() {
         let now: Timestamp = "2026-12-23T12:30:00Z".parse().unwrap();
         let now = now.to_zoned(TimeZone::UTC);
         let read = |text| moment_before(&now, text).map(|at| at.datetime().to_string());

@@ -13,8 +13,8 @@ use weft_agent_daemon::panics;
 
 use crate::cli::AgentArgs;
 
-/// Reads the configuration, starts logging, and serves until SIGTERM or SIGINT. What it came to
-/// when that was no good end is kept for `weft doctor`. With `--check` it only reads.
+/// Reads the configuration, starts logging, and serves until SIGTERM or SIGINT. If the agent fails,
+/// stores the exit reason for `weft doctor`. With `--check`, only checks the configuration.
 pub(crate) async fn exec<S>(args: &AgentArgs, serve: S) -> Result<(), Failure>
 where
     S: AsyncFnOnce(Config, CancellationToken) -> Result<(), Failure>,
@@ -28,7 +28,7 @@ where
     let config = sources.config(&SystemHost)?;
     logging::start(&config)?;
     for (variable, meant) in mistyped() {
-        tracing::warn!(variable, meant, "a variable that sets nothing");
+        tracing::warn!(variable, meant, "ignoring unknown environment variable");
     }
     let stop = CancellationToken::new();
     cancel_on_signal(&stop)?;
@@ -57,7 +57,7 @@ where
     served
 }
 
-/// The variables that were meant to be a key's and are not, each with the right one.
+/// Returns each probably misspelled environment variable with the correct name.
 fn mistyped() -> impl Iterator<Item = (String, String)> {
     let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     Layer::mistyped(variables).into_iter()
@@ -66,7 +66,7 @@ fn mistyped() -> impl Iterator<Item = (String, String)> {
 /// Cancels `stop` at the first SIGTERM or SIGINT.
 fn cancel_on_signal(stop: &CancellationToken) -> Result<(), Failure> {
     let failed =
-        |error| Failure::failed(format!("signals of this process cannot be received: {error}"));
+        |error| Failure::failed(format!("cannot install signal handlers: {error}"));
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let stop = stop.clone();

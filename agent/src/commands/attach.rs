@@ -5,10 +5,10 @@ use weft_agent_client::failure::Failure;
 use weft_api::control::AttachRequest;
 
 use crate::cli::AttachArgs;
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 use crate::commands::{endpoint, network};
 
-/// Puts a network namespace on a network and prints the endpoint.
+/// Attaches a network namespace to a network and prints the endpoint.
 pub(crate) async fn exec(args: AttachArgs) -> Result<(), Failure> {
     let request = AttachRequest {
         network: args.network,
@@ -20,6 +20,6 @@ pub(crate) async fn exec(args: AttachArgs) -> Result<(), Failure> {
         options: network::options(args.address.options)?,
     };
     let client = Client::new(args.connection.socket);
-    let made = patiently("attaching", client.attach(&request)).await?;
-    endpoint::print_made(&made, &args.output)
+    let made = with_progress("attaching", client.attach(&request)).await?;
+    endpoint::print_endpoint(&made, &args.output)
 }

@@ -6,14 +6,14 @@ use weft_api::control::DetachRequest;
 
 use crate::cli::DetachArgs;
 use crate::commands::output;
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 
-/// Takes endpoints off their networks.
+/// Detaches endpoints from their networks.
 pub(crate) async fn exec(args: DetachArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     for endpoint in args.endpoints {
         let request = DetachRequest { endpoint };
-        patiently("detaching", client.detach(&request)).await?;
+        with_progress("detaching", client.detach(&request)).await?;
         output::say(&format!("`{}` is detached", request.endpoint));
     }
     Ok(())

@@ -13,21 +13,21 @@ use weft_api::control::{Check, CheckStatus, DoctorReport};
 use crate::cli::DoctorArgs;
 use crate::commands::output::{self, printable};
 use crate::commands::paint;
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 
-/// How long an agent may take to look: many times of what it needs.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for the agent's checks; many times their usual duration.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Looks for what could be wrong. Where no agent answers, that is the first finding, and the
-/// checks that need none are made here.
+/// Runs the doctor checks. If the agent does not respond, reports that first and runs the checks
+/// that need no agent in this process.
 pub(crate) async fn exec(args: DoctorArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
-    let asked = tokio::time::timeout(PATIENCE, client.doctor());
-    let report = match patiently("looking", asked).await {
+    let asked = tokio::time::timeout(TIMEOUT, client.doctor());
+    let report = match with_progress("running checks", asked).await {
         Ok(Ok(report)) => report,
         Ok(Err(error @ ClientError::Socket { .. })) => without_agent(absent(&client, &error)).await,
         Ok(Err(error)) => return Err(error.into()),
-        Err(_) => without_agent(silent(client.socket())).await,
+        Err(_) => without_agent(unresponsive(client.socket())).await,
     };
     if args.output.json {
         output::json(&report)?;
@@ -36,21 +36,21 @@ pub(crate) async fn exec(args: DoctorArgs) -> Result<(), Failure> {
     }
     match report.worst() {
         CheckStatus::Ok | CheckStatus::Warn => Ok(()),
-        CheckStatus::Fail => Err(Failure::failed("something will not work: see above")),
+        CheckStatus::Fail => Err(Failure::failed("at least one check failed: see above")),
     }
 }
 
-/// Nobody is at the socket; the last one may have left word why.
+/// Returns the check for an unreachable agent, with the last exit reason if one was stored.
 fn absent(client: &Client, error: &ClientError) -> Check {
     let last = ExitReason::read(client.socket());
     doctor::absent(&error.to_string(), &error.hint().unwrap_or_default(), last.as_ref())
 }
 
-/// Somebody is at the socket, and says nothing.
-fn silent(socket: &Path) -> Check {
+/// Returns the check for an agent that accepts connections but does not respond.
+fn unresponsive(socket: &Path) -> Check {
     Check::fail(
         "agent",
-        format!("the agent at `{}` did not answer in {} s", socket.display(), PATIENCE.as_secs()),
+        format!("the agent at `{}` did not answer in {} s", socket.display(), TIMEOUT.as_secs()),
         "it stands still, is overloaded or still starts: look at its process and its log. Traffic \
          does not need it",
     )
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_finding_that_is_not_well_has_its_hint_below() {
+    fn failed_check_has_its_hint_below() {
         let report = DoctorReport {
             checks: vec![
                 Check::ok("clock", "monotonic"),

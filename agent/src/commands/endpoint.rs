@@ -15,15 +15,15 @@ use crate::cli::{
 };
 use crate::commands::network;
 use crate::commands::output::{self, or_dash};
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 
-/// Header of the rows that [`row`] makes.
+/// The table header for [`row`].
 pub(crate) const HEADER: [&str; 8] =
     ["NAME", "ID", "NETWORK", "ADDRESS", "MAC", "STATE", "CONTAINER", "NAMESPACE"];
-/// Letters of a container's id in a table: as many as its engine shows.
+/// Length of a container id in a table, as container engines show it.
 const CONTAINER_CHARS: usize = 12;
 
-/// Takes an endpoint through its life.
+/// Runs a `weft endpoint` subcommand.
 pub(crate) async fn exec(command: EndpointCommand) -> Result<(), Failure> {
     match command {
         EndpointCommand::Ls(args) => list(args).await,
@@ -55,22 +55,22 @@ async fn create(args: EndpointCreateArgs) -> Result<(), Failure> {
         options: network::options(args.address.options)?,
     };
     let client = Client::new(args.connection.socket);
-    let made = patiently("allocating", client.create_endpoint(&args.network, &request)).await?;
-    print_made(&made, &args.output)
+    let made = with_progress("allocating", client.create_endpoint(&args.network, &request)).await?;
+    print_endpoint(&made, &args.output)
 }
 
 async fn join(args: EndpointJoinArgs) -> Result<(), Failure> {
     let request = EndpointJoin { netns: namespace(&args.sandbox)?, ifname: args.sandbox.ifname };
     let client = Client::new(args.connection.socket);
     let (network, endpoint) = locate(&client, &args.endpoint).await?;
-    let joined = patiently("joining", client.join_sandbox(&network, &endpoint, &request)).await?;
-    print_made(&joined, &args.output)
+    let joined = with_progress("joining", client.join_sandbox(&network, &endpoint, &request)).await?;
+    print_endpoint(&joined, &args.output)
 }
 
 async fn leave(args: EndpointLeaveArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let (network, endpoint) = locate(&client, &args.endpoint).await?;
-    patiently("leaving", client.leave_sandbox(&network, &endpoint, None)).await?;
+    with_progress("leaving", client.leave_sandbox(&network, &endpoint, None)).await?;
     output::say(&format!("`{}` has left its namespace and keeps its addresses", args.endpoint));
     Ok(())
 }
@@ -78,33 +78,33 @@ async fn leave(args: EndpointLeaveArgs) -> Result<(), Failure> {
 async fn remove(args: EndpointRmArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let (network, endpoint) = locate(&client, &args.endpoint).await?;
-    patiently("releasing", client.delete_endpoint(&network, &endpoint)).await?;
+    with_progress("releasing", client.delete_endpoint(&network, &endpoint)).await?;
     output::say(&format!("`{}` is removed", args.endpoint));
     Ok(())
 }
 
-/// Finds the network of an endpoint; both by full id.
+/// Returns the full ids of an endpoint's network and of the endpoint.
 async fn locate(client: &Client, endpoint: &str) -> Result<(String, String), Failure> {
     let found = client.endpoint(None, endpoint).await?;
     Ok((found.network_id.to_string(), found.id.to_string()))
 }
 
-/// Where `ip netns` pins what it names.
-const NAMED: &str = "/run/netns";
+/// The directory of named namespaces that `ip netns` uses.
+const NETNS_DIR: &str = "/run/netns";
 
-/// Returns the path of the namespace meant.
+/// Returns the path of the namespace that the arguments select.
 pub(crate) fn namespace(args: &SandboxArgs) -> Result<String, Failure> {
     path_of(args.netns.as_deref(), args.pid)?
-        .ok_or_else(|| Failure::usage("no namespace is given: --netns or --pid"))
+        .ok_or_else(|| Failure::usage("no namespace is given: use --netns or --pid"))
 }
 
-/// Returns the path of a namespace, where one is given; relative ones start where the command was
-/// started, and a bare name is one of `ip netns`.
+/// Returns the absolute path of the given namespace, if any. A relative path starts at the working
+/// directory, and a bare name refers to `ip netns`.
 pub(crate) fn path_of(netns: Option<&Path>, pid: Option<u32>) -> Result<Option<String>, Failure> {
     let path = match (netns, pid) {
-        (Some(name), _) if is_bare(name) => Path::new(NAMED).join(name),
+        (Some(name), _) if is_bare(name) => Path::new(NETNS_DIR).join(name),
         (Some(path), _) => std::path::absolute(path)
-            .map_err(|error| Failure::usage(format!("`{}` is no path: {error}", path.display())))?,
+            .map_err(|error| Failure::usage(format!("invalid path `{}`: {error}", path.display())))?,
         (None, Some(pid)) => Path::new("/proc").join(pid.to_string()).join("ns/net"),
         (None, None) => return Ok(None),
     };
@@ -118,8 +118,8 @@ fn is_bare(path: &Path) -> bool {
     matches!((parts.next(), parts.next()), (Some(Component::Normal(_)), None))
 }
 
-/// Prints an endpoint just made or joined: its id as data, what it got as talk.
-pub(crate) fn print_made(endpoint: &EndpointResource, how: &Output) -> Result<(), Failure> {
+/// Prints a created or joined endpoint: its id to standard output, its addresses to standard error.
+pub(crate) fn print_endpoint(endpoint: &EndpointResource, how: &Output) -> Result<(), Failure> {
     if how.json {
         return output::json(endpoint);
     }
@@ -154,12 +154,12 @@ const fn state(state: EndpointState) -> &'static str {
     }
 }
 
-/// Makes a row of a table of endpoints.
+/// Returns an endpoint's table row.
 pub(crate) fn row(endpoint: &EndpointResource) -> Vec<String> {
     let container = endpoint.container.as_ref();
     let short = |id: &str| id.chars().take(CONTAINER_CHARS).collect::<String>();
     vec![
-        // An engine names an endpoint by an id of its own, which no command of its shows.
+        // An engine names an endpoint by an internal id that none of its commands shows.
         endpoint.called().to_owned(),
         endpoint.id.short(),
         endpoint.network.clone(),
@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_namespace_goes_by_path_by_name_or_by_process() {
+    fn namespace_is_selected_by_path_name_or_pid() {
         let args = |netns: Option<&str>, pid| SandboxArgs {
             netns: netns.map(Into::into),
             pid,
@@ -215,10 +215,11 @@ mod tests {
         };
         assert_eq!(namespace(&args(Some("/run/netns/a"), None)).unwrap(), "/run/netns/a");
         assert_eq!(namespace(&args(None, Some(7))).unwrap(), "/proc/7/ns/net");
-        // Also where a file of that name is: whoever put it there may be anybody.
+        // A file of that name in the working directory is ignored, because any user may have
+        // created it.
         assert_eq!(namespace(&args(Some("Cargo.toml"), None)).unwrap(), "/run/netns/Cargo.toml");
         let relative = namespace(&args(Some("./a"), None)).unwrap();
-        assert!(relative.ends_with("/a") && !relative.starts_with(NAMED), "{relative}");
+        assert!(relative.ends_with("/a") && !relative.starts_with(NETNS_DIR), "{relative}");
         assert_eq!(namespace(&args(None, None)).unwrap_err().code(), 2);
     }
 }

@@ -8,19 +8,19 @@ use weft_api::control::{EventQuery, EventResource};
 
 use crate::cli::EventsArgs;
 use crate::commands::output::{self, or_dash, printable};
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 
-/// Shows what happened, and goes on where it is asked to.
+/// Prints past events and, with `--follow`, new ones.
 pub(crate) async fn exec(args: EventsArgs) -> Result<(), Failure> {
-    // Times are shown in seconds, so all of the one that is named counts.
+    // Times are shown in seconds, so include the whole of the last second.
     let until_ms = args.until.map(|until| until.saturating_add(999));
     if until_ms.is_some_and(|until| until < args.since) {
         return Err(Failure::usage("`--until` is before `--since`")
-            .with_hint("give an earlier `--since`: without one it is an hour ago"));
+            .with_hint("use an earlier `--since`; the default is one hour ago"));
     }
     let query = EventQuery { since_ms: args.since, until_ms, network: args.network };
     let client = Client::new(args.connection.socket);
-    // No failure: a network that was removed has events, and one that is yet to come will.
+    // Not an error: a removed network has past events, and a future network will have new ones.
     if let Some(name) = &query.network
         && let Ok(all) = client.networks(&Default::default()).await
         && all.iter().all(|network| network.name != *name)
@@ -29,7 +29,7 @@ pub(crate) async fn exec(args: EventsArgs) -> Result<(), Failure> {
         output::say(&format!("no network is called `{name}` now: `weft network ls` lists them"));
     }
     if !args.follow {
-        let events = patiently("asking all hosts", client.events(&query)).await?;
+        let events = with_progress("querying all hosts", client.events(&query)).await?;
         return output::list(&args.output, &events, &["TIME", "HOST", "NETWORK", "WHAT"], row);
     }
     let mut events = client.follow_events(&query).await?;
@@ -52,7 +52,7 @@ fn row(event: &EventResource) -> Vec<String> {
     ]
 }
 
-/// The time on this host's clock on the wall.
+/// Formats a timestamp in this host's time zone.
 fn time(at_ms: u64) -> String {
     let at = i64::try_from(at_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     at.map_or_else(

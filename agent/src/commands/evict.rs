@@ -6,12 +6,12 @@ use weft_api::control::{ForgetRequest, MemberState};
 
 use crate::cli::EvictArgs;
 use crate::commands::output;
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 
 pub(crate) async fn exec(args: EvictArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let request = ForgetRequest { nodes: args.nodes, force: args.force };
-    let excluded = patiently("waiting for the other nodes", client.evict(&request)).await?;
+    let excluded = with_progress("waiting for the other nodes", client.evict(&request)).await?;
     if args.output.json {
         return output::json(&excluded);
     }

@@ -6,24 +6,24 @@ use weft_api::control::{ForgetRequest, MemberResource};
 
 use crate::cli::ForgetArgs;
 use crate::commands::output;
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 
-/// Lets the cluster forget members.
+/// Removes permanently stopped nodes from the cluster.
 pub(crate) async fn exec(args: ForgetArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let request = ForgetRequest { nodes: args.nodes, force: args.force };
-    let forgotten = patiently("waiting for the other members", client.forget(&request)).await?;
+    let forgotten = with_progress("waiting for the other members", client.forget(&request)).await?;
     if args.output.json {
         return output::json(&forgotten);
     }
-    forgotten.iter().for_each(|member| output::say(&what_happened(member)));
+    forgotten.iter().for_each(|member| output::say(&describe(member)));
     output::say(
         "a forgotten host still has the key and can join again; `weft evict` prevents that",
     );
     Ok(())
 }
 
-fn what_happened(member: &MemberResource) -> String {
+fn describe(member: &MemberResource) -> String {
     format!(
         "{} ({}) is forgotten; its addresses become available after the reuse delay",
         output::printable(&member.name),

@@ -6,9 +6,9 @@ use weft_api::control::InitRequest;
 
 use crate::cli::InitArgs;
 use crate::commands::output;
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 
-/// Makes a cluster, prints its id, and says how others join.
+/// Creates a cluster, and prints its id and instructions for joining.
 pub(crate) async fn exec(args: InitArgs) -> Result<(), Failure> {
     let request = InitRequest {
         default4: args.default4,
@@ -19,7 +19,7 @@ pub(crate) async fn exec(args: InitArgs) -> Result<(), Failure> {
         vni_last: args.vni_last,
     };
     let client = Client::new(args.connection.socket);
-    let cluster = patiently("making a cluster", client.init(&request)).await?;
+    let cluster = with_progress("creating a cluster", client.init(&request)).await?;
     if args.output.json {
         return output::json(&cluster);
     }

@@ -9,7 +9,7 @@ use weft_api::control::{ClusterResource, JoinRequest, MemberResource, Secret};
 
 use crate::cli::JoinArgs;
 use crate::commands::output;
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 
 /// Joins a cluster.
 pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
@@ -23,11 +23,11 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
     }
     let mut seeds = Vec::new();
     for seed in &args.seeds {
-        seeds.extend(patiently(&format!("looking up {seed}"), seed.resolve()).await?);
+        seeds.extend(with_progress(&format!("looking up {seed}"), seed.resolve()).await?);
     }
     let request = JoinRequest { token: Secret::new(token.to_text()), seeds };
     let client = Client::new(args.connection.socket);
-    let cluster = patiently("joining", client.join(&request)).await?;
+    let cluster = with_progress("joining", client.join(&request)).await?;
     if args.output.json {
         return output::json(&cluster);
     }

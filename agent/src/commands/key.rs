@@ -6,7 +6,7 @@ use weft_api::control::{KeyQuery, KeyResource, KeyRole, RotateRequest};
 
 use crate::cli::{KeyCommand, KeyLsArgs, KeyRmArgs, KeyRotateArgs};
 use crate::commands::output::{self, or_dash};
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 
 /// Shows, rotates and removes keys.
 pub(crate) async fn exec(command: KeyCommand) -> Result<(), Failure> {
@@ -25,16 +25,16 @@ async fn list(args: KeyLsArgs) -> Result<(), Failure> {
 async fn rotate(args: KeyRotateArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let request = RotateRequest { force: args.force };
-    let keys = patiently("waiting for the other members", client.rotate_key(&request)).await?;
+    let keys = with_progress("waiting for the other members", client.rotate_key(&request)).await?;
     if args.output.json {
         return output::json(&keys);
     }
     let of = |role| keys.iter().find(|key| key.role == role);
     if let Some(key) = of(KeyRole::Primary) {
-        output::say(&format!("key {} is the primary; `weft token` carries it from now on", key.id));
+        output::say(&format!("key {} is the primary; new tokens from `weft token` contain it", key.id));
     }
     if let Some(key) = of(KeyRole::Accepted) {
-        output::say(&format!("key {0} is still accepted: `weft key rm {0}` ends that", key.id));
+        output::say(&format!("key {0} is still accepted: `weft key rm {0}` removes it", key.id));
     }
     Ok(())
 }
@@ -42,7 +42,7 @@ async fn rotate(args: KeyRotateArgs) -> Result<(), Failure> {
 async fn remove(args: KeyRmArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     client.retire_key(&args.key, &KeyQuery { force: args.force }).await?;
-    output::say("the key is removed: nobody accepts it, nor a token that carries it, any more");
+    output::say("the key is removed; nodes no longer accept it or tokens that contain it");
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use weft_agent_lab::{Inside, Name, Options, Progress, Size, Underlay};
 use crate::cli::{LabCommand, LabRunArgs, LabShape, LabUpArgs};
 use crate::commands::output;
 
-/// Makes, measures and removes testbeds.
+/// Creates, measures and removes test clusters.
 pub(crate) async fn exec(command: LabCommand) -> Result<(), Failure> {
     match command {
         LabCommand::Run(args) => run(args).await,
@@ -33,8 +33,8 @@ async fn run(args: LabRunArgs) -> Result<(), Failure> {
     if report.ok {
         return Ok(());
     }
-    Err(Failure::failed("not all held in the lab").with_hint(
-        "`weft lab up` leaves a lab standing to look around in; its agents' logs are there",
+    Err(Failure::failed("at least one lab check failed").with_hint(
+        "run `weft lab up` to keep a lab running, and inspect its agents' logs",
     ))
 }
 
@@ -54,14 +54,14 @@ fn options(shape: LabShape) -> Result<Options, Failure> {
     Ok(Options { size, weft: program(shape.weft_bin)?, progress: Progress::for_stderr() })
 }
 
-/// Returns the program to start as the agents: the one given, or the one that runs.
+/// Returns the binary to run as the agents: `given`, or else the current executable.
 fn program(given: Option<PathBuf>) -> Result<PathBuf, Failure> {
     match given {
         Some(path) => path.canonicalize().map_err(|error| {
-            Failure::usage(format!("`{}` cannot be run: {error}", path.display()))
+            Failure::usage(format!("cannot run `{}`: {error}", path.display()))
                 .with_hint("--weft-bin takes the path of a `weft` program")
         }),
         None => std::env::current_exe()
-            .map_err(|error| Failure::failed(format!("this program is not to be found: {error}"))),
+            .map_err(|error| Failure::failed(format!("cannot find the current executable: {error}"))),
     }
 }

@@ -6,13 +6,13 @@ use weft_api::control::LeaveRequest;
 
 use crate::cli::LeaveArgs;
 use crate::commands::output;
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 
 /// Leaves the cluster.
 pub(crate) async fn exec(args: LeaveArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let request = LeaveRequest { force: args.force };
-    patiently("handing addresses over", client.leave(&request)).await?;
-    output::say("this node is in no cluster any more");
+    with_progress("transferring address ranges", client.leave(&request)).await?;
+    output::say("this node has left the cluster");
     Ok(())
 }

@@ -8,7 +8,7 @@ use crate::cli::MembersArgs;
 use crate::commands::output::{self, or_dash};
 use crate::commands::tunnel;
 
-/// Lists the members: for people those who are there or may be back, for programs all.
+/// Lists the nodes. The table omits departed nodes unless `--all` is set; JSON includes them.
 pub(crate) async fn exec(args: MembersArgs) -> Result<(), Failure> {
     let members = Client::new(args.connection.socket).members().await?;
     if args.output.json {
@@ -21,7 +21,7 @@ pub(crate) async fn exec(args: MembersArgs) -> Result<(), Failure> {
 
 fn row(member: &MemberResource) -> Vec<String> {
     let mark = if member.this { " (this)" } else { "" };
-    // One that is long gone, or was before this node came, is known by its id alone.
+    // For a node that departed long ago, or before this node joined, only the id is known.
     let name = Some(&member.name).filter(|name| !name.is_empty());
     let address = Some(member.address).filter(|address| !address.ip().is_unspecified());
     vec![

@@ -1,5 +1,5 @@
-//! What a shell asks while a line is typed: commands and flags as `cli` has them, and the names of
-//! networks, endpoints and members as the agent of this host has them.
+//! Dynamic shell completion. Commands and flags come from `cli`; the names of networks, endpoints
+//! and nodes come from this host's agent.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -14,17 +14,18 @@ use weft_api::control::ListFilter;
 
 use crate::cli;
 
-/// The variable by which a shell asks; its value is the shell's name.
+/// The variable that requests completion. Its value is the shell's name.
 const VARIABLE: &str = "WEFT_COMPLETE";
-/// How long a person who pressed a key waits for an agent, at most.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// Timeout for the agent's response. Short, because the user is waiting at the prompt.
+const TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Answers and ends the process, where a shell asks. Comes first in `main`, before any thread.
+/// If a shell requests completion, responds and exits. Call this first in `main`, before any thread
+/// starts.
 pub fn answer_shell() {
-    CompleteEnv::with_factory(|| named(cli::definition())).var(VARIABLE).complete();
+    CompleteEnv::with_factory(|| with_name_completion(cli::definition())).var(VARIABLE).complete();
 }
 
-/// Tells what is asked for by name from the agent.
+/// The kind of object whose names are completed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Network,
@@ -33,7 +34,7 @@ enum Kind {
 }
 
 impl Kind {
-    /// What an argument of a command that speaks to the agent takes.
+    /// Returns the kind of object that an argument names.
     fn of(argument: &Arg) -> Option<Self> {
         match argument.get_id().as_str() {
             "network" | "networks" => Some(Self::Network),
@@ -43,7 +44,7 @@ impl Kind {
         }
     }
 
-    /// Each name, with a word about it.
+    /// Returns each name with a short description.
     async fn list(self, client: &Client) -> Result<Vec<(String, String)>, ClientError> {
         let all = ListFilter::default();
         Ok(match self {
@@ -67,7 +68,7 @@ impl Kind {
         })
     }
 
-    /// What the shell offers; nothing where no agent answers in time.
+    /// Returns the completion candidates, or none if the agent does not respond in time.
     fn candidates(self) -> Vec<CompletionCandidate> {
         let socket =
             std::env::var_os("WEFT_SOCKET").unwrap_or_else(|| OsString::from(DEFAULT_SOCKET));
@@ -76,9 +77,9 @@ impl Kind {
             return Vec::new();
         };
         let listed =
-            runtime.block_on(async { tokio::time::timeout(PATIENCE, self.list(&client)).await });
+            runtime.block_on(async { tokio::time::timeout(TIMEOUT, self.list(&client)).await });
         let Ok(Ok(names)) = listed else { return Vec::new() };
-        // What others wrote goes to a shell, and bash takes it as it is.
+        // Names come from other nodes, and bash inserts them without quoting.
         let is_plain = |name: &str| {
             name.chars().all(|letter| letter.is_alphanumeric() || "._-/:".contains(letter))
         };
@@ -87,11 +88,11 @@ impl Kind {
     }
 }
 
-/// Has every command that speaks to the agent complete names.
-fn named(command: clap::Command) -> clap::Command {
-    let speaks = command.get_arguments().any(|argument| argument.get_id() == "socket");
-    let command = command.mut_subcommands(named);
-    if !speaks {
+/// Adds name completion to every command that connects to the agent.
+fn with_name_completion(command: clap::Command) -> clap::Command {
+    let uses_agent = command.get_arguments().any(|argument| argument.get_id() == "socket");
+    let command = command.mut_subcommands(with_name_completion);
+    if !uses_agent {
         return command;
     }
     command.mut_args(|argument| match Kind::of(&argument) {
@@ -105,8 +106,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_takes_a_name_offers_names_and_nothing_else_does() {
-        let command = named(cli::definition());
+    fn only_arguments_that_name_agent_objects_are_completed() {
+        let command = with_name_completion(cli::definition());
         let offers = |path: &str, argument: &str| {
             let found = path
                 .split(' ')
@@ -127,6 +128,6 @@ mod tests {
             assert!(offers(path, argument), "{path} {argument}");
         }
         assert!(!offers("network create", "name"));
-        assert!(!offers("pod add", "network"), "that is one of CNI");
+        assert!(!offers("pod add", "network"), "this argument names a CNI network");
     }
 }

@@ -21,10 +21,10 @@ use crate::cli::{
 };
 use crate::commands::endpoint;
 use crate::commands::output::{self, or_dash};
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 use crate::commands::tunnel;
 
-/// Makes, lists, shows and removes networks.
+/// Creates, lists, inspects and removes networks.
 pub(crate) async fn exec(command: NetworkCommand) -> Result<(), Failure> {
     match command {
         NetworkCommand::Create(args) => create(args).await,
@@ -47,10 +47,10 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
         mtu: args.mtu,
     };
     if let Some(encrypted) = args.encrypted {
-        let by_option = network_options::encryption_of(&request.options).map_err(misused)?;
+        let by_option = network_options::encryption_of(&request.options).map_err(usage_error)?;
         if by_option.is_some_and(|by_option| by_option != encrypted) {
-            return Err(Failure::usage("--encrypted and an option say different things")
-                .with_hint("leave out one of them"));
+            return Err(Failure::usage("--encrypted conflicts with an encryption option")
+                .with_hint("remove one of them"));
         }
         request.options.insert("encrypted".to_owned(), encrypted.to_string());
     }
@@ -58,14 +58,15 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
     for (_, switch) in switches.into_iter().filter(|(is_on, _)| *is_on) {
         request.options.insert(switch.to_owned(), "true".to_owned());
     }
-    // Settled here, too: an agent that cannot encrypt does not know the driver.
-    network_options::settle_encryption(&mut request).map_err(misused)?;
+    // Also done in the client, so that an agent without encryption support refuses the unknown
+    // driver.
+    network_options::settle_encryption(&mut request).map_err(usage_error)?;
     let client = Client::new(args.connection.socket);
     let waiting = "waiting for the other members to accept";
     let network = if args.force {
-        patiently(waiting, client.create_overlapping_network(&request)).await?
+        with_progress(waiting, client.create_overlapping_network(&request)).await?
     } else {
-        patiently(waiting, client.create_network(&request)).await?
+        with_progress(waiting, client.create_network(&request)).await?
     };
     for overlap in client.network_overlaps(&network.id.to_string()).await.unwrap_or_default() {
         output::say(&warning(&overlap));
@@ -76,7 +77,7 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
                 && network_options::encryption(key, value) == network_options::Wish::Unsaid
         };
         for (key, _) in request.options.iter().filter(unread) {
-            output::say(&format!("option `{key}` is kept, and changes nothing: it is not Weft's"));
+            output::say(&format!("option `{key}` is stored but has no effect: Weft does not use it"));
         }
     }
     if args.output.json {
@@ -87,7 +88,7 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-fn misused(error: ControlError) -> Failure {
+fn usage_error(error: ControlError) -> Failure {
     let failure = Failure::usage(error.error);
     match error.hint {
         Some(hint) => failure.with_hint(hint),
@@ -99,13 +100,11 @@ fn warning(overlap: &NetworkOverlap) -> String {
     let NetworkOverlap { subnet, member, route, .. } = overlap;
     if stands_for_default(*route) {
         return format!(
-            "warning: `{member}` sends {route} through a VPN or another router; of what is there, \
-             it reaches nothing within {subnet} any more"
+            "warning: `{member}` sends {route} through a VPN or another router; it can no longer reach remote hosts within {subnet}"
         );
     }
     format!(
-        "warning: `{member}` has a route to {route} of its own, which overlaps {subnet}: it keeps \
-         the route, and its own programs reach no endpoint there"
+        "warning: `{member}` has a route to {route}, which overlaps {subnet}: it keeps the route, so its host processes cannot reach endpoints in that range"
     )
 }
 
@@ -139,13 +138,13 @@ async fn remove(args: NetworkRmArgs) -> Result<(), Failure> {
     let held = if args.force { HeldByEngine::Forget } else { HeldByEngine::Refuse };
     for network in &args.networks {
         let waiting = "waiting for the other members to accept";
-        patiently(waiting, client.delete_network(network, held)).await?;
+        with_progress(waiting, client.delete_network(network, held)).await?;
         output::say(&format!("`{network}` is removed"));
     }
     Ok(())
 }
 
-/// Gives each gateway and range to the subnet it lies in.
+/// Assigns each gateway and range to the subnet that contains it.
 fn subnets(
     pools: &[IpNetwork],
     gateways: &[IpAddr],
@@ -180,8 +179,8 @@ fn subnet_of<'a>(
     shown: &impl ToString,
 ) -> Result<&'a mut SubnetRequest, Failure> {
     subnets.iter_mut().find(|subnet| subnet.pool.contains(address)).ok_or_else(|| {
-        Failure::usage(format!("the {what} `{}` lies in no subnet given", shown.to_string()))
-            .with_hint("give the subnet with --subnet, too")
+        Failure::usage(format!("the {what} `{}` is not in any given subnet", shown.to_string()))
+            .with_hint("add its subnet with --subnet")
     })
 }
 
@@ -189,7 +188,7 @@ fn twice(what: &str, pool: &IpNetwork) -> Failure {
     Failure::usage(format!("the subnet `{pool}` is given more than one {what}"))
 }
 
-/// Gathers options; one key has one value.
+/// Collects options into a map, and refuses duplicate keys.
 pub(crate) fn options(given: Vec<KeyValue>) -> Result<BTreeMap<String, String>, Failure> {
     let mut options = BTreeMap::new();
     for option in given {
@@ -314,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_lies_nowhere_or_comes_twice_is_a_usage_error() {
+    fn misplaced_or_duplicate_gateway_or_range_is_a_usage_error() {
         let pools = nets(&["10.1.0.0/16"]);
         let failures = [
             subnets(&pools, &ips(&["10.2.0.1"]), &[]),

@@ -1,4 +1,4 @@
-//! What commands print.
+//! Output helpers for commands.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -10,7 +10,7 @@ use weft_agent_client::failure::Failure;
 use crate::cli::Output;
 use crate::commands::paint;
 
-/// A header, a light line, rows; nothing at the sides.
+/// A header, a thin separator and rows, without side borders.
 const STYLE: TableStyle = TableStyle::new()
     .header_lines(ContentLineStyle::none())
     .header_separator(LineStyle::none().fill('─'))
@@ -21,7 +21,7 @@ pub(crate) fn bytes(bytes: &[u8]) -> Result<(), Failure> {
     write_to(io::stdout().lock(), bytes)
 }
 
-/// Writes text with colours, which only terminals get, and none where `NO_COLOR` is set.
+/// Writes coloured text. Colours are stripped if the output is not a terminal or `NO_COLOR` is set.
 pub(crate) fn painted(text: &str) -> Result<(), Failure> {
     write_to(anstream::stdout().lock(), text.as_bytes())
 }
@@ -31,17 +31,17 @@ fn write_to(mut out: impl Write, bytes: &[u8]) -> Result<(), Failure> {
         if error.kind() == io::ErrorKind::BrokenPipe {
             return Failure::reader_left();
         }
-        Failure::failed(format!("standard output cannot be written: {error}"))
+        Failure::failed(format!("cannot write to standard output: {error}"))
     })
 }
 
-/// Writes a value byte for byte; where a person looks on, the prompt gets a line of its own.
+/// Writes a value byte for byte. On a terminal, adds a final newline if it is missing.
 pub(crate) fn value(value: &[u8]) -> Result<(), Failure> {
     bytes(value)?;
     if io::stdout().is_terminal() && !value.ends_with(b"\n") { bytes(b"\n") } else { Ok(()) }
 }
 
-/// The time, in seconds since 1970, to tell ages by.
+/// Returns the current Unix time in seconds.
 pub(crate) fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
@@ -51,21 +51,21 @@ pub(crate) fn line(text: &str) -> Result<(), Failure> {
     bytes(format!("{text}\n").as_bytes())
 }
 
-/// Writes JSON for people who pipe it and for programs: indented, keys in order.
+/// Writes indented JSON, with keys in order.
 pub(crate) fn json(value: &impl Serialize) -> Result<(), Failure> {
     let text = serde_json::to_string_pretty(value)
-        .map_err(|error| Failure::failed(format!("the answer has no JSON form: {error}")))?;
+        .map_err(|error| Failure::failed(format!("cannot encode the output as JSON: {error}")))?;
     line(&text)
 }
 
 /// Writes JSON on one line.
 pub(crate) fn json_line(value: &impl Serialize) -> Result<(), Failure> {
     let text = serde_json::to_string(value)
-        .map_err(|error| Failure::failed(format!("the answer has no JSON form: {error}")))?;
+        .map_err(|error| Failure::failed(format!("cannot encode the output as JSON: {error}")))?;
     line(&text)
 }
 
-/// Writes what there is: a table for people, JSON for programs.
+/// Writes a list as a table, or as JSON with `--json`.
 pub(crate) fn list<T: Serialize>(
     how: &Output,
     all: &[T],
@@ -90,7 +90,7 @@ pub(crate) fn table(
     painted(&lines.map(|line| line + "\n").collect::<String>())
 }
 
-/// Writes names and values, one a line.
+/// Writes one name and value per line.
 pub(crate) fn fields(rows: &[(&str, String)]) -> Result<(), Failure> {
     let width = rows.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     let text: String =
@@ -115,7 +115,7 @@ fn render_table(header: &[&str], rows: &[Vec<String>]) -> String {
     table.lines().map(|line| format!("{}\n", line.trim_end())).collect()
 }
 
-/// Shows control characters as escapes: what other nodes wrote must not steer this terminal.
+/// Escapes control characters, so that text from other nodes cannot control this terminal.
 pub(crate) fn printable(text: &str) -> String {
     text.chars().fold(String::new(), |mut out, character| {
         if character.is_control() {
@@ -127,22 +127,22 @@ pub(crate) fn printable(text: &str) -> String {
     })
 }
 
-/// Shows what may be absent.
+/// Formats an optional value, with `-` for `None`.
 pub(crate) fn or_dash<T: ToString>(value: Option<T>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-/// Says something to the person who runs the command.
+/// Writes a message for the user to standard error.
 pub(crate) fn say(text: &str) {
-    // Nothing can be done about a terminal that does not take the text.
+    // A failed write to standard error cannot be reported.
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// Says why the command failed, once; nothing where nobody is to blame.
-pub(crate) fn complain(failure: &Failure) {
+/// Writes a failure to standard error, unless its exit code is 0.
+pub(crate) fn print_failure(failure: &Failure) {
     if failure.code() != 0 {
-        // Nothing can be done about a terminal that does not take the text.
-        let _ = writeln!(anstream::stderr(), "{}", paint::complaint(&failure.report()));
+        // A failed write to standard error cannot be reported.
+        let _ = writeln!(anstream::stderr(), "{}", paint::failure_report(&failure.report()));
     }
 }
 
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_has_a_header_a_line_and_rows_and_nothing_at_the_sides() {
+    fn table_has_a_header_separator_and_no_side_borders() {
         let rows = vec![
             vec!["blue".to_owned(), "10.128.0.0/20".to_owned()],
             vec!["a-longer-name".to_owned(), "-".to_owned()],
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_wrote_cannot_steer_the_terminal() {
+    fn control_characters_are_escaped() {
         assert_eq!(printable("a\u{1b}[2Jb\n é"), "a\\u{1b}[2Jb\\n é");
     }
 }

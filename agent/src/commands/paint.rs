@@ -1,40 +1,40 @@
-//! Colours for people. They are written everywhere, and reach terminals alone (`output`).
+//! Terminal colours. They are always added, and `output` strips them for non-terminals.
 
 use anstyle::{AnsiColor, Style};
 
 const HEADER: Style = Style::new().bold();
 const GOOD: Style = AnsiColor::Green.on_default();
-const DOUBTFUL: Style = AnsiColor::Yellow.on_default();
+const WARNING: Style = AnsiColor::Yellow.on_default();
 const BAD: Style = AnsiColor::Red.on_default().bold();
 
-/// Names of columns whose words have a colour.
+/// The name of the column whose values are coloured.
 const STATE: &str = "STATE";
 
 fn with(style: Style, text: &str) -> String {
     format!("{style}{text}{style:#}")
 }
 
-/// Paints a word that says how something is.
+/// Colours a state by its severity.
 pub(super) fn state(word: &str) -> String {
     match word.trim_end() {
         "ok" | "alive" | "joined" => with(GOOD, word),
-        "?" | "warn" | "suspect" => with(DOUBTFUL, word),
+        "?" | "warn" | "suspect" => with(WARNING, word),
         "FAIL" | "FAULT" | "failed" | "stale" => with(BAD, word),
         _ => word.to_owned(),
     }
 }
 
-/// Paints the header of a table.
+/// Styles a table header.
 pub(super) fn header(line: &str) -> String {
     with(HEADER, line)
 }
 
-/// Paints the state in a line of a table, which has these cells below this header.
+/// Colours the state column of a rendered table line, given its header and cells.
 pub(super) fn row(line: &str, header: &[&str], cells: &[String]) -> String {
     let mut rest = line;
     for (name, cell) in header.iter().zip(cells) {
         rest = rest.trim_start();
-        // What the table has wrapped or changed is left as it is.
+        // A cell that the table wrapped or changed is left uncoloured.
         let Some(behind) = rest.strip_prefix(cell.as_str()) else { break };
         if *name == STATE {
             let before = &line[..line.len() - rest.len()];
@@ -45,8 +45,8 @@ pub(super) fn row(line: &str, header: &[&str], cells: &[String]) -> String {
     line.to_owned()
 }
 
-/// Paints who complains, and the word before a hint.
-pub(super) fn complaint(report: &str) -> String {
+/// Styles the `weft:` and `hint:` prefixes of a failure report.
+pub(super) fn failure_report(report: &str) -> String {
     let named = report.strip_prefix("weft:").map(|rest| format!("{}{rest}", with(BAD, "weft:")));
     let text = named.unwrap_or_else(|| report.to_owned());
     text.replacen("\nhint:", &format!("\n{}", with(HEADER, "hint:")), 1)
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_has_its_colour_and_a_name_like_it_has_none() {
+    fn only_the_state_column_is_coloured() {
         let header = ["NAME", "STATE"];
         let cells = ["failed", "alive"].map(str::to_owned);
         let painted = row("failed  alive  x", &header, &cells);

@@ -9,12 +9,12 @@ use weft_api::control::{PingRequest, PingResource};
 
 use crate::cli::PingArgs;
 use crate::commands::output::{self, printable};
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 
-/// Between an answer and the next packet.
+/// The delay between a reply and the next packet.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// What came of all packets; times are in microseconds.
+/// Statistics of all packets. Times are in microseconds.
 #[derive(Debug, Serialize)]
 struct Summary {
     #[serde(flatten)]
@@ -48,7 +48,7 @@ impl Summary {
     }
 }
 
-/// Sends packets one after the other, and asks why when none comes back.
+/// Sends packets one at a time. If none gets a reply, has the agent diagnose the cause.
 pub(crate) async fn exec(args: PingArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let mut request = PingRequest { size: args.size, explain: false };
@@ -68,7 +68,7 @@ pub(crate) async fn exec(args: PingArgs) -> Result<(), Failure> {
     if times.is_empty() {
         request.explain = true;
         let asked = client.ping(&args.node, &request);
-        last = Some(patiently("looking for what passes", asked).await?);
+        last = Some(with_progress("testing which traffic gets through", asked).await?);
     }
     let Some(last) = last else { return Ok(()) };
     let summary = Summary::of(last, args.count, &times);
@@ -85,8 +85,8 @@ pub(crate) async fn exec(args: PingArgs) -> Result<(), Failure> {
     Err(match (problem, hint) {
         (Some(problem), Some(hint)) => failed(&problem).with_hint(hint),
         (Some(problem), None) => failed(&problem),
-        (None, _) => failed("nothing came back in time")
-            .with_hint("it answers now: look at the network between the hosts"),
+        (None, _) => failed("no reply arrived in time")
+            .with_hint("the peer replies now; check the network between the hosts"),
     })
 }
 
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn each_packet_has_a_line_and_all_have_a_sum() {
+    fn output_has_a_line_per_packet_and_a_summary() {
         let line = "1450 bytes to b (192.0.2.2:4789)";
         assert_eq!(render(&ping(Some(1234))), format!("{line} and back: 1.23 ms"));
         assert_eq!(render(&ping(None)), format!("{line}: no answer"));

@@ -16,7 +16,7 @@ use weft_agent_client::failure::Failure;
 
 use crate::cli::{PodCacheArgs, PodCommand, PodPluginArgs};
 
-/// Runs plugins of CNI on namespaces.
+/// Runs CNI plugins on network namespaces.
 pub(crate) async fn exec(command: PodCommand) -> Result<(), Failure> {
     match command {
         PodCommand::Add(args) => add::exec(args).await,
@@ -28,13 +28,13 @@ pub(crate) async fn exec(command: PodCommand) -> Result<(), Failure> {
     }
 }
 
-/// Makes what runs plugins.
+/// Creates the libcni runtime that runs the plugins.
 fn runtime(plugins: &PodPluginArgs, cache: &PodCacheArgs) -> CniConfig {
     let path = plugins.bin_dir.iter().flat_map(|path| path.0.iter().cloned()).collect();
     CniConfig::with_cache_dir(path, &cache.cache_dir, None)
 }
 
-/// What is said while plugins take their time.
+/// Returns the progress message for slow plugins.
 fn waiting(network: &str) -> String {
     format!("waiting for the plugins of `{network}`")
 }

@@ -1,4 +1,4 @@
-//! A word to whoever waits: on standard error, and only after two seconds.
+//! Progress messages on standard error, for operations that take more than two seconds.
 
 use std::future::Future;
 use std::io::{self, IsTerminal, Write};
@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use tokio::time::{Instant, interval_at};
 
-/// How long a command may take without a word.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// How long an operation runs before progress is shown.
+const PROGRESS_DELAY: Duration = Duration::from_secs(2);
 
-/// Waits for `work`. When that takes long it says what is waited for: once into a file, and on a
-/// terminal with the seconds that go by.
-pub(crate) async fn patiently<T>(what: &str, work: impl Future<Output = T>) -> T {
+/// Awaits `work`, and shows the message `what` if that is slow. A terminal also shows the elapsed
+/// seconds; other outputs get the message once.
+pub(crate) async fn with_progress<T>(what: &str, work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     let start = Instant::now();
-    if let Ok(done) = tokio::time::timeout(PATIENCE, work.as_mut()).await {
+    if let Ok(done) = tokio::time::timeout(PROGRESS_DELAY, work.as_mut()).await {
         return done;
     }
     if !io::stderr().is_terminal() {
@@ -37,6 +37,6 @@ pub(crate) async fn patiently<T>(what: &str, work: impl Future<Output = T>) -> T
 
 fn show(text: &str) {
     let mut out = io::stderr().lock();
-    // Progress that cannot be shown is no reason to stop the work.
+    // A failure to show progress must not stop the operation.
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }

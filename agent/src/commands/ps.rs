@@ -54,7 +54,7 @@ fn row(container: &ContainerResource, host: &str, now_s: u64) -> Vec<String> {
     ]
 }
 
-/// Says how long something is there, by the largest unit of which it has two.
+/// Formats an age in the largest unit that gives a value of at least two.
 pub(crate) fn age(seconds: u64) -> String {
     let units = [(86_400, "d"), (3_600, "h"), (60, "min")];
     let unit = units.into_iter().find(|(length, _)| seconds >= 2 * length);
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn an_age_has_the_largest_unit_that_tells_it() {
+    fn age_uses_the_largest_unit_with_a_value_of_two_or_more() {
         let ages = [(0, "0 s"), (119, "119 s"), (120, "2 min"), (7_199, "119 min")];
         let more = [(7_200, "2 h"), (172_799, "47 h"), (172_800, "2 d")];
         for (seconds, text) in ages.into_iter().chain(more) {

@@ -7,12 +7,12 @@ use weft_api::control::ContainerQuery;
 use crate::cli::ResolveArgs;
 use crate::commands::output;
 
-/// Prints the addresses that a name has.
+/// Prints the addresses that a name resolves to.
 pub(crate) async fn exec(args: ResolveArgs) -> Result<(), Failure> {
     let query = ContainerQuery { network: None, name: Some(args.name.clone()) };
     let found = Client::new(args.connection.socket).containers(&query).await?;
     if found.is_empty() {
-        return Err(Failure::failed(format!("nothing is called `{}`", args.name))
+        return Err(Failure::failed(format!("no container has the name `{}`", args.name))
             .with_hint("`weft ps` lists the containers of the networks that this node knows"));
     }
     if args.output.json {

@@ -11,11 +11,11 @@ use weft_api::control::{ContainerQuery, ServiceCreate, ServiceQuery, ServiceReso
 use crate::cli::{ServiceCommand, ServiceCreateArgs, ServiceLsArgs, ServiceRmArgs};
 use crate::commands::output::{self, or_dash};
 
-/// By when all hosts have told of their containers.
-const SETTLED_AFTER: Duration = Duration::from_millis(1500);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// How long to wait for the hosts to report their backends.
+const BACKENDS_TIMEOUT: Duration = Duration::from_millis(1500);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Makes, lists and removes services.
+/// Creates, lists and removes services.
 pub(crate) async fn exec(command: ServiceCommand) -> Result<(), Failure> {
     match command {
         ServiceCommand::Create(args) => create(args).await,
@@ -28,9 +28,9 @@ async fn create(args: ServiceCreateArgs) -> Result<(), Failure> {
     let request = ServiceCreate { name: args.name, network: args.network, port: args.port };
     let client = Client::new(args.connection.socket);
     let made = client.create_service(&request).await?;
-    let service = with_containers(&client, made).await?;
+    let service = wait_for_backends(&client, made).await?;
     if service.containers.is_empty() && knows_containers(&client, &service).await {
-        let at = service.port.map(|port| format!(" and takes connections at port {port}"));
+        let at = service.port.map(|port| format!(" and accepts connections on port {port}"));
         let at = at.unwrap_or_default();
         output::say(&format!("no container is called `{}`{at} yet", service.name));
     }
@@ -40,14 +40,14 @@ async fn create(args: ServiceCreateArgs) -> Result<(), Failure> {
     service.addresses.iter().try_for_each(|address| output::line(&address.to_string()))
 }
 
-/// Gives the hosts a moment to tell which containers are well: the address leads there then.
-async fn with_containers(
+/// Waits briefly for a healthy backend, so that the service's address works once it is printed.
+async fn wait_for_backends(
     client: &Client,
     mut service: ServiceResource,
 ) -> Result<ServiceResource, Failure> {
     let (begun, id) = (Instant::now(), service.network_id);
-    while service.containers.is_empty() && begun.elapsed() < SETTLED_AFTER {
-        tokio::time::sleep(LOOK_EVERY).await;
+    while service.containers.is_empty() && begun.elapsed() < BACKENDS_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
         let query = ServiceQuery { network: Some(id.to_string()) };
         let all = client.services(&query).await?;
         service = all.into_iter().find(|one| one.name == service.name).unwrap_or(service);
@@ -55,7 +55,7 @@ async fn with_containers(
     Ok(service)
 }
 
-/// Whether this node takes part in a service's network; another one knows of no containers there.
+/// Returns whether this node takes part in the service's network, and so knows its containers.
 async fn knows_containers(client: &Client, service: &ServiceResource) -> bool {
     let network = Some(service.network_id.to_string());
     client.containers(&ContainerQuery { network, name: None }).await.is_ok()

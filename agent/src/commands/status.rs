@@ -7,7 +7,7 @@ use weft_api::control::{ClusterState, StatusResource};
 use crate::cli::StatusArgs;
 use crate::commands::output::{self, or_dash};
 
-/// Shows how this node is.
+/// Prints this node's status.
 pub(crate) async fn exec(args: StatusArgs) -> Result<(), Failure> {
     let status = Client::new(args.connection.socket).status().await?;
     if args.output.json {

@@ -14,7 +14,7 @@ use crate::cli::{
 };
 use crate::commands::output::{self, or_dash, printable};
 
-/// Bytes read as a value, at most; the agent's own bound is smaller and its own to name.
+/// Maximum size of a value from standard input. The agent enforces and reports its own lower limit.
 const VALUE_BYTES_MAX: u64 = 1 << 20;
 
 /// Reads, watches and writes tables.
@@ -46,7 +46,7 @@ async fn list(args: TableLsArgs) -> Result<(), Failure> {
         if !tables.iter().any(|known| known.name == *table) {
             let known: Vec<&str> = tables.iter().map(|table| table.name.as_str()).collect();
             let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-            output::say(&format!("no table `{table}` has entries here; those that do: {known}"));
+            output::say(&format!("no table `{table}` has entries here; tables with entries: {known}"));
         }
     }
     output::table(&["KEY", "VALUE", "OWNER"], entries.iter().map(row))
@@ -95,7 +95,7 @@ async fn get(args: TableGetArgs) -> Result<(), Failure> {
     output::value(&value)
 }
 
-/// Takes the value as it was given, or standard input for `-`.
+/// Returns the given value, or reads standard input for `-`.
 fn read_value(given: &str) -> Result<TableValue, Failure> {
     if given != "-" {
         return Ok(TableValue::Text(given.to_owned()));
@@ -105,7 +105,7 @@ fn read_value(given: &str) -> Result<TableValue, Failure> {
         .lock()
         .take(VALUE_BYTES_MAX + 1)
         .read_to_end(&mut bytes)
-        .map_err(|error| Failure::failed(format!("standard input cannot be read: {error}")))?;
+        .map_err(|error| Failure::failed(format!("cannot read standard input: {error}")))?;
     if bytes.len() as u64 > VALUE_BYTES_MAX {
         return Err(Failure::usage(format!(
             "the value on standard input is larger than {VALUE_BYTES_MAX} bytes"
@@ -119,7 +119,7 @@ fn row(entry: &EntryResource) -> Vec<String> {
     vec![entry.key.clone(), show(Some(&entry.value), &entry.decoded), owner]
 }
 
-/// Shows a value as its driver reads it, else as text, else in hexadecimal digits.
+/// Formats a value as its driver decoded it, or else as text or hexadecimal.
 fn show(value: Option<&TableValue>, decoded: &BTreeMap<String, String>) -> String {
     if !decoded.is_empty() {
         let each: Vec<String> =
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_shows_as_its_driver_reads_it_first() {
+    fn decoded_value_is_preferred() {
         let decoded = BTreeMap::from([("vtep".to_owned(), "192.0.2.1".to_owned())]);
         let hex = TableValue::Hex("ff".to_owned());
         assert_eq!(show(Some(&hex), &decoded), "vtep=192.0.2.1");

@@ -13,21 +13,20 @@ use weft_api::control::{HopState, TraceHop, TraceReport, TraceRequest};
 
 use crate::cli::{Output, TraceArgs};
 use crate::commands::output::{self, printable};
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 
-/// How long an agent may take: many times of what it needs.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// How long one may take to tell its status, twice, before it is taken to stand still.
-const STIRS_WITHIN: Duration = Duration::from_millis(900);
-/// What can be done without this host's agent.
-const ELSEWHERE: &str = "packets flow without it. `weft doctor` says what is wrong with it; until \
-                         it runs, `weft trace` on the other host tells the other part of the way";
+/// Timeout for the agent's trace; many times its usual duration.
+const TRACE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for a status request. After two such timeouts, the agent is considered stalled.
+const STALL_TIMEOUT: Duration = Duration::from_millis(900);
+/// The hint for when this host's agent is unavailable.
+const NO_AGENT_HINT: &str = "traffic continues without the agent; diagnose it with `weft doctor`, or run `weft trace` on the other host to check that part of the path";
 
-/// Follows a packet, and says where it ends.
+/// Traces a packet's path and prints the result.
 pub(crate) async fn exec(args: TraceArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let request = TraceRequest { from: args.from, to: args.to };
-    let report = patiently("following packets", follow(&client, &request)).await?;
+    let report = with_progress("tracing packets", follow(&client, &request)).await?;
     if args.output.json {
         output::json(&report)?;
     } else {
@@ -36,28 +35,29 @@ pub(crate) async fn exec(args: TraceArgs) -> Result<(), Failure> {
     conclude(&report, &args.output)
 }
 
-/// Asks the agent; where none answers, this process looks at what it left.
+/// Requests the trace from the agent. If the agent is unavailable, traces in this process from its
+/// stored state.
 async fn follow(client: &Client, request: &TraceRequest) -> Result<TraceReport, Failure> {
-    let asked = timeout(PATIENCE, client.trace(request));
-    // One that stands still takes connections all the same. One that is only slow may yet win.
+    let asked = timeout(TRACE_TIMEOUT, client.trace(request));
+    // A stalled agent still accepts connections. An agent that is only slow may still finish first.
     let beside = async {
-        timeout(STIRS_WITHIN, client.status()).await.err()?;
+        timeout(STALL_TIMEOUT, client.status()).await.err()?;
         let report = alone(client).await.ok()?.trace(request).await.ok()?;
-        timeout(STIRS_WITHIN, client.status()).await.err().map(|_| report)
+        timeout(STALL_TIMEOUT, client.status()).await.err().map(|_| report)
     };
     let answer = tokio::select! {
         biased;
         answer = asked => answer,
         Some(report) = beside => return Ok(report),
     };
-    let failed = |words: String| Failure::failed(words).with_hint(ELSEWHERE);
+    let failed = |words: String| Failure::failed(words).with_hint(NO_AGENT_HINT);
     match answer {
         Ok(Err(error)) if is_absent(&error) => {
             let alone = alone(client).await.map_err(|why| failed(format!("{error}; {why}")))?;
             Ok(alone.trace(request).await.map_err(ClientError::Refused)?)
         }
         Ok(answer) => Ok(answer?),
-        Err(_) => Err(failed(format!("the agent did not answer in {} s", PATIENCE.as_secs()))),
+        Err(_) => Err(failed(format!("the agent did not answer in {} s", TRACE_TIMEOUT.as_secs()))),
     }
 }
 
@@ -67,7 +67,7 @@ fn is_absent(error: &ClientError) -> bool {
 }
 
 async fn alone(client: &Client) -> anyhow::Result<Alone> {
-    Alone::read(RuntimeInfo::read(client.socket()).context("none has left its state")?).await
+    Alone::read(RuntimeInfo::read(client.socket()).context("no stored agent state was found")?).await
 }
 
 fn row(hop: &TraceHop) -> Vec<String> {
@@ -79,7 +79,7 @@ fn row(hop: &TraceHop) -> Vec<String> {
     vec![hop.host.clone(), hop.hop.clone(), mark.to_owned(), hop.detail.clone()]
 }
 
-/// Says it in one sentence, and what to do.
+/// Reports the verdict. A fault becomes a failure with a hint.
 fn conclude(report: &TraceReport, how: &Output) -> Result<(), Failure> {
     let verdict = printable(&report.verdict);
     let Some(fault) = &report.fault else {

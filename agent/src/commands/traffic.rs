@@ -6,20 +6,20 @@ use weft_api::control::TrafficFlow;
 
 use crate::cli::TrafficArgs;
 use crate::commands::output;
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 
-/// Hosts that are named because they do not count.
+/// Maximum number of hosts to list as not reporting.
 const NAMED_MAX: usize = 12;
 
-/// Shows which hosts' containers talk to each other, and how much.
+/// Shows the rate of container traffic between each pair of hosts.
 pub(crate) async fn exec(args: TrafficArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
-    let report = patiently("counting", client.traffic()).await?;
+    let report = with_progress("counting", client.traffic()).await?;
     if args.output.json {
         return output::json(&report);
     }
     if report.flows.is_empty() {
-        output::say("no host received anything from containers of another one");
+        output::say("no host received container traffic from another host");
     } else {
         output::table(&["FROM", "TO", "RATE"], report.flows.iter().map(row))?;
     }
@@ -38,7 +38,7 @@ fn row(flow: &TrafficFlow) -> Vec<String> {
     vec![flow.from.clone(), flow.to.clone(), rate(flow.bytes_per_second)]
 }
 
-/// Says it as people do of networks: in bits.
+/// Formats a rate in bits per second.
 fn rate(bytes_per_second: u64) -> String {
     let bits = bytes_per_second.saturating_mul(8);
     let units = [(1_000_000_000, "Gbit/s"), (1_000_000, "Mbit/s"), (1_000, "kbit/s")];
@@ -55,7 +55,7 @@ mod tests {
 
     #[test]
     fn a_rate_is_in_bits() {
-        let told = [0, 999, 125_000, 1_187_500_000].map(rate);
-        assert_eq!(told, ["0 bit/s", "7.9 kbit/s", "1.0 Mbit/s", "9.5 Gbit/s"]);
+        let rates = [0, 999, 125_000, 1_187_500_000].map(rate);
+        assert_eq!(rates, ["0 bit/s", "7.9 kbit/s", "1.0 Mbit/s", "9.5 Gbit/s"]);
     }
 }

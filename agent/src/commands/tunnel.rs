@@ -1,4 +1,4 @@
-//! What is shown of encrypted tunnels.
+//! Table columns for WireGuard tunnels.
 
 use weft_agent_client::failure::Failure;
 use weft_api::control::EncryptedTunnel;
@@ -6,7 +6,7 @@ use weft_api::control::EncryptedTunnel;
 use crate::commands::output::{self, or_dash};
 use crate::commands::ps::age;
 
-/// Writes a table of nodes, each with the tunnel to it where any of them has one.
+/// Writes a table of nodes, with tunnel columns if any node has an encrypted tunnel.
 pub(crate) fn table<'t>(
     header: &[&str],
     nodes: impl Iterator<Item = (Vec<String>, Option<&'t EncryptedTunnel>)>,
@@ -20,7 +20,7 @@ pub(crate) fn table<'t>(
     output::table(&[header, &["KEYS SINCE", "RECEIVED", "SENT"]].concat(), rows)
 }
 
-/// Says how old the keys of a tunnel are, and what went through it.
+/// Returns the time since a tunnel's last handshake, and its received and sent bytes.
 fn cells(tunnel: Option<&EncryptedTunnel>, now_s: u64) -> [String; 3] {
     let since = tunnel.and_then(|tunnel| tunnel.last_handshake_s);
     [
@@ -30,7 +30,7 @@ fn cells(tunnel: Option<&EncryptedTunnel>, now_s: u64) -> [String; 3] {
     ]
 }
 
-/// Says an amount by the largest unit of which there are two.
+/// Formats a byte count in the largest unit that gives a value of at least two.
 fn bytes(count: u64) -> String {
     let units = [(1_u64 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
     let unit = units.into_iter().find(|(size, _)| count >= 2 * size);
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tunnel_that_nothing_went_through_has_no_keys_yet() {
+    fn tunnel_without_a_handshake_shows_no_key_age() {
         let tunnel = EncryptedTunnel {
             endpoint: None,
             last_handshake_s: None,

@@ -23,21 +23,21 @@ const BOUNDS: Bounds = Bounds { connections: 256, drain: Duration::ZERO };
 /// Idle connections are closed after this time, so that they cannot occupy every slot.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves the page until it is interrupted.
+/// Serves the web UI until interrupted.
 pub(crate) async fn exec(args: UiArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
-    // Whoever may not speak to the agent, or has none, is told now and not by an empty page.
+    // Fail now if the agent is unreachable or access is denied, instead of serving an empty page.
     client.status().await?;
     let failed = |error: std::io::Error| {
         Failure::failed(format!("port {} of 127.0.0.1: {error}", args.port))
-            .with_hint("choose another --port, or leave it out")
+            .with_hint("choose another --port, or omit the flag")
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await.map_err(failed)?;
     let at = listener.local_addr().map_err(failed)?;
     let drawn = identity::random::<16>().map_err(|error| Failure::failed(error.to_string()))?;
     let token: String = drawn.iter().map(|octet| format!("{octet:02x}")).collect();
     output::line(&format!("http://{at}/#token={token}"))?;
-    output::say("open it in a browser of this host; Ctrl-C ends it");
+    output::say("open this URL in a browser on this host; press Ctrl-C to stop");
     let page = ui::routes(client, &Secret::new(token));
     let stop = CancellationToken::new();
     let serve = |(stream, _)| {

@@ -1,4 +1,4 @@
-//! A host with agents' overlay tasks, one after the other.
+//! A fixture: a test host that runs successive overlay tasks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,21 +17,21 @@ use weft_overlay::{Host, Planner, names};
 
 pub(crate) const NETWORK: NetworkId = NetworkId::from_bytes([0xda; 16]);
 
-/// A host, which outlives its agents. All goes when the value is dropped.
-pub(crate) struct Bed {
+/// A test host that outlives its agents. Dropping it removes all of its state.
+pub(crate) struct Fixture {
     pub(crate) host: Namespace,
     run_dir: tempfile::TempDir,
     definition: Definition,
 }
 
-impl Drop for Bed {
+impl Drop for Fixture {
     fn drop(&mut self) {
-        // A drop has nobody to tell.
+        // A drop cannot return an error.
         let _ = release_directory(self.run_dir.path().join("netns"));
     }
 }
 
-/// One run of the agent's overlay task, with the network and its endpoints known.
+/// One run of the agent's overlay task, with the network and its endpoints already created.
 pub(crate) struct Run {
     pub(crate) driver: OverlayDriver,
     pub(crate) vanished: mpsc::Receiver<Vanished>,
@@ -63,13 +63,13 @@ fn definition(internal: bool) -> Definition {
     }
 }
 
-impl Bed {
-    /// A host with an internal network.
+impl Fixture {
+    /// Creates a host with an internal network.
     pub(crate) async fn internal() -> Self {
         Self::of(definition(true)).await
     }
 
-    /// A host with a network that has a way out.
+    /// Creates a host with a network that has egress.
     pub(crate) async fn open() -> Self {
         Self::of(definition(false)).await
     }
@@ -77,7 +77,7 @@ impl Bed {
     async fn of(definition: Definition) -> Self {
         assert!(
             nix::unistd::geteuid().is_root(),
-            "these tests make network namespaces: run them as root"
+            "these tests create network namespaces: run them as root"
         );
         let host = make_anonymous().unwrap();
         let mut connection = Connection::open(&host).await.unwrap();
@@ -85,7 +85,7 @@ impl Bed {
         Self { host, run_dir: tempfile::tempdir().unwrap(), definition }
     }
 
-    /// Starts an agent here; what ran before has ended.
+    /// Starts an overlay task on this host. The previous task must have stopped.
     pub(crate) async fn run(&self) -> Run {
         self.run_scanning_every(Duration::from_millis(20)).await
     }

@@ -1,4 +1,4 @@
-//! Interfaces are handed over as a container engine wants it.
+//! Tests of handing interfaces over to a container engine.
 
 use std::time::{Duration, Instant};
 
@@ -11,14 +11,14 @@ use weft_overlay::netlink::sandbox::{self, Interface};
 use weft_overlay::netlink::{Connection, Namespace, link};
 use weft_overlay::{PEER_TABLE, names};
 
-use crate::bed::{Bed, NETWORK, eid};
+use crate::bed::{Fixture, NETWORK, eid};
 
 const SANDBOX_KEY: &str = "/var/run/docker/netns/1a2b3c4d5e6f";
-/// Longest wait for what the reconciler does by itself.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for the reconciler's background work.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Does as libnetwork with the answer to a join.
-async fn take(bed: &Bed, joined: &JoinResult, address: &str) -> Namespace {
+/// Moves the interface from a join result into a new container, as libnetwork does.
+async fn move_into_container(bed: &Fixture, joined: &JoinResult, address: &str) -> Namespace {
     let container = make_anonymous().unwrap();
     let mut outside = Connection::open(&bed.host).await.unwrap();
     let wanted = Interface {
@@ -33,18 +33,18 @@ async fn take(bed: &Bed, joined: &JoinResult, address: &str) -> Namespace {
     container
 }
 
-/// Waits for what the reconciler brings about.
+/// Waits until the reconciler makes a condition true.
 async fn until<F: Future<Output = bool>>(what: &str, holds: impl Fn() -> F) {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while !holds().await {
-        assert!(Instant::now() < end, "{what} did not come about");
+        assert!(Instant::now() < end, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 #[tokio::test]
 async fn a_hand_over_names_the_link_and_leaves_gateways_to_the_caller() {
-    let bed = Bed::internal().await;
+    let bed = Fixture::internal().await;
     let run = bed.run().await;
     let joined = run.join(1, SANDBOX_KEY, &[HANDOVER]).await.unwrap();
     assert_eq!(
@@ -63,11 +63,11 @@ async fn a_hand_over_names_the_link_and_leaves_gateways_to_the_caller() {
 }
 
 #[tokio::test]
-async fn a_restart_adopts_what_is_in_its_container_and_tells_when_it_is_gone() {
-    let bed = Bed::internal().await;
+async fn restart_adopts_an_interface_and_reports_its_removal() {
+    let bed = Fixture::internal().await;
     let first = bed.run().await;
     let joined = first.join(1, SANDBOX_KEY, &[HANDOVER]).await.unwrap();
-    let container = take(&bed, &joined, "10.66.0.11/24").await;
+    let container = move_into_container(&bed, &joined, "10.66.0.11/24").await;
     first.end().await;
     let before = bed.port(1).await;
 
@@ -79,24 +79,24 @@ async fn a_restart_adopts_what_is_in_its_container_and_tells_when_it_is_gone() {
 
     let mut inside = Connection::open(&container).await.unwrap();
     link::remove(&mut inside, "eth0").await.unwrap();
-    let told = tokio::time::timeout(PATIENCE, second.vanished.recv()).await.unwrap().unwrap();
+    let event = tokio::time::timeout(TIMEOUT, second.vanished.recv()).await.unwrap().unwrap();
     let sandbox_key = SANDBOX_KEY.to_owned();
-    assert_eq!(told, Vanished { network: NETWORK, endpoint: eid(1), sandbox_key });
-    assert!(!bed.in_host(&joined.src_name).await, "nothing is made in its place");
+    assert_eq!(event, Vanished { network: NETWORK, endpoint: eid(1), sandbox_key });
+    assert!(!bed.in_host(&joined.src_name).await, "the link is not recreated");
     second.end().await;
 }
 
 #[tokio::test]
-async fn adoption_of_what_is_gone_is_not_found_and_cuts_nobody_off() {
-    let bed = Bed::internal().await;
+async fn adopting_a_missing_interface_fails_without_affecting_others() {
+    let bed = Fixture::internal().await;
     let first = bed.run().await;
     let joined = first.join(1, SANDBOX_KEY, &[HANDOVER]).await.unwrap();
-    let container = take(&bed, &joined, "10.66.0.11/24").await;
+    let container = move_into_container(&bed, &joined, "10.66.0.11/24").await;
     first.end().await;
     let before = bed.port(1).await;
 
     let second = bed.run().await;
-    // The other one is asked for first, and nobody is joined yet.
+    // Adopt the missing endpoint first, while no endpoint is joined yet.
     let gone = second.join(2, SANDBOX_KEY, &[HANDOVER, ADOPT]).await.unwrap_err();
     assert_eq!(gone.kind(), Kind::NotFound, "{gone}");
     assert!(gone.to_string().contains(&names::port(eid(2))), "{gone}");
@@ -110,14 +110,14 @@ async fn adoption_of_what_is_gone_is_not_found_and_cuts_nobody_off() {
 }
 
 #[tokio::test]
-async fn what_a_crash_left_in_the_host_goes_once_the_rest_is_restored() {
-    let bed = Bed::internal().await;
+async fn orphan_host_link_is_removed_after_restore() {
+    let bed = Fixture::internal().await;
     let first = bed.run().await;
     let joined = first.join(1, SANDBOX_KEY, &[HANDOVER]).await.unwrap();
     first.end().await;
     let second = bed.run().await;
     assert!(bed.in_host(&joined.src_name).await);
     second.driver.set_restored().await;
-    until("the removal of a stray", async || !bed.in_host(&joined.src_name).await).await;
+    until("the removal of an orphan link", async || !bed.in_host(&joined.src_name).await).await;
     second.end().await;
 }

@@ -1,5 +1,5 @@
-//! The overlay driver as the agent composes it, on the real kernel.
-#![expect(clippy::unwrap_used, reason = "a test stops at the first surprise")]
+//! Tests of the agent's overlay driver on the real kernel.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod bed;
 mod handover;

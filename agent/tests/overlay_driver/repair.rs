@@ -7,11 +7,11 @@ use weft_overlay::names;
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::{make_anonymous, run_in};
 
-use super::bed::{Bed, NETWORK, eid};
-use super::published::{answers, path_of, publish, tcp};
+use super::bed::{Fixture, NETWORK, eid};
+use super::published::{connect_to_port, path_of, publish, tcp};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
-/// Lets scans that a repair caused pass, so that they do not repair the next change.
+/// Lets the scans caused by one repair finish, so that they do not repair the next change.
 const QUIET: Duration = Duration::from_millis(600);
 
 fn sh(namespace: &Namespace, script: &str) {
@@ -21,7 +21,7 @@ fn sh(namespace: &Namespace, script: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rules_routes_and_links_are_repaired_without_the_periodic_scan() {
-    let bed = Bed::open().await;
+    let bed = Fixture::open().await;
     let run = bed.run_scanning_every(Duration::from_secs(3600)).await;
     let sandbox = make_anonymous().unwrap();
     run.join(1, &path_of(&sandbox), &[]).await.unwrap();
@@ -53,7 +53,7 @@ async fn rules_routes_and_links_are_repaired_without_the_periodic_scan() {
         let before = repairs().await;
         sh(namespace, change);
         let deadline = Instant::now() + TIMEOUT;
-        while repairs().await == before || answers(&bed, &sandbox, 8080).is_err() {
+        while repairs().await == before || connect_to_port(&bed, &sandbox, 8080).is_err() {
             assert!(Instant::now() < deadline, "no repair after `{change}`");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -1,46 +1,46 @@
-//! Why a call came to nothing.
+//! Errors of calls to the agent.
 
 use std::io;
 use std::path::PathBuf;
 
 use weft_api::control::{ControlError, ErrorKind};
 
-/// Why a call came to nothing.
+/// Why a call to the agent failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// No agent can be reached on the socket. Nothing was changed.
     #[error("{}", explain(.path, .source))]
     Socket {
-        /// The socket.
+        /// The socket's path.
         path: PathBuf,
-        /// What the operating system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The agent answered no.
+    /// The agent returned an error.
     #[error("{0}")]
     Refused(ControlError),
-    /// The answer broke off or made no sense. The operation may have been carried out.
-    #[error("the agent's answer on `{}` cannot be read: {reason}", .path.display())]
+    /// The response was truncated or malformed. The operation may have been carried out.
+    #[error("cannot read the agent's response on `{}`: {reason}", .path.display())]
     Broken {
-        /// The socket.
+        /// The socket's path.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         reason: String,
     },
 }
 
 impl ClientError {
-    /// Says what to do about it.
+    /// Returns a suggested fix.
     pub fn hint(&self) -> Option<String> {
         match self {
             Self::Socket { source, .. } => Some(
-                match Reach::of(source) {
-                    Reach::Absent | Reach::Deaf => {
-                        "start it with `weft agent`, or name its socket with --socket or \
+                match ConnectFailure::of(source) {
+                    ConnectFailure::Absent | ConnectFailure::NotListening => {
+                        "start it with `weft agent`, or specify its socket with --socket or \
                          WEFT_SOCKET"
                     }
-                    Reach::Denied => "run as root, or as a member of the socket's group",
-                    Reach::Other => "check the path given with --socket or WEFT_SOCKET",
+                    ConnectFailure::Denied => "run as root, or as a member of the socket's group",
+                    ConnectFailure::Other => "check the path given with --socket or WEFT_SOCKET",
                 }
                 .to_owned(),
             ),
@@ -48,49 +48,48 @@ impl ClientError {
                 Some(error.hint.clone().unwrap_or_else(|| hint_for(error.kind).to_owned()))
             }
             Self::Broken { .. } => Some(
-                "the agent may have stopped just now, or be of another version; `weft status` \
-                 tells"
+                "the agent may have just stopped, or may be a different version; run `weft status`"
                     .to_owned(),
             ),
         }
     }
 }
 
-/// What can be said about every error of a kind, where the agent had nothing better.
+/// Returns the generic hint for an error kind, used if the agent sent no hint.
 const fn hint_for(kind: ErrorKind) -> &'static str {
     match kind {
-        ErrorKind::InvalidParameter => "the command's --help says what it takes",
+        ErrorKind::InvalidParameter => "run the command with --help to see the valid arguments",
         ErrorKind::Forbidden => {
-            "`weft status`, `weft endpoint ls` and `weft network ls` show what stands in the way"
+            "`weft status`, `weft endpoint ls` and `weft network ls` help to find the cause"
         }
-        ErrorKind::NotFound => "`weft network ls` and `weft endpoint ls` list what this node knows",
-        ErrorKind::Conflict => "the `ls` commands list what there is; take another name",
-        ErrorKind::NotImplemented => "`weft --help` lists what this version does",
-        ErrorKind::Unavailable => "try again in a moment; `weft doctor` looks for what is wrong",
-        ErrorKind::Timeout => "it may still be done; look before you try again",
-        ErrorKind::Internal => "the agent's log says more; `weft doctor` looks for what is wrong",
+        ErrorKind::NotFound => "check the name with `weft network ls` or `weft endpoint ls`",
+        ErrorKind::Conflict => "choose another name; the `ls` commands list the names in use",
+        ErrorKind::NotImplemented => "`weft --help` lists the commands of this version",
+        ErrorKind::Unavailable => "try again in a moment, or run `weft doctor`",
+        ErrorKind::Timeout => "the operation may still complete; check before you retry",
+        ErrorKind::Internal => "see the agent's log, or run `weft doctor`",
     }
 }
 
-/// How far a connection got.
-enum Reach {
-    /// There is no socket.
+/// Why connecting to the socket failed.
+enum ConnectFailure {
+    /// The socket does not exist.
     Absent,
-    /// Nobody listens on it.
-    Deaf,
-    /// It may not be used.
+    /// No process listens on the socket.
+    NotListening,
+    /// Permission was denied.
     Denied,
-    /// Anything else.
+    /// Any other error.
     Other,
 }
 
-impl Reach {
+impl ConnectFailure {
     fn of(error: &io::Error) -> Self {
         let kind = error.kind();
         if kind == io::ErrorKind::NotFound {
             Self::Absent
         } else if kind == io::ErrorKind::ConnectionRefused {
-            Self::Deaf
+            Self::NotListening
         } else if kind == io::ErrorKind::PermissionDenied {
             Self::Denied
         } else {
@@ -101,10 +100,10 @@ impl Reach {
 
 fn explain(path: &std::path::Path, error: &io::Error) -> String {
     let path = path.display();
-    match Reach::of(error) {
-        Reach::Absent => format!("no agent runs here: `{path}` does not exist"),
-        Reach::Deaf => format!("no agent runs here: nobody answers on `{path}`"),
-        Reach::Denied => format!("you may not use the control socket `{path}`"),
-        Reach::Other => format!("the control socket `{path}` cannot be used: {error}"),
+    match ConnectFailure::of(error) {
+        ConnectFailure::Absent => format!("no agent runs here: `{path}` does not exist"),
+        ConnectFailure::NotListening => format!("no agent runs here: no process listens on `{path}`"),
+        ConnectFailure::Denied => format!("permission denied for the control socket `{path}`"),
+        ConnectFailure::Other => format!("cannot connect to the control socket `{path}`: {error}"),
     }
 }

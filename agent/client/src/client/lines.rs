@@ -1,13 +1,13 @@
-//! An answer that goes on, line by line.
+//! Reads a streaming response line by line.
 
 use bytes::BytesMut;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 
-/// Bytes of one line, at most; an entry, and an engine's event, are far smaller.
+/// Maximum length of a line. Table entries and Docker Engine events are much smaller.
 const LINE_BYTES_MAX: usize = 16 << 20;
 
-/// The lines of an answer, as they come.
+/// The lines of a streaming response.
 #[derive(Debug)]
 pub struct Lines {
     body: Incoming,
@@ -20,17 +20,17 @@ impl Lines {
         Self { body, read: BytesMut::new() }
     }
 
-    /// Waits for the next line; none at the end. Nothing is lost when the wait is given up.
+    /// Waits for the next line. Returns `None` at the end of the body. Cancel-safe.
     ///
     /// # Errors
-    /// What is wrong, where the connection broke off.
+    /// The connection failed, or a line is too long or truncated.
     pub async fn next(&mut self) -> Result<Option<BytesMut>, String> {
         loop {
             if let Some(end) = self.read.iter().position(|byte| *byte == b'\n') {
                 return Ok(Some(self.read.split_to(end + 1)));
             }
             if self.read.len() > LINE_BYTES_MAX {
-                return Err("a line without end".to_owned());
+                return Err("a line is too long".to_owned());
             }
             match self.body.frame().await {
                 Some(Ok(frame)) => {
@@ -40,7 +40,7 @@ impl Lines {
                 }
                 Some(Err(error)) => return Err(error.to_string()),
                 None if self.read.is_empty() => return Ok(None),
-                None => return Err("it ends in the middle of a line".to_owned()),
+                None => return Err("the response ends in the middle of a line".to_owned()),
             }
         }
     }

@@ -1,19 +1,19 @@
 //! Options of calls that the client and the control API share.
 
-/// How much a network's resource is to tell.
+/// How much detail a network resource includes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Detail {
     /// The network and the endpoints of this node.
     Plain,
-    /// The nodes and peers of the whole cluster as well.
+    /// Also the nodes and peers of the whole cluster.
     Verbose,
 }
 
-/// What becomes of a network's deletion when the Docker Engine of this host has the network.
+/// How to handle the deletion of a network that this host's Docker Engine still holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldByEngine {
-    /// It is refused: the engine deletes its network first.
+    /// Refuse the deletion. The engine must delete its network first.
     Refuse,
-    /// The engine's part ends, as if it had: it forgot the network.
+    /// Release the engine's hold on the network, because the engine has lost track of it.
     Forget,
 }

@@ -1,4 +1,4 @@
-//! Calls as HTTP over the socket.
+//! HTTP transport over the control socket.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -17,10 +17,10 @@ use weft_api::control::{ControlError, ListFilter};
 
 use crate::client::{Called, Client, ClientError, WatchStream};
 
-/// Bytes of an answer, at most: a table of 100,000 entries fits.
-const ANSWER_BYTES_MAX: usize = 256 << 20;
+/// Maximum size of a response. A table of 100,000 entries fits.
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
-/// How long a call waits for its answer. Longer than any operation of the agent may take.
+/// How long a call waits for its response. Longer than any operation of the agent may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// A path and its query.
@@ -54,8 +54,8 @@ impl Target {
     }
 }
 
-/// Writes `text` so that it stands for one segment of a path or one value of a query (RFC 3986,
-/// section 2: all but the unreserved characters in percent form).
+/// Percent-encodes `text` as one path segment or query value. Only unreserved characters are kept
+/// (RFC 3986, section 2).
 pub fn segment(text: &str) -> String {
     text.bytes().fold(String::new(), |mut out, byte| {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
@@ -68,16 +68,16 @@ pub fn segment(text: &str) -> String {
     })
 }
 
-/// Why a request has no answer.
+/// Why a request got no response.
 #[derive(Debug)]
 pub enum Unsent {
-    /// Nobody listens on the socket, or speaking there is not allowed.
+    /// No process listens on the socket, or permission was denied.
     Socket(std::io::Error),
-    /// The connection broke off, or what came is no HTTP.
+    /// The connection failed, or the response is not HTTP.
     Broken(hyper::Error),
 }
 
-/// Sends a request on a connection of its own, and returns the answer as it begins.
+/// Sends a request on a new connection. Returns the response before its body is read.
 pub async fn exchange(
     socket: &Path,
     request: Request<Full<Bytes>>,
@@ -85,7 +85,7 @@ pub async fn exchange(
     let stream = UnixStream::connect(socket).await.map_err(Unsent::Socket)?;
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(Unsent::Broken)?;
-    // Ends when the answer's body has been read or dropped; its error is the answer's too.
+    // The task exits when the body is read or dropped. The response reports any connection error.
     tokio::spawn(connection);
     sender.send_request(request).await.map_err(Unsent::Broken)
 }
@@ -142,7 +142,7 @@ impl Client {
         };
         match tokio::time::timeout(CALL_TIMEOUT, whole).await {
             Ok(called) => called,
-            Err(_) => Err(self.broken(format!("none within {} s", CALL_TIMEOUT.as_secs()))),
+            Err(_) => Err(self.broken(format!("timed out after {} s", CALL_TIMEOUT.as_secs()))),
         }
     }
 
@@ -168,7 +168,7 @@ impl Client {
     }
 
     async fn collect(&self, body: Incoming) -> Called<Bytes> {
-        Limited::new(body, ANSWER_BYTES_MAX)
+        Limited::new(body, RESPONSE_BYTES_MAX)
             .collect()
             .await
             .map(http_body_util::Collected::to_bytes)
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_segment_keeps_no_character_that_means_something_in_a_path() {
+    fn segment_encodes_reserved_characters() {
         assert_eq!(segment("blue-1.x_~"), "blue-1.x_~");
         assert_eq!(segment("a/b?c=d&e f%é"), "a%2Fb%3Fc%3Dd%26e%20f%25%C3%A9");
     }

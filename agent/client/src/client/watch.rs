@@ -1,4 +1,4 @@
-//! A watch as its reader sees it: lines of JSON, one event each.
+//! The client side of a watch: one JSON event per line.
 
 use std::marker::PhantomData;
 use std::path::PathBuf;
@@ -23,11 +23,11 @@ impl<T: DeserializeOwned> WatchStream<T> {
         Self { socket, lines: Lines::new(body), of: PhantomData }
     }
 
-    /// Waits for the next event; none when the agent ended the watch in good order.
+    /// Waits for the next event. Returns `None` if the agent closed the watch normally.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] with the reason when the agent ended the watch,
-    /// [`ClientError::Broken`] when the connection broke off. Nothing comes after either.
+    /// [`ClientError::Refused`] if the agent closed the watch with an error,
+    /// [`ClientError::Broken`] if the connection failed. No events follow either error.
     pub async fn next(&mut self) -> Result<Option<T>, ClientError> {
         let next = self.lines.next().await.map_err(|reason| self.broken(reason))?;
         let Some(line) = next else { return Ok(None) };

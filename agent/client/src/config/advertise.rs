@@ -1,19 +1,19 @@
-//! The address other nodes reach this one at, where nobody said: that of the default route's
-//! interface, if there is exactly one.
+//! Chooses the default advertise address: the address of the default route's interface, if there is
+//! exactly one.
 
 use std::net::{IpAddr, Ipv6Addr};
 
-/// Says why no address could be chosen.
+/// Why no address could be chosen.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdvertiseError {
     /// No default route.
-    #[error("this host has no default route to tell its address by")]
+    #[error("cannot choose an address to advertise: this host has no default route")]
     NoRoute,
     /// No address on the interface.
     #[error("the default route's interface `{0}` has no address that other nodes could reach")]
     NoAddress(String),
     /// More than one interface, or more than one address.
-    #[error("this host has several addresses to be reached at: {}", list(.0))]
+    #[error("cannot choose an address to advertise: this host has several addresses: {}", list(.0))]
     Ambiguous(Vec<IpAddr>),
 }
 
@@ -22,11 +22,11 @@ fn list(addresses: &[IpAddr]) -> String {
     each.join(", ")
 }
 
-/// Chooses among `addresses` (interface, address) by the routing tables in the kernel's own text:
-/// `/proc/net/route` and `/proc/net/ipv6_route`. IPv4 goes first.
+/// Chooses one of `addresses` (interface, address). `routes4` and `routes6` are the contents of
+/// `/proc/net/route` and `/proc/net/ipv6_route`. IPv4 is preferred.
 ///
 /// # Errors
-/// [`AdvertiseError`] when nothing or more than one thing could be meant.
+/// [`AdvertiseError`] if there is no candidate, or more than one.
 pub fn choose_advertise(
     routes4: &str,
     routes6: &str,
@@ -67,7 +67,7 @@ fn is_reachable(address: IpAddr) -> bool {
     !(address.is_loopback() || address.is_unspecified() || address.is_multicast() || is_link_local)
 }
 
-/// Keeps the interfaces of the lowest metric.
+/// Returns the interfaces of the routes with the lowest metric.
 fn best(mut routes: Vec<(u32, String)>) -> Vec<String> {
     routes.sort_unstable();
     routes.dedup();
@@ -79,8 +79,8 @@ fn best(mut routes: Vec<(u32, String)>) -> Vec<String> {
         .collect()
 }
 
-/// Columns: Iface Destination Gateway Flags RefCnt Use Metric Mask ...; numbers in hexadecimal
-/// digits, but the metric.
+/// Columns: Iface Destination Gateway Flags RefCnt Use Metric Mask ... Numbers are hexadecimal,
+/// except for the metric.
 fn default_routes4(text: &str) -> Vec<(u32, String)> {
     text.lines()
         .skip(1)
@@ -95,9 +95,8 @@ fn default_routes4(text: &str) -> Vec<(u32, String)> {
         .collect()
 }
 
-/// Columns: destination, its prefix length, source, its prefix length, next hop, metric, use
-/// counts, flags, interface; numbers in hexadecimal digits. The kernel's own unreachable default
-/// sits on `lo`.
+/// Columns: destination, prefix length, source, prefix length, next hop, metric, use counts, flags,
+/// interface. Numbers are hexadecimal. The kernel's own unreachable default route is on `lo`.
 fn default_routes6(text: &str) -> Vec<(u32, String)> {
     let zeros = "0".repeat(Ipv6Addr::BITS as usize / 4);
     text.lines()
@@ -165,14 +164,14 @@ mod tests {
     }
 
     #[test]
-    fn no_route_and_no_address_are_told_apart() {
+    fn no_route_and_no_address_are_different_errors() {
         assert_eq!(choose_advertise(HEAD, "", &[]), Err(AdvertiseError::NoRoute));
         let found = choose_advertise(&format!("{HEAD}{ETH0}"), "", &[]);
         assert_eq!(found, Err(AdvertiseError::NoAddress("eth0".to_owned())));
     }
 
     #[test]
-    fn a_table_of_another_form_has_no_routes() {
+    fn malformed_route_table_has_no_routes() {
         assert_eq!(choose_advertise("x\ny z\n\n", "a b c", &[]), Err(AdvertiseError::NoRoute));
     }
 }

@@ -1,4 +1,4 @@
-//! What a configuration comes to, key by key: its value, who said so, and what follows.
+//! The effective configuration: each key's value, source and effect.
 
 use serde::Serialize;
 use serde_json::Value;
@@ -7,27 +7,27 @@ use weft_api::driver::Scope;
 use crate::config::{Config, Docker, Host, Layer, LogFormat, Source, Sources, StartUp};
 use crate::failure::Failure;
 
-/// One key of a configuration that is in force.
+/// One key of the effective configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Setting {
     /// The key.
     pub key: &'static str,
-    /// Its value, as the file would have it; null where there is none.
+    /// The value as it would be written in the file, or null if unset.
     pub value: Value,
     /// Where the value comes from.
     pub source: Source,
-    /// What follows from it.
+    /// A description of the value's effect.
     pub meaning: String,
 }
 
-/// Says what the sources come to, all keys in the order of the example file.
+/// Returns the effective configuration and its keys, in the order of the example file.
 ///
 /// # Errors
-/// Those that the agent would give at its start.
+/// The same errors as at the agent's startup.
 pub fn explain(sources: &Sources, host: &dyn Host) -> Result<(Config, Vec<Setting>), Failure> {
     let config = sources.config(host)?;
-    let values = serde_json::to_value(in_force(&config, sources.merged()))
-        .map_err(|error| Failure::failed(format!("the values have no JSON form: {error}")))?;
+    let values = serde_json::to_value(effective_layer(&config, sources.merged()))
+        .map_err(|error| Failure::failed(format!("cannot encode the settings as JSON: {error}")))?;
     let settings = meanings(&config)
         .into_iter()
         .map(|(key, meaning)| Setting {
@@ -40,8 +40,8 @@ pub fn explain(sources: &Sources, host: &dyn Host) -> Result<(Config, Vec<Settin
     Ok((config, settings))
 }
 
-/// Returns the values in force as a file that gives each key; what nobody fills in is as given.
-fn in_force(config: &Config, given: Layer) -> Layer {
+/// Returns the effective values as a layer. Keys without a default keep their value from `given`.
+fn effective_layer(config: &Config, given: Layer) -> Layer {
     let pools = &config.pools;
     let docker = config.docker.as_ref();
     let seeds = match &config.start_up {
@@ -87,122 +87,122 @@ fn in_force(config: &Config, given: Layer) -> Layer {
     }
 }
 
-/// Says what follows from each key.
+/// Describes the effect of each key.
 fn meanings(config: &Config) -> Vec<(&'static str, String)> {
-    let mut all = of_the_node(config);
-    all.extend(of_its_start(config));
-    all.extend(of_engines(config.docker.as_ref()));
-    all.extend(of_names_and_pools(config));
+    let mut all = node_meanings(config);
+    all.extend(startup_meanings(config));
+    all.extend(docker_meanings(config.docker.as_ref()));
+    all.extend(dns_and_pool_meanings(config));
     all
 }
 
-fn of_the_node(config: &Config) -> Vec<(&'static str, String)> {
+fn node_meanings(config: &Config) -> Vec<(&'static str, String)> {
     let is_translated = config.local_address != config.advertise;
     vec![
-        ("data_dir", "identity, keys, networks and addresses are kept here".into()),
-        ("run_dir", "networks are pinned here while the machine runs".into()),
+        ("data_dir", "stores the node's identity, keys, networks and addresses".into()),
+        ("run_dir", "holds pinned network namespaces until reboot".into()),
         ("socket", "`weft` and the CNI plugin reach the agent here".into()),
-        ("name", "what members call this node".into()),
+        ("name", "this node's name in the cluster".into()),
         ("advertise", format!("other nodes reach this one at {}", config.advertise_addr())),
         (
             "local_address",
-            if is_translated { "translated on the way" } else { "the same here" }.into(),
+            if is_translated { "translated by NAT" } else { "same as `advertise`" }.into(),
         ),
-        ("port", "gossip: UDP and TCP have to pass between the nodes".into()),
-        ("vxlan_port", "tunnels: UDP has to pass; the same on all nodes".into()),
-        ("wireguard_port", "tunnels of encrypted networks: UDP has to pass".into()),
+        ("port", "gossip: allow UDP and TCP between the nodes".into()),
+        ("vxlan_port", "VXLAN: allow UDP; must be the same on all nodes".into()),
+        ("wireguard_port", "WireGuard, for encrypted networks: allow UDP".into()),
         (
             "encrypted",
             if config.encrypted {
-                "networks that are made here are encrypted, unless they say otherwise"
+                "networks created on this node are encrypted by default"
             } else {
-                "networks that are made here are plain, unless they say otherwise"
+                "networks created on this node are unencrypted by default"
             }
             .into(),
         ),
         (
             "shortcut",
             if config.shortcut {
-                "packets skip the bridge and the VXLAN device where they can"
+                "the eBPF fast path bypasses the bridge and the VXLAN device where possible"
             } else {
-                "all packets go through bridge and VXLAN device"
+                "all packets go through the bridge and the VXLAN device"
             }
             .into(),
         ),
         (
             "metrics",
             match &config.metrics {
-                Some(at) => format!("Prometheus may ask at {at}, and so may all who reach that"),
-                None => "nobody may ask for metrics".to_owned(),
+                Some(at) => format!("Prometheus metrics are served at {at}, without authentication"),
+                None => "metrics are disabled".to_owned(),
             },
         ),
         (
             "log_format",
             match config.log_format {
-                LogFormat::Text => "log lines are for people",
-                LogFormat::Json => "log lines are for programs",
+                LogFormat::Text => "logs are human-readable text",
+                LogFormat::Json => "logs are one JSON object per line",
             }
             .into(),
         ),
-        ("log", "log lines that there are".into()),
+        ("log", "selects which messages are logged".into()),
     ]
 }
 
-fn of_its_start(config: &Config) -> Vec<(&'static str, String)> {
+fn startup_meanings(config: &Config) -> Vec<(&'static str, String)> {
     let (init, join, token) = match &config.start_up {
         StartUp::Init => (
-            "a node that is in no cluster makes one at its start",
-            "nobody is asked",
-            "not used: this node asks nobody to let it in",
+            "creates a cluster at startup, unless already in one",
+            "no cluster is joined at startup",
+            "not used: no cluster is joined at startup",
         ),
         StartUp::Join { seeds, .. } if seeds.is_empty() => (
-            "no cluster is made",
-            "a node that is in no cluster asks the others of the engine's Swarm",
-            "the token that it joins with",
+            "no cluster is created at startup",
+            "joins through the nodes of the engine's Swarm, unless already in a cluster",
+            "contains the join token",
         ),
         StartUp::Join { .. } => (
-            "no cluster is made",
-            "a node that is in no cluster asks these to let it in",
-            "the token that it joins with",
+            "no cluster is created at startup",
+            "joins through these nodes, unless already in a cluster",
+            "contains the join token",
         ),
         StartUp::Wait => (
-            "a node that is in no cluster waits for `weft init` or `weft join`",
-            "nobody is asked",
-            "not used: this node asks nobody to let it in",
+            "waits for `weft init` or `weft join`, unless already in a cluster",
+            "no cluster is joined at startup",
+            "not used: no cluster is joined at startup",
         ),
     };
     vec![("init", init.into()), ("join", join.into()), ("token_file", token.into())]
 }
 
-fn of_engines(docker: Option<&Docker>) -> Vec<(&'static str, String)> {
+fn docker_meanings(docker: Option<&Docker>) -> Vec<(&'static str, String)> {
     let plugins =
-        ("plugin_dirs", "plugins of others: sockets in the first, files in the rest".into());
+        ("plugin_dirs", "third-party plugins: sockets in the first, spec files in the rest".into());
     let Some(docker) = docker else {
         let unused = ["docker_engine", "docker_scope", "docker_name", "docker_unused_seconds"];
         let unused = unused.map(|key| (key, "not used without `docker_socket`".to_owned()));
-        let mut all = vec![plugins, ("docker_socket", "no Docker Engine is served".into())];
+        let mut all = vec![plugins, ("docker_socket", "the Docker plugin is disabled".into())];
         all.extend(unused);
         return all;
     };
     let (name, unused) = (&docker.name, docker.unused.as_secs());
     let scope = match docker.scope {
-        Scope::Local => "for an engine by itself",
+        Scope::Local => "for a standalone engine",
         Scope::Global => "for an engine in a Swarm",
     };
     vec![
         plugins,
         ("docker_socket", "the Docker Engine finds its plugin here".into()),
-        ("docker_engine", "asked there what containers are called".into()),
+        ("docker_engine", "the engine's API, used to read container names".into()),
         ("docker_scope", scope.into()),
-        ("docker_name", format!("networks are made by `docker network create -d {name}`")),
+        ("docker_name", format!("create networks with `docker network create -d {name}`")),
         (
             "docker_unused_seconds",
-            format!("addresses that the engine never uses go back after {unused} s"),
+            format!("addresses that the engine never uses are released after {unused} s"),
         ),
     ]
 }
 
-fn of_names_and_pools(config: &Config) -> Vec<(&'static str, String)> {
+fn dns_and_pool_meanings(config: &Config) -> Vec<(&'static str, String)> {
     let (pools, names) = (&config.pools, &config.names);
     let cut4 = 1_u64 << (pools.default4_prefix - pools.default4.prefix());
     let vnis = u64::from(pools.vni_last.get()) - u64::from(pools.vni_first.get()) + 1;
@@ -210,38 +210,38 @@ fn of_names_and_pools(config: &Config) -> Vec<(&'static str, String)> {
         (
             "names_listen",
             if names.listen.is_some() {
-                "programs of this host look containers up here"
+                "the host can resolve container names at this address"
             } else {
-                "programs of this host cannot look containers up"
+                "the host cannot resolve container names"
             }
             .into(),
         ),
         (
             "name_servers",
             if names.servers.is_empty() {
-                "containers without an engine ask the host's about all other names"
+                "containers without an engine use the host's DNS servers for other names"
             } else {
-                "containers without an engine ask these about all other names"
+                "containers without an engine use these DNS servers for other names"
             }
             .into(),
         ),
-        ("default4", "a cluster made here takes the subnets of its networks from it".into()),
-        ("default4_prefix", format!("each is a /{}: {cut4} networks", pools.default4_prefix)),
+        ("default4", "default IPv4 subnet pool of a cluster created on this node".into()),
+        ("default4_prefix", format!("each subnet is a /{}: {cut4} networks", pools.default4_prefix)),
         (
             "default6",
             if pools.default6.is_some() {
-                "the same for IPv6"
+                "default IPv6 subnet pool of a cluster created on this node"
             } else {
-                "the same for IPv6: a cluster made here takes a random /48"
+                "default IPv6 subnet pool: a cluster created on this node gets a random /48"
             }
             .into(),
         ),
-        ("default6_prefix", format!("each is a /{}", pools.default6_prefix)),
-        ("vni_first", "a cluster made here numbers its networks from this".into()),
-        ("vni_last", format!("up to this: {vnis} networks")),
+        ("default6_prefix", format!("each subnet is a /{}", pools.default6_prefix)),
+        ("vni_first", "first VNI of a cluster created on this node".into()),
+        ("vni_last", format!("last VNI: {vnis} networks")),
         (
             "rest_seconds",
-            format!("a released address is given to others after {} s", config.rest.as_secs()),
+            format!("a released address can be reused after {} s", config.rest.as_secs()),
         ),
     ]
 }

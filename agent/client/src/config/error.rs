@@ -1,4 +1,4 @@
-//! What can be wrong with a configuration.
+//! Configuration errors.
 
 use std::io;
 use std::net::IpAddr;
@@ -8,155 +8,155 @@ use crate::config::AdvertiseError;
 use crate::failure::Failure;
 use crate::seed::ParseSeedError;
 
-/// What is wrong with the configuration. Nothing was changed.
+/// Why the configuration is invalid. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
-    #[error("the configuration file `{}` cannot be read: {source}", .path.display())]
+    #[error("cannot read the configuration file `{}`: {source}", .path.display())]
     Read {
         /// The file.
         path: PathBuf,
-        /// What the operating system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The file says something that cannot be understood.
+    /// The file has invalid syntax, an unknown key or an invalid value.
     #[error("line {line} of the configuration file `{}`: {reason}", .path.display())]
     File {
         /// The file.
         path: PathBuf,
-        /// The line, from 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// What is wrong there.
+        /// The problem in that line.
         reason: String,
     },
-    /// A variable of the environment cannot be understood.
+    /// An environment variable has an invalid value.
     #[error("the environment variable {variable} is `{value}`, and should be {expected}")]
     Env {
         /// The variable.
         variable: String,
-        /// Its value.
+        /// The variable's value.
         value: String,
-        /// What it should be.
+        /// A description of the valid values.
         expected: String,
     },
-    /// The file is in an encoding that it does not name.
+    /// The file's encoding is not recognised.
     #[error("the configuration file `{}`: {reason}", .path.display())]
     Encoding {
         /// The file.
         path: PathBuf,
-        /// The line, and what stands there.
+        /// The line number and the offending text.
         reason: String,
     },
-    /// A log filter that would leave out what counts.
-    #[error("the log filter `{filter}` cannot be understood: {reason}")]
+    /// The log filter is invalid, and would suppress important messages.
+    #[error("the log filter `{filter}` is invalid: {reason}")]
     Log {
         /// The filter.
         filter: String,
-        /// What is wrong with it.
+        /// The problem with the filter.
         reason: String,
     },
-    /// Both ways to get a cluster at once.
+    /// Both `init` and `join` are set.
     #[error("`init` and `join` are both set, and a node can do only one of them")]
     InitAndJoin,
-    /// A join that cannot be let in.
+    /// `join` is set without a token file.
     #[error("`join` is set, and `token_file` is not")]
     JoinWithoutToken,
-    /// A member's address that is none.
+    /// An address in `join` is invalid.
     #[error("in `join`: {0}")]
     Seed(ParseSeedError),
-    /// One is translated to the other.
+    /// The advertised address and the local address are in different IP families.
     #[error("`advertise` is {advertise} and `local_address` is {local}: one is IPv4, one is IPv6")]
     Families {
-        /// Where others reach the host.
+        /// The address at which peers reach the host.
         advertise: IpAddr,
-        /// Its own.
+        /// The host's own address.
         local: IpAddr,
     },
-    /// A port of zero.
-    #[error("`{0}` is 0, which is no port others could reach")]
+    /// A port is zero.
+    #[error("`{0}` is 0, which is not a port that peers can reach")]
     ZeroPort(&'static str),
-    /// Two protocols on one port.
+    /// Two protocols use the same port.
     #[error("`{0}` and `{1}` are both {2}, and both are UDP")]
     SamePorts(&'static str, &'static str, u16),
-    /// A socket path that the kernel does not take.
+    /// A socket path is too long for the kernel.
     #[error("the socket's path `{}` is longer than {max} bytes", .path.display())]
     SocketPath {
         /// The path.
         path: PathBuf,
-        /// The longest there can be.
+        /// The maximum length, in bytes.
         max: usize,
     },
-    /// A name that is none.
+    /// The node name is invalid.
     #[error(
         "the node name `{name}` is not 1 to {max} letters, digits, dots, hyphens and underscores"
     )]
     Name {
         /// The name.
         name: String,
-        /// The longest there can be, in bytes.
+        /// The maximum length, in bytes.
         max: usize,
     },
-    /// An address that others cannot reach.
+    /// Peers cannot reach the advertised address.
     #[error("`advertise` is {0}, which other nodes cannot reach")]
     Advertise(IpAddr),
     /// No address was given, and none could be chosen.
     #[error(transparent)]
     NoAdvertise(#[from] AdvertiseError),
-    /// The host could not be asked.
-    #[error("{what} cannot be found out: {source}")]
+    /// A property of the host cannot be read.
+    #[error("cannot determine {what}: {source}")]
     Host {
-        /// What was asked.
+        /// The property.
         what: &'static str,
-        /// What the operating system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// An empty list of directories.
-    #[error("`plugin_dirs` names no directory")]
+    /// `plugin_dirs` is empty.
+    #[error("`plugin_dirs` is empty")]
     NoPluginDirectory,
-    /// A pool that cannot serve.
+    /// A pool or the VNI range is invalid.
     #[error("`{key}` is {value}, and {reason}")]
     Pool {
         /// The key.
         key: &'static str,
-        /// Its value.
+        /// The key's value.
         value: String,
-        /// Why it cannot be.
+        /// Why the value is invalid.
         reason: &'static str,
     },
 }
 
 impl ConfigError {
-    /// Says what to do about it.
+    /// Returns a suggested fix.
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::Read { .. } => "name another with --config",
-            Self::File { .. } => "`weft agent --check` without it lists every key with its default",
-            Self::Encoding { .. } => "editors choose the encoding where they save: take UTF-8",
+            Self::Read { .. } => "specify another file with --config",
+            Self::File { .. } => "fix or remove the line; `weft agent --check` then lists all keys",
+            Self::Encoding { .. } => "save the file as UTF-8",
             Self::Log { .. } => {
                 "a filter is a level (error, warn, info, debug, trace), or levels by module: \
                  info,weft_agent=debug"
             }
-            Self::Env { .. } => "change it, or unset it to take the file's value or the default",
-            Self::InitAndJoin => "`init` belongs to the first node, `join` to all others",
+            Self::Env { .. } => "change it, or unset it to use the file's value or the default",
+            Self::InitAndJoin => "set `init` on the first node, and `join` on all other nodes",
             Self::JoinWithoutToken => {
-                "write the token with `weft token -o FILE` on a member, and name the file here"
+                "write the token with `weft token -o FILE` on a member, and set `token_file`"
             }
-            Self::Seed(_) => "give addresses of members that run",
+            Self::Seed(_) => "use the addresses of running nodes",
             Self::ZeroPort(_) | Self::SamePorts(..) => {
-                "leave it out for the default, 7950, 4789 or 51820"
+                "remove the setting to use its default: 7950, 4789 or 51820"
             }
-            Self::SocketPath { .. } => "choose a shorter one",
-            Self::Families { .. } => "give two of one family: tunnels are of that of `advertise`",
-            Self::Name { .. } => "give one with --name",
-            Self::Advertise(_) => "give the address of the interface that leads to the other nodes",
+            Self::SocketPath { .. } => "choose a shorter path",
+            Self::Families { .. } => "use the same IP family for both; tunnels use the family of `advertise`",
+            Self::Name { .. } => "set a valid name with --name",
+            Self::Advertise(_) => "use the address of the interface that connects to the other nodes",
             Self::NoAdvertise(_) => {
-                "give the address that the other nodes reach this one at with --advertise"
+                "set --advertise to the address at which peers reach this node"
             }
             Self::NoPluginDirectory => {
-                "name the directory of sockets, then those of .spec and .json files"
+                "list the socket directory first, then the directories of .spec and .json files"
             }
-            Self::Host { .. } => "give --name and --advertise",
-            Self::Pool { .. } => "`weft agent --check` without it lists the defaults",
+            Self::Host { .. } => "set --name and --advertise",
+            Self::Pool { .. } => "fix or remove the setting; `weft agent --check` then lists the defaults",
         }
     }
 }

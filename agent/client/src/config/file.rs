@@ -1,21 +1,21 @@
-//! The text of a configuration file: keys of the layer, each once, none in a section.
+//! Parses the configuration file. Each key may appear once, and sections are not allowed.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use toml::de::{DeTable, DeValue};
 
-use super::raw_value::Given;
+use super::raw_value::RawValue;
 use crate::config::{ConfigError, Layer};
 use crate::text::nearest;
 
-/// Where in which file something stands.
-struct Place<'a> {
+/// A file's path and text, for errors with line numbers.
+struct SourceFile<'a> {
     path: &'a Path,
     text: &'a str,
 }
 
-impl Place<'_> {
+impl SourceFile<'_> {
     fn refused(&self, at: usize, reason: impl Into<String>) -> ConfigError {
         let before = self.text.get(..at).unwrap_or(self.text);
         ConfigError::File {
@@ -26,10 +26,9 @@ impl Place<'_> {
     }
 }
 
-/// Reads the text of a configuration file. A key counts in whatever case, and with hyphens, as its
-/// flag has them.
+/// Parses a configuration file. Keys are case-insensitive and may use hyphens, as flags do.
 pub(super) fn read(path: &Path, text: &str) -> Result<Layer, ConfigError> {
-    let place = Place { path, text };
+    let place = SourceFile { path, text };
     let table = DeTable::parse(text).map_err(|error| {
         let at = error.span().map_or(0, |span| span.start);
         place.refused(at, syntax(text, at, error.message()))
@@ -54,31 +53,31 @@ pub(super) fn read(path: &Path, text: &str) -> Result<Layer, ConfigError> {
     Ok(layer)
 }
 
-fn given(value: &DeValue<'_>) -> Given {
+fn given(value: &DeValue<'_>) -> RawValue {
     match value {
-        DeValue::String(text) => Given::Text(text.clone().into_owned()),
+        DeValue::String(text) => RawValue::Text(text.clone().into_owned()),
         DeValue::Integer(number) => {
             let decimal = i64::from_str_radix(number.as_str(), number.radix());
-            Given::Plain(decimal.map_or_else(|_| number.to_string(), |number| number.to_string()))
+            RawValue::Plain(decimal.map_or_else(|_| number.to_string(), |number| number.to_string()))
         }
-        DeValue::Float(number) => Given::Plain(number.to_string()),
-        DeValue::Boolean(switch) => Given::Plain(switch.to_string()),
-        DeValue::Datetime(time) => Given::Plain(time.to_string()),
+        DeValue::Float(number) => RawValue::Plain(number.to_string()),
+        DeValue::Boolean(switch) => RawValue::Plain(switch.to_string()),
+        DeValue::Datetime(time) => RawValue::Plain(time.to_string()),
         DeValue::Array(items) => {
             let items = items.iter().map(|item| match given(item.get_ref()) {
-                Given::Text(text) => Some(text),
-                Given::Plain(_) | Given::List(_) | Given::Other(_) => None,
+                RawValue::Text(text) => Some(text),
+                RawValue::Plain(_) | RawValue::List(_) | RawValue::Other(_) => None,
             });
-            items.collect::<Option<_>>().map_or(Given::Other("a list of other things"), Given::List)
+            items.collect::<Option<_>>().map_or(RawValue::Other("a list with non-string items"), RawValue::List)
         }
-        DeValue::Table(_) => Given::Other("a section"),
+        DeValue::Table(_) => RawValue::Other("a section"),
     }
 }
 
-/// Says what is wrong with a key that is none.
+/// Returns the error message for an unknown key.
 fn unknown(key: &str, value: &DeValue<'_>) -> String {
     if value.is_table() {
-        return format!("all keys stand without a section: take the line `[{key}]` out");
+        return format!("sections are not supported: remove the line `[{key}]`");
     }
     match nearest(key, Layer::KEYS.iter().copied()) {
         Some(meant) => format!("there is no key `{key}`; did you mean `{meant}`?"),
@@ -86,7 +85,7 @@ fn unknown(key: &str, value: &DeValue<'_>) -> String {
     }
 }
 
-/// Says what is wrong with a line that is no TOML, by its usual causes where it has one.
+/// Returns the error message for invalid TOML, naming a common cause if one applies.
 fn syntax(text: &str, at: usize, message: &str) -> String {
     let start = text.get(..at).and_then(|before| before.rfind('\n')).map_or(0, |end| end + 1);
     let line = text.get(start..).and_then(|rest| rest.lines().next()).unwrap_or_default();
@@ -105,7 +104,7 @@ fn syntax(text: &str, at: usize, message: &str) -> String {
         },
     );
     match unquoted {
-        Some((key, value)) => format!("a text stands in quotes: {key} = \"{value}\""),
+        Some((key, value)) => format!("a string needs quotes: {key} = \"{value}\""),
         None => message.replace('\n', ", "),
     }
 }

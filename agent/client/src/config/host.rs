@@ -1,4 +1,4 @@
-//! What the configuration asks the host for when nobody said.
+//! Host properties that provide the configuration's defaults.
 
 use std::fs;
 use std::net::IpAddr;
@@ -6,25 +6,25 @@ use std::path::PathBuf;
 
 use crate::config::{ConfigError, choose_advertise};
 
-/// The host as the configuration sees it.
+/// The source of host-dependent defaults.
 pub trait Host {
     /// Returns the host's name.
     ///
     /// # Errors
-    /// [`ConfigError::Host`] when it has none that can be read.
+    /// [`ConfigError::Host`] if the hostname cannot be read.
     fn name(&self) -> Result<String, ConfigError>;
 
     /// Returns the address of the default route's interface.
     ///
     /// # Errors
-    /// [`ConfigError::NoAdvertise`] when nothing or more than one thing could be meant.
+    /// [`ConfigError::NoAdvertise`] if there is no candidate, or more than one.
     fn default_address(&self) -> Result<IpAddr, ConfigError>;
 
-    /// Returns the directory that relative paths start from.
+    /// Returns the base directory for relative paths.
     fn current_dir(&self) -> PathBuf;
 }
 
-/// The host this process runs on, in the network namespace it runs in.
+/// The real host, seen from this process's network namespace.
 #[derive(Debug, Clone, Copy)]
 pub struct SystemHost;
 
@@ -34,7 +34,7 @@ impl SystemHost {
         Self::addresses().is_ok_and(|all| all.iter().all(|(_, own)| *own != address))
     }
 
-    /// Returns its addresses, each with the name of its interface.
+    /// Returns the host's addresses, each with the name of its interface.
     pub fn addresses() -> Result<Vec<(String, IpAddr)>, ConfigError> {
         let failed = |source| ConfigError::Host { what: "the host's addresses", source };
         let addresses: Vec<(String, IpAddr)> = nix::ifaddrs::getifaddrs()
@@ -60,7 +60,7 @@ impl Host for SystemHost {
     }
 
     fn default_address(&self) -> Result<IpAddr, ConfigError> {
-        // A kernel without one of the families lacks that file, and has no such route.
+        // If the kernel lacks an IP family, the file is missing and there are no such routes.
         let routes4 = fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
         let routes6 = fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap_or_default();
         Ok(choose_advertise(&routes4, &routes6, &Self::addresses()?)?)

@@ -10,17 +10,17 @@ use weft_api::driver::Scope;
 
 use super::file;
 use super::raw_value::{
-    Given, address, addresses, format, list, network, parse, path, paths, scope, switch,
+    RawValue, address, addresses, format, list, network, parse, path, paths, scope, switch,
 };
 use crate::config::{ConfigError, LogFormat, MetricsAt};
 use crate::text::{bare, nearest};
 
-/// Defines the layer, its precedence and its environment from one list of keys, so that none of
-/// the three can miss one.
+/// Generates the layer's fields, merging and parsing from one list of keys, so that they stay
+/// consistent.
 macro_rules! layer {
     ($($(#[$doc:meta])* $key:ident: $type:ty = $read:ident, $expected:literal;)*) => {
-        /// One source of settings. The keys are those of `weft.toml`; the variable of a key is
-        /// `WEFT_` and the key in capitals.
+        /// One source of settings. The keys are those of `weft.toml`. A key's environment variable
+        /// is `WEFT_` followed by the key in upper case.
         #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
         #[serde(deny_unknown_fields)]
         pub struct Layer {
@@ -31,13 +31,13 @@ macro_rules! layer {
             /// Every key, in the order of the example file.
             pub const KEYS: &[&str] = &[$(stringify!($key)),*];
 
-            /// Lays this one over `lower`: what is set here counts, what is not is `lower`'s.
+            /// Merges two layers. Keys that are set in `self` override those in `lower`.
             #[must_use]
             pub fn over(self, lower: Self) -> Self {
                 Self { $($key: self.$key.or(lower.$key),)* }
             }
 
-            /// Whether this source says something of a key.
+            /// Returns whether this layer sets `key`.
             pub(super) fn has(&self, key: &str) -> bool {
                 match key {
                     $(stringify!($key) => self.$key.is_some(),)*
@@ -45,9 +45,9 @@ macro_rules! layer {
                 }
             }
 
-            /// Sets one of [`Self::KEYS`]. A value that it cannot have is returned with what it
-            /// should be.
-            pub(super) fn set(&mut self, key: &str, given: &Given) -> Result<(), (String, String)> {
+            /// Sets one of [`Self::KEYS`]. The error holds the invalid value and a description of
+            /// the valid ones.
+            pub(super) fn set(&mut self, key: &str, given: &RawValue) -> Result<(), (String, String)> {
                 $(if key == stringify!($key) {
                     self.$key = Some($read(given).map_err(|better| {
                         let expected = $expected.to_owned();
@@ -65,17 +65,17 @@ macro_rules! layer {
 }
 
 layer! {
-    /// Durable state.
+    /// Directory for persistent state.
     data_dir: PathBuf = path, "a path";
-    /// Sockets and pinned namespaces.
+    /// Directory for sockets and pinned namespaces.
     run_dir: PathBuf = path, "a path";
     /// The control socket.
     socket: PathBuf = path, "a path";
     /// The node's name.
     name: String = parse, "a name";
-    /// The underlay address others reach this node at.
+    /// The underlay address at which peers reach this node.
     advertise: IpAddr = address, "an IP address";
-    /// This host's own address, where the advertised one is translated to it.
+    /// This host's own address, if NAT translates the advertised address.
     local_address: IpAddr = address, "an IP address";
     /// Gossip port.
     port: u16 = parse, "a port";
@@ -83,52 +83,52 @@ layer! {
     vxlan_port: u16 = parse, "a port";
     /// WireGuard's port.
     wireguard_port: u16 = parse, "a port";
-    /// Encrypt networks that are made here.
+    /// Encrypt networks created on this node by default.
     encrypted: bool = switch, "true or false";
-    /// Packets of endpoints may take the shortcut.
+    /// Enable the eBPF fast path.
     shortcut: bool = switch, "true or false";
-    /// Where metrics are asked for.
+    /// Where Prometheus metrics are served.
     metrics: MetricsAt = parse,
         "an address with a port, such as 127.0.0.1:9464, or the path of a socket";
-    /// How log lines look.
+    /// The log format.
     log_format: LogFormat = format, "text or json";
-    /// Which log lines there are.
+    /// The log filter.
     log: String = parse, "a filter such as info or weft_agent=debug";
-    /// Make a cluster at start.
+    /// Create a cluster at startup.
     init: bool = switch, "true or false";
-    /// Join a cluster at start, by one of these members.
-    join: Vec<String> = list, "addresses parted by commas";
+    /// Join a cluster at startup through one of these nodes.
+    join: Vec<String> = list, "addresses separated by commas";
     /// The file that holds the join token.
     token_file: PathBuf = path, "a path";
-    /// Where third parties' plugins are looked for: the directory of sockets, then those of files.
-    plugin_dirs: Vec<PathBuf> = paths, "absolute paths parted by commas";
+    /// Directories of third-party plugins: first for sockets, then for spec files.
+    plugin_dirs: Vec<PathBuf> = paths, "absolute paths separated by commas";
     /// The socket of the Docker plugin.
     docker_socket: PathBuf = path, "a path";
-    /// The engine's own socket.
+    /// The Docker Engine's API socket.
     docker_engine: PathBuf = path, "a path";
-    /// Where an engine's networks are known.
+    /// The scope of the engine's networks.
     docker_scope: Scope = scope, "local or global";
-    /// What the engine calls the plugin.
+    /// The plugin's name in the engine.
     docker_name: String = parse, "a name such as weft or weft:latest";
-    /// How long what an engine asked for may stay unused, in seconds.
+    /// How long a pool or address that the engine requested may stay unused, in seconds.
     docker_unused_seconds: u64 = parse, "a number of seconds";
-    /// Where programs of this host may look containers up.
+    /// The address at which the resolver serves container names to the host's processes.
     names_listen: SocketAddr = parse, "an address with a port, such as 127.0.0.1:5354";
-    /// Who is asked about other names for containers without an engine.
-    name_servers: Vec<IpAddr> = addresses, "IP addresses parted by commas";
+    /// Upstream DNS servers for containers without an engine.
+    name_servers: Vec<IpAddr> = addresses, "IP addresses separated by commas";
     /// Pool of the default IPv4 subnets.
     default4: Ipv4Network = network, "an IPv4 network such as 10.64.0.0/12";
-    /// Prefix length each is cut to.
+    /// Prefix length of each default IPv4 subnet.
     default4_prefix: u8 = parse, "a prefix length";
     /// Pool of the default IPv6 subnets.
     default6: Ipv6Network = network, "an IPv6 network such as fd00:1234:5678::/48";
-    /// Prefix length each is cut to.
+    /// Prefix length of each default IPv6 subnet.
     default6_prefix: u8 = parse, "a prefix length";
     /// First VNI.
     vni_first: u32 = parse, "a VNI";
     /// Last VNI.
     vni_last: u32 = parse, "a VNI";
-    /// How long a released address rests before reuse, in seconds.
+    /// The reuse delay of a released address, in seconds.
     rest_seconds: u64 = parse, "a number of seconds";
 }
 
@@ -141,11 +141,11 @@ impl Layer {
         file::read(path, text)
     }
 
-    /// Reads the environment. A variable that is empty counts as unset, and quotes around a value,
-    /// which some readers of such files leave on, are none of it.
+    /// Reads the environment. An empty variable counts as unset. Surrounding quotes are stripped,
+    /// because some parsers of environment files leave them in place.
     ///
     /// # Errors
-    /// [`ConfigError::Env`] for the first variable that cannot be understood.
+    /// [`ConfigError::Env`] for the first invalid variable.
     pub fn from_env(env: impl Fn(&str) -> Option<OsString>) -> Result<Self, ConfigError> {
         let mut layer = Self::default();
         for key in Self::KEYS {
@@ -157,15 +157,15 @@ impl Layer {
             };
             let text = bare(text);
             if !text.is_empty() {
-                let set = layer.set(key, &Given::Text(text.to_owned()));
+                let set = layer.set(key, &RawValue::Text(text.to_owned()));
                 set.map_err(|(value, expected)| ConfigError::Env { variable, value, expected })?;
             }
         }
         Ok(layer)
     }
 
-    /// Finds the variables that were meant to be a key's and are not, each with the right one.
-    /// (Those that begin with `WEFT_PORT_` are Kubernetes' own, for a service of that name.)
+    /// Returns each probably misspelled variable with the correct name. Ignores `WEFT_PORT_*`,
+    /// which Kubernetes sets for a service called `weft`.
     pub fn mistyped(variables: impl Iterator<Item = String>) -> Vec<(String, String)> {
         let meant = |variable: &String| {
             let key = variable.strip_prefix("WEFT_")?.to_lowercase();
@@ -182,7 +182,7 @@ impl Layer {
             .collect()
     }
 
-    /// Returns the default pools set here as general networks.
+    /// Returns this layer's default pools as `IpNetwork` values.
     pub(crate) fn default_pools(&self) -> (Option<IpNetwork>, Option<IpNetwork>) {
         (self.default4.map(IpNetwork::V4), self.default6.map(IpNetwork::V6))
     }

@@ -1,12 +1,12 @@
-//! The log filter: levels as people say them. `tracing` takes a word that is no level for the name
-//! of a module, and then leaves out every line of all others, errors included.
+//! Validates the log filter and accepts common synonyms of levels. `tracing` treats an unknown
+//! level as a module name, and then drops all messages of other modules, including errors.
 
 use crate::config::ConfigError;
 use crate::text::nearest;
 
 const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
-/// What other programs call a level that is here, too.
-const SAME: [(&str, &str); 8] = [
+/// Level names of other programs that are accepted as synonyms.
+const SYNONYMS: [(&str, &str); 8] = [
     ("warning", "warn"),
     ("err", "error"),
     ("critical", "error"),
@@ -16,8 +16,8 @@ const SAME: [(&str, &str); 8] = [
     ("notice", "info"),
     ("none", "off"),
 ];
-/// What other programs call something like a level.
-const LIKE: [(&str, &str); 5] = [
+/// Level names of other programs that are refused, each with the level to suggest.
+const SUGGESTIONS: [(&str, &str); 5] = [
     ("verbose", "debug"),
     ("all", "trace"),
     ("finest", "trace"),
@@ -25,10 +25,10 @@ const LIKE: [(&str, &str); 5] = [
     ("silent", "off"),
 ];
 
-/// Returns the filter in the words of `tracing`.
+/// Validates the filter and converts it to the syntax of `tracing`.
 pub(super) fn checked(filter: &str) -> Result<String, ConfigError> {
     let refused = |reason| ConfigError::Log { filter: filter.to_owned(), reason };
-    // A level for all, where there is one, stays as it is.
+    // An explicit default level is kept.
     let has_level = filter.split(',').any(|word| !word.trim().is_empty() && level(word).is_ok());
     let directives = filter.split(',').map(str::trim).map(|directive| {
         if directive.contains('[') {
@@ -37,28 +37,28 @@ pub(super) fn checked(filter: &str) -> Result<String, ConfigError> {
         match directive.split_once('=') {
             Some((module, word)) => Ok(format!("{module}={}", level(word).map_err(refused)?)),
             None if is_module(directive) => Ok(directive.to_owned()),
-            None if is_no_level(directive) && has_level => Ok(directive.to_owned()),
-            None if is_no_level(directive) => Ok(format!("error,{directive}")),
+            None if is_crate_name(directive) && has_level => Ok(directive.to_owned()),
+            None if is_crate_name(directive) => Ok(format!("error,{directive}")),
             None => level(directive).map_err(refused),
         }
     });
     Ok(directives.collect::<Result<Vec<_>, _>>()?.join(","))
 }
 
-/// Whether a word by itself is a module rather than a level.
+/// Returns whether a bare word is a module name rather than a level.
 fn is_module(word: &str) -> bool {
     word.starts_with("weft") || word.contains("::") || word.contains('_')
 }
 
-/// Whether a word is nothing like a level. It may be the name of a crate, and who meant something
-/// else still sees errors.
-fn is_no_level(word: &str) -> bool {
+/// Returns whether a word resembles no level. Such a word is treated as a crate name, and errors
+/// from all other crates are still logged.
+fn is_crate_name(word: &str) -> bool {
     let lower = word.to_ascii_lowercase();
     let is_crate = word.len() > 1 && word.bytes().all(|byte| byte.is_ascii_alphabetic());
-    is_crate && level(word).is_err() && among(&LIKE, &lower).or(nearest(&lower, LEVELS)).is_none()
+    is_crate && level(word).is_err() && lookup(&SUGGESTIONS, &lower).or(nearest(&lower, LEVELS)).is_none()
 }
 
-fn among(words: &[(&str, &'static str)], word: &str) -> Option<&'static str> {
+fn lookup(words: &[(&str, &'static str)], word: &str) -> Option<&'static str> {
     words.iter().find(|(other, _)| *other == word).map(|(_, level)| *level)
 }
 
@@ -69,12 +69,12 @@ fn level(word: &str) -> Result<String, String> {
     if is_level {
         return Ok(lower);
     }
-    if let Some(level) = among(&SAME, &lower) {
+    if let Some(level) = lookup(&SYNONYMS, &lower) {
         return Ok(level.to_owned());
     }
-    Err(match among(&LIKE, &lower).or_else(|| nearest(&lower, LEVELS)) {
-        Some(meant) => format!("`{word}` is no level; did you mean `{meant}`?"),
-        None => format!("`{word}` is no level"),
+    Err(match lookup(&SUGGESTIONS, &lower).or_else(|| nearest(&lower, LEVELS)) {
+        Some(meant) => format!("`{word}` is not a log level; did you mean `{meant}`?"),
+        None => format!("`{word}` is not a log level"),
     })
 }
 
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_are_read_as_people_say_them() {
+    fn level_synonyms_are_accepted() {
         let rows = [
             ("info", "info"),
             ("WARNING", "warn"),
@@ -104,12 +104,12 @@ mod tests {
     }
 
     #[test]
-    fn a_word_that_is_no_level_is_refused_and_not_taken_for_a_module() {
+    fn invalid_level_is_not_treated_as_a_module() {
         let rows = [
             ("verbose", "did you mean `debug`?"),
             ("inof", "did you mean `info`?"),
             ("info,weft_agent=verbose", "did you mean `debug`?"),
-            ("info,weft_agent=chatty", "`chatty` is no level"),
+            ("info,weft_agent=chatty", "`chatty` is not a log level"),
         ];
         for (filter, words) in rows {
             let error = checked(filter).unwrap_err().to_string();

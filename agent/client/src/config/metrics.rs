@@ -1,4 +1,4 @@
-//! Where metrics are asked for.
+//! The listen address for Prometheus metrics.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -7,19 +7,19 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Where metrics are asked for.
+/// Where Prometheus metrics are served.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub enum MetricsAt {
-    /// At an address of this host.
+    /// A TCP address of this host.
     Address(SocketAddr),
-    /// At a unix socket, which is made there.
+    /// A Unix socket, which the agent creates.
     Socket(PathBuf),
 }
 
-/// It is neither an address with a port nor a path.
+/// The text is neither an address with a port nor a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it is neither an address with a port, such as 127.0.0.1:9464, nor the path of a socket")]
+#[error("expected an address with a port, such as 127.0.0.1:9464, or the path of a socket")]
 pub struct NeitherError;
 
 impl FromStr for MetricsAt {

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-/// The directories that plugins are looked for in. The default is Docker's.
+/// The directories to search for plugins. The defaults are Docker's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Directories {
-    /// Of sockets: `NAME.sock` or `NAME/NAME.sock`.
+    /// Directory of sockets: `NAME.sock` or `NAME/NAME.sock`.
     pub sockets: PathBuf,
-    /// Of files: `NAME.spec`, which holds an address, or `NAME.json`.
+    /// Directories of spec files: `NAME.spec`, which holds an address, or `NAME.json`.
     pub files: Vec<PathBuf>,
 }
 

@@ -1,35 +1,35 @@
-//! What a cluster made on this node hands out.
+//! The default subnet pools and VNI range of a cluster created on this node.
 
 use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
 use weft_api::Vni;
 
 use crate::config::{ConfigError, Layer};
 
-/// Shortest prefix a default IPv6 subnet can be cut to, and the longest: /64 for autoconfiguration
-/// by default, at most four addresses.
+/// Longest prefix of a default IPv6 subnet: four addresses. The default is /64, for
+/// autoconfiguration.
 const PREFIX6_MAX: u8 = 126;
-/// Longest prefix a default IPv4 subnet can be cut to: two hosts beside network and broadcast.
+/// Longest prefix of a default IPv4 subnet: two hosts, plus the network and broadcast addresses.
 const PREFIX4_MAX: u8 = 30;
 
-/// What a cluster made on this node hands out.
+/// The default subnet pools and VNI range of a cluster created on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pools {
     /// Pool of the default IPv4 subnets; 10.64.0.0/12 by default.
     pub default4: Ipv4Network,
-    /// Prefix length each is cut to; 20 by default.
+    /// Prefix length of each IPv4 subnet; 20 by default.
     pub default4_prefix: u8,
-    /// Pool of the default IPv6 subnets; none means a random ULA /48.
+    /// Pool of the default IPv6 subnets; `None` means a random ULA /48.
     pub default6: Option<Ipv6Network>,
-    /// Prefix length each is cut to; 64 by default.
+    /// Prefix length of each IPv6 subnet; 64 by default.
     pub default6_prefix: u8,
     /// First VNI; 8388608 by default.
     pub vni_first: Vni,
-    /// Last VNI, itself included; 16777215 by default.
+    /// Last VNI, inclusive; 16777215 by default.
     pub vni_last: Vni,
 }
 
 impl Pools {
-    /// Checks what a layer says about pools.
+    /// Validates a layer's pool settings and fills in the defaults.
     pub(crate) fn checked(layer: &Layer) -> Result<Self, ConfigError> {
         let default4 = match layer.default4 {
             Some(pool) => pool,
@@ -37,16 +37,16 @@ impl Pools {
         };
         let default4_prefix = layer.default4_prefix.unwrap_or(20);
         let default6_prefix = layer.default6_prefix.unwrap_or(64);
-        check_cut("default4", default4.into(), "default4_prefix", default4_prefix, PREFIX4_MAX)?;
+        check_pool("default4", default4.into(), "default4_prefix", default4_prefix, PREFIX4_MAX)?;
         match layer.default_pools().1 {
             Some(pool) => {
-                check_cut("default6", pool, "default6_prefix", default6_prefix, PREFIX6_MAX)?;
+                check_pool("default6", pool, "default6_prefix", default6_prefix, PREFIX6_MAX)?;
             }
             None if !(48..=PREFIX6_MAX).contains(&default6_prefix) => {
                 return Err(refused(
                     "default6_prefix",
                     default6_prefix,
-                    "a random pool is a /48, to be cut to 48 to 126",
+                    "a random pool is a /48, so the prefix length must be 48 to 126",
                 ));
             }
             None => {}
@@ -69,14 +69,14 @@ impl Pools {
 
 fn default4() -> Result<Ipv4Network, ConfigError> {
     Ipv4Network::new(std::net::Ipv4Addr::new(10, 64, 0, 0), 12)
-        .map_err(|_| refused("default4", "10.64.0.0/12", "it is no network"))
+        .map_err(|_| refused("default4", "10.64.0.0/12", "it is not a valid network"))
 }
 
 fn refused(key: &'static str, value: impl ToString, reason: &'static str) -> ConfigError {
     ConfigError::Pool { key, value: value.to_string(), reason }
 }
 
-fn check_cut(
+fn check_pool(
     key: &'static str,
     pool: IpNetwork,
     prefix_key: &'static str,
@@ -87,7 +87,7 @@ fn check_cut(
         return Err(refused(key, pool, "it has host bits set"));
     }
     if pool.ip().is_multicast() || pool.ip().is_loopback() || pool.prefix() == 0 {
-        return Err(refused(key, pool, "no host can have addresses of it"));
+        return Err(refused(key, pool, "no host can have an address in that range"));
     }
     if prefix > max {
         return Err(refused(prefix_key, prefix, "such subnets have no room for hosts"));
@@ -106,7 +106,7 @@ fn checked_vni(key: &'static str, value: u32) -> Result<Vni, ConfigError> {
 mod tests {
     use super::*;
 
-    /// Of ADR 21: what clouds, container engines, Kubernetes and VPNs take by default.
+    /// The default ranges of clouds, container engines, Kubernetes and VPNs (ADR 21).
     const TAKEN: [&str; 26] = [
         "10.128.0.0/9",
         "172.16.0.0/12",
@@ -137,7 +137,7 @@ mod tests {
     ];
 
     #[test]
-    fn the_default_pool_is_nobody_elses() {
+    fn default_pool_overlaps_no_common_range() {
         let pool = default4().unwrap();
         for taken in TAKEN {
             assert!(!pool.overlaps(taken.parse().unwrap()), "{pool} overlaps {taken}");

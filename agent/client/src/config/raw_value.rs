@@ -1,5 +1,5 @@
-//! A value as its source has it, and what it stands for. The file and the environment are read
-//! alike: `7951`, `"7951"` and `WEFT_PORT=7951` are one port.
+//! Raw setting values and their parsers. The file and the environment are parsed in the same way:
+//! `7951`, `"7951"` and `WEFT_PORT=7951` are the same port.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -12,20 +12,20 @@ use weft_api::driver::Scope;
 use crate::config::LogFormat;
 use crate::text;
 
-/// A value as its source has it.
+/// An unparsed value from the file or the environment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Given {
-    /// A text.
+pub(super) enum RawValue {
+    /// A string.
     Text(String),
-    /// A number or a switch, which no quotes are around.
+    /// An unquoted value, such as a number or a boolean.
     Plain(String),
-    /// A list of texts.
+    /// A list of strings.
     List(Vec<String>),
-    /// What no key takes.
+    /// A type that no key accepts.
     Other(&'static str),
 }
 
-impl fmt::Display for Given {
+impl fmt::Display for RawValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Text(text) | Self::Plain(text) => f.write_str(text),
@@ -35,8 +35,8 @@ impl fmt::Display for Given {
     }
 }
 
-impl Given {
-    /// The text of a single value.
+impl RawValue {
+    /// Returns the trimmed text of a scalar value.
     fn single(&self) -> Option<&str> {
         match self {
             Self::Text(text) | Self::Plain(text) => Some(text.trim()),
@@ -45,29 +45,29 @@ impl Given {
     }
 }
 
-/// Why a value cannot be taken; nothing where what the key expects says all.
-pub(super) type Refusal = Option<String>;
+/// Why a value is invalid. `None` if the key's description of valid values is enough.
+pub(super) type InvalidReason = Option<String>;
 
-/// Reads a single value.
-pub(super) fn parse<T: FromStr>(given: &Given) -> Result<T, Refusal> {
+/// Parses a scalar value.
+pub(super) fn parse<T: FromStr>(given: &RawValue) -> Result<T, InvalidReason> {
     given.single().and_then(|text| text.parse().ok()).ok_or(None)
 }
 
-/// Reads a path, to the letter.
-pub(super) fn path(given: &Given) -> Result<PathBuf, Refusal> {
+/// Parses a path, without trimming it.
+pub(super) fn path(given: &RawValue) -> Result<PathBuf, InvalidReason> {
     match given {
-        Given::Text(text) => Ok(text.into()),
-        Given::Plain(_) | Given::List(_) | Given::Other(_) => Err(None),
+        RawValue::Text(text) => Ok(text.into()),
+        RawValue::Plain(_) | RawValue::List(_) | RawValue::Other(_) => Err(None),
     }
 }
 
-/// Reads an address of this node.
-pub(super) fn address(given: &Given) -> Result<IpAddr, Refusal> {
+/// Parses an address of this node.
+pub(super) fn address(given: &RawValue) -> Result<IpAddr, InvalidReason> {
     text::address(given.single().ok_or(None)?).map_err(Some)
 }
 
-/// Reads a network of one family.
-pub(super) fn network<T: FromStr>(given: &Given) -> Result<T, Refusal> {
+/// Parses a network of one IP family.
+pub(super) fn network<T: FromStr>(given: &RawValue) -> Result<T, InvalidReason> {
     let text = given.single().ok_or(None)?;
     if let Ok(network) = text.parse::<IpNetwork>() {
         text::refuse_mapped(network).map_err(Some)?;
@@ -75,8 +75,8 @@ pub(super) fn network<T: FromStr>(given: &Given) -> Result<T, Refusal> {
     text.parse().map_err(|_| None)
 }
 
-/// Reads how log lines look.
-pub(super) fn format(given: &Given) -> Result<LogFormat, Refusal> {
+/// Parses a log format.
+pub(super) fn format(given: &RawValue) -> Result<LogFormat, InvalidReason> {
     match given.single().map(str::to_ascii_lowercase).as_deref() {
         Some("text") => Ok(LogFormat::Text),
         Some("json") => Ok(LogFormat::Json),
@@ -84,13 +84,13 @@ pub(super) fn format(given: &Given) -> Result<LogFormat, Refusal> {
     }
 }
 
-/// Reads where networks are known.
-pub(super) fn scope(given: &Given) -> Result<Scope, Refusal> {
+/// Parses a network scope.
+pub(super) fn scope(given: &RawValue) -> Result<Scope, InvalidReason> {
     given.single().and_then(|text| text.to_ascii_lowercase().parse().ok()).ok_or(None)
 }
 
-/// Reads a switch.
-pub(super) fn switch(given: &Given) -> Result<bool, Refusal> {
+/// Parses a boolean.
+pub(super) fn switch(given: &RawValue) -> Result<bool, InvalidReason> {
     match given.single().map(str::to_ascii_lowercase).as_deref() {
         Some("true" | "1" | "yes" | "on") => Ok(true),
         Some("false" | "0" | "no" | "off") => Ok(false),
@@ -98,12 +98,12 @@ pub(super) fn switch(given: &Given) -> Result<bool, Refusal> {
     }
 }
 
-/// Reads a list, or a text of items that are parted by commas.
-pub(super) fn list(given: &Given) -> Result<Vec<String>, Refusal> {
+/// Parses a list, or a comma-separated string.
+pub(super) fn list(given: &RawValue) -> Result<Vec<String>, InvalidReason> {
     let items: Vec<&str> = match given {
-        Given::Text(text) => text.split(',').collect(),
-        Given::List(items) => items.iter().map(String::as_str).collect(),
-        Given::Plain(_) | Given::Other(_) => return Err(None),
+        RawValue::Text(text) => text.split(',').collect(),
+        RawValue::List(items) => items.iter().map(String::as_str).collect(),
+        RawValue::Plain(_) | RawValue::Other(_) => return Err(None),
     };
     Ok(items
         .into_iter()
@@ -112,12 +112,12 @@ pub(super) fn list(given: &Given) -> Result<Vec<String>, Refusal> {
         .collect())
 }
 
-/// Reads a list of addresses.
-pub(super) fn addresses(given: &Given) -> Result<Vec<IpAddr>, Refusal> {
+/// Parses a list of addresses.
+pub(super) fn addresses(given: &RawValue) -> Result<Vec<IpAddr>, InvalidReason> {
     list(given)?.iter().map(|item| text::address(item).map_err(Some)).collect()
 }
 
-/// Reads a list of paths.
-pub(super) fn paths(given: &Given) -> Result<Vec<PathBuf>, Refusal> {
+/// Parses a list of paths.
+pub(super) fn paths(given: &RawValue) -> Result<Vec<PathBuf>, InvalidReason> {
     Ok(list(given)?.into_iter().map(PathBuf::from).collect())
 }

@@ -1,4 +1,4 @@
-//! Where settings come from, and which source counts.
+//! The sources of settings and their precedence.
 
 use std::ffi::OsString;
 use std::io;
@@ -10,22 +10,22 @@ use super::DEFAULT_FILE;
 use crate::config::{Config, ConfigError, Host, Layer};
 use crate::text::{self, ReadError};
 
-/// Where a value comes from; the first that has one counts.
+/// The source of a value, in order of precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Source {
     /// A flag of `weft agent`.
     Flag,
-    /// A variable of the environment.
+    /// An environment variable.
     Environment,
     /// The configuration file.
     File,
-    /// Nobody said, so Weft or the host did.
+    /// A built-in or host-dependent default.
     Default,
 }
 
 impl Source {
-    /// Returns the word for it.
+    /// Returns the source's display name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Flag => "flag",
@@ -36,10 +36,10 @@ impl Source {
     }
 }
 
-/// What each source says.
+/// The settings from each source.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
-    /// The file that was read; none where none was named and the default one is not there.
+    /// The file that was read. `None` if no file was specified and the default file does not exist.
     pub file: Option<PathBuf>,
     pub(super) flags: Layer,
     pub(super) from_env: Layer,
@@ -47,10 +47,10 @@ pub struct Sources {
 }
 
 impl Sources {
-    /// Reads the file (the one named, else the default one where it exists) and the environment.
+    /// Reads the environment and `file`, or the default file if that exists.
     ///
     /// # Errors
-    /// [`ConfigError`], which names what cannot be read.
+    /// [`ConfigError`], which names the unreadable or invalid source.
     pub fn read(
         file: Option<&Path>,
         flags: Layer,
@@ -75,20 +75,20 @@ impl Sources {
         })
     }
 
-    /// Fills in what no source says from the host, and checks the whole.
+    /// Fills in defaults from the host, and validates the result.
     ///
     /// # Errors
-    /// [`ConfigError`], which names the key that is to be changed.
+    /// [`ConfigError`], which names the invalid key.
     pub fn config(&self, host: &dyn Host) -> Result<Config, ConfigError> {
         Config::resolve(self.merged(), host)
     }
 
-    /// What is given, by whichever source counts.
+    /// Merges the sources by precedence.
     pub(super) fn merged(&self) -> Layer {
         self.flags.clone().over(self.from_env.clone()).over(self.from_file.clone())
     }
 
-    /// Returns which source a key has its value from.
+    /// Returns the source of a key's effective value.
     pub(super) fn of(&self, key: &str) -> Source {
         let layers = [
             (Source::Flag, &self.flags),

@@ -36,7 +36,7 @@ fn env(pairs: &[(&str, &str)]) -> Result<Layer, ConfigError> {
 
 const EXAMPLE: &str = include_str!("../../../../dist/weft.toml");
 
-/// The example with every key in force.
+/// Returns the example file with every key uncommented.
 fn example_uncommented() -> String {
     EXAMPLE
         .lines()
@@ -67,7 +67,7 @@ fn the_example_documents_every_key_and_no_other() {
 fn the_example_shows_the_defaults() {
     let defaults = resolve("").unwrap();
     let mut layer = parse(&example_uncommented()).unwrap();
-    // These have no default value of their own, and these two come from the host.
+    // These keys have no fixed default; `name` and `advertise` come from the host.
     layer.metrics = None;
     layer.docker_socket = None;
     layer.docker_engine = None;
@@ -85,12 +85,12 @@ fn the_example_shows_the_defaults() {
 }
 
 #[test]
-fn an_engine_calls_the_plugin_by_its_socket_unless_it_is_told_otherwise() {
+fn plugin_name_defaults_to_the_socket_name() {
     let name = |text: &str| resolve(text).unwrap().docker.unwrap().name;
     assert_eq!(name("docker_socket = \"/run/docker/plugins/weft.sock\""), "weft");
     assert_eq!(name("docker_socket = \"/run/docker/plugins/blue.sock\""), "blue");
-    let told = "docker_socket = \"/run/weft.sock\"\ndocker_name = \"weft:latest\"";
-    assert_eq!(name(told), "weft:latest");
+    let explicit = "docker_socket = \"/run/weft.sock\"\ndocker_name = \"weft:latest\"";
+    assert_eq!(name(explicit), "weft:latest");
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn the_defaults_are_those_of_the_design() {
 }
 
 #[test]
-fn a_flag_goes_over_the_environment_and_the_environment_over_the_file() {
+fn flags_override_environment_and_environment_overrides_file() {
     let file = parse("name = \"file\"\nport = 1\nvxlan_port = 2\n").unwrap();
     let env = env(&[("WEFT_NAME", "env"), ("WEFT_PORT", "3"), ("WEFT_LOG", "")]).unwrap();
     let flags = Layer { name: Some("flag".to_owned()), ..Layer::default() };
@@ -117,7 +117,7 @@ fn a_flag_goes_over_the_environment_and_the_environment_over_the_file() {
 }
 
 #[test]
-fn a_check_explains_every_key_in_order_and_says_who_set_it() {
+fn explain_lists_every_key_in_order_with_its_source() {
     let sources = Sources {
         flags: Layer { name: Some("flag".to_owned()), ..Layer::default() },
         from_env: env(&[("WEFT_NAME", "env"), ("WEFT_PORT", "3")]).unwrap(),
@@ -129,15 +129,15 @@ fn a_check_explains_every_key_in_order_and_says_who_set_it() {
     let keys: Vec<&str> = settings.iter().map(|setting| setting.key).collect();
     assert_eq!(keys, Layer::KEYS);
     assert!(settings.iter().all(|setting| !setting.meaning.is_empty()));
-    let told = |key: &str| {
+    let lookup = |key: &str| {
         let setting = settings.iter().find(|setting| setting.key == key).unwrap();
         (setting.value.to_string(), setting.source)
     };
-    assert_eq!(told("name"), ("\"flag\"".to_owned(), Source::Flag));
-    assert_eq!(told("port"), ("3".to_owned(), Source::Environment));
-    assert_eq!(told("join"), ("[\"a:7950\"]".to_owned(), Source::File));
-    assert_eq!(told("data_dir"), ("\"/var/lib/weft\"".to_owned(), Source::Default));
-    assert_eq!(told("default6"), ("null".to_owned(), Source::Default));
+    assert_eq!(lookup("name"), ("\"flag\"".to_owned(), Source::Flag));
+    assert_eq!(lookup("port"), ("3".to_owned(), Source::Environment));
+    assert_eq!(lookup("join"), ("[\"a:7950\"]".to_owned(), Source::File));
+    assert_eq!(lookup("data_dir"), ("\"/var/lib/weft\"".to_owned(), Source::Default));
+    assert_eq!(lookup("default6"), ("null".to_owned(), Source::Default));
 }
 
 #[test]
@@ -185,14 +185,14 @@ fn every_key_can_be_given_by_the_environment() {
 }
 
 #[test]
-fn a_relative_path_starts_where_the_agent_was_started() {
+fn relative_paths_use_the_working_directory() {
     let config = resolve("run_dir = \"r\"\ndata_dir = \"d\"").unwrap();
     assert_eq!(config.socket, Path::new("/srv/r/weft.sock"));
     assert_eq!(config.data_dir, Path::new("/srv/d"));
 }
 
 #[test]
-fn each_mistake_has_its_sentence_and_a_hint() {
+fn each_error_has_a_one_line_message_and_a_hint() {
     let long = format!("socket = \"/{}\"", "s".repeat(120));
     let rows = [
         (
@@ -205,7 +205,7 @@ fn each_mistake_has_its_sentence_and_a_hint() {
         ("log_format = \"xml\"", "`log_format` is `xml`, and should be text or json"),
         ("log = \"verbose\"", "did you mean `debug`?"),
         ("advertise = \"192.0.2.1:7950\"", "the address alone is `192.0.2.1`"),
-        ("advertise = 192.0.2.1", "a text stands in quotes: advertise = \"192.0.2.1\""),
+        ("advertise = 192.0.2.1", "a string needs quotes: advertise = \"192.0.2.1\""),
         ("name = \u{201c}a\u{201d}", "`\u{201c}` (U+201C) should be \""),
         ("\u{a0}port = 1", "(U+00A0) should be an ordinary space"),
         ("prot = 7951", "there is no key `prot`; did you mean `port`?"),
@@ -214,8 +214,8 @@ fn each_mistake_has_its_sentence_and_a_hint() {
             "port = 1\nPort = 2",
             "line 2 of the configuration file `weft.toml`: `port` is given twice",
         ),
-        ("\n[agent]\nport = 1", "take the line `[agent]` out"),
-        ("join = [1]", "`join` is `a list of other things`, and should be addresses"),
+        ("\n[agent]\nport = 1", "remove the line `[agent]`"),
+        ("join = [1]", "`join` is `a list with non-string items`, and should be addresses"),
         ("default6 = \"::ffff:10.0.0.0/104\"", "the IPv4 network `10.0.0.0/8`"),
         ("advertise = \"0.0.0.0\"", "`advertise` is 0.0.0.0"),
         ("advertise = \"224.0.0.1\"", "`advertise` is 224.0.0.1"),
@@ -251,7 +251,7 @@ fn each_mistake_has_its_sentence_and_a_hint() {
 }
 
 #[test]
-fn metrics_are_asked_for_nowhere_or_at_an_address_or_on_a_socket() {
+fn metrics_are_disabled_or_use_an_address_or_socket() {
     let metrics = |text: &str| resolve(text).unwrap().metrics;
     assert_eq!(metrics(""), None);
     let address = MetricsAt::Address("127.0.0.1:9464".parse().unwrap());
@@ -261,7 +261,7 @@ fn metrics_are_asked_for_nowhere_or_at_an_address_or_on_a_socket() {
 }
 
 #[test]
-fn a_value_is_read_as_people_type_it() {
+fn common_spellings_of_keys_and_values_are_accepted() {
     let meant = resolve(
         "port = 7951\nvxlan_port = 4790\ninit = false\njoin = [\"10.99.0.9\", \"b\"]\n\
          token_file = \"/t\"\nadvertise = \"10.99.0.1\"\nlog = \"warn\"\nlog_format = \"json\"\n\
@@ -276,7 +276,7 @@ fn a_value_is_read_as_people_type_it() {
 }
 
 #[test]
-fn quotes_around_a_variable_are_no_part_of_it() {
+fn quotes_around_a_variable_are_stripped() {
     let quoted = env(&[("WEFT_PORT", "\"7951\""), ("WEFT_DATA_DIR", "'/d'"), ("WEFT_LOG", "\"\"")]);
     let meant = Layer { port: Some(7951), data_dir: Some("/d".into()), ..Layer::default() };
     assert_eq!(quoted.unwrap(), meant);
@@ -300,7 +300,7 @@ fn a_file_is_read_in_each_encoding_that_an_editor_saves() {
 }
 
 #[test]
-fn a_variable_that_makes_no_sense_is_named() {
+fn error_names_the_invalid_variable() {
     for (variable, value) in [
         ("WEFT_PORT", "x"),
         ("WEFT_INIT", "maybe"),
@@ -313,7 +313,7 @@ fn a_variable_that_makes_no_sense_is_named() {
 }
 
 #[test]
-fn a_mistyped_variable_is_found_and_one_of_others_is_not() {
+fn mistyped_variables_are_found_and_unrelated_ones_ignored() {
     let names =
         ["WEFT_VXLANPORT", "WEFT_LOG_LEVEL", "WEFT_PORT", "WEFT_CONFIG", "WEFT_PORT_7950_TCP"];
     let found = Layer::mistyped(names.into_iter().chain(["PATH", "WEFT_X"]).map(str::to_owned));
@@ -325,7 +325,7 @@ fn a_mistyped_variable_is_found_and_one_of_others_is_not() {
 }
 
 #[test]
-fn a_file_that_was_named_and_is_missing_is_an_error() {
+fn missing_explicit_file_is_an_error() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("absent.toml");
     let loaded = Config::load(Some(&path), Layer::default(), |_| None, &FixedHost);

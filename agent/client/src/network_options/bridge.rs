@@ -7,18 +7,18 @@ use weft_api::control::ControlError;
 
 use crate::Answer;
 
-use super::{LABELS, says_no, says_yes};
+use super::{LABELS, is_false, is_true};
 
 /// Refuses such an option, unless its value describes what Weft does anyway.
 pub fn check(key: &str, value: &str) -> Answer<()> {
     let name = key.strip_prefix(LABELS).unwrap_or(key);
     let is_address = value.trim().parse().is_ok_and(|address: IpAddr| !address.is_unspecified());
     let alternative = match name.strip_prefix("bridge.").unwrap_or(name) {
-        "enable_icc" | "icc" if !says_yes(value) => {
+        "enable_icc" | "icc" if !is_true(value) => {
             "put containers that must not reach each other on separate networks"
         }
-        "enable_ip_masquerade" if !says_yes(value) => "to block egress, use `--internal`",
-        "inhibit_ipv4" if !says_no(value) => "for a network without a gateway, use `--internal`",
+        "enable_ip_masquerade" if !is_true(value) => "to block egress, use `--internal`",
+        "inhibit_ipv4" if !is_false(value) => "for a network without a gateway, use `--internal`",
         "gateway_mode_ipv4" | "gateway_mode_ipv6" if value != "nat" => {
             "egress always uses NAT, and `--internal` blocks it"
         }

@@ -32,7 +32,7 @@ pub fn validate_subnet(subnet: &SubnetRequest) -> Answer<()> {
         let broadcast = pool.is_ipv4() && address == pool.broadcast();
         if !pool.contains(address) || address == pool.network() || broadcast {
             return Err(ControlError::invalid(format!(
-                "{what} `{address}` is no host address of subnet `{pool}`"
+                "{what} `{address}` is not a host address of subnet `{pool}`"
             )));
         }
         Ok(())

@@ -1,11 +1,11 @@
-//! Addresses and networks as people type and copy them.
+//! Parses addresses and networks that users type or paste.
 
 use std::net::{IpAddr, SocketAddr};
 
 use ipnetwork::IpNetwork;
 
-/// Reads an address. Spaces around it and a prefix length or a mask behind it, as `ip address` and
-/// `weft attach` print one, say nothing more.
+/// Parses an IP address. Ignores surrounding whitespace and a trailing prefix length or netmask, as
+/// printed by `ip address` and `weft attach`.
 pub fn address(text: &str) -> Result<IpAddr, String> {
     let text = text.trim();
     if let Ok(socket) = text.parse::<SocketAddr>() {
@@ -21,7 +21,7 @@ pub fn address(text: &str) -> Result<IpAddr, String> {
             || prefix.parse::<IpAddr>().is_ok()
     };
     if prefix.is_some_and(|prefix| !is_length(prefix)) {
-        return Err(format!("what follows the slash is no prefix length; `{bare}` is the address"));
+        return Err(format!("the prefix length is invalid; `{bare}` is the address"));
     }
     match address.to_canonical() {
         canonical if canonical == address => Ok(address),
@@ -29,7 +29,7 @@ pub fn address(text: &str) -> Result<IpAddr, String> {
     }
 }
 
-/// Reads a network: an address, a slash and a prefix length, host bits zero.
+/// Parses a network in CIDR notation. The host bits must be zero.
 pub fn network(text: &str) -> Result<IpNetwork, String> {
     let text = text.trim();
     let network: IpNetwork = match text.contains('/') {
@@ -47,8 +47,8 @@ pub fn network(text: &str) -> Result<IpNetwork, String> {
     Ok(network)
 }
 
-/// Refuses an IPv4 network that is written in IPv6: programs take its addresses for IPv4, so that
-/// nobody would reach them.
+/// Refuses an IPv4-mapped IPv6 network. Programs treat its addresses as IPv4, so they would be
+/// unreachable.
 pub fn refuse_mapped(network: IpNetwork) -> Result<(), String> {
     let IpAddr::V4(canonical) = network.ip().to_canonical() else { return Ok(()) };
     match network.prefix().checked_sub(96) {
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_read_as_our_own_output_prints_it() {
+    fn address_may_have_a_prefix_length_or_netmask() {
         for text in ["10.1.0.9", " 10.1.0.9 ", "10.1.0.9/20", "10.1.0.9/255.255.240.0\n"] {
             assert_eq!(address(text), Ok(IpAddr::from([10, 1, 0, 9])), "{text}");
         }
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_is_read_or_refused_with_the_right_one() {
+    fn invalid_network_error_suggests_the_correct_one() {
         assert_eq!(network(" 10.9.1.0/24").unwrap().to_string(), "10.9.1.0/24");
         let rows = [
             ("::ffff:10.9.6.0/120", "`10.9.6.0/24`"),

@@ -1,46 +1,46 @@
-//! Bytes of a file as text, by what the file itself marks.
+//! Detects a file's encoding and decodes its text.
 
-/// How a text was saved.
+/// A file's encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
-    /// As UTF-8 without a mark, as every program reads it.
+    /// UTF-8 without a byte order mark, which every program can read.
     Plain,
-    /// As UTF-8 behind a byte order mark.
+    /// UTF-8 with a byte order mark.
     Marked,
-    /// As UTF-16.
+    /// UTF-16.
     Utf16,
 }
 
-/// The text of a file. Its lines end in `\n`, however they were saved.
+/// The text of a file, with line endings normalised to `\n`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decoded {
-    /// The text, without a mark.
+    /// The text, without a byte order mark.
     pub text: String,
-    /// How it was saved.
+    /// The file's encoding.
     pub form: Form,
 }
 
-/// Says why bytes are no text. Both cases were made by whoever saved the file.
+/// Why bytes cannot be decoded as text. Both cases are errors in the file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EncodingError {
-    /// An older encoding, which a file does not name.
+    /// A legacy encoding, which cannot be identified from the file.
     #[error("line {line} has `{word}` in Latin-1 or another old encoding: save the file as UTF-8")]
     Old {
-        /// The line, from 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// The word as Latin-1 has it.
+        /// The offending word, decoded as Latin-1.
         word: String,
     },
-    /// No text at all.
-    #[error("line {line} has bytes that no text has: the file is damaged, or is another one")]
+    /// Binary data.
+    #[error("line {line} contains binary data: the file is damaged, or is the wrong file")]
     Binary {
-        /// The line, from 1.
+        /// The line number, starting at 1.
         line: usize,
     },
 }
 
 impl EncodingError {
-    /// Returns the line, from 1.
+    /// Returns the line number, starting at 1.
     pub(crate) const fn line(&self) -> usize {
         match self {
             Self::Old { line, .. } | Self::Binary { line } => *line,
@@ -48,14 +48,14 @@ impl EncodingError {
     }
 }
 
-/// Characters of a word that is shown, at most.
+/// Maximum number of characters of a word in an error.
 const WORD_MAX: usize = 40;
 
-/// Makes text of the bytes of a file.
+/// Decodes the bytes of a file.
 ///
-/// A byte order mark counts; without one, a text that begins with half an ASCII character in
-/// UTF-16 is UTF-16, and any other is UTF-8. An older encoding cannot be told from another one, so
-/// it is refused.
+/// A byte order mark determines the encoding. Without one, the text is UTF-16 if it begins with an
+/// ASCII character in UTF-16, and UTF-8 otherwise. Legacy encodings cannot be distinguished from
+/// each other, so they are refused.
 pub fn decode(bytes: &[u8]) -> Result<Decoded, EncodingError> {
     let (text, form) = match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => (utf8(rest)?, Form::Marked),
@@ -71,8 +71,8 @@ pub fn decode(bytes: &[u8]) -> Result<Decoded, EncodingError> {
     Ok(Decoded { text: unfenced(text.replace("\r\n", "\n").replace('\r', "\n")), form })
 }
 
-/// Takes off the fence that a block of a page or a chat was copied with. Its lines stay, empty, so
-/// that the others keep their numbers.
+/// Removes a Markdown code fence that was pasted with the text. The fence's lines become empty, so
+/// line numbers do not change.
 fn unfenced(text: String) -> String {
     let trimmed = text.trim_end();
     let inner = trimmed.strip_prefix("```").and_then(|rest| rest.strip_suffix("\n```"));
@@ -96,7 +96,7 @@ fn utf8(bytes: &[u8]) -> Result<String, EncodingError> {
     let start = before.iter().rposition(|byte| !is_part(byte)).map_or(0, |at| at + 1);
     let end = after.iter().skip(1).position(|byte| !is_part(byte)).map_or(after.len(), |at| at + 1);
     let word = before[start..].iter().chain(&after[..end]).take(WORD_MAX);
-    // What Latin-1 has no character for is one of Windows' own, mostly a typographic quote.
+    // Bytes that Latin-1 does not define are Windows characters, usually typographic quotes.
     let shown =
         |byte: &u8| if (0x80..0xa0).contains(byte) { '\u{fffd}' } else { char::from(*byte) };
     Err(EncodingError::Old { line, word: word.map(shown).collect() })
@@ -117,7 +117,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, EncodingError
     Ok(text)
 }
 
-/// The line that comes after these bytes, from 1.
+/// Returns the number of the line in which `before` ends, starting at 1.
 fn lines(before: &[u8]) -> usize {
     before.iter().filter(|byte| **byte == b'\n').count() + 1
 }
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_is_the_same_however_it_was_saved() {
+    fn all_encodings_decode_to_the_same_text() {
         let text = "name = \"Zürich\"\n# 😀\n";
         let marked = format!("\u{feff}{text}");
         let rows = [
@@ -152,14 +152,14 @@ mod tests {
     }
 
     #[test]
-    fn a_fence_is_no_part_of_a_block_that_was_copied_with_it() {
+    fn pasted_code_fence_is_removed() {
         let text = |bytes: &[u8]| decode(bytes).map(|decoded| decoded.text);
         assert_eq!(text(b"```toml\r\nport = 1\r\n```\r\n").as_deref(), Ok("\nport = 1\n"));
         assert_eq!(text(b"```\nport = 1\n").as_deref(), Ok("```\nport = 1\n"));
     }
 
     #[test]
-    fn an_old_encoding_is_named_with_line_and_word() {
+    fn legacy_encoding_error_names_line_and_word() {
         let word = |word: &str| Err(EncodingError::Old { line: 2, word: word.to_owned() });
         assert_eq!(decode(b"port = 1\n# f\xfcr Z\xfcrich\n"), word("für"));
         assert_eq!(decode(b"\nname = \x93a\x94\n"), word("\u{fffd}a"));
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_refused() {
+    fn binary_data_is_refused() {
         for bytes in
             [&b"\x7fELF\x02\x01\x01\0\0"[..], b"\xff\xfea\0b", b"\xff\xfe\0\xd8a\0", b"\0\0"]
         {

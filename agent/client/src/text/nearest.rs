@@ -1,9 +1,9 @@
-//! The known word that a mistyped one was meant to be.
+//! Suggests corrections for mistyped words.
 
-/// Returns the known word that `word` was most likely meant to be; none where nothing is near.
+/// Returns the known word that is closest to `word`, or `None` if no word is close.
 ///
-/// Case, hyphens and underscores do not count. Near is one letter in four that is missing, added,
-/// wrong or swapped with the next, or a word that the other one goes on from (`token` and
+/// Case, hyphens and underscores are ignored. Words are close if at most one letter in four is
+/// missing, added, wrong or transposed, or if one word extends the other (`token` and
 /// `token_file`).
 pub fn nearest<'a>(
     word: &str,
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mistyped_word_finds_the_one_that_was_meant() {
+    fn mistyped_word_matches_the_closest_known_word() {
         let known = ["port", "vxlan_port", "token_file", "log_format", "log", "name", "subnet"];
         let rows = [
             ("prot", Some("port")),

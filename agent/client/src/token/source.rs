@@ -1,4 +1,4 @@
-//! Where a token comes from and goes to: a file or standard input, never the command line.
+//! Reads and writes tokens. A token comes from a file or standard input, never the command line.
 
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
@@ -9,7 +9,7 @@ use crate::failure::Failure;
 use crate::text;
 use crate::token::Token;
 
-/// Bytes read for a token, at most.
+/// Maximum number of bytes read from a token source.
 const SOURCE_BYTES_MAX: u64 = 4096;
 /// The mode a token file should have.
 const FILE_MODE: u32 = 0o600;
@@ -24,7 +24,7 @@ pub enum TokenSource {
 }
 
 impl TokenSource {
-    /// Takes what was given for `--token-file`: a path, `-` or nothing for standard input.
+    /// Interprets the value of `--token-file`. `-` or no value means standard input.
     pub fn given(path: Option<PathBuf>) -> Self {
         match path {
             Some(path) if path.as_os_str() != "-" => Self::File(path),
@@ -33,16 +33,16 @@ impl TokenSource {
     }
 }
 
-/// Reads a token. The second value, where there is one, is a warning for the operator.
+/// Reads a token. Also returns a warning if other users can access the token file.
 ///
 /// # Errors
-/// When the source cannot be read or holds no token; the message does not show what it holds.
+/// The source cannot be read or holds no valid token. The message never includes its content.
 pub fn read_token(source: &TokenSource) -> Result<(Token, Option<String>), Failure> {
     let (bytes, name, warning) = match source {
         TokenSource::File(path) => {
             let name = format!("`{}`", path.display());
             let failed = |error: io::Error| {
-                Failure::failed(format!("the token file {name} cannot be read: {error}"))
+                Failure::failed(format!("cannot read token file {name}: {error}"))
                     .with_hint("write it with `weft token -o FILE` on a member of the cluster")
             };
             let file = File::open(path).map_err(failed)?;
@@ -50,20 +50,20 @@ pub fn read_token(source: &TokenSource) -> Result<(Token, Option<String>), Failu
             (read_bytes(file).map_err(failed)?, name, mode_warning(path, mode))
         }
         TokenSource::Stdin => {
-            let failed = |error| Failure::failed(format!("standard input cannot be read: {error}"));
+            let failed = |error| Failure::failed(format!("cannot read standard input: {error}"));
             (read_bytes(io::stdin().lock()).map_err(failed)?, "standard input".to_owned(), None)
         }
     };
     let text = text::decode(&bytes).map_err(|error| {
-        // What is in the file may be a secret, and a word of it is in the error.
+        // The decoding error quotes a word from the file, which may be secret.
         Failure::failed(format!(
-            "no token can be taken from {name}: line {} is no text in UTF-8 or UTF-16",
+            "no valid token in {name}: line {} is not UTF-8 or UTF-16 text",
             error.line()
         ))
         .with_hint("write it with `weft token -o FILE` on a member of the cluster")
     })?;
     let token = text.text.parse::<Token>().map_err(|error| {
-        Failure::failed(format!("no token can be taken from {name}: {error}"))
+        Failure::failed(format!("no valid token in {name}: {error}"))
             .with_hint(error.hint())
     })?;
     Ok((token, warning))
@@ -78,7 +78,7 @@ fn read_bytes(source: impl Read) -> io::Result<Vec<u8>> {
 fn mode_warning(path: &Path, mode: u32) -> Option<String> {
     (mode & 0o077 != 0).then(|| {
         format!(
-            "the token file `{}` has mode {:04o}: others on this machine can read it\n\
+            "the token file `{}` has mode {:04o}: other users of this host can read it\n\
              hint: chmod 600 {}",
             path.display(),
             mode & 0o7777,
@@ -87,7 +87,7 @@ fn mode_warning(path: &Path, mode: u32) -> Option<String> {
     })
 }
 
-/// Writes a token's text into a file of mode 0600, in place of what stood there.
+/// Writes a token to a file with mode 0600, replacing any previous content.
 ///
 /// # Errors
 /// When the file cannot be written.
@@ -99,7 +99,7 @@ pub fn write_token(path: &Path, text: &str) -> Result<(), Failure> {
             .truncate(true)
             .mode(FILE_MODE)
             .open(path)?;
-        // An existing file keeps its mode at open; close it before the secret goes in.
+        // Opening keeps an existing file's mode, so restrict the mode before writing the secret.
         file.set_permissions(Permissions::from_mode(FILE_MODE))?;
         file.write_all(text.as_bytes())?;
         file.write_all(b"\n")?;
@@ -109,8 +109,8 @@ pub fn write_token(path: &Path, text: &str) -> Result<(), Failure> {
         let is_absent = error.kind() == std::io::ErrorKind::NotFound;
         let path = path.display();
         let failure =
-            Failure::failed(format!("the token file `{path}` cannot be written: {error}"));
-        let hint = "its directory does not exist: make it first";
+            Failure::failed(format!("cannot write token file `{path}`: {error}"));
+        let hint = "its directory does not exist: create it first";
         if is_absent { failure.with_hint(hint) } else { failure }
     })
 }
@@ -148,13 +148,13 @@ mod tests {
     }
 
     #[test]
-    fn a_token_file_that_others_can_read_is_warned_of() {
+    fn readable_token_file_causes_a_warning() {
         assert!(mode_warning(Path::new("t"), 0o100_644).unwrap().contains("0644"));
         assert_eq!(mode_warning(Path::new("t"), 0o100_600), None);
     }
 
     #[test]
-    fn what_a_wrong_file_holds_is_not_shown() {
+    fn invalid_file_content_is_not_shown() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("token");
         for held in [&b"swordfish"[..], b"swordfish\xfc", b"swordfish\0"] {

@@ -21,7 +21,7 @@ use weft_agent_client::failure::Failure;
 
 /// Minimum time between two checks. A new address must be seen by two checks in a row.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Notifications that are discarded at once.
+/// Maximum number of queued notifications to discard at once.
 const DRAIN_MAX: usize = 1024;
 
 /// Waits until the host has lost `current` and `reload` selects another address of the same

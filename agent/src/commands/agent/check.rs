@@ -12,27 +12,27 @@ use weft_agent_client::token::{TokenSource, read_token};
 use crate::cli::AgentArgs;
 use crate::commands::output;
 
-/// What the configuration comes to, for programs.
+/// The JSON output of `--check`.
 #[derive(Debug, Serialize)]
 struct Checked {
     /// The file that was read.
     file: Option<PathBuf>,
     settings: Vec<Setting>,
-    /// What will not work as things are.
+    /// Problems that would affect the agent on this host.
     warnings: Vec<String>,
 }
 
-/// Says what the agent would make of all that it is told, and starts nothing.
+/// Prints the effective configuration without starting the agent.
 pub(super) fn exec(args: &AgentArgs, sources: Sources) -> Result<(), Failure> {
     let (config, settings) = explain(&sources, &SystemHost)?;
     logging::filter(&config)?;
     let mut warnings: Vec<String> = super::mistyped()
-        .map(|(variable, meant)| format!("`{variable}` sets nothing; did you mean `{meant}`?"))
+        .map(|(variable, meant)| format!("unknown variable `{variable}` is ignored; did you mean `{meant}`?"))
         .collect();
-    // A warning, as the configuration may be another host's.
+    // Only a warning, because the configuration may be for another host.
     let own = config.local_address;
     if SystemHost::addresses()?.iter().all(|(_, address)| *address != own) {
-        warnings.push(format!("`{own}` is on no interface of this host: no agent starts here"));
+        warnings.push(format!("`{own}` is on no interface of this host, so the agent cannot start"));
     }
     if let StartUp::Join { token_file, .. } = config.start_up {
         match read_token(&TokenSource::File(token_file)) {
@@ -55,7 +55,7 @@ pub(super) fn exec(args: &AgentArgs, sources: Sources) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The rows of a key: one, and one more for each further item of a list.
+/// Returns a key's table rows: one row, or one per item if the value is a list.
 fn rows(setting: &Setting) -> Vec<Vec<String>> {
     let text = |value: &Value| match value.as_str() {
         Some(text) => text.to_owned(),

@@ -16,28 +16,28 @@ use weft_agent_cni_plugin::{MARK, NAME};
 use crate::cli::CniInstallArgs;
 use crate::commands::output;
 
-/// Where runtimes look for plugins unless told otherwise.
+/// The default plugin directory of runtimes.
 const BIN_DIR: &str = "/opt/cni/bin";
-/// Where Debian and others have them; used where it is there.
+/// The plugin directory of Debian and other distributions. Used if it exists.
 const BIN_DIR_OF_DISTRIBUTIONS: &str = "/usr/lib/cni";
-/// The configuration's file.
+/// The configuration's file name.
 const CONFLIST: &str = "10-weft.conflist";
-/// What is in it, but for the network's name and ports.
+/// The configuration, without the network's name and port publishing.
 const TEMPLATE: &str = include_str!("../../../../dist/10-weft.conflist");
 /// The reference plugin that publishes ports.
 const PORTMAP: &str = "portmap";
-/// The newest version of the specification, which not every `portmap` speaks.
+/// The newest version of the CNI specification. Older `portmap` plugins do not support it.
 const NEWEST: &str = cni::version::CURRENT;
 
-/// What became of a file.
+/// The action taken for a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Done {
-    /// It was not there.
+enum FileAction {
+    /// The file did not exist and was created.
     Written,
-    /// It was there.
+    /// The file existed and was overwritten.
     Replaced,
-    /// It was there and is as it was.
+    /// The file existed and was not changed.
     Kept,
 }
 
@@ -45,60 +45,59 @@ enum Done {
 #[derive(Debug, Serialize)]
 struct Installed {
     path: PathBuf,
-    done: Done,
+    done: FileAction,
 }
 
-/// Installs plugin and configuration, or nothing where a file of somebody else's is in the way.
+/// Installs the plugin and its configuration. Writes nothing if either file belongs to another
+/// program.
 pub(super) fn exec(args: &CniInstallArgs) -> Result<(), Failure> {
     let bin_dirs = bin_dirs(&args.bin_dir);
     let socket = &args.connection.socket;
     let socket = std::path::absolute(socket)
-        .map_err(|error| Failure::usage(format!("`{}` is no path: {error}", socket.display())))?;
+        .map_err(|error| Failure::usage(format!("invalid path `{}`: {error}", socket.display())))?;
     let mut plan = Vec::new();
     for directory in &bin_dirs {
-        plan.push(planned(directory.join(NAME), args, is_plugin, Done::Replaced)?);
+        plan.push(planned(directory.join(NAME), args, is_plugin, FileAction::Replaced)?);
     }
-    plan.push(planned(args.conf_dir.join(CONFLIST), args, is_conflist, Done::Kept)?);
+    plan.push(planned(args.conf_dir.join(CONFLIST), args, is_conflist, FileAction::Kept)?);
     for Installed { path, done } in &plan {
         let written = match (*done, path.ends_with(NAME)) {
-            (Done::Kept, _) => Ok(()),
-            (Done::Written | Done::Replaced, true) => place(path, 0o755, |file| {
+            (FileAction::Kept, _) => Ok(()),
+            (FileAction::Written | FileAction::Replaced, true) => write_atomically(path, 0o755, |file| {
                 io::copy(&mut File::open("/proc/self/exe")?, file).map(drop)
             }),
-            (Done::Written | Done::Replaced, false) => {
+            (FileAction::Written | FileAction::Replaced, false) => {
                 let list = configuration(args, &socket, &bin_dirs);
                 if list["disableCheck"] == true {
                     output::say(&format!(
-                        "`{PORTMAP}` stops before CNI {NEWEST}, so runtimes do without CHECK and \
-                         STATUS here; install again when it is newer, with --force"
+                        "`{PORTMAP}` does not support CNI {NEWEST}, so CHECK and STATUS are disabled; after upgrading it, install again with --force"
                     ));
                 }
-                place(path, 0o644, |file| writeln!(file, "{list:#}"))
+                write_atomically(path, 0o644, |file| writeln!(file, "{list:#}"))
             }
         };
         written.map_err(|error| {
-            Failure::failed(format!("`{}` cannot be written: {error}", path.display()))
-                .with_hint("run as root, or name other directories with --bin-dir and --conf-dir")
+            Failure::failed(format!("cannot write `{}`: {error}", path.display()))
+                .with_hint("run as root, or choose other directories with --bin-dir and --conf-dir")
         })?;
     }
-    let kept = plan.iter().find(|installed| installed.done == Done::Kept);
+    let kept = plan.iter().find(|installed| installed.done == FileAction::Kept);
     if let Some(other) = kept.and_then(|kept| other_network(&kept.path, &args.network)) {
         output::say(&format!(
-            "`{CONFLIST}` is kept and is of the network `{other}`: --force writes one of `{}`",
+            "`{CONFLIST}` is kept and uses the network `{other}`; add --force to switch to `{}`",
             args.network
         ));
     }
     if let Some(other) = kept.and_then(|kept| other_socket(&kept.path, &socket)) {
         output::say(&format!(
-            "`{CONFLIST}` is kept and asks the agent at `{}`: --force writes one for `{}`",
+            "`{CONFLIST}` is kept and uses the agent at `{}`; add --force to switch to `{}`",
             other.display(),
             socket.display()
         ));
     }
-    if kept.is_some_and(|kept| lets_collect(&kept.path)) {
+    if kept.is_some_and(|kept| allows_gc(&kept.path)) {
         output::say(&format!(
-            "`{CONFLIST}` is kept and has no `disableGC`: where several runtimes use it, the GC of \
-             one ends the containers of the others"
+            "`{CONFLIST}` is kept and has no `disableGC`: if several runtimes use it, one runtime's GC detaches the containers of the others"
         ));
     }
     if let Some(before) = earlier(&args.conf_dir) {
@@ -111,15 +110,15 @@ pub(super) fn exec(args: &CniInstallArgs) -> Result<(), Failure> {
     }
     plan.iter().try_for_each(|Installed { path, done }| {
         let done = match done {
-            Done::Written => "written",
-            Done::Replaced => "replaced",
-            Done::Kept => "kept as it was",
+            FileAction::Written => "written",
+            FileAction::Replaced => "replaced",
+            FileAction::Kept => "kept as it was",
         };
         output::line(&format!("{} {done}", path.display()))
     })
 }
 
-/// The configuration that runtimes take for their default, where that is another.
+/// Returns the configuration file that runtimes use by default, if it sorts before Weft's.
 fn earlier(conf_dir: &Path) -> Option<String> {
     let entries = fs::read_dir(conf_dir).ok()?.flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
@@ -139,19 +138,19 @@ fn bin_dirs(given: &[PathBuf]) -> Vec<PathBuf> {
     [BIN_DIR.into()].into_iter().chain(there).collect()
 }
 
-/// Decides what becomes of a file; `own` is what becomes of one of ours that is there.
+/// Decides the action for a file. `own` is the action if the file exists and belongs to Weft.
 fn planned(
     path: PathBuf,
     args: &CniInstallArgs,
     is_own: fn(&[u8]) -> bool,
-    own: Done,
+    own: FileAction,
 ) -> Result<Installed, Failure> {
     if fs::symlink_metadata(&path).is_err() {
-        return Ok(Installed { path, done: Done::Written });
+        return Ok(Installed { path, done: FileAction::Written });
     }
     let is_own = fs::read(&path).is_ok_and(|bytes| is_own(&bytes));
     let done = match (args.force, is_own) {
-        (true, _) => Done::Replaced,
+        (true, _) => FileAction::Replaced,
         (false, true) => own,
         (false, false) => {
             let message = format!("`{}` is not Weft's; nothing was written", path.display());
@@ -163,12 +162,12 @@ fn planned(
     Ok(Installed { path, done })
 }
 
-/// Whether a program is the plugin, of whatever version.
+/// Returns whether a binary is any version of the plugin.
 fn is_plugin(bytes: &[u8]) -> bool {
     bytes.windows(MARK.len()).any(|window| window == MARK.as_bytes())
 }
 
-/// Whether a configuration names the plugin.
+/// Returns whether a configuration uses the plugin.
 fn is_conflist(bytes: &[u8]) -> bool {
     let decoded = text::decode(bytes).ok();
     let list: Option<Value> = decoded.and_then(|decoded| serde_json::from_str(&decoded.text).ok());
@@ -177,35 +176,35 @@ fn is_conflist(bytes: &[u8]) -> bool {
         .is_some_and(|plugins| plugins.iter().any(|plugin| plugin["type"] == NAME))
 }
 
-/// The network of a configuration that is there, where it is not the one wanted.
+/// Returns an existing configuration's network, if it differs from `wanted`.
 fn other_network(path: &Path, wanted: &str) -> Option<String> {
     let list: Value = serde_json::from_str(&text::read(path).ok()?.text).ok()?;
-    let network = own_member(&list, "network").or(list["name"].as_str())?;
+    let network = plugin_field(&list, "network").or(list["name"].as_str())?;
     (network != wanted).then(|| network.to_owned())
 }
 
-/// The socket of a configuration that is there, where it is not the one wanted.
+/// Returns an existing configuration's socket, if it differs from `wanted`.
 fn other_socket(path: &Path, wanted: &Path) -> Option<PathBuf> {
     let list: Value = serde_json::from_str(&text::read(path).ok()?.text).ok()?;
-    let socket = PathBuf::from(own_member(&list, "socket").unwrap_or(DEFAULT_SOCKET));
+    let socket = PathBuf::from(plugin_field(&list, "socket").unwrap_or(DEFAULT_SOCKET));
     (socket != wanted).then_some(socket)
 }
 
-/// What a configuration says to the plugin.
-fn own_member<'l>(list: &'l Value, member: &str) -> Option<&'l str> {
+/// Returns a string field of Weft's plugin object in a configuration list.
+fn plugin_field<'l>(list: &'l Value, member: &str) -> Option<&'l str> {
     let own = list["plugins"].as_array()?.iter().find(|plugin| plugin["type"] == NAME)?;
     own[member].as_str()
 }
 
-/// Whether runtimes collect by a configuration that is there.
-fn lets_collect(path: &Path) -> bool {
+/// Returns whether an existing configuration lets runtimes run GC.
+fn allows_gc(path: &Path) -> bool {
     let list = text::read(path).ok();
     list.and_then(|read| cni::libcni::conf_list_from_bytes(read.text.as_bytes()).ok())
         .is_some_and(|list| !list.disable_gc)
 }
 
-/// The configuration of a network, with ports where the plugin for them is there. An older one
-/// fails at CHECK of a container with ports, so nobody is to ask it then.
+/// Builds the network configuration, including `portmap` if that is installed. An older `portmap`
+/// fails CHECK for containers with published ports, so CHECK is then disabled.
 fn configuration(args: &CniInstallArgs, socket: &Path, bin_dirs: &[PathBuf]) -> Value {
     let portmap = cni::invoke::find_in_path(PORTMAP, bin_dirs).ok();
     let mut list: Value = serde_json::from_str(TEMPLATE).expect("the template is JSON");
@@ -221,7 +220,7 @@ fn configuration(args: &CniInstallArgs, socket: &Path, bin_dirs: &[PathBuf]) -> 
         plugins.push(json!({
             "type": PORTMAP, "capabilities": {"portMappings": true}, "snat": true,
         }));
-        if !speaks_newest(&portmap) {
+        if !supports_newest(&portmap) {
             list["disableCheck"] = true.into();
             if let Some(versions) = list["cniVersions"].as_array_mut() {
                 versions.retain(|version| version != NEWEST);
@@ -231,13 +230,13 @@ fn configuration(args: &CniInstallArgs, socket: &Path, bin_dirs: &[PathBuf]) -> 
     list
 }
 
-fn speaks_newest(plugin: &Path) -> bool {
+fn supports_newest(plugin: &Path) -> bool {
     get_version_info(plugin, &RawExec::default())
         .is_ok_and(|info| info.supported_versions().iter().any(|version| version == NEWEST))
 }
 
-/// Puts a file in its place in one step: whoever looks sees the old one or the new one, whole.
-fn place(path: &Path, mode: u32, fill: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
+/// Writes a file atomically: readers see either the complete old file or the complete new one.
+fn write_atomically(path: &Path, mode: u32, fill: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(directory)?;
     let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -255,7 +254,7 @@ fn place(path: &Path, mode: u32, fill: impl FnOnce(&mut File) -> io::Result<()>)
         .and_then(|()| fs::rename(&partial, path))
         .and_then(|()| File::open(directory)?.sync_all());
     if placed.is_err() {
-        // What failed is told; this is only tidiness.
+        // Best-effort cleanup; the original error is returned.
         let _ = fs::remove_file(&partial);
     }
     placed
@@ -281,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn plugin_and_configuration_are_written_and_a_second_time_only_the_plugin() {
+    fn reinstall_replaces_the_plugin_and_keeps_the_configuration() {
         let directory = tempfile::tempdir().unwrap();
         let args = args(directory.path());
         exec(&args).unwrap();
@@ -300,7 +299,7 @@ mod tests {
         fs::write(args.conf_dir.join("10-containerd-net.conflist"), "{}").unwrap();
         fs::write(args.conf_dir.join("10-aside"), "{}").unwrap();
         assert_eq!(earlier(&args.conf_dir).as_deref(), Some("10-containerd-net.conflist"));
-        // What the operator changed stays.
+        // The operator's changes are kept.
         let text = fs::read_to_string(&conflist).unwrap().replace("pods", "mine");
         fs::write(&conflist, &text).unwrap();
         exec(&args).unwrap();
@@ -319,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_somebody_elses_is_refused_and_nothing_is_written() {
+    fn another_programs_file_is_refused_and_nothing_is_written() {
         let directory = tempfile::tempdir().unwrap();
         let args = args(directory.path());
         fs::create_dir_all(&args.conf_dir).unwrap();
@@ -337,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_published_where_portmap_is_and_its_versions_are_kept_to() {
+    fn installed_portmap_is_used_with_a_version_it_supports() {
         let directory = tempfile::tempdir().unwrap();
         let bin_dirs = [directory.path().to_owned()];
         let list = |bin_dirs: &[PathBuf]| {
@@ -355,13 +354,13 @@ mod tests {
             let list = list(&bin_dirs);
             assert_eq!((list.plugins.len(), list.cni_version.as_str()), (2, newest));
             assert_eq!(list.disable_check, newest != NEWEST);
-            // Several runtimes use one file, and each knows its own containers only.
+            // Several runtimes share the file, and each knows only its own containers.
             assert!(list.disable_gc);
         }
     }
 
     #[test]
-    fn the_page_shows_a_configuration_that_works_with_every_portmap() {
+    fn documented_configuration_works_with_every_portmap() {
         let page = include_str!("../../../../docs/guides/cni.md");
         let blocks = page.split("```json\n").skip(1).filter_map(|rest| rest.split("```").next());
         let lists =
@@ -377,14 +376,14 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_of_before_is_told_to_let_runtimes_collect() {
+    fn old_configuration_without_disable_gc_is_detected() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(CONFLIST);
         let mut list: Value = serde_json::from_str(TEMPLATE).unwrap();
         fs::write(&path, list.to_string()).unwrap();
-        assert!(!lets_collect(&path), "a new one");
+        assert!(!allows_gc(&path), "the current template");
         list.as_object_mut().unwrap().remove("disableGC");
         fs::write(&path, list.to_string()).unwrap();
-        assert!(lets_collect(&path), "one of release 0.1.0");
+        assert!(allows_gc(&path), "the template of release 0.1.0");
     }
 }

@@ -11,7 +11,7 @@ use crate::cli::PodAddArgs;
 use crate::commands::output;
 use crate::commands::pod::attachment::{self, Target};
 use crate::commands::pod::{configuration, refusal, runtime, waiting};
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 
 /// The interface that every namespace has.
 const LOOPBACK: &str = "lo";
@@ -22,8 +22,8 @@ pub(super) async fn exec(args: PodAddArgs) -> Result<(), Failure> {
     let target = Target::of(&args.target)?;
     let rt = target.runtime_conf(&args.values);
     let cni = runtime(&args.plugins, &args.cache);
-    expect_new(&cni, &list, &target, &rt)?;
-    expect_room(&rt).await?;
+    check_not_attached(&cni, &list, &target, &rt)?;
+    check_namespace(&rt).await?;
     warn_of_unused(&list, &rt);
 
     let result = add(&cni, &list, &rt).await?;
@@ -34,7 +34,7 @@ pub(super) async fn exec(args: PodAddArgs) -> Result<(), Failure> {
     output::fields(&summary(&list.name, &rt, &result))
 }
 
-/// Runs the plugins; a signal has undone what they did.
+/// Runs ADD on the plugins, and rolls back if a signal interrupts them.
 async fn add(
     cni: &CniConfig,
     list: &NetworkConfigList,
@@ -42,23 +42,24 @@ async fn add(
 ) -> Result<CniResult, Failure> {
     let work = waiting(&list.name);
     let signal = tokio::select! {
-        added = patiently(&work, cni.add_or_rollback(list, rt)) => {
+        added = with_progress(&work, cni.add_or_rollback(list, rt)) => {
             return added.map_err(|error| refusal::of_plugins(&list.name, &error));
         }
         signal = interrupted() => signal,
     };
-    match patiently("undoing", cni.del_network_list(list, rt)).await {
-        Ok(()) => Err(Failure::failed(format!("stopped by {signal}, and what was done is undone"))),
+    match with_progress("rolling back", cni.del_network_list(list, rt)).await {
+        Ok(()) => Err(Failure::failed(format!("stopped by {signal}; all changes were rolled back"))),
         Err(error) => Err(Failure::failed(format!(
-            "stopped by {signal}, and not all is undone: {}",
-            refusal::words(&error)
+            "stopped by {signal}, and the rollback failed: {}",
+            refusal::message(&error)
         ))
-        .with_hint("`weft pod del` with the same arguments tries again")),
+        .with_hint("to retry, run `weft pod del` with the same arguments")),
     }
 }
 
-/// Refuses what the cache remembers already: ADD would fail, and undoing it take the first away.
-fn expect_new(
+/// Refuses an attachment that is already cached. ADD would fail, and its rollback would delete the
+/// existing attachment.
+fn check_not_attached(
     cni: &CniConfig,
     list: &NetworkConfigList,
     target: &Target,
@@ -76,21 +77,21 @@ fn expect_new(
         "network `{}` has `{}` of `{}` attached already",
         list.name, known.if_name, known.container_id
     ))
-    .with_hint("`weft pod check` tells whether it is as it was made, `weft pod del` takes it off"))
+    .with_hint("verify the attachment with `weft pod check`, or remove it with `weft pod del`"))
 }
 
-/// Refuses a namespace that is none, that is the host's own, or has the interface already.
-async fn expect_room(rt: &RuntimeConf) -> Result<(), Failure> {
+/// Refuses a namespace that is invalid, is the host's own, or already has the interface.
+async fn check_namespace(rt: &RuntimeConf) -> Result<(), Failure> {
     if rt.netns.is_empty() {
         return Err(Failure::usage("no namespace is given")
-            .with_hint("--netns or --pid says what to attach; --container-id names it only"));
+            .with_hint("use --netns or --pid; --container-id only names the attachment"));
     }
-    let own = "it needs root, and a namespace: `ip netns add NAME` makes one";
+    let own = "run as root, and create the namespace with `ip netns add NAME`";
     let refused = |error: NetlinkError| Failure::failed(error.to_string()).with_hint(own);
     let namespace = Namespace::open(&rt.netns).map_err(refused)?;
     if namespace.inode() == Namespace::current().map_err(refused)?.inode() {
         return Err(Failure::failed(format!("`{}` is the host's own network", rt.netns))
-            .with_hint("plugins work in a namespace of its own; `ip netns add NAME` makes one"));
+            .with_hint("plugins need a separate namespace; create one with `ip netns add NAME`"));
     }
     if rt.if_name == LOOPBACK {
         return Ok(());
@@ -99,16 +100,16 @@ async fn expect_room(rt: &RuntimeConf) -> Result<(), Failure> {
     match link::find(&mut connection, &rt.if_name).await.map_err(refused)? {
         None => Ok(()),
         Some(_) => Err(Failure::failed(format!(
-            "an interface `{}` is in `{}` already",
+            "interface `{}` already exists in `{}`",
             rt.if_name, rt.netns
         ))
         .with_hint(
-            "--ifname gives another name; `weft pod ls` shows what made this one, if CNI did",
+            "choose another name with --ifname; `weft pod ls` shows whether CNI created it",
         )),
     }
 }
 
-/// Tells of values that no plugin is going to get.
+/// Warns about capability arguments that no plugin will receive.
 fn warn_of_unused(list: &NetworkConfigList, rt: &RuntimeConf) {
     for name in rt.capability_args.keys() {
         let mut plugins = list.plugins.iter();
@@ -151,7 +152,7 @@ fn place(ip: &IpConfig, result: &Added) -> String {
     format!("{}{on}{}", ip.address, prefixed(" gateway ", ip.gateway))
 }
 
-/// Shows what may be absent with a word before it.
+/// Formats an optional value with a prefix, or returns an empty string.
 fn prefixed<T: ToString>(word: &str, value: Option<T>) -> String {
     value.map_or_else(String::new, |value| format!("{word}{}", value.to_string()))
 }

@@ -1,4 +1,4 @@
-//! Which attachment is meant, and what the cache knows of it.
+//! Identifies the attachment that a command refers to, and looks it up in the CNI cache.
 
 use std::fmt::Write as _;
 
@@ -13,23 +13,23 @@ use crate::cli::{PodNetworkArgs, PodTargetArgs, PodValueArgs};
 use crate::commands::endpoint;
 use crate::commands::pod::{configuration, refusal};
 
-/// Bytes of the digest that a container id is made of.
+/// Number of digest bytes in a derived container id.
 const DIGEST_BYTES: usize = 10;
 
 /// Whether a namespace exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Presence {
-    /// It does.
+    /// The namespace exists.
     There,
-    /// It does not, or something else is at its path.
+    /// The path does not exist or is not a namespace.
     Gone,
-    /// It cannot be told: nothing is known of it, or it may not be looked at.
+    /// The path is unknown or cannot be opened.
     Unknown,
 }
 
 impl Presence {
-    /// Looks for a namespace.
+    /// Checks whether the namespace at a path exists.
     pub(super) fn of(netns: &str) -> Self {
         if netns.is_empty() {
             return Self::Unknown;
@@ -42,7 +42,7 @@ impl Presence {
     }
 }
 
-/// The attachment that is meant.
+/// The attachment that the command's arguments select.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Target {
     container_id: Option<String>,
@@ -51,7 +51,7 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Takes it from the arguments.
+    /// Builds the target from the command's arguments.
     pub(super) fn of(args: &PodTargetArgs) -> Result<Self, Failure> {
         Ok(Self {
             container_id: args.container_id.clone(),
@@ -60,16 +60,16 @@ impl Target {
         })
     }
 
-    /// Makes the arguments of plugins for an attachment that nothing is known of.
+    /// Builds the plugin arguments for an attachment that is not cached.
     pub(super) fn runtime_conf(&self, values: &PodValueArgs) -> RuntimeConf {
         let netns = self.netns.clone().unwrap_or_default();
         let id = self.container_id.clone().unwrap_or_else(|| derived_id(&netns));
         let mut rt = RuntimeConf::new(id, netns, &self.if_name);
-        tell(&mut rt, values);
+        apply_values(&mut rt, values);
         rt
     }
 
-    /// Finds it among those that the cache remembers: by container, else by namespace.
+    /// Finds the target in the cache: by container id if given, otherwise by namespace.
     pub(super) fn find<'a>(
         &self,
         network: &str,
@@ -89,7 +89,7 @@ impl Target {
                 "`{}` and `{}` are both attached to `{network}` in that namespace",
                 first.container_id, second.container_id
             ))
-            .with_hint("--container-id says which one is meant"));
+            .with_hint("select one with --container-id"));
         }
         Ok(found.first().copied())
     }
@@ -97,17 +97,17 @@ impl Target {
 
 /// An attachment with the configuration and the arguments to call its plugins with.
 #[derive(Debug)]
-pub(super) struct Known {
+pub(super) struct Resolved {
     /// The configuration.
     pub(super) list: NetworkConfigList,
     /// The arguments.
     pub(super) rt: RuntimeConf,
-    /// Whether the cache remembers it.
+    /// Whether the attachment is in the cache.
     pub(super) is_cached: bool,
 }
 
-impl Known {
-    /// Finds the attachment meant with what it was made with, or else with what is configured now.
+impl Resolved {
+    /// Finds the target with its cached configuration, or else with the current configuration.
     pub(super) fn find(
         cni: &CniConfig,
         network: &PodNetworkArgs,
@@ -125,10 +125,10 @@ impl Known {
         if let Some(netns) = &target.netns {
             rt.netns.clone_from(netns);
         }
-        tell(&mut rt, values);
+        apply_values(&mut rt, values);
         let list = match given {
             Some(list) => list,
-            None => match configuration::remembered(attachment) {
+            None => match configuration::from_cache(attachment) {
                 Ok(list) => list,
                 Err(_) => configuration::wanted(network)?,
             },
@@ -137,8 +137,8 @@ impl Known {
     }
 }
 
-/// All attachments that the cache remembers. Runtimes with a libcni before 1.2.0, among them
-/// containerd 1.6, do not note the namespace there; it stands in the result, too.
+/// Returns all cached attachments. Runtimes with libcni before 1.2.0, including containerd 1.6, do
+/// not record the namespace, so it is then taken from the cached result.
 pub(super) fn all(cni: &CniConfig) -> Result<Vec<NetworkAttachment>, Failure> {
     let mut all = cni.get_cached_attachments(None).map_err(|error| refusal::of_cache(&error))?;
     for attachment in all.iter_mut().filter(|attachment| attachment.netns.is_empty()) {
@@ -152,7 +152,7 @@ pub(super) fn all(cni: &CniConfig) -> Result<Vec<NetworkAttachment>, Failure> {
     Ok(all)
 }
 
-/// The result of an attachment; none where it cannot be read.
+/// Returns an attachment's cached result, or `None` if it cannot be read.
 pub(super) fn result(attachment: &NetworkAttachment, cni: &CniConfig) -> Option<v100::Result> {
     let current = NetworkConfigList {
         name: attachment.network.clone(),
@@ -163,8 +163,8 @@ pub(super) fn result(attachment: &NetworkAttachment, cni: &CniConfig) -> Option<
     result.ok().flatten()?.to_current().ok()
 }
 
-/// Adds what the arguments say to what is remembered; what they say counts.
-fn tell(rt: &mut RuntimeConf, values: &PodValueArgs) {
+/// Overrides the values in `rt` with those from the command line.
+fn apply_values(rt: &mut RuntimeConf, values: &PodValueArgs) {
     let args: Vec<_> = values.args.iter().flat_map(|pairs| pairs.0.iter().cloned()).collect();
     if !args.is_empty() {
         rt.args = args;
@@ -172,7 +172,7 @@ fn tell(rt: &mut RuntimeConf, values: &PodValueArgs) {
     rt.capability_args.extend(values.cap.iter().flat_map(|all| all.0.clone()));
 }
 
-/// Whether two paths are one; `/var/run` is another name of `/run`.
+/// Compares two paths, treating `/var/run` as an alias of `/run`.
 fn is_same_path(one: &str, other: &str) -> bool {
     let plain = |path: &str| match path.strip_prefix("/var/run/") {
         Some(rest) => format!("/run/{rest}"),
@@ -181,11 +181,11 @@ fn is_same_path(one: &str, other: &str) -> bool {
     plain(one) == plain(other)
 }
 
-/// Makes a container id of a namespace's path, the one that cnitool makes.
+/// Derives a container id from a namespace's path, as cnitool does.
 fn derived_id(netns: &str) -> String {
     let digest = Sha512::digest(netns.as_bytes());
     digest.iter().take(DIGEST_BYTES).fold("cnitool-".to_owned(), |mut id, byte| {
-        // Writing to a text cannot fail.
+        // Writing to a String cannot fail.
         let _ = write!(id, "{byte:02x}");
         id
     })

@@ -1,4 +1,4 @@
-//! Finding the configuration of a network.
+//! Finds a CNI network's configuration.
 
 use std::path::{Path, PathBuf};
 
@@ -13,10 +13,10 @@ use weft_agent_client::text::{self, Form};
 use crate::cli::PodNetworkArgs;
 use crate::commands::output;
 
-/// Names of other networks that a hint lists, at most.
+/// Maximum number of network names in a hint.
 const NAMES_MAX: usize = 8;
 
-/// What a directory of configurations holds.
+/// The contents of a configuration directory.
 #[derive(Debug, Default)]
 pub(super) struct Directory {
     lists: Vec<NetworkConfigList>,
@@ -24,13 +24,13 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// Reads all configurations: lists first, then those of single plugins, by their file's name.
-    /// A directory that is not there has none.
+    /// Reads all configurations: lists first, then single-plugin files, each sorted by file name. A
+    /// missing directory counts as empty.
     pub(super) fn read(dir: &Path) -> Result<Self, Failure> {
         let mut directory = Self::default();
         for extensions in [&[".conflist"][..], &[".conf", ".json"]] {
             let files = conf_files(dir, extensions).map_err(|error| {
-                Failure::failed(error.to_string()).with_hint("--conf-dir names another directory")
+                Failure::failed(error.to_string()).with_hint("choose another directory with --conf-dir")
             })?;
             for file in files {
                 match load(&file) {
@@ -42,39 +42,38 @@ impl Directory {
         Ok(directory)
     }
 
-    /// Whether it has a network of this name.
+    /// Returns whether the directory has a network with this name.
     pub(super) fn has(&self, name: &str) -> bool {
         self.lists.iter().any(|list| list.name == name)
     }
 
-    /// Takes the first network of this name.
+    /// Returns the first network with this name.
     fn take(self, name: &str, dir: &Path) -> Result<NetworkConfigList, Failure> {
         if let Some(found) = self.lists.iter().position(|list| list.name == name) {
             let mut lists = self.lists;
             return Ok(lists.swap_remove(found));
         }
         Err(Failure::failed(format!("network `{name}` is not configured in `{}`", dir.display()))
-            .with_hint(self.instead()))
+            .with_hint(self.not_found_hint()))
     }
 
-    /// Says what there is in place of what was looked for.
-    fn instead(&self) -> String {
+    /// Returns the hint for a missing network: an invalid file, or the available networks.
+    fn not_found_hint(&self) -> String {
         if let Some((file, error)) = self.unusable.first() {
             return format!("`{}` cannot be used: {error}", file.display());
         }
         let names: Vec<String> =
             self.lists.iter().take(NAMES_MAX).map(|list| format!("`{}`", list.name)).collect();
         if names.is_empty() {
-            return "there is no configuration at all; --conf-dir names another directory, \
-                    --conf a file"
+            return "the directory has no configurations; use --conf-dir or --conf"
                 .to_owned();
         }
         let more = if self.lists.len() > names.len() { " and others" } else { "" };
-        format!("it has {}{more}; --conf-dir names another directory", names.join(", "))
+        format!("it has {}{more}; choose another directory with --conf-dir", names.join(", "))
     }
 }
 
-/// Finds the network that is meant.
+/// Returns the configuration of the network that the arguments select.
 pub(super) fn wanted(args: &PodNetworkArgs) -> Result<NetworkConfigList, Failure> {
     match given(args)? {
         Some(list) => Ok(list),
@@ -82,7 +81,7 @@ pub(super) fn wanted(args: &PodNetworkArgs) -> Result<NetworkConfigList, Failure
     }
 }
 
-/// Reads the configuration that is given by its file, if one is.
+/// Reads the file given with `--conf`, if any.
 pub(super) fn given(args: &PodNetworkArgs) -> Result<Option<NetworkConfigList>, Failure> {
     let Some(file) = &args.conf else { return Ok(None) };
     let list = load(file).map_err(|error| {
@@ -92,47 +91,46 @@ pub(super) fn given(args: &PodNetworkArgs) -> Result<Option<NetworkConfigList>, 
     Ok(Some(list))
 }
 
-/// The name of the network that is meant.
+/// Returns the name of the selected network.
 pub(super) fn name(
     args: &PodNetworkArgs,
     given: Option<&NetworkConfigList>,
 ) -> Result<String, Failure> {
     let name = given.map(|list| list.name.clone()).or_else(|| args.network.clone());
-    name.ok_or_else(|| Failure::usage("no network is given: NETWORK or --conf"))
+    name.ok_or_else(|| Failure::usage("no network is given: use NETWORK or --conf"))
 }
 
-/// The configuration an attachment was made with.
-pub(super) fn remembered(attachment: &NetworkAttachment) -> Result<NetworkConfigList, cni::Error> {
+/// Returns the cached configuration of an attachment.
+pub(super) fn from_cache(attachment: &NetworkAttachment) -> Result<NetworkConfigList, cni::Error> {
     let mut list = decode(&attachment.config)?;
-    // One that another runtime named after its file has no name in its text.
+    // The text has no name if another runtime named the network after its file.
     list.name.clone_from(&attachment.network);
     Ok(list)
 }
 
-/// Refuses a list that itself asks for encryption: CNI tells its plugins nothing of it, and the
-/// network would be made in plain text.
-fn refuse_unheard(text: &str) -> Result<(), String> {
+/// Refuses a list with a top-level `encrypted` field. CNI does not pass that field to plugins, so
+/// the network would be unencrypted.
+fn refuse_top_level_encrypted(text: &str) -> Result<(), String> {
     let list: Value = serde_json::from_str(text).unwrap_or_default();
     let asks = !matches!(list["encrypted"], Value::Null | Value::Bool(false));
     if asks && list.get("plugins").is_some() {
-        let reason = "`encrypted` stands beside `plugins`, where no plugin hears of it: it \
-                      belongs into the object of `weft-cni`";
+        let reason = "`encrypted` is at the top level, which plugins do not receive: move it into the `weft-cni` object";
         return Err(reason.to_owned());
     }
     Ok(())
 }
 
-/// Reads a list, or makes one of a single plugin's configuration.
+/// Reads a configuration list, or converts a single plugin's configuration to a list.
 fn load(file: &Path) -> Result<NetworkConfigList, String> {
     let read = text::read(file).map_err(|error| error.to_string())?;
     let list = decode(read.text.as_bytes()).map_err(|error| error.to_string())?;
-    refuse_unheard(&read.text)?;
+    refuse_top_level_encrypted(&read.text)?;
     let form = match read.form {
         Form::Plain => return Ok(list),
         Form::Marked => "begins with a byte order mark",
         Form::Utf16 => "is in UTF-16",
     };
-    // The file serves here, and it would be a riddle why it does nowhere else.
+    // The file works here, so its failure in other runtimes would be confusing.
     output::say(&format!(
         "`{}` {form}, which other runtimes do not read: save it as plain UTF-8",
         file.display()
@@ -152,13 +150,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_no_plugin_would_hear_of_encryption_is_refused() {
+    fn top_level_encrypted_field_is_refused() {
         let list = |own: &str, of_plugin: &str| {
             format!(r#"{{"name": "blue", {own} "plugins": [{{"type": "weft-cni"{of_plugin}}}]}}"#)
         };
-        assert!(refuse_unheard(&list(r#""encrypted": true,"#, "")).is_err());
-        assert!(refuse_unheard(&list(r#""encrypted": false,"#, "")).is_ok());
-        assert!(refuse_unheard(&list("", r#", "encrypted": true"#)).is_ok());
-        assert!(refuse_unheard(r#"{"type": "weft-cni", "encrypted": true}"#).is_ok());
+        assert!(refuse_top_level_encrypted(&list(r#""encrypted": true,"#, "")).is_err());
+        assert!(refuse_top_level_encrypted(&list(r#""encrypted": false,"#, "")).is_ok());
+        assert!(refuse_top_level_encrypted(&list("", r#", "encrypted": true"#)).is_ok());
+        assert!(refuse_top_level_encrypted(r#"{"type": "weft-cni", "encrypted": true}"#).is_ok());
     }
 }

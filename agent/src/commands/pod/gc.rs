@@ -14,12 +14,12 @@ use crate::commands::output;
 use crate::commands::pod::attachment::{self, Presence};
 use crate::commands::pod::ls::{HEADER, Listed};
 use crate::commands::pod::{configuration, refusal, runtime, waiting};
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 
-/// How an entry that is being written begins.
+/// The name prefix of a cache entry that is being written.
 const UNFINISHED: char = '.';
 
-/// What was collected, or would be.
+/// The result of a garbage collection or a dry run.
 #[derive(Debug, Serialize)]
 struct Collection<'a> {
     network: &'a str,
@@ -28,12 +28,12 @@ struct Collection<'a> {
     kept: Vec<Listed>,
 }
 
-/// Removes what is left of namespaces that are gone.
+/// Removes the attachments of namespaces that no longer exist.
 pub(super) async fn exec(args: PodGcArgs) -> Result<(), Failure> {
     let cni = runtime(&args.plugins, &args.cache);
     let cached = attachment::all(&cni)?;
     let list = wanted(&args.network, &cached)?;
-    expect_whole(&args.cache.cache_dir, &list.name, &cached)?;
+    check_cache_complete(&args.cache.cache_dir, &list.name, &cached)?;
     let of_network = cached.into_iter().filter(|attachment| attachment.network == list.name);
     let (stale, kept): (Vec<_>, Vec<_>) =
         of_network.partition(|attachment| Presence::of(&attachment.netns) == Presence::Gone);
@@ -41,7 +41,7 @@ pub(super) async fn exec(args: PodGcArgs) -> Result<(), Failure> {
     let mut done = Ok(());
     if !args.dry_run {
         let failed;
-        (failed, done) = patiently(&waiting(&list.name), collect(&cni, &list, &stale, &kept)).await;
+        (failed, done) = with_progress(&waiting(&list.name), collect(&cni, &list, &stale, &kept)).await;
         let mut index = 0..;
         removed.retain(|_| index.next().is_some_and(|index| !failed.contains(&index)));
     }
@@ -53,19 +53,19 @@ pub(super) async fn exec(args: PodGcArgs) -> Result<(), Failure> {
     done
 }
 
-/// Finds the network meant; one that is configured no longer by what was attached to it.
+/// Finds the network's configuration, falling back to the cache if it is no longer configured.
 fn wanted(
     network: &PodNetworkArgs,
     cached: &[NetworkAttachment],
 ) -> Result<NetworkConfigList, Failure> {
     configuration::wanted(network).or_else(|failure| {
         let mut of_network = cached.iter().filter(|a| network.network.as_ref() == Some(&a.network));
-        of_network.find_map(|a| configuration::remembered(a).ok()).ok_or(failure)
+        of_network.find_map(|a| configuration::from_cache(a).ok()).ok_or(failure)
     })
 }
 
-/// Detaches what is stale by what it was made with, then lets the plugins collect, unless the list
-/// says `disableGC`. Returns which of the stale ones stay, and why.
+/// Runs DEL for each stale attachment with its cached configuration, then runs GC unless the list
+/// sets `disableGC`. Returns the indices of the attachments whose DEL failed, and the errors.
 async fn collect(
     cni: &CniConfig,
     list: &NetworkConfigList,
@@ -80,26 +80,27 @@ async fn collect(
     let mut failed = BTreeSet::new();
     let mut causes = Vec::new();
     for (index, attachment) in stale.iter().enumerate() {
-        let remembered = configuration::remembered(attachment).ok();
+        let from_cache = configuration::from_cache(attachment).ok();
         let mut rt = attachment.runtime_conf();
-        // So the specification says that it is gone; a path would be entered.
+        // In CNI, an empty path means that the namespace is gone. Plugins would try to enter any
+        // other path.
         rt.netns.clear();
-        let made_with = remembered.as_ref().unwrap_or(list);
+        let made_with = from_cache.as_ref().unwrap_or(list);
         if let Err(error) = cni.del_network_list(made_with, &rt).await {
-            causes.push(format!("`{}`: {}", attachment.container_id, refusal::words(&error)));
+            causes.push(format!("`{}`: {}", attachment.container_id, refusal::message(&error)));
             failed.insert(index);
-            // Its plugins keep what they know, for the next try.
+            // List the attachment as valid, so that its plugins keep their state for a retry.
             args.valid_attachments.push(key(attachment));
         }
     }
     if let Err(error) = cni.gc_network_list(list, Some(&args)).await {
-        causes.push(refusal::words(&error));
+        causes.push(refusal::message(&error));
     }
     if causes.is_empty() {
         return (failed, Ok(()));
     }
-    let sentence = format!("not all of `{}` was collected: {}", list.name, causes.join("; "));
-    let failure = Failure::failed(sentence).with_hint("what is left stays listed; try again");
+    let sentence = format!("garbage collection of `{}` is incomplete: {}", list.name, causes.join("; "));
+    let failure = Failure::failed(sentence).with_hint("the remaining attachments stay in the cache; try again");
     (failed, Err(failure))
 }
 
@@ -113,9 +114,9 @@ fn print(collection: &Collection<'_>, as_json: bool) -> Result<(), Failure> {
     let (gone, stay) = (collection.removed.len(), collection.kept.len());
     let verb = if collection.dry_run { "would be removed" } else { "removed" };
     output::say(&format!("`{}`: {gone} {verb}, {stay} in use", collection.network));
-    for id in collection.kept.iter().filter_map(Listed::untold) {
+    for id in collection.kept.iter().filter_map(Listed::id_if_presence_unknown) {
         output::say(&format!(
-            "whether `{id}` is in use cannot be told; if it has ended: \
+            "cannot determine whether `{id}` is in use; if it has exited, run: \
              weft pod del {} --container-id {id}",
             collection.network
         ));
@@ -123,8 +124,8 @@ fn print(collection: &Collection<'_>, as_json: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Refuses a cache that does not tell all that is in use: what it leaves out would be removed.
-fn expect_whole(
+/// Refuses a cache with unreadable entries, because GC would remove their attachments.
+fn check_cache_complete(
     cache_dir: &Path,
     network: &str,
     cached: &[NetworkAttachment],
@@ -132,7 +133,7 @@ fn expect_whole(
     let results = cache_dir.join("results");
     let unread = |error: std::io::Error| {
         Failure::failed(format!("the cache `{}` cannot be read: {error}", results.display()))
-            .with_hint("without it nothing is known to be in use; --cache-dir names another one")
+            .with_hint("GC needs the cache to find the attachments in use; check --cache-dir")
     };
     let known: BTreeSet<String> =
         cached.iter().map(|a| format!("{}-{}-{}", a.network, a.container_id, a.if_name)).collect();
@@ -142,7 +143,7 @@ fn expect_whole(
         if name.starts_with(UNFINISHED) || !name.starts_with(&prefix) || known.contains(&name) {
             continue;
         }
-        // One that was removed in between is no attachment any more.
+        // Ignore an entry that was removed concurrently.
         let path = results.join(&name);
         match std::fs::symlink_metadata(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
@@ -152,7 +153,7 @@ fn expect_whole(
             "the cache entry `{}` cannot be read",
             path.display()
         ))
-        .with_hint("it may be in use; see what it is, and remove the file if it is nothing"));
+        .with_hint("the attachment may be in use; inspect the file, and remove it if it is obsolete"));
     }
     Ok(())
 }

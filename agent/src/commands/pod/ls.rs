@@ -9,11 +9,11 @@ use crate::commands::output;
 use crate::commands::pod::attachment::{self, Presence};
 use crate::commands::pod::configuration::Directory;
 
-/// Header of the rows of [`Listed::row`].
+/// The table header for [`Listed::row`].
 pub(super) const HEADER: [&str; 6] =
     ["NETWORK", "CONTAINER", "INTERFACE", "ADDRESSES", "NAMESPACE", "NOTES"];
 
-/// An attachment as it is listed.
+/// An attachment in the command's output.
 #[derive(Debug, Serialize)]
 pub(super) struct Listed {
     network: String,
@@ -22,13 +22,13 @@ pub(super) struct Listed {
     netns: String,
     addresses: Vec<String>,
     namespace: Presence,
-    /// Whether the directory of configurations has the network.
+    /// Whether the configuration directory has the network.
     #[serde(skip_serializing_if = "Option::is_none")]
     configured: Option<bool>,
 }
 
 impl Listed {
-    /// Looks at what the cache remembers of an attachment.
+    /// Builds the listing of a cached attachment.
     pub(super) fn of(attachment: &NetworkAttachment, cni: &CniConfig) -> Self {
         Self {
             network: attachment.network.clone(),
@@ -45,12 +45,12 @@ impl Listed {
         }
     }
 
-    /// The container, where nothing tells whether it is still there.
-    pub(super) fn untold(&self) -> Option<&str> {
+    /// Returns the container id if it is unknown whether the namespace still exists.
+    pub(super) fn id_if_presence_unknown(&self) -> Option<&str> {
         (self.namespace == Presence::Unknown).then_some(&self.container_id)
     }
 
-    /// Makes a row of a table.
+    /// Returns the attachment's table row.
     pub(super) fn row(&self) -> Vec<String> {
         let or_dash = |text: String| if text.is_empty() { "-".to_owned() } else { text };
         let notes = [
@@ -71,7 +71,7 @@ impl Listed {
     }
 }
 
-/// Lists what the cache remembers.
+/// Lists the cached attachments.
 pub(super) fn exec(args: &PodLsArgs) -> Result<(), Failure> {
     let cni = CniConfig::with_cache_dir(Vec::new(), &args.cache.cache_dir, None);
     let directory = Directory::read(&args.conf_dir)?;

@@ -1,4 +1,4 @@
-//! What a plugin or the cache refused, as a sentence and a hint.
+//! Converts plugin and cache errors to a message and a hint.
 
 use cni::Error;
 use cni::types::Code;
@@ -6,21 +6,21 @@ use weft_agent_client::failure::Failure;
 
 use crate::commands::output::printable;
 
-/// Says why a call to a network's plugins failed.
+/// Converts an error from a network's plugins.
 pub(super) fn of_plugins(network: &str, error: &Error) -> Failure {
-    Failure::failed(format!("network `{network}`: {}", words(error))).with_hint(hint(error))
+    Failure::failed(format!("network `{network}`: {}", message(error))).with_hint(hint(error))
 }
 
-/// Says why the cache cannot be read.
+/// Converts an error from reading the cache.
 pub(super) fn of_cache(error: &Error) -> Failure {
     Failure::failed(printable(&error.to_string()))
-        .with_hint("--cache-dir names another directory; that of the system is root's")
+        .with_hint("run as root, or choose another directory with --cache-dir")
 }
 
-/// An error as one line, with the code if a plugin gave one.
-pub(super) fn words(error: &Error) -> String {
+/// Formats an error as one line, with the plugin's error code if there is one.
+pub(super) fn message(error: &Error) -> String {
     if let Error::Gc(errors) = error {
-        return errors.iter().map(words).collect::<Vec<_>>().join("; ");
+        return errors.iter().map(message).collect::<Vec<_>>().join("; ");
     }
     let text = printable(error.to_string().trim_end());
     match error.code() {
@@ -36,28 +36,28 @@ fn hint(error: &Error) -> String {
     #[expect(clippy::wildcard_enum_match_arm, reason = "the others have no hint of their own")]
     let hint = match innermost(error) {
         Error::PluginNotFound { .. } | Error::NoPaths => {
-            "--bin-dir names another directory; Debian's package containernetworking-plugins has \
+            "choose another directory with --bin-dir; Debian's package containernetworking-plugins has \
              the usual plugins in /usr/lib/cni"
         }
         Error::CheckNotSupported { .. } => {
-            "CHECK came with 0.4.0: raise `cniVersion` of the network and attach anew"
+            "CHECK needs CNI 0.4.0: raise the network's `cniVersion` and attach again"
         }
         Error::UnsupportedConfVersion { .. } | Error::Incompatible(_) => {
-            "`cniVersion` of the network must be one that all its plugins speak"
+            "set the network's `cniVersion` to a version that all its plugins support"
         }
-        Error::Execute { .. } => "the plugin's file cannot be run: is it executable, and whole?",
+        Error::Execute { .. } => "check that the plugin's binary is executable and intact",
         Error::CacheIo { .. } => {
-            "--cache-dir names another directory; that of the system is root's"
+            "run as root, or choose another directory with --cache-dir"
         }
-        Error::InvalidVersion { .. } => "`cniVersion` is one of 0.1.0 to 1.1.0",
-        _ => "the plugin gave no code; its own output is above, or in its log",
+        Error::InvalidVersion { .. } => "set `cniVersion` to a version from 0.1.0 to 1.1.0",
+        _ => "the plugin returned no error code; see its output above, or its log",
     };
     hint.to_owned()
 }
 
-/// The error below those that only say where it happened.
+/// Returns the root cause, skipping errors that only add context.
 fn innermost(error: &Error) -> &Error {
-    #[expect(clippy::wildcard_enum_match_arm, reason = "only these say where")]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "only these wrap another error")]
     match error {
         Error::InChain { cause, .. }
         | Error::Rollback { cause, .. }
@@ -71,28 +71,28 @@ fn innermost(error: &Error) -> &Error {
     }
 }
 
-/// What the specification says of a code.
+/// Returns the meaning of an error code in the CNI specification.
 fn of_code(code: Code) -> &'static str {
     match code {
         Code::INCOMPATIBLE_VERSION => {
-            "code 1: the plugin does not speak `cniVersion` of the network"
+            "code 1: the plugin does not support the network's `cniVersion`"
         }
         Code::UNSUPPORTED_FIELD => "code 2: the configuration has a field the plugin does not know",
         Code::UNKNOWN_CONTAINER => "code 3: the plugin does not know the container",
         Code::INVALID_ENVIRONMENT => "code 4: an argument is missing or wrong",
         Code::IO_FAILURE => "code 5: the plugin could not read or write",
-        Code::DECODING_FAILURE => "code 6: the plugin could not decode what it got",
-        Code::INVALID_NETWORK_CONFIG => "code 7: the configuration of the network is wrong",
-        Code::INVALID_NETNS => "code 8: the namespace is none to work in",
+        Code::DECODING_FAILURE => "code 6: the plugin could not decode its input",
+        Code::INVALID_NETWORK_CONFIG => "code 7: the network configuration is invalid",
+        Code::INVALID_NETNS => "code 8: the network namespace is invalid",
         Code::TRY_AGAIN_LATER => {
-            "code 11: not now; once what its message names is put right, try again"
+            "code 11: temporary failure; fix the cause in the message, then try again"
         }
-        Code::PLUGIN_NOT_AVAILABLE => "code 50: the network takes no namespaces now",
+        Code::PLUGIN_NOT_AVAILABLE => "code 50: the network is not ready to attach namespaces",
         Code::LIMITED_CONNECTIVITY => {
-            "code 51: the network takes no namespaces now, and those it has may be cut off"
+            "code 51: the network is not ready, and attached namespaces may lack connectivity"
         }
-        Code::INTERNAL => "code 999: any failure the plugin has no own code for",
-        Code(100..) => "a code from 100 on is the plugin's own; its manual explains it",
-        Code(_) => "the specification leaves this code open",
+        Code::INTERNAL => "code 999: the plugin failed without a more specific code",
+        Code(100..) => "codes from 100 are plugin-specific; see the plugin's manual",
+        Code(_) => "the CNI specification does not define this code",
     }
 }

@@ -6,21 +6,21 @@ use weft_agent_client::failure::Failure;
 
 use crate::cli::PodStatusArgs;
 use crate::commands::output;
-use crate::commands::pod::verdict::{self, Question};
+use crate::commands::pod::verdict::{self, PluginCall};
 use crate::commands::pod::{configuration, waiting};
-use crate::commands::progress::patiently;
+use crate::commands::progress::with_progress;
 
-/// The version of the specification that STATUS came with.
+/// The CNI version that introduced STATUS.
 const SINCE: &str = "1.1.0";
 
-/// Asks whether a network takes namespaces now.
+/// Checks whether a network is ready to attach namespaces.
 pub(super) async fn exec(args: PodStatusArgs) -> Result<(), Failure> {
     let list = configuration::wanted(&args.network)?;
     let path = args.plugins.bin_dir.iter().flat_map(|path| path.0.iter().cloned()).collect();
     let cni = CniConfig::new(path, None);
-    let (question, answer) = patiently(&waiting(&list.name), ask(&cni, &list)).await;
+    let (call, answer) = with_progress(&waiting(&list.name), ask(&cni, &list)).await;
     if args.output.json {
-        return verdict::json(&list, None, question, &answer);
+        return verdict::json(&list, None, call, &answer);
     }
     verdict::outcome(&list, &answer)?;
     output::fields(&[
@@ -29,20 +29,20 @@ pub(super) async fn exec(args: PodStatusArgs) -> Result<(), Failure> {
         ("plugins", verdict::plugins(&list).join(", ")),
         (
             "status",
-            match question {
-                Question::Asked => "ready".to_owned(),
-                Question::Left => {
-                    format!("its plugins are there; STATUS came with {SINCE}, none was asked")
+            match call {
+                PluginCall::Made => "ready".to_owned(),
+                PluginCall::Skipped => {
+                    format!("plugins found; STATUS was skipped because it needs CNI {SINCE}")
                 }
             },
         ),
     ])
 }
 
-async fn ask(cni: &CniConfig, list: &NetworkConfigList) -> (Question, Result<(), cni::Error>) {
+async fn ask(cni: &CniConfig, list: &NetworkConfigList) -> (PluginCall, Result<(), cni::Error>) {
     match greater_than_or_equal_to(&list.cni_version, SINCE) {
-        Ok(true) => (Question::Asked, cni.get_status_network_list(list).await),
-        Ok(false) => (Question::Left, cni.validate_network_list(list).await.map(drop)),
-        Err(error) => (Question::Left, Err(error)),
+        Ok(true) => (PluginCall::Made, cni.get_status_network_list(list).await),
+        Ok(false) => (PluginCall::Skipped, cni.validate_network_list(list).await.map(drop)),
+        Err(error) => (PluginCall::Skipped, Err(error)),
     }
 }

@@ -1,4 +1,4 @@
-//! What plugins answered to a question.
+//! The results of CNI CHECK and STATUS.
 
 use cni::Error;
 use cni::libcni::{NetworkConfigList, RuntimeConf};
@@ -9,7 +9,7 @@ use weft_agent_client::failure::Failure;
 use crate::commands::output;
 use crate::commands::pod::refusal;
 
-/// The answer to CHECK or STATUS.
+/// The result of CHECK or STATUS.
 #[derive(Debug, Serialize)]
 pub(super) struct Verdict<'a> {
     network: &'a str,
@@ -17,14 +17,14 @@ pub(super) struct Verdict<'a> {
     #[serde(flatten)]
     attachment: Option<Attachment<'a>>,
     plugins: Vec<&'a str>,
-    /// Whether plugins were asked at all.
+    /// Whether the plugins were called.
     asked: bool,
     ok: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<Object>,
+    error: Option<ErrorObject>,
 }
 
-/// Whom it is about.
+/// The attachment that was checked.
 #[derive(Debug, Serialize)]
 struct Attachment<'a> {
     container_id: &'a str,
@@ -32,9 +32,9 @@ struct Attachment<'a> {
     netns: &'a str,
 }
 
-/// An error as a plugin gives it; what did not come from a plugin has no code.
+/// An error in CNI's format. Only errors from plugins have a code.
 #[derive(Debug, Serialize)]
-struct Object {
+struct ErrorObject {
     #[serde(skip_serializing_if = "Option::is_none")]
     code: Option<u32>,
     msg: String,
@@ -42,7 +42,7 @@ struct Object {
     details: String,
 }
 
-impl Object {
+impl ErrorObject {
     fn of(error: &Error) -> Self {
         match error.plugin_error() {
             Some(PluginError { code, msg, details }) => {
@@ -53,20 +53,20 @@ impl Object {
     }
 }
 
-/// Whether a question was put to plugins.
+/// Whether the plugins were called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Question {
-    /// It was.
-    Asked,
-    /// The network says not to, or speaks a version without it.
-    Left,
+pub(super) enum PluginCall {
+    /// The plugins were called.
+    Made,
+    /// The network disables the operation, or its CNI version lacks it.
+    Skipped,
 }
 
-/// Prints an answer as JSON. One that is not well is a failure as well.
+/// Prints a result as JSON. Also returns a failure if the result is an error.
 pub(super) fn json(
     list: &NetworkConfigList,
     rt: Option<&RuntimeConf>,
-    question: Question,
+    call: PluginCall,
     answer: &Result<(), Error>,
 ) -> Result<(), Failure> {
     let attachment = rt.map(|rt| Attachment {
@@ -79,14 +79,14 @@ pub(super) fn json(
         cni_version: &list.cni_version,
         attachment,
         plugins: plugins(list),
-        asked: question == Question::Asked,
+        asked: call == PluginCall::Made,
         ok: answer.is_ok(),
-        error: answer.as_ref().err().map(Object::of),
+        error: answer.as_ref().err().map(ErrorObject::of),
     })?;
     outcome(list, answer)
 }
 
-/// Makes a failure of an answer that is not well.
+/// Converts an error result to a failure.
 pub(super) fn outcome(list: &NetworkConfigList, answer: &Result<(), Error>) -> Result<(), Failure> {
     match answer {
         Ok(()) => Ok(()),
@@ -94,7 +94,7 @@ pub(super) fn outcome(list: &NetworkConfigList, answer: &Result<(), Error>) -> R
     }
 }
 
-/// The types of a network's plugins, in order.
+/// Returns the types of a network's plugins, in order.
 pub(super) fn plugins(list: &NetworkConfigList) -> Vec<&str> {
     list.plugins.iter().map(|plugin| plugin.network.plugin_type.as_str()).collect()
 }

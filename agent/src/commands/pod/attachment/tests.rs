@@ -27,14 +27,14 @@ fn no_values() -> PodValueArgs {
 }
 
 #[test]
-fn a_container_id_is_made_as_cnitool_makes_it() {
+fn derived_container_id_matches_cnitool() {
     let rt = target(None, Some("/run/netns/pod1")).runtime_conf(&no_values());
     assert_eq!(rt.container_id, "cnitool-eb69d96616c204ff963c");
     assert_eq!(cni::validate::container_id(&rt.container_id), Ok(()));
 }
 
 #[test]
-fn a_namespace_goes_by_path_by_name_or_by_process() {
+fn namespace_is_selected_by_path_name_or_pid() {
     let netns = |path: &str| target(None, Some(path)).netns.unwrap();
     assert_eq!(netns("web"), "/run/netns/web");
     assert_eq!(netns("/tmp/a/web"), "/tmp/a/web");
@@ -57,14 +57,14 @@ fn an_attachment_is_found_by_its_container_or_by_its_namespace() {
     };
     assert_eq!(found(None, Some("web")).as_deref(), Some("one"));
     assert_eq!(found(Some("two"), None).as_deref(), Some("two"));
-    // What is named counts, wherever it was.
+    // The container id takes precedence over the namespace.
     assert_eq!(found(Some("two"), Some("web")).as_deref(), Some("two"));
     assert_eq!(found(Some("three"), None), None);
     assert_eq!(found(None, Some("other")), None);
 }
 
 #[test]
-fn two_in_one_namespace_have_to_be_told_apart() {
+fn two_attachments_in_one_namespace_need_a_container_id() {
     let cached = [attachment("a", "one", "/run/netns/web"), attachment("a", "2", "/run/netns/web")];
     let failure = target(None, Some("web")).find("a", &cached).unwrap_err();
     assert_eq!(failure.code(), 2);
@@ -72,21 +72,21 @@ fn two_in_one_namespace_have_to_be_told_apart() {
 }
 
 #[test]
-fn what_is_given_counts_over_what_is_remembered() {
+fn arguments_override_cached_values() {
     let mut rt = attachment("a", "one", "/n").runtime_conf();
-    tell(&mut rt, &no_values());
+    apply_values(&mut rt, &no_values());
     assert_eq!(rt.args, [("A".to_owned(), "old".to_owned())]);
     let values = PodValueArgs {
         args: vec![crate::cli::CniPairs(vec![("B".to_owned(), "new".to_owned())])],
         cap: vec![crate::cli::Capabilities([("ips".to_owned(), "new".into())].into())],
     };
-    tell(&mut rt, &values);
+    apply_values(&mut rt, &values);
     assert_eq!(rt.args, [("B".to_owned(), "new".to_owned())]);
     assert_eq!(rt.capability_args.len(), 2);
 }
 
 #[test]
-fn a_namespace_is_there_gone_or_not_to_be_told() {
+fn namespace_is_present_gone_or_unknown() {
     assert_eq!(Presence::of("/proc/self/ns/net"), Presence::There);
     assert_eq!(Presence::of("/run/netns/no such namespace"), Presence::Gone);
     assert_eq!(Presence::of("/proc/version"), Presence::Gone);
