@@ -1,4 +1,4 @@
-//! ADD.
+//! The ADD command.
 
 use std::fs;
 
@@ -14,18 +14,18 @@ use weft_api::control::{
 use super::configuration::Configuration;
 use super::field::{invalid, unsupported};
 use super::requested::Requested;
-use super::result::{self, Made};
-use super::{delegated, errors, say};
+use super::result::{self, AddResult};
+use super::{delegated, errors, log};
 
-/// Attaches a container, or leaves nothing.
+/// Attaches a container. Rolls back on failure.
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<Reply, PluginError> {
     let configuration = Configuration::decode(&args.stdin)?;
     configuration.refuse_mistyped()?;
     for key in configuration.unknown() {
-        say(&format!("`{key}` of the configuration means nothing to this plugin"));
+        log(&format!("ignoring unknown configuration key `{key}`"));
     }
     if let Err(error) = fs::metadata(&args.netns) {
-        return Err(PluginError::new(Code::INVALID_ENVIRONMENT, "CNI_NETNS is no namespace")
+        return Err(PluginError::new(Code::INVALID_ENVIRONMENT, "CNI_NETNS is not a network namespace")
             .with_details(format!("`{}`: {error}", args.netns)));
     }
     let previous = result::previous(&configuration.standard)?;
@@ -33,23 +33,23 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<Reply, PluginError
     let Some(plugin) = configuration.ipam() else {
         let (request, dns) = request(args, requested, Dns::default());
         let attached = attach(&configuration, args, &request)?;
-        return reply(&configuration, args, &Made { attached, dns }, previous);
+        return reply(&configuration, args, &AddResult { attached, dns }, previous);
     };
     let given = delegate_add(plugin, &args.stdin, exec).map_err(|e| delegated(plugin, &e))?;
     let made = given
         .to_current()
         .map_err(|error| invalid("ipam", error))
-        .and_then(|given| with_given(requested, &given))
+        .and_then(|given| merge_ipam_result(requested, &given))
         .and_then(|(requested, addresses, dns)| {
             let (mut request, dns) = request(args, requested, dns);
             request.attachment.addresses = AttachmentAddresses::Given { addresses };
             let attached = attach(&configuration, args, &request)?;
-            reply(&configuration, args, &Made { attached, dns }, previous)
+            reply(&configuration, args, &AddResult { attached, dns }, previous)
         });
     if made.is_err()
         && let Err(error) = delegate_del(plugin, &args.stdin, exec)
     {
-        say(&format!("undoing what `{plugin}` did: {error}"));
+        log(&format!("cannot release the addresses from `{plugin}`: {error}"));
     }
     made
 }
@@ -77,14 +77,14 @@ fn attach(
     if attached.key.container_id == args.container_id && attached.key.ifname == args.if_name {
         return Ok(attached);
     }
-    Err(PluginError::new(Code::INTERNAL, "the agent answered for another container"))
+    Err(PluginError::new(Code::INTERNAL, "the agent returned another container's attachment"))
 }
 
-/// Tells what was made; what cannot be told is undone.
+/// Builds the result, and deletes the attachment if that fails.
 fn reply(
     configuration: &Configuration,
     args: &CmdArgs,
-    made: &Made,
+    made: &AddResult,
     previous: result::Previous,
 ) -> Result<Reply, PluginError> {
     result::reply(args, made, previous).inspect_err(|_| {
@@ -93,28 +93,28 @@ fn reply(
             agent.delete(&attachment).map_err(errors::of)
         });
         if let Err(error) = undone {
-            say(&format!("undoing the attachment: {error}"));
+            log(&format!("cannot roll back the attachment: {error}"));
         }
     })
 }
 
-/// Lays what the plugin of `ipam` gave over what was asked for.
-fn with_given(
+/// Merges the IPAM plugin's result into the request.
+fn merge_ipam_result(
     requested: Requested,
     given: &v100::Result,
 ) -> Result<(Requested, Vec<IpNetwork>, Dns), PluginError> {
     if given.ips.is_empty() {
-        return Err(invalid("ipam", "its plugin gave no address"));
+        return Err(invalid("ipam", "the IPAM plugin returned no address"));
     }
     let mut network = requested.network;
     for ip in &given.ips {
-        place(&mut network, ip)?;
+        add_subnet(&mut network, ip)?;
     }
     let gateways: Vec<_> = given.ips.iter().filter_map(|ip| ip.gateway).collect();
     for route in &given.routes {
         let through_gateway = route.gw.is_none_or(|gw| gateways.contains(&gw));
         if !through_gateway || (network.internal && route.dst.prefix() != 0) {
-            let reason = format!("the route `{route}` of its plugin does not lead to the gateway");
+            let reason = format!("the IPAM plugin's route `{route}` does not use the gateway");
             return Err(unsupported("ipam", &reason));
         }
     }
@@ -122,15 +122,15 @@ fn with_given(
     Ok((Requested { network, ..requested }, addresses, given.dns.clone()))
 }
 
-/// Makes sure that the network has the subnet of an address, and the gateway that came with it.
-fn place(network: &mut NetworkCreate, ip: &v100::IpConfig) -> Result<(), PluginError> {
+/// Adds the address's subnet and gateway to the network.
+fn add_subnet(network: &mut NetworkCreate, ip: &v100::IpConfig) -> Result<(), PluginError> {
     let subnet = network.subnets.iter_mut().find(|subnet| subnet.pool.contains(ip.address.ip()));
     if let Some(subnet) = subnet {
         subnet.gateway = ip.gateway.or(subnet.gateway);
         return Ok(());
     }
     if network.subnets.iter().any(|s| s.pool.is_ipv4() == ip.address.is_ipv4()) {
-        let reason = format!("`{}` of the plugin of `ipam` is in none of them", ip.address);
+        let reason = format!("the IPAM plugin's address `{}` is in none of the subnets", ip.address);
         return Err(invalid("subnet", reason));
     }
     let pool = IpNetwork::new(ip.address.network(), ip.address.prefix())

@@ -1,7 +1,7 @@
-//! A configuration as every command reads it: which network, which agent, whose addresses.
+//! The configuration that all commands need: the network, the agent's socket and the IPAM plugin.
 //!
-//! DEL must work with a configuration that ADD would refuse, so what only ADD needs is read
-//! elsewhere ([`super::requested`]).
+//! DEL must work with a configuration that ADD would reject, so the keys that only ADD needs are
+//! parsed in [`super::requested`].
 
 use std::path::PathBuf;
 
@@ -14,8 +14,8 @@ use weft_api::control::{AttachmentKey, AttachmentRef};
 use super::field::{self, invalid};
 use super::socket::Agent;
 
-/// The members there are beside the specification's; `args` is a convention for others.
-const OWN: [&str; 14] = [
+/// Keys beyond those of the CNI specification. `args` is a convention that other plugins use.
+const PLUGIN_KEYS: [&str; 14] = [
     "args",
     "network",
     "subnet",
@@ -32,11 +32,11 @@ const OWN: [&str; 14] = [
     "runtimeConfig",
 ];
 
-/// A configuration, decoded.
+/// A decoded network configuration.
 pub(super) struct Configuration {
-    /// What the specification names.
+    /// The keys that the specification defines.
     pub(super) standard: NetConf,
-    /// All of it.
+    /// All keys.
     pub(super) members: Map<String, Value>,
 }
 
@@ -51,52 +51,52 @@ impl Configuration {
         Ok(Self { standard, members: named(members) })
     }
 
-    /// The network on Weft: `network`, or else the name of the configuration.
+    /// Returns the Weft network's name: `network`, or else the configuration's name.
     pub(super) fn network(&self) -> Result<String, PluginError> {
         let named: Option<String> = field::read(&self.members, "network")?;
         let network = named.unwrap_or_else(|| self.standard.name.clone());
         if network.is_empty() {
-            return Err(invalid("network", "a network has a name"));
+            return Err(invalid("network", "the network name must not be empty"));
         }
         Ok(network)
     }
 
-    /// The agent of this host.
+    /// Returns a client for the local agent.
     pub(super) fn agent(&self) -> Result<Agent, PluginError> {
         let socket: Option<PathBuf> = field::read(&self.members, "socket")?;
         let socket = socket.unwrap_or_else(|| DEFAULT_SOCKET.into());
         if !socket.is_absolute() {
-            return Err(invalid("socket", "an absolute path is needed"));
+            return Err(invalid("socket", "the path must be absolute"));
         }
         Ok(Agent::at(socket))
     }
 
-    /// The plugin that gives the addresses, where it is not Weft.
+    /// Returns the third-party IPAM plugin, if there is one.
     pub(super) fn ipam(&self) -> Option<&str> {
         Some(self.standard.ipam.plugin_type.as_str()).filter(|plugin| !plugin.is_empty())
     }
 
-    /// The attachment that a call is about.
+    /// Identifies the attachment that the call refers to.
     pub(super) fn attachment(&self, id: &str, ifname: &str) -> Result<AttachmentRef, PluginError> {
         let key = AttachmentKey { container_id: id.to_owned(), ifname: ifname.to_owned() };
         let configuration = self.standard.name.clone();
         Ok(AttachmentRef { network: self.network()?, configuration, key })
     }
 
-    /// The members that nobody here reads.
+    /// Returns the keys that this plugin ignores.
     pub(super) fn unknown(&self) -> impl Iterator<Item = &str> {
         self.members.keys().map(String::as_str).filter(|key| !is_known(key))
     }
 
-    /// Refuses a member that was meant to be another one: without it the network would be made as
-    /// nobody wants it.
+    /// Rejects a misspelt key, because ignoring it would create the network with the wrong
+    /// settings.
     pub(super) fn refuse_mistyped(&self) -> Result<(), PluginError> {
-        // Short words are near to each other by chance.
+        // Short keys resemble each other by coincidence.
         let mistyped = self.unknown().filter(|key| key.len() > 4);
-        let mut meant = mistyped.filter_map(|key| Some((key, nearest(key, OWN)?)));
+        let mut meant = mistyped.filter_map(|key| Some((key, nearest(key, PLUGIN_KEYS)?)));
         match meant.next() {
             Some((key, meant)) => {
-                Err(invalid(key, format!("there is no such member; did you mean `{meant}`?")))
+                Err(invalid(key, format!("unknown key; did you mean `{meant}`?")))
             }
             None => Ok(()),
         }
@@ -104,11 +104,11 @@ impl Configuration {
 }
 
 fn is_known(key: &str) -> bool {
-    OWN.contains(&key) || NetConf::names(key)
+    PLUGIN_KEYS.contains(&key) || NetConf::names(key)
 }
 
-/// Gives each member the name it is read by. As Go's plugins have it, case does not count; neither
-/// do a plural, hyphens and underscores. A member that is there under its own name stays.
+/// Normalises the keys. Case is ignored, as in Go plugins, and so are plurals, hyphens and
+/// underscores. A key with the canonical spelling takes precedence.
 fn named(members: Map<String, Value>) -> Map<String, Value> {
     let fold = |key: &str| {
         let key = key.replace(['-', '_'], "").to_lowercase();
@@ -120,7 +120,7 @@ fn named(members: Map<String, Value>) -> Map<String, Value> {
         (known.into_iter().collect(), others)
     };
     for (key, value) in others {
-        let own = OWN.iter().find(|own| fold(own) == fold(&key));
+        let own = PLUGIN_KEYS.iter().find(|own| fold(own) == fold(&key));
         let name =
             own.filter(|own| !named.contains_key(**own)).map_or(key, |own| (*own).to_owned());
         named.insert(name, value);

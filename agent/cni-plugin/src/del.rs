@@ -1,4 +1,5 @@
-//! DEL: succeeds whenever nothing is left, or the agent is going to see to it.
+//! The DEL command. It succeeds if the attachment is gone, or its deletion is spooled for the
+//! agent.
 
 use cni::invoke::blocking::{Exec, delegate_del};
 use cni::skel::CmdArgs;
@@ -8,9 +9,9 @@ use weft_api::control::{AttachmentRef, ErrorKind};
 
 use super::configuration::Configuration;
 use super::socket::{Agent, CallError};
-use super::{delegated, errors, say};
+use super::{delegated, errors, log};
 
-/// Ends an attachment, then gives its addresses back to the plugin they are from.
+/// Deletes an attachment, then releases its addresses to the IPAM plugin.
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
     let configuration = Configuration::decode(&args.stdin)?;
     let asked = configuration.agent().and_then(|agent| {
@@ -18,8 +19,8 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
     });
     match asked {
         Ok((agent, attachment)) => detach(&agent, &attachment)?,
-        // ADD refuses such a configuration, so nothing was made by it.
-        Err(error) => say(&format!("nothing to detach by this configuration: {error}")),
+        // ADD rejects such a configuration, so it cannot have created anything.
+        Err(error) => log(&format!("invalid configuration, nothing to detach: {error}")),
     }
     let Some(plugin) = configuration.ipam() else { return Ok(()) };
     delegate_del(plugin, &args.stdin, exec).map_err(|error| delegated(plugin, &error))
@@ -40,9 +41,9 @@ fn detach(agent: &Agent, attachment: &AttachmentRef) -> Result<(), PluginError> 
     };
     let Some(reason) = later else { return Err(errors::of(error)) };
     Spool::beside(agent.socket()).add(attachment).map_err(|error| {
-        let msg = "the agent of this host does not answer, and cannot be told later";
+        let msg = "the local agent does not respond, and the deletion cannot be queued";
         PluginError::new(Code::TRY_AGAIN_LATER, msg).with_details(format!("{reason}; {error}"))
     })?;
-    say(&format!("the agent ends the attachment later: {reason}"));
+    log(&format!("the agent will delete the attachment later: {reason}"));
     Ok(())
 }

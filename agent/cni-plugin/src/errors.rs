@@ -1,18 +1,18 @@
-//! What goes wrong with the agent, in CNI's error objects.
+//! Converts agent errors to CNI error objects.
 
 use cni::types::{Code, PluginError};
 use weft_api::control::{ControlError, ErrorKind};
 
 use super::socket::CallError;
 
-/// CHECK: the attachment is not there, or not as it was made.
-pub(super) const NOT_AS_MADE: Code = Code(100);
-/// What was asked for is taken, or contradicts what there is.
+/// CHECK: the attachment is missing or modified.
+pub(super) const ATTACHMENT_MISMATCH: Code = Code(100);
+/// The requested resource is in use, or conflicts with an existing one.
 pub(super) const CONFLICT: Code = Code(101);
-/// GC: some attachments could not be ended.
-pub(super) const NOT_COLLECTED: Code = Code(102);
+/// GC: some attachments could not be deleted.
+pub(super) const GC_INCOMPLETE: Code = Code(102);
 
-/// The agent said no.
+/// Converts an error response from the agent.
 pub(super) fn refused(error: ControlError) -> PluginError {
     let code = match error.kind {
         ErrorKind::InvalidParameter | ErrorKind::NotFound => Code::INVALID_NETWORK_CONFIG,
@@ -24,16 +24,16 @@ pub(super) fn refused(error: ControlError) -> PluginError {
     PluginError::new(code, error.error).with_details(error.hint.unwrap_or_default())
 }
 
-/// A call came to nothing.
+/// Converts a failed call.
 pub(super) fn of(error: CallError) -> PluginError {
     match error {
         CallError::Refused(error) => refused(error),
         CallError::Absent(reason) | CallError::Lost(reason) => {
-            PluginError::new(Code::TRY_AGAIN_LATER, "the agent of this host does not answer")
+            PluginError::new(Code::TRY_AGAIN_LATER, "the local agent does not respond")
                 .with_details(reason)
         }
         CallError::Unusable(reason) => {
-            PluginError::new(Code::IO_FAILURE, "the agent of this host cannot be called")
+            PluginError::new(Code::IO_FAILURE, "cannot call the local agent")
                 .with_details(reason)
         }
     }

@@ -1,4 +1,4 @@
-//! Members of a configuration, each with its name in the error.
+//! Reads configuration keys. Each error names its key.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -7,19 +7,19 @@ use cni::types::{Code, PluginError};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-/// A member that is malformed.
+/// Returns the error for a malformed value.
 pub(super) fn invalid(key: &str, reason: impl Display) -> PluginError {
     PluginError::new(Code::INVALID_NETWORK_CONFIG, format!("`{key}` of the configuration"))
         .with_details(reason.to_string())
 }
 
-/// A member that says what Weft does not do.
+/// Returns the error for a setting that Weft does not support.
 pub(super) fn unsupported(key: &str, reason: &str) -> PluginError {
     PluginError::new(Code::UNSUPPORTED_FIELD, format!("`{key}` of the configuration"))
         .with_details(reason)
 }
 
-/// Reads a member; `null` is the same as absent.
+/// Reads a key. `null` counts as absent.
 pub(super) fn read<T: DeserializeOwned>(
     members: &Map<String, Value>,
     key: &str,
@@ -30,7 +30,7 @@ pub(super) fn read<T: DeserializeOwned>(
     }
 }
 
-/// Reads a member that is one text or a list of them.
+/// Reads a key whose value is a string or a list of strings.
 pub(super) fn texts(members: &Map<String, Value>, key: &str) -> Result<Vec<String>, PluginError> {
     match members.get(key) {
         Some(Value::String(text)) => Ok(vec![text.clone()]),
@@ -38,7 +38,7 @@ pub(super) fn texts(members: &Map<String, Value>, key: &str) -> Result<Vec<Strin
     }
 }
 
-/// Reads the text of a member as what it stands for.
+/// Parses a key's string value.
 pub(super) fn parse<T>(key: &str, text: &str) -> Result<T, PluginError>
 where
     T: FromStr<Err: Display>,

@@ -1,4 +1,4 @@
-//! GC.
+//! The GC command.
 
 use cni::invoke::blocking::{Exec, delegate_gc};
 use cni::skel::CmdArgs;
@@ -7,19 +7,19 @@ use cni::validate;
 use weft_api::control::{AttachmentGc, AttachmentKey};
 
 use super::configuration::Configuration;
-use super::{delegated, errors, say};
+use super::{delegated, errors, log};
 
-/// Ends the attachments of this node by this configuration that are not in use.
+/// Deletes this node's unused attachments that were created with this configuration.
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
     let configuration = Configuration::decode(&args.stdin)?;
     let Some(valid) = &configuration.standard.valid_attachments else {
-        // That nobody said what is in use does not mean that nothing is.
-        say("GC without `cni.dev/valid-attachments` does nothing");
+        // A missing list does not mean that no attachment is in use.
+        log("GC without `cni.dev/valid-attachments` does nothing");
         return Ok(());
     };
     let valid = valid
         .iter()
-        // What no attachment can be named protects none.
+        // An entry with an invalid name cannot match any attachment.
         .filter(|one| validate::container_id(&one.container_id).is_ok())
         .filter(|one| validate::interface_name(&one.if_name).is_ok())
         .map(|one| AttachmentKey {
@@ -34,13 +34,13 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
     };
     let own = configuration.agent()?.gc(&request).map_err(errors::of).and_then(|gone| {
         for key in &gone.removed {
-            say(&format!("`{}` of `{}` is gone", key.ifname, key.container_id));
+            log(&format!("deleted interface `{}` of container `{}`", key.ifname, key.container_id));
         }
         if gone.failed.is_empty() {
             return Ok(());
         }
-        let msg = format!("{} attachments could not be ended", gone.failed.len());
-        Err(PluginError::new(errors::NOT_COLLECTED, msg).with_details(gone.failed.join("; ")))
+        let msg = format!("cannot delete {} attachments", gone.failed.len());
+        Err(PluginError::new(errors::GC_INCOMPLETE, msg).with_details(gone.failed.join("; ")))
     });
     let Some(plugin) = configuration.ipam() else { return own };
     let theirs = delegate_gc(plugin, &args.stdin, exec).map_err(|error| delegated(plugin, &error));

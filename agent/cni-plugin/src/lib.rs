@@ -1,9 +1,9 @@
-//! The CNI plugin `weft-cni`: what runtimes call for each container.
+//! The CNI plugin `weft-cni`, which container runtimes call for each container.
 //!
-//! It is this same program under another name: called as `weft-cni` it is the plugin, blocking and
-//! short-lived, without a runtime or a log. It has no state. What there is to know is the agent's,
-//! which it asks over the control socket; only what the agent cannot be told now goes into a
-//! directory beside that socket (`spool.rs`).
+//! The `weft` binary acts as the plugin when it is invoked as `weft-cni`. The plugin is blocking,
+//! short-lived and stateless, and has no async runtime or logger. It calls the agent over the
+//! control socket. Deletions that the agent cannot accept yet are spooled in a directory next to
+//! that socket (`spool.rs`).
 //!
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 
@@ -29,24 +29,24 @@ use cni::skel::{CmdArgs, Plugin, Process, Reply, dispatch};
 use cni::types::{Code, PluginError};
 use cni::version::PluginInfo;
 
-/// The plugin's name: that of its file, and `type` in a configuration.
+/// The plugin's file name, and its `type` in a configuration.
 pub const NAME: &str = "weft-cni";
-/// The words by which a file is known as this plugin, of whatever version.
+/// The string that identifies a binary as this plugin, in any version.
 pub const MARK: &str = "weft-cni, the CNI plugin of the overlay network agent Weft";
-/// The versions of the specification it speaks.
+/// The supported versions of the CNI specification.
 pub const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
-/// Bytes of a configuration, at most: GC lists every attachment that is in use.
+/// Maximum size of a configuration in bytes. For GC it lists every attachment in use.
 const STDIN_MAX: u64 = 8 << 20;
 
-/// Whether a program that was started by this name is the plugin.
+/// Returns whether `program` (`argv[0]`) selects the plugin.
 pub fn is_called_by(program: Option<&OsStr>) -> bool {
     program.and_then(|path| Path::new(path).file_name()).is_some_and(|name| name == NAME)
 }
 
-/// The plugin's `main`: answers one call on this process' standard streams.
+/// The plugin's `main`. Handles one call on the standard streams.
 #[must_use]
 pub fn run() -> ExitCode {
-    // A variable that is not Unicode turns into one no rule lets pass.
+    // A non-Unicode value gets replacement characters, which fail validation.
     let variable = |name: &str| {
         std::env::var_os(name).map(|value| value.to_string_lossy().into_owned()).unwrap_or_default()
     };
@@ -60,20 +60,20 @@ pub fn run() -> ExitCode {
         return ExitCode::SUCCESS;
     };
     if let Err(error) = failure.error.print_to(failure.version.as_deref(), &mut io::stdout()) {
-        say(&format!("the error object cannot be written: {error}"));
+        log(&format!("cannot write the error object: {error}"));
     }
     ExitCode::FAILURE
 }
 
-/// Says something to whoever reads the runtime's log.
-fn say(text: &str) {
-    // The exit code and standard output tell what counts.
+/// Writes a line to standard error, for the runtime's log.
+fn log(text: &str) {
+    // The runtime relies only on the exit code and standard output.
     let _ = writeln!(io::stderr(), "{NAME}: {text}");
 }
 
 /// The plugin.
 struct WeftCni {
-    /// Runs the plugin that addresses are delegated to.
+    /// Runs the delegated IPAM plugin.
     exec: Box<dyn Exec>,
 }
 
@@ -113,7 +113,7 @@ impl Plugin for WeftCni {
     }
 }
 
-/// What a plugin that was delegated to answered, in our own words where it had none.
+/// Returns the delegated plugin's error object, or builds one if it returned none.
 fn delegated(plugin: &str, error: &cni::Error) -> PluginError {
     error.plugin_error().cloned().unwrap_or_else(|| {
         PluginError::new(Code::INTERNAL, format!("ipam plugin `{plugin}`: {error}"))

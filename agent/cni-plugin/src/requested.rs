@@ -1,4 +1,4 @@
-//! What ADD is asked for, by the configuration, the runtime and CNI_ARGS.
+//! Builds the ADD request from the configuration, `runtimeConfig` and CNI_ARGS.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,28 +16,28 @@ use weft_api::id::Mac;
 use super::configuration::Configuration;
 use super::field::{self, invalid, unsupported};
 
-/// What ADD is asked for.
+/// The parameters of an ADD call.
 #[derive(Debug)]
 pub(super) struct Requested {
     /// The name of the configuration.
     pub(super) configuration: String,
     /// The network.
     pub(super) network: NetworkCreate,
-    /// Addresses to be had exactly; at most one of each family.
+    /// Static addresses, at most one per family.
     pub(super) ips: Vec<IpAddr>,
-    /// Where the others come from; at most one range of each family.
+    /// Ranges for the remaining addresses, at most one per family.
     pub(super) ranges: Vec<IpNetwork>,
     /// The MAC address.
     pub(super) mac: Option<Mac>,
-    /// Limits of the traffic.
+    /// Bandwidth limits.
     pub(super) bandwidth: Option<Bandwidth>,
-    /// What the container is called.
+    /// The container's DNS names.
     pub(super) names: Vec<String>,
-    /// Name resolution, to be passed on.
+    /// DNS settings to copy into the result.
     pub(super) dns: Dns,
 }
 
-/// CNI_ARGS, as far as they are ours.
+/// The CNI_ARGS that this plugin uses.
 #[derive(Default)]
 struct Arguments {
     ips: Vec<IpAddr>,
@@ -63,9 +63,8 @@ impl ArgFields for Arguments {
     }
 }
 
-/// Limits as runtimes spell them: as the conventions of CNI have it, or, as containerd does, with
-/// a capital, which Go's plugins take for the same. A limit that nobody here knows is refused:
-/// who asks for one must not go without.
+/// Bandwidth limits, spelled as in the CNI conventions or capitalised as by containerd (Go plugins
+/// ignore case). Unknown keys are rejected, so that a requested limit is never silently dropped.
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 struct Limits {
@@ -79,7 +78,7 @@ struct Limits {
     egress_burst: Option<u64>,
 }
 
-/// Name resolution, spelled likewise. One that says nothing is none.
+/// DNS settings, in either capitalisation. Empty settings count as absent.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 struct RuntimeDns {
@@ -91,7 +90,7 @@ struct RuntimeDns {
     options: Option<Vec<String>>,
 }
 
-/// A range as `ipRanges` has it, spelled likewise. An empty text is none.
+/// An entry of `ipRanges`, in either capitalisation. An empty string counts as absent.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Range {
@@ -104,8 +103,7 @@ struct Range {
 }
 
 impl Requested {
-    /// Reads all of it. What the runtime says for one container counts over CNI_ARGS, and these
-    /// over the configuration.
+    /// Parses the request. `runtimeConfig` overrides CNI_ARGS, which overrides the configuration.
     pub(super) fn read(conf: &Configuration, cni_args: &str) -> Result<Self, PluginError> {
         let mut arguments = Arguments::default();
         load_args(cni_args, &mut arguments).map_err(|error| {
@@ -117,11 +115,11 @@ impl Requested {
         let own_ips = ips(members, "ips")?;
         let own_ranges = ranges(members, "ranges")?;
         if conf.ipam().is_some() && !(own_ips.is_empty() && own_ranges.is_empty()) {
-            let reason = "the addresses come from the plugin of `ipam`, which is to be told";
+            let reason = "the plugin in `ipam` allocates the addresses: configure them there";
             return Err(unsupported("ips` or `ranges", reason));
         }
-        let ips = first_said([ips(&runtime, "ips")?, arguments.ips, own_ips]);
-        let ranges = first_said([ranges(&runtime, "ipRanges")?, own_ranges]);
+        let ips = first_non_empty([ips(&runtime, "ips")?, arguments.ips, own_ips]);
+        let ranges = first_non_empty([ranges(&runtime, "ipRanges")?, own_ranges]);
         one_of_each_family("ips", ips.iter().copied())?;
         one_of_each_family("ranges", ranges.iter().map(IpNetwork::ip))?;
         Ok(Self {
@@ -131,7 +129,7 @@ impl Requested {
             ranges,
             mac: match mac(&runtime)?.or(arguments.mac) {
                 None => mac(members)?,
-                said => said,
+                given => given,
             },
             bandwidth: bandwidth(&runtime)?,
             names: names(arguments.pod, arguments.pod_namespace, &runtime)?,
@@ -140,7 +138,7 @@ impl Requested {
     }
 }
 
-fn first_said<T, const N: usize>(sources: [Vec<T>; N]) -> Vec<T> {
+fn first_non_empty<T, const N: usize>(sources: [Vec<T>; N]) -> Vec<T> {
     sources.into_iter().find(|source| !source.is_empty()).unwrap_or_default()
 }
 
@@ -150,7 +148,7 @@ fn one_of_each_family(
 ) -> Result<(), PluginError> {
     let (v4, v6): (Vec<_>, Vec<_>) = addresses.partition(IpAddr::is_ipv4);
     if v4.len() > 1 || v6.len() > 1 {
-        return Err(unsupported(key, "a container has one address of each family"));
+        return Err(unsupported(key, "a container can have only one address per family"));
     }
     Ok(())
 }
@@ -175,7 +173,7 @@ fn cidr(key: &str, text: &str) -> Result<IpNetwork, PluginError> {
     Ok(network)
 }
 
-/// Ranges, as CIDRs or as the sets of `ipRanges`.
+/// Parses ranges, given as CIDRs or as the range sets of `ipRanges`.
 fn ranges(members: &Map<String, Value>, key: &str) -> Result<Vec<IpNetwork>, PluginError> {
     fn flat<'a>(value: &'a Value, found: &mut Vec<&'a Value>) {
         match value {
@@ -198,12 +196,12 @@ fn ranges(members: &Map<String, Value>, key: &str) -> Result<Vec<IpNetwork>, Plu
     found.into_iter().map(range).collect()
 }
 
-/// A range that is all of its subnet, or of one with a longer prefix.
+/// Converts a range to a CIDR. It must cover its whole subnet, or a longer prefix inside it.
 fn whole(key: &str, range: &Range) -> Result<IpNetwork, PluginError> {
     let subnet = cidr(key, &range.subnet)?;
     let end = |text: &Option<String>| -> Result<Option<IpAddr>, PluginError> {
-        let said = text.as_deref().filter(|text| !text.is_empty());
-        said.map(|text| field::parse(key, text)).transpose()
+        let given = text.as_deref().filter(|text| !text.is_empty());
+        given.map(|text| field::parse(key, text)).transpose()
     };
     let (start, end) = (end(&range.range_start)?, end(&range.range_end)?);
     if start.is_none() && end.is_none() {
@@ -215,7 +213,7 @@ fn whole(key: &str, range: &Range) -> Result<IpNetwork, PluginError> {
         .filter_map(|prefix| IpNetwork::new(first, prefix).ok())
         .find(|block| block.network() == first && block.broadcast() == last);
     block.filter(|block| subnet.contains(block.ip())).ok_or_else(|| {
-        unsupported(key, "`rangeStart` and `rangeEnd` have to be the ends of a CIDR of `subnet`")
+        unsupported(key, "`rangeStart` and `rangeEnd` must delimit a CIDR block inside `subnet`")
     })
 }
 
@@ -242,15 +240,15 @@ fn network(conf: &Configuration) -> Result<NetworkCreate, PluginError> {
     Ok(network)
 }
 
-/// What the members say of encryption, as an option of the network.
+/// Returns the encryption keys of the configuration as network options.
 fn encryption(members: &Map<String, Value>) -> BTreeMap<String, String> {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    let said = members.iter().filter(|(_, value)| !value.is_null());
-    let said = said.map(|(key, value)| (key.clone(), text(value)));
-    said.filter(|(key, value)| network_options::encryption(key, value) != Wish::Unsaid).collect()
+    let given = members.iter().filter(|(_, value)| !value.is_null());
+    let given = given.map(|(key, value)| (key.clone(), text(value)));
+    given.filter(|(key, value)| network_options::encryption(key, value) != Wish::Unsaid).collect()
 }
 
-/// Whether the network has no way out. Weft's way out is gateway and masquerade in one.
+/// Returns whether the network has no egress. Weft's gateway always masquerades.
 fn is_internal(members: &Map<String, Value>) -> Result<bool, PluginError> {
     let is_gateway = field::read(members, "isGateway")?.unwrap_or(true);
     match (is_gateway, field::read(members, "ipMasq")?) {
@@ -258,12 +256,11 @@ fn is_internal(members: &Map<String, Value>) -> Result<bool, PluginError> {
         (false, None | Some(false)) => Ok(true),
         (true, Some(false)) => Err(unsupported(
             "ipMasq",
-            "the gateway of a network on Weft masquerades: leave it out, or say `isGateway: false` \
-             for a network without a way out",
+            "Weft's gateway always masquerades: remove this key, or set `isGateway: false` for a network without egress",
         )),
         (false, Some(true)) => Err(unsupported(
             "ipMasq",
-            "there is nothing to masquerade where `isGateway` is false: leave out one of them",
+            "masquerading requires a gateway, but `isGateway` is false: remove one of the two keys",
         )),
     }
 }
@@ -279,7 +276,7 @@ fn bandwidth(runtime: &Map<String, Value>) -> Result<Option<Bandwidth>, PluginEr
     Ok(limits.filter(|limits| *limits != Bandwidth::default()))
 }
 
-/// A pod is `web`, and `web.shop` in its namespace. Beside that a runtime may give aliases.
+/// Returns the DNS names: `web` and `web.shop` for pod `web` in namespace `shop`, plus any aliases.
 fn names(
     pod: Option<String>,
     namespace: Option<String>,
@@ -291,15 +288,15 @@ fn names(
 }
 
 fn dns(conf: &Configuration, runtime: &Map<String, Value>) -> Result<Dns, PluginError> {
-    let said: RuntimeDns = field::read(runtime, "dns")?.unwrap_or_default();
-    let said = Dns {
-        nameservers: said.servers.unwrap_or_default(),
+    let given: RuntimeDns = field::read(runtime, "dns")?.unwrap_or_default();
+    let given = Dns {
+        nameservers: given.servers.unwrap_or_default(),
         domain: String::new(),
-        search: said.searches.unwrap_or_default(),
-        options: said.options.unwrap_or_default(),
+        search: given.searches.unwrap_or_default(),
+        options: given.options.unwrap_or_default(),
     };
-    if said.is_empty() {
+    if given.is_empty() {
         return Ok(conf.standard.dns.clone());
     }
-    Ok(Dns { domain: conf.standard.dns.domain.clone(), ..said })
+    Ok(Dns { domain: conf.standard.dns.domain.clone(), ..given })
 }

@@ -1,4 +1,4 @@
-//! What ADD answers with, in the version asked for, joined to what plugins before it made.
+//! Builds ADD's result in the requested version, and merges it with that of earlier plugins.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -12,20 +12,20 @@ use weft_api::control::AttachmentResource;
 /// The first version whose interfaces have an MTU.
 const WITH_MTU: &str = "1.1.0";
 
-/// What was made.
+/// The outcome of a successful ADD.
 #[derive(Debug)]
-pub(super) struct Made {
+pub(super) struct AddResult {
     /// The attachment.
     pub(super) attached: AttachmentResource,
-    /// Name resolution, to be passed on.
+    /// DNS settings to copy into the result.
     pub(super) dns: Dns,
 }
 
-/// The result of the plugin before, as it came: what it says that we do not know stays.
+/// The previous plugin's raw result, so that unknown fields are preserved.
 #[derive(Debug, Default)]
 pub(super) struct Previous(Option<Map<String, Value>>);
 
-/// Takes the result of the plugin before, and sees that it is one.
+/// Validates and returns `prevResult`.
 pub(super) fn previous(conf: &NetConf) -> Result<Previous, PluginError> {
     let raw = conf.raw_prev_result.clone();
     parse_prev_result(&mut conf.clone())
@@ -33,28 +33,29 @@ pub(super) fn previous(conf: &NetConf) -> Result<Previous, PluginError> {
     Ok(Previous(raw))
 }
 
-/// Makes the answer.
-pub(super) fn reply(args: &CmdArgs, made: &Made, previous: Previous) -> Result<Reply, PluginError> {
-    let untold = |error: &dyn std::fmt::Display| {
-        PluginError::new(Code::INTERNAL, format!("the result cannot be told: {error}"))
+/// Builds the reply.
+pub(super) fn reply(args: &CmdArgs, made: &AddResult, previous: Previous) -> Result<Reply, PluginError> {
+    let encode_error = |error: &dyn std::fmt::Display| {
+        PluginError::new(Code::INTERNAL, format!("cannot encode the result: {error}"))
     };
     let own = CniResult::V100(own(args, made)?);
-    let own = own.to_version(&args.version).map_err(|error| untold(&error))?;
+    let own = own.to_version(&args.version).map_err(|error| encode_error(&error))?;
     let Some(before) = previous.0 else { return Ok(Reply::Result(own)) };
-    let own = serde_json::to_value(own).map_err(|error| untold(&error))?;
+    let own = serde_json::to_value(own).map_err(|error| encode_error(&error))?;
     let joined = join(before, own.as_object().cloned().unwrap_or_default(), &args.version);
-    let text = serde_json::to_string_pretty(&joined).map_err(|error| untold(&error))?;
+    let text = serde_json::to_string_pretty(&joined).map_err(|error| encode_error(&error))?;
     Ok(Reply::Raw(text.into_bytes()))
 }
 
-/// The container's interface with all addresses.
+/// Describes the container's interface and its addresses.
 ///
-/// No interface of the host is named: none is this container's alone, and the reference's
-/// `bandwidth` would limit one for all whose number is that of the veth's other end elsewhere.
-fn own(args: &CmdArgs, Made { attached, dns }: &Made) -> Result<v100::Result, PluginError> {
+/// No host interface is listed, because none belongs to this container alone. The reference
+/// `bandwidth` plugin would throttle a shared interface whose index equals that of the veth peer,
+/// which is in another namespace.
+fn own(args: &CmdArgs, AddResult { attached, dns }: &AddResult) -> Result<v100::Result, PluginError> {
     let endpoint = &attached.endpoint;
     let sandbox = endpoint.sandbox.as_ref().ok_or_else(|| {
-        PluginError::new(Code::INTERNAL, "the agent attached the container to no namespace")
+        PluginError::new(Code::INTERNAL, "the agent's response has no network namespace")
     })?;
     let mtu = sandbox.mtu.filter(|_| args.version == WITH_MTU).unwrap_or_default();
     let interface = v100::Interface {
@@ -70,7 +71,7 @@ fn own(args: &CmdArgs, Made { attached, dns }: &Made) -> Result<v100::Result, Pl
         address.map(|address| v100::IpConfig { interface: Some(0), address, gateway: *gateway })
     });
     let gateways = families.iter().filter_map(|(_, gateway)| *gateway);
-    let defaults = gateways.map(|gateway| Route::new(everywhere(gateway), Some(gateway)));
+    let defaults = gateways.map(|gateway| Route::new(default_destination(gateway), Some(gateway)));
     let others = sandbox.routes.iter().map(|route| Route::new(route.destination, route.next_hop));
     Ok(v100::Result {
         cni_version: CURRENT.to_owned(),
@@ -81,9 +82,9 @@ fn own(args: &CmdArgs, Made { attached, dns }: &Made) -> Result<v100::Result, Pl
     })
 }
 
-/// The destination of a default route through this gateway: `0.0.0.0/0` or `::/0`.
-fn everywhere(gateway: IpAddr) -> IpNetwork {
-    let length = "a prefix of no bits is one of every family";
+/// Returns the default route's destination for the gateway's family: `0.0.0.0/0` or `::/0`.
+fn default_destination(gateway: IpAddr) -> IpNetwork {
+    let length = "/0 is valid in every family";
     let network = match gateway {
         IpAddr::V4(_) => IpNetwork::new(Ipv4Addr::UNSPECIFIED.into(), 0),
         IpAddr::V6(_) => IpNetwork::new(Ipv6Addr::UNSPECIFIED.into(), 0),
@@ -91,8 +92,8 @@ fn everywhere(gateway: IpAddr) -> IpNetwork {
     network.expect(length)
 }
 
-/// Appends `own` to what was there before: indices of interfaces are shifted, name resolution of
-/// ours counts where we have any.
+/// Appends `own` to the previous result and shifts its interface indices. The DNS settings of `own`
+/// take precedence unless they are empty.
 fn join(
     mut before: Map<String, Value>,
     own: Map<String, Value>,

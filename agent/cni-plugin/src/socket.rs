@@ -1,4 +1,4 @@
-//! Calls of the agent: one HTTP exchange a connection, blocking, every wait bounded.
+//! A blocking client for the agent: one HTTP request per connection, always with a timeout.
 
 mod exchange;
 
@@ -15,60 +15,61 @@ use weft_api::control::{
     ControlError, ErrorKind, NamedAttachmentAdd,
 };
 
-use exchange::Answer;
+use exchange::Response;
 use weft_agent_client::client::{attachment_target, segment};
 use weft_agent_client::runtime_info::{EXPECTED_FOR, is_expected};
 
-/// How long an agent is waited for that is not there and left no word: it may be starting again.
-const PATIENCE: Duration = Duration::from_millis(900);
-/// How often it looks meanwhile.
-const LOOK_EVERY: Duration = Duration::from_millis(30);
-/// How long ADD and GC take at most; the agent itself ends an operation sooner.
-const WORK: Duration = Duration::from_secs(130);
-/// How long DEL waits before the agent is told later.
-const DETACH: Duration = Duration::from_secs(60);
-/// How long a look takes at most.
-const LOOK: Duration = Duration::from_secs(10);
-/// How long STATUS takes at most; runtimes ask every few seconds.
-const STATUS: Duration = Duration::from_secs(2);
+/// How long to wait for an absent agent that announced no restart, in case it is starting.
+const STARTUP_GRACE: Duration = Duration::from_millis(900);
+/// Interval between retries.
+const RETRY_INTERVAL: Duration = Duration::from_millis(30);
+/// Timeout for ADD and GC. The agent's own operation timeout is shorter.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(130);
+/// Timeout for DEL, after which the deletion is spooled.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for reading an attachment.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for STATUS. Runtimes poll every few seconds.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why a call came to nothing.
+/// Why a call failed.
 #[derive(Debug)]
 pub(super) enum CallError {
-    /// Nobody listens. Nothing was changed.
+    /// No agent is listening. Nothing was changed.
     Absent(String),
-    /// The answer did not come, or broke off. The call may have been carried out, or may be yet.
+    /// The response is missing or truncated. The agent may have executed the call, or may still do
+    /// so.
     Lost(String),
-    /// The socket is not ours to use, or no agent's.
+    /// The socket is inaccessible, or does not belong to an agent.
     Unusable(String),
-    /// The agent said no.
+    /// The agent returned an error.
     Refused(ControlError),
 }
 
-type Called<T> = Result<T, CallError>;
+type CallResult<T> = Result<T, CallError>;
 
-/// The agent of this host.
+/// A client for the local agent.
 #[derive(Debug)]
 pub(super) struct Agent {
     socket: PathBuf,
 }
 
 impl Agent {
-    /// The one that listens there.
+    /// Creates a client for the control socket at `socket`.
     pub(super) fn at(socket: PathBuf) -> Self {
         Self { socket }
     }
 
-    /// Its control socket.
+    /// Returns the path of the control socket.
     pub(super) fn socket(&self) -> &Path {
         &self.socket
     }
 
-    /// Makes an attachment.
-    pub(super) fn add(&self, request: &NamedAttachmentAdd) -> Called<AttachmentResource> {
+    /// Creates an attachment.
+    pub(super) fn add(&self, request: &NamedAttachmentAdd) -> CallResult<AttachmentResource> {
         if !request.names.is_empty() {
             match self.across_restart(|| self.post("/attachments/named", request)) {
-                // One of release 0.1.0 that still runs knows no names.
+                // An agent of release 0.1.0 does not support names.
                 Err(CallError::Refused(error)) if error.kind == ErrorKind::NotFound => {}
                 ended => return ended,
             }
@@ -76,8 +77,8 @@ impl Agent {
         self.across_restart(|| self.post("/attachments", &request.attachment))
     }
 
-    /// Calls again while the agent is expected back, and for a moment where it is just away.
-    fn across_restart<T>(&self, call: impl Fn() -> Called<T>) -> Called<T> {
+    /// Retries while an announced restart lasts, or briefly if the agent is absent without notice.
+    fn across_restart<T>(&self, call: impl Fn() -> CallResult<T>) -> CallResult<T> {
         let began = Instant::now();
         let mut lost = None;
         loop {
@@ -86,17 +87,17 @@ impl Agent {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
             };
-            let next = began.elapsed() + LOOK_EVERY;
-            // Once for the stop, and once for the start.
-            let comes = (was_expected || is_expected(&self.socket)) && next < 2 * EXPECTED_FOR;
+            let next = began.elapsed() + RETRY_INTERVAL;
+            // One period for the shutdown, and one for the start.
+            let is_restarting = (was_expected || is_expected(&self.socket)) && next < 2 * EXPECTED_FOR;
             match error {
-                CallError::Absent(_) if comes || next < PATIENCE => {}
-                // An agent that stops closes connections that it has not read yet.
-                CallError::Lost(_) if comes || next < PATIENCE && lost.is_none() => {
+                CallError::Absent(_) if is_restarting || next < STARTUP_GRACE => {}
+                // A stopping agent closes connections that it has not read yet.
+                CallError::Lost(_) if is_restarting || next < STARTUP_GRACE && lost.is_none() => {
                     lost = Some(error);
                 }
-                CallError::Refused(no) if comes && no.kind == ErrorKind::Unavailable => {}
-                // What is in the way may be the work of the call whose answer was lost.
+                CallError::Refused(no) if is_restarting && no.kind == ErrorKind::Unavailable => {}
+                // The conflict may come from the earlier call whose response was lost.
                 CallError::Refused(ref no) if no.kind == ErrorKind::Conflict => {
                     return Err(lost.unwrap_or(error));
                 }
@@ -105,59 +106,61 @@ impl Agent {
                 | CallError::Refused(_)
                 | CallError::Unusable(_) => return Err(error),
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(RETRY_INTERVAL);
         }
     }
 
-    /// Looks at an attachment.
-    pub(super) fn attachment(&self, attachment: &AttachmentRef) -> Called<AttachmentResource> {
+    /// Reads an attachment.
+    pub(super) fn attachment(&self, attachment: &AttachmentRef) -> CallResult<AttachmentResource> {
         let target = attachment_target(attachment);
-        self.across_restart(|| decode(&self.call("GET", target.as_str(), &[], LOOK)?))
+        self.across_restart(|| decode(&self.call("GET", target.as_str(), &[], READ_TIMEOUT)?))
     }
 
-    /// Ends an attachment, if it is there.
-    pub(super) fn delete(&self, attachment: &AttachmentRef) -> Called<()> {
-        self.call("DELETE", attachment_target(attachment).as_str(), &[], DETACH).map(drop)
+    /// Deletes an attachment, if it exists.
+    pub(super) fn delete(&self, attachment: &AttachmentRef) -> CallResult<()> {
+        self.call("DELETE", attachment_target(attachment).as_str(), &[], DELETE_TIMEOUT).map(drop)
     }
 
-    /// Ends attachments that are not in use. Nobody is waited for: the list would grow old.
-    pub(super) fn gc(&self, request: &AttachmentGc) -> Called<AttachmentsGone> {
+    /// Deletes unused attachments. Does not retry, because the list of valid ones would become
+    /// stale.
+    pub(super) fn gc(&self, request: &AttachmentGc) -> CallResult<AttachmentsGone> {
         self.post("/attachments/gc", request)
     }
 
-    /// Asks whether ADD can be served.
-    pub(super) fn status(&self, network: &str) -> Called<AttachmentStatus> {
+    /// Returns whether the agent is ready for ADD.
+    pub(super) fn status(&self, network: &str) -> CallResult<AttachmentStatus> {
         let target = format!("/attachments/status?network={}", segment(network));
-        decode(&self.call("GET", &target, &[], STATUS)?)
+        decode(&self.call("GET", &target, &[], STATUS_TIMEOUT)?)
     }
 
-    fn post<T: DeserializeOwned>(&self, target: &str, request: &impl Serialize) -> Called<T> {
+    fn post<T: DeserializeOwned>(&self, target: &str, request: &impl Serialize) -> CallResult<T> {
         let body = serde_json::to_vec(request).map_err(|error| {
-            CallError::Unusable(format!("the request has no JSON form: {error}"))
+            CallError::Unusable(format!("cannot encode the request: {error}"))
         })?;
-        decode(&self.call("POST", target, &body, WORK)?)
+        decode(&self.call("POST", target, &body, OPERATION_TIMEOUT)?)
     }
 
-    /// One call, from connecting to the last byte of the answer, within a time.
-    fn call(&self, method: &str, target: &str, body: &[u8], within: Duration) -> Called<Vec<u8>> {
+    /// Makes one call. `within` covers everything from connecting to the response's last byte.
+    fn call(&self, method: &str, target: &str, body: &[u8], within: Duration) -> CallResult<Vec<u8>> {
         let deadline = Instant::now() + within;
         let mut stream = self.connect(deadline)?;
         let request = exchange::request(method, target, body);
         let lost = |error: io::Error| CallError::Lost(self.explain(&error));
-        // An agent that refuses a call may do so before it has read all of it.
+        // The agent may reject a request before it has read all of it.
         let sent = stream.write_all(&request);
         let answer = exchange::receive(&mut stream, deadline);
         match (answer, sent) {
-            (Ok(answer), _) => taken(&answer),
+            (Ok(answer), _) => response_body(&answer),
             (Err(_), Err(error)) | (Err(error), Ok(())) => Err(lost(error)),
         }
     }
 
-    fn connect(&self, deadline: Instant) -> Called<Socket> {
+    fn connect(&self, deadline: Instant) -> CallResult<Socket> {
         let left = deadline.saturating_duration_since(Instant::now());
         let connect = || -> io::Result<Socket> {
             let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-            // It bounds connecting, too: an agent may be too busy to accept.
+            // The write timeout also limits `connect`, which blocks if the agent is too busy to
+            // accept.
             socket.set_write_timeout(Some(left.max(Duration::from_millis(1))))?;
             socket.connect(&SockAddr::unix(&self.socket)?)?;
             Ok(socket)
@@ -180,19 +183,19 @@ impl Agent {
     }
 }
 
-fn taken(answer: &Answer) -> Called<Vec<u8>> {
+fn response_body(answer: &Response) -> CallResult<Vec<u8>> {
     if (200..300).contains(&answer.status) {
         return Ok(answer.body.clone());
     }
     match serde_json::from_slice(&answer.body) {
         Ok(error) => Err(CallError::Refused(error)),
-        Err(_) => Err(CallError::Unusable(format!("status {} without a reason", answer.status))),
+        Err(_) => Err(CallError::Unusable(format!("HTTP status {} without an error message", answer.status))),
     }
 }
 
-fn decode<T: DeserializeOwned>(body: &[u8]) -> Called<T> {
+fn decode<T: DeserializeOwned>(body: &[u8]) -> CallResult<T> {
     serde_json::from_slice(body)
-        .map_err(|error| CallError::Unusable(format!("the answer makes no sense: {error}")))
+        .map_err(|error| CallError::Unusable(format!("invalid response: {error}")))
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! STATUS: runtimes ask every few seconds, so it costs one question that the agent answers from
-//! memory.
+//! The STATUS command. Runtimes poll every few seconds, so it sends a single request, which the
+//! agent serves from memory.
 
 use cni::invoke::blocking::{Exec, delegate_status};
 use cni::skel::CmdArgs;
@@ -9,7 +9,7 @@ use super::configuration::Configuration;
 use super::socket::CallError;
 use super::{delegated, errors};
 
-/// Tells whether ADD can be served.
+/// Succeeds if the plugin is ready for ADD.
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
     let configuration = Configuration::decode(&args.stdin)?;
     let network = configuration.network()?;

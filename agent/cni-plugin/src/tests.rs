@@ -1,5 +1,4 @@
-//! The whole plugin, from variables and standard input to what it prints, against an agent that
-//! is played.
+//! Tests the whole plugin, from environment and standard input to output, against a mock agent.
 
 mod delegation;
 mod hostile;
@@ -10,7 +9,7 @@ use serde_json::{Value, json};
 use weft_agent_client::spool;
 
 use super::*;
-use played::{Played, attachment};
+use played::{MockAgent, attachment};
 
 const ADDRESS: &str = "10.9.0.2/24";
 
@@ -37,8 +36,8 @@ fn the_plugin_is_called_by_the_name_of_its_file() {
 }
 
 #[test]
-fn add_asks_for_what_configuration_runtime_and_arguments_say() {
-    let agent = Played::answering(|_| ok(attachment(&[ADDRESS])));
+fn add_merges_configuration_runtime_config_and_arguments() {
+    let agent = MockAgent::answering(|_| ok(attachment(&[ADDRESS])));
     let mut call = agent.call("ADD");
     call.conf["subnet"] = json!(["10.9.0.0/24", "fd00:9::/64"]);
     call.conf["mtu"] = json!(1400);
@@ -78,8 +77,8 @@ fn add_asks_for_what_configuration_runtime_and_arguments_say() {
 }
 
 #[test]
-fn an_agent_that_knows_no_names_attaches_all_the_same() {
-    let agent = Played::answering(|(line, _)| match line.as_str() {
+fn add_works_with_an_agent_without_name_support() {
+    let agent = MockAgent::answering(|(line, _)| match line.as_str() {
         "POST /attachments" => ok(attachment(&[ADDRESS])),
         _ => no(404, "not_found"),
     });
@@ -89,8 +88,8 @@ fn an_agent_that_knows_no_names_attaches_all_the_same() {
 }
 
 #[test]
-fn what_containerd_spells_with_a_capital_counts_and_what_says_nothing_does_not() {
-    let agent = Played::answering(|_| ok(attachment(&[ADDRESS])));
+fn capitalised_keys_are_read_and_empty_values_ignored() {
+    let agent = MockAgent::answering(|_| ok(attachment(&[ADDRESS])));
     let mut call = agent.call("ADD");
     call.conf["dns"] = json!({"nameservers": ["10.9.0.53"]});
     call.conf["runtimeConfig"] = json!({
@@ -107,13 +106,13 @@ fn what_containerd_spells_with_a_capital_counts_and_what_says_nothing_does_not()
 }
 
 #[test]
-fn a_member_is_read_in_whatever_case_and_number_it_is_written() {
+fn keys_ignore_case_and_plural() {
     for (key, value) in [
         ("subnets", json!(["10.9.0.0/24"])),
         ("Subnet", json!("10.9.0.0/24")),
         ("subnet", json!(" 10.9.0.0/24 ")),
     ] {
-        let agent = Played::answering(|_| ok(attachment(&[ADDRESS])));
+        let agent = MockAgent::answering(|_| ok(attachment(&[ADDRESS])));
         let mut call = agent.call("ADD");
         call.conf[key] = value;
         call.succeeds();
@@ -123,8 +122,8 @@ fn a_member_is_read_in_whatever_case_and_number_it_is_written() {
 }
 
 #[test]
-fn a_mistyped_member_is_refused_with_the_right_one_and_one_of_others_is_passed_over() {
-    let agent = Played::answering(|_| ok(attachment(&[ADDRESS])));
+fn misspelt_keys_are_rejected_and_unrelated_keys_ignored() {
+    let agent = MockAgent::answering(|_| ok(attachment(&[ADDRESS])));
     let mut call = agent.call("ADD");
     call.conf["subent"] = json!("10.9.0.0/24");
     let error = call.fails(7);
@@ -143,7 +142,7 @@ fn a_mistyped_member_is_refused_with_the_right_one_and_one_of_others_is_passed_o
 
 #[test]
 fn a_misspelt_limit_is_refused_and_not_left_out() {
-    let agent = Played::answering(|_| ok(attachment(&[ADDRESS])));
+    let agent = MockAgent::answering(|_| ok(attachment(&[ADDRESS])));
     let mut call = agent.call("ADD");
     call.conf["runtimeConfig"] = json!({"bandwidth": {"ingresRate": 8000}});
     let error = call.fails(7);
@@ -153,7 +152,7 @@ fn a_misspelt_limit_is_refused_and_not_left_out() {
 #[test]
 fn del_succeeds_with_a_configuration_that_add_refuses() {
     for (member, value) in [("network", json!(5)), ("network", json!("")), ("socket", json!("x"))] {
-        let agent = Played::answering(|_| ok(attachment(&[ADDRESS])));
+        let agent = MockAgent::answering(|_| ok(attachment(&[ADDRESS])));
         let mut call = agent.call("DEL");
         call.conf[member] = value;
         call.succeeds();
@@ -161,8 +160,8 @@ fn del_succeeds_with_a_configuration_that_add_refuses() {
 }
 
 #[test]
-fn the_network_is_called_as_the_configuration_unless_it_says_otherwise() {
-    let agent = Played::answering(|_| ok(attachment(&[ADDRESS])));
+fn network_name_defaults_to_configuration_name() {
+    let agent = MockAgent::answering(|_| ok(attachment(&[ADDRESS])));
     agent.call("ADD").succeeds();
     assert_eq!(agent.only_request().1["network"]["name"], "pods");
 }
@@ -170,7 +169,7 @@ fn the_network_is_called_as_the_configuration_unless_it_says_otherwise() {
 #[test]
 fn every_version_gets_a_result_of_its_own() {
     for version in VERSIONS {
-        let agent = Played::answering(|_| ok(attachment(&[ADDRESS, "fd00:9::2/64"])));
+        let agent = MockAgent::answering(|_| ok(attachment(&[ADDRESS, "fd00:9::2/64"])));
         let mut call = agent.call("ADD");
         call.conf["cniVersion"] = json!(version);
         let printed = call.succeeds();
@@ -187,7 +186,7 @@ fn every_version_gets_a_result_of_its_own() {
 }
 
 #[test]
-fn a_refusal_of_the_agent_has_the_code_of_its_kind_and_its_hint() {
+fn agent_errors_map_to_cni_codes_and_keep_their_hint() {
     for (status, kind, code) in [
         (400, "invalid_parameter", 7),
         (403, "forbidden", 101),
@@ -197,7 +196,7 @@ fn a_refusal_of_the_agent_has_the_code_of_its_kind_and_its_hint() {
         (504, "timeout", 11),
         (500, "internal", 999),
     ] {
-        let agent = Played::answering(move |_| no(status, kind));
+        let agent = MockAgent::answering(move |_| no(status, kind));
         let error = agent.call("ADD").fails(code);
         assert_eq!((&error["msg"], &error["details"]), (&json!("no"), &json!("do otherwise")));
         assert_eq!(error["cniVersion"], "1.1.0");
@@ -206,7 +205,7 @@ fn a_refusal_of_the_agent_has_the_code_of_its_kind_and_its_hint() {
 
 #[test]
 fn without_an_agent_add_fails_soon_and_status_at_once() {
-    let agent = Played::absent();
+    let agent = MockAgent::absent();
     let start = std::time::Instant::now();
     agent.call("STATUS").fails(50);
     agent.call("ADD").fails(11);
@@ -223,19 +222,19 @@ fn without_an_agent_add_fails_soon_and_status_at_once() {
 
 #[test]
 fn add_finds_an_agent_that_starts_meanwhile() {
-    let agent = Played::absent();
+    let agent = MockAgent::absent();
     let socket = agent.socket();
     let starter = std::thread::spawn(move || {
         std::thread::sleep(std::time::Duration::from_millis(150));
-        Played::listen(&socket, |_| ok(attachment(&[ADDRESS])));
+        MockAgent::listen(&socket, |_| ok(attachment(&[ADDRESS])));
     });
     agent.call("ADD").succeeds();
     starter.join().unwrap();
 }
 
 #[test]
-fn del_without_an_agent_is_written_down_and_succeeds() {
-    let agent = Played::absent();
+fn del_without_an_agent_is_spooled_and_succeeds() {
+    let agent = MockAgent::absent();
     agent.call("DEL").succeeds();
     agent.call("DEL").succeeds();
     let listed = spool::Spool::beside(&agent.socket()).list().unwrap();
@@ -245,8 +244,8 @@ fn del_without_an_agent_is_written_down_and_succeeds() {
 }
 
 #[test]
-fn del_goes_on_where_add_would_be_refused_and_without_a_namespace() {
-    let agent = Played::answering(|_| (204, Value::Null));
+fn del_tolerates_invalid_settings_and_a_missing_namespace() {
+    let agent = MockAgent::answering(|_| (204, Value::Null));
     let mut call = agent.call("DEL");
     call.conf["mtu"] = json!("large");
     call.conf["subnet"] = json!("nonsense");
@@ -257,43 +256,43 @@ fn del_goes_on_where_add_would_be_refused_and_without_a_namespace() {
 }
 
 #[test]
-fn del_that_the_agent_cannot_serve_now_is_written_down_and_one_it_refuses_is_told() {
-    let agent = Played::answering(|_| no(503, "unavailable"));
+fn del_spools_temporary_failures_and_reports_others() {
+    let agent = MockAgent::answering(|_| no(503, "unavailable"));
     agent.call("DEL").succeeds();
     assert_eq!(spool::Spool::beside(&agent.socket()).list().unwrap().detached.len(), 1);
-    Played::answering(|_| no(500, "internal")).call("DEL").fails(999);
+    MockAgent::answering(|_| no(500, "internal")).call("DEL").fails(999);
 }
 
 #[test]
-fn check_tells_what_is_not_as_it_was_made() {
-    let made = Played::answering(|_| ok(attachment(&[ADDRESS])));
-    let told: Value = serde_json::from_str(&made.call("ADD").succeeds()).unwrap();
-    let check = |agent: &Played, told: &Value| {
+fn check_reports_a_modified_attachment() {
+    let made = MockAgent::answering(|_| ok(attachment(&[ADDRESS])));
+    let prev_result: Value = serde_json::from_str(&made.call("ADD").succeeds()).unwrap();
+    let check = |agent: &MockAgent, prev_result: &Value| {
         let mut call = agent.call("CHECK");
-        call.conf["prevResult"] = told.clone();
+        call.conf["prevResult"] = prev_result.clone();
         call
     };
-    check(&made, &told).succeeds_like(&made);
+    check(&made, &prev_result).succeeds_like(&made);
     made.call("CHECK").fails(7);
-    check(&Played::answering(|_| no(404, "not_found")), &told).same_netns(&made).fails(100);
-    let faulty = Played::answering(|_| {
+    check(&MockAgent::answering(|_| no(404, "not_found")), &prev_result).same_netns(&made).fails(100);
+    let faulty = MockAgent::answering(|_| {
         let mut answer = attachment(&[ADDRESS]);
         answer["faults"] = json!(["`eth0` is down"]);
         ok(answer)
     });
-    let error = check(&faulty, &told).same_netns(&made).fails(100);
+    let error = check(&faulty, &prev_result).same_netns(&made).fails(100);
     assert_eq!(error["details"], "`eth0` is down");
-    let other = Played::answering(|_| ok(attachment(&["10.9.0.3/24"])));
-    check(&other, &told).same_netns(&made).fails(100);
-    // Addresses of a plugin after us are none of ours.
-    let mut more = told.clone();
+    let other = MockAgent::answering(|_| ok(attachment(&["10.9.0.3/24"])));
+    check(&other, &prev_result).same_netns(&made).fails(100);
+    // Addresses added by later plugins are ignored.
+    let mut more = prev_result.clone();
     more["ips"].as_array_mut().unwrap().push(json!({"address": "192.0.2.1/32"}));
     check(&made, &more).succeeds_like(&made);
 }
 
 #[test]
-fn gc_passes_on_what_is_in_use_and_a_missing_list_is_not_an_empty_one() {
-    let agent = Played::answering(|_| ok(json!({"removed": []})));
+fn gc_forwards_valid_attachments_and_skips_a_missing_list() {
+    let agent = MockAgent::answering(|_| ok(json!({"removed": []})));
     agent.call("GC").succeeds();
     assert!(agent.requests().is_empty());
     for (key, list, valid) in [
@@ -305,7 +304,7 @@ fn gc_passes_on_what_is_in_use_and_a_missing_list_is_not_an_empty_one() {
             json!([{"container_id": "a", "ifname": "eth0"}]),
         ),
     ] {
-        let agent = Played::answering(|_| ok(json!({"removed": []})));
+        let agent = MockAgent::answering(|_| ok(json!({"removed": []})));
         let mut call = agent.call("GC");
         call.conf[key] = list;
         call.succeeds();
@@ -314,7 +313,7 @@ fn gc_passes_on_what_is_in_use_and_a_missing_list_is_not_an_empty_one() {
         assert_eq!((&request["network"], &request["valid"]), (&json!("pods"), &valid));
         assert_eq!(request["configuration"], "pods");
     }
-    let agent = Played::answering(|_| ok(json!({"removed": [], "failed": ["`a`: busy"]})));
+    let agent = MockAgent::answering(|_| ok(json!({"removed": [], "failed": ["`a`: busy"]})));
     let mut call = agent.call("GC");
     call.conf["cni.dev/valid-attachments"] = json!([]);
     assert_eq!(call.fails(102)["details"], "`a`: busy");
@@ -323,23 +322,23 @@ fn gc_passes_on_what_is_in_use_and_a_missing_list_is_not_an_empty_one() {
 #[test]
 fn status_is_50_or_51_when_nothing_can_be_attached() {
     let answering = |ready: bool, limited: bool| {
-        Played::answering(move |_| {
+        MockAgent::answering(move |_| {
             ok(json!({"ready": ready, "limited_connectivity": limited, "reason": "alone"}))
         })
     };
     answering(true, false).call("STATUS").succeeds();
     assert_eq!(answering(false, false).call("STATUS").fails(50)["details"], "alone");
     answering(false, true).call("STATUS").fails(51);
-    Played::answering(|_| no(404, "not_found")).call("STATUS").fails(50);
+    MockAgent::answering(|_| no(404, "not_found")).call("STATUS").fails(50);
     let agent = answering(true, false);
     agent.call("STATUS").succeeds();
     assert_eq!(agent.only_request().0, "GET /attachments/status?network=pods");
 }
 
 #[test]
-fn way_out_and_masquerade_go_together() {
+fn gateway_and_masquerade_must_agree() {
     let internal = |more: Value| {
-        let agent = Played::answering(|_| ok(attachment(&[ADDRESS])));
+        let agent = MockAgent::answering(|_| ok(attachment(&[ADDRESS])));
         let mut call = agent.call("ADD");
         let more = more.as_object().unwrap().clone();
         call.conf.as_object_mut().unwrap().extend(more);
@@ -351,7 +350,7 @@ fn way_out_and_masquerade_go_together() {
     assert_eq!(internal(json!({"isGateway": false})), true);
     assert_eq!(internal(json!({"isGateway": false, "ipMasq": false})), true);
     for refused in [json!({"ipMasq": false}), json!({"isGateway": false, "ipMasq": true})] {
-        let agent = Played::answering(|_| ok(attachment(&[ADDRESS])));
+        let agent = MockAgent::answering(|_| ok(attachment(&[ADDRESS])));
         let mut call = agent.call("ADD");
         call.conf.as_object_mut().unwrap().extend(refused.as_object().unwrap().clone());
         let error = call.fails(2);
@@ -363,7 +362,7 @@ fn way_out_and_masquerade_go_together() {
 #[test]
 fn every_spelling_of_encryption_encrypts_or_is_refused() {
     let called = |asked: Value| {
-        let agent = Played::answering(|_| ok(attachment(&[ADDRESS])));
+        let agent = MockAgent::answering(|_| ok(attachment(&[ADDRESS])));
         let mut call = agent.call("ADD");
         call.conf.as_object_mut().unwrap().extend(asked.as_object().unwrap().clone());
         (agent, call)
@@ -371,7 +370,7 @@ fn every_spelling_of_encryption_encrypts_or_is_refused() {
     for asked in [json!({"encrypted": true}), json!({"Encrypted": "1"}), json!({"encryption": 1})] {
         let (agent, call) = called(asked);
         call.succeeds();
-        // An agent that cannot encrypt does not know this driver.
+        // An agent without encryption support rejects this driver.
         assert_eq!(agent.only_request().1["network"]["type"], "overlay-encrypted");
     }
     for asked in [json!({"encrypted": "aes"}), json!({"encypted": true})] {

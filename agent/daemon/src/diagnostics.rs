@@ -1,4 +1,4 @@
-//! Collects what `weft doctor`, `trace`, `ping`, `events`, `traffic` and the metrics report.
+//! Collects the data for `weft doctor`, `trace`, `ping`, `events`, `traffic` and the metrics.
 //!
 //! This component reads the controller, the kernel and other agents. The rules that evaluate its
 //! observations are in `weft-agent-diagnostics`.
@@ -29,11 +29,11 @@ pub use trace::offline::Alone;
 #[derive(Debug)]
 pub(crate) struct Diagnostics {
     controller: Arc<Controller>,
-    /// When the agent started, since the Unix epoch.
+    /// The agent's start time, since the Unix epoch.
     started_at: Duration,
     stalls: StallDetector,
     tunnels: Tunnels,
-    questions: peer_requests::Questions,
+    requests: peer_requests::PeerRequests,
 }
 
 impl Diagnostics {
@@ -44,7 +44,7 @@ impl Diagnostics {
             controller,
             started_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
             stalls: StallDetector::default(),
-            questions: peer_requests::Questions::default(),
+            requests: peer_requests::PeerRequests::default(),
         }
     }
 
@@ -52,7 +52,7 @@ impl Diagnostics {
     pub(crate) fn start(self: &Arc<Self>, tasks: &mut TaskGroup) {
         tasks.spawn_on(self, |this, stop| async move { this.stalls.run(stop).await });
         tasks.spawn_on(self, |this, stop| async move { this.answer_probes(stop).await });
-        tasks.spawn_on(self, Self::answer_agents);
-        tasks.spawn_on(self, Self::tell_followers);
+        tasks.spawn_on(self, Self::serve_peer_requests);
+        tasks.spawn_on(self, Self::publish_events);
     }
 }

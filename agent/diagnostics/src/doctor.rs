@@ -1,7 +1,6 @@
-//! What `weft doctor` looks at: each check takes what was observed and judges it.
+//! The checks of `weft doctor`. Each one evaluates observations that the caller passes in.
 //!
-//! Nothing here observes. Whoever holds the sockets, the kernel and the tables passes in what it
-//! found; so every judgement can be tested, and none needs rights.
+//! This module does no I/O, so every check can be tested without privileges.
 
 pub mod encryption;
 pub mod endpoints;
@@ -29,17 +28,18 @@ use weft_overlay::netlink::egress::stands_for_default;
 use crate::other_clusters::ForeignHost;
 use crate::stall::Stall;
 
-/// How long what is over is warned of.
+/// How long a past problem still causes a warning.
 const RECENT: Duration = Duration::from_secs(3600);
 
-/// Judges that nobody answers on the control socket; `last` is the word that the last agent left.
+/// Reports that no agent responds on the control socket. `last` is the previous agent's exit
+/// reason.
 pub fn absent(error: &str, hint: &str, last: Option<&ExitReason>) -> Check {
     let Some(ExitReason { reason, ago }) = last else { return Check::fail("agent", error, hint) };
     let ago = ago.map_or_else(String::new, |ago| format!("{} ago ", short(ago)));
     Check::fail("agent", format!("{error}; {ago}one ended: {reason}"), hint)
 }
 
-/// A time in its largest unit, for people.
+/// Formats a duration in its largest unit.
 fn short(time: Duration) -> String {
     match time.as_secs() {
         seconds @ 0..120 => format!("{seconds} s"),
@@ -48,8 +48,8 @@ fn short(time: Duration) -> String {
     }
 }
 
-/// Judges something the kernel has to be able to do, by what came of trying it. A kernel without
-/// nftables or IPv6 tunnels still carries networks that need neither.
+/// Evaluates the test of a kernel feature. Missing nftables or IPv6 tunnels only cause a warning,
+/// because networks that need neither still work.
 pub fn kernel(feature: &str, tried: Result<(), String>) -> Check {
     let name = format!("kernel {feature}");
     let Err(error) = tried else { return Check::ok(name, "works") };
@@ -65,7 +65,7 @@ pub fn kernel(feature: &str, tried: Result<(), String>) -> Check {
     Check::fail(name, error, hint)
 }
 
-/// Judges what stands in the way of forwarded packets: other people's chains that drop.
+/// Checks a third-party firewall chain that drops forwarded packets.
 pub fn obstacle(chain: &str, open: bool) -> Check {
     let name = format!("firewall {chain}");
     if open {
@@ -78,8 +78,8 @@ pub fn obstacle(chain: &str, open: bool) -> Check {
     )
 }
 
-/// Judges whether pinned namespaces outlive the agent: in a mount namespace of its own they go
-/// with it, and so does the traffic.
+/// Checks that pinned namespaces outlive the agent. In a private mount namespace they are destroyed
+/// when the agent exits, which stops all traffic.
 pub fn pins(own: Option<u64>, first: Option<u64>, shared: bool) -> Check {
     if own.is_some() && own == first {
         return Check::ok("mounts", "namespaces are pinned on the host and outlive the agent");
@@ -102,7 +102,7 @@ pub fn pins(own: Option<u64>, first: Option<u64>, shared: bool) -> Check {
     )
 }
 
-/// Judges what the agent raised alarms about.
+/// Reports the agent's alarms.
 pub fn alarms(alarms: impl IntoIterator<Item = (String, u64)>) -> Vec<Check> {
     alarms
         .into_iter()
@@ -113,7 +113,7 @@ pub fn alarms(alarms: impl IntoIterator<Item = (String, u64)>) -> Vec<Check> {
         .collect()
 }
 
-/// Judges the data path by what the kernel refused and which addresses two endpoints claim.
+/// Reports failed kernel operations, and addresses that two endpoints claim.
 pub fn data_path(failed: u64, last: Option<&str>, conflicts: &[String]) -> Vec<Check> {
     let mut checks = vec![match last {
         Some(last) if failed > 0 => Check::warn(
@@ -129,9 +129,9 @@ pub fn data_path(failed: u64, last: Option<&str>, conflicts: &[String]) -> Vec<C
     checks
 }
 
-/// Judges what was found in the kernel in another shape than planned, and put right: `repairs`
-/// since the start by kind, such as `fdb_missing`, and the time since the last of what was missing
-/// or wrong. What was too much is left by whoever was there before, and means nothing.
+/// Reports kernel state that differed from the plan and was repaired. `repairs` counts them by kind
+/// since the start, such as `fdb_missing`. `last` is the time since the last repair of a missing or
+/// wrong object. Orphaned objects are harmless leftovers from an earlier run.
 pub fn repairs(repairs: &BTreeMap<String, u64>, last: Option<Duration>) -> Check {
     let counted: Vec<String> =
         repairs.iter().map(|(kind, times)| format!("{} {times}", kind.replace('_', " "))).collect();
@@ -150,10 +150,10 @@ pub fn repairs(repairs: &BTreeMap<String, u64>, last: Option<Duration>) -> Check
     Check::warn("repairs", detail, "find out who: traffic may have been lost until then")
 }
 
-/// What a disk has to have left, in bytes: the state file grows by doubling what it needs.
+/// Minimum free disk space in bytes. The state file grows by doubling.
 const DISK_FREE_MIN: u64 = 16 << 20;
 
-/// Judges the room for durable state.
+/// Checks the free space for the state file.
 pub fn disk(directory: &Path, free: Result<u64, String>) -> Check {
     let directory = directory.display();
     let free = match free {
@@ -170,8 +170,8 @@ pub fn disk(directory: &Path, free: Result<u64, String>) -> Check {
     Check::warn("disk", detail, "make room: an agent that cannot keep its state ends")
 }
 
-/// Judges whether endpoints of this host are told which MAC an address has now. What was not told
-/// is found out late, and nothing else fails with it.
+/// Checks that changed MAC addresses are announced to local endpoints. A lost announcement only
+/// delays the update of their neighbour tables.
 pub fn announcements(failed: u64, last: Option<&str>, dropped: u64) -> Check {
     let late = "endpoints find out by themselves, after up to a minute";
     match last {
@@ -191,10 +191,10 @@ pub fn announcements(failed: u64, last: Option<&str>, dropped: u64) -> Check {
 
 /// Bits of the capability sets in `/proc/PID/status` (`capability.h`).
 const CAPABILITIES: [(u32, &str); 2] = [(12, "CAP_NET_ADMIN"), (21, "CAP_SYS_ADMIN")];
-/// The bit of CAP_NET_RAW, without which nothing but announcements fails.
+/// The bit of CAP_NET_RAW, which only announcements need.
 const NET_RAW: u32 = 13;
 
-/// Judges rights by the text of `/proc/self/status`.
+/// Checks the capabilities listed in the contents of `/proc/self/status`.
 pub fn privileges(status: &str) -> Check {
     let effective = status
         .lines()
@@ -225,20 +225,20 @@ pub fn privileges(status: &str) -> Check {
     )
 }
 
-/// Who holds a port.
+/// The owner of a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PortHolder {
-    /// Nobody.
+    /// The port is unused.
     Free,
-    /// This agent, or a device it made.
+    /// This agent, or one of its devices.
     Us,
-    /// The kernel, for VXLAN devices of somebody else, which ours share it with: Docker's overlay.
+    /// Third-party VXLAN devices, such as Docker's overlay. Weft's devices can share the port.
     Kernel,
-    /// Somebody else; what the operating system said when the port was tried.
+    /// Another process. Holds the error from binding the port.
     Another(String),
 }
 
-/// Judges a port; `name` says what it is for, such as `gossip udp`.
+/// Checks a port. `name` is its purpose, such as `gossip udp`.
 pub fn port(name: &str, number: u16, holder: &PortHolder) -> Check {
     let check = format!("port {name}");
     match holder {
@@ -258,7 +258,7 @@ pub fn port(name: &str, number: u16, holder: &PortHolder) -> Check {
 /// Smallest MTU that IPv6 works with (RFC 8200, section 5), in bytes.
 const MTU_MIN: u32 = 1280;
 
-/// Judges the uplink's MTU, by what tunnels between addresses like this one put around a packet.
+/// Checks the uplink's MTU, given the tunnel overhead for the address family of `own`.
 pub fn mtu(uplink: u32, own: IpAddr, networks: &[NetworkResource]) -> Check {
     let inside = |is_encrypted| uplink.saturating_sub(overhead(own, is_encrypted));
     let room = inside(false);
@@ -290,8 +290,8 @@ pub fn mtu(uplink: u32, own: IpAddr, networks: &[NetworkResource]) -> Check {
 /// How late a timer may fire before failure detection suffers: half a probe interval.
 const LATENESS_MAX: Duration = Duration::from_millis(500);
 
-/// Judges the clock. Weft never compares wall clocks; what counts is that timers fire on time, and
-/// that this process ran all the time.
+/// Checks that timers fire on time and that the process has not stalled. Clock skew is irrelevant,
+/// because Weft never compares wall clocks.
 pub fn clock(lateness: Duration, last: Option<Stall>, now: Instant) -> Check {
     let hint = "the machine is overloaded or was paused, or somebody stopped the process: \
                 others may take this node for failed";
@@ -311,7 +311,7 @@ pub fn clock(lateness: Duration, last: Option<Stall>, now: Instant) -> Check {
     Check::warn("clock", detail, hint)
 }
 
-/// Judges the members: one check for all that is well, one for each that is not.
+/// Returns a summary check for all peers, and one check for each peer with a problem.
 pub fn peers(members: &[MemberResource]) -> Vec<Check> {
     peer_checks(members, &[])
 }
@@ -347,13 +347,12 @@ pub fn peer_checks(members: &[MemberResource], foreign: &[ForeignHost]) -> Vec<C
     checks
 }
 
-/// Of how many probes a verdict on the network needs to know, and which share may go unanswered.
+/// A warning needs this many probes, this many missed ones, and one in `MISSED_SHARE` missed.
 const PROBES_MIN: u32 = 8;
 const PROBES_MISSED_MIN: u32 = 3;
 const MISSED_SHARE: u32 = 8;
 
-/// Judges the way between hosts by the last probes of this node's: how many there were, and how
-/// many of them nobody answered in time.
+/// Checks the underlay for packet loss, from the numbers of recently sent and missed gossip probes.
 pub fn probes(sent: u32, missed: u32) -> Check {
     let detail = format!("{} of the last {sent} probes were answered", sent - missed);
     let few = sent < PROBES_MIN || missed < PROBES_MISSED_MIN;
@@ -376,7 +375,7 @@ fn reach_hint(address: SocketAddr) -> String {
     )
 }
 
-/// Judges networks: those that lost name or pool when two halves of the cluster met.
+/// Reports networks that lost a name or subnet conflict when a partition healed.
 pub fn frozen(networks: &[NetworkResource]) -> Vec<Check> {
     networks
         .iter()
@@ -391,15 +390,15 @@ pub fn frozen(networks: &[NetworkResource]) -> Vec<Check> {
         .collect()
 }
 
-/// Judges pools against routes of hosts (node name, destination). Default routes, and what stands
-/// for one, overlap everything and mean nothing.
+/// Reports subnets that overlap host routes, given as (node name, destination). Default routes and
+/// their equivalents overlap everything, so they are ignored.
 pub fn overlaps(networks: &[NetworkResource], routes: &[(String, IpNetwork)]) -> Vec<Check> {
     let mut checks = Vec::new();
     for network in networks {
         for subnet in &network.subnets {
             let meets = |to: IpNetwork| !stands_for_default(to) && overlap(to, subnet.pool);
-            let mut told = BTreeSet::new();
-            for (node, route) in routes.iter().filter(|(node, to)| meets(*to) && told.insert(node))
+            let mut reported = BTreeSet::new();
+            for (node, route) in routes.iter().filter(|(node, to)| meets(*to) && reported.insert(node))
             {
                 checks.push(Check::warn(
                     format!("network {}", network.name),

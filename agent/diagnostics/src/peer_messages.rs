@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use weft_api::control::{EventQuery, EventResource};
 use weft_api::{EndpointId, NodeId};
 
-/// Longest word that is read, in bytes.
+/// Maximum size of a received message, in bytes.
 const BYTES_MAX: usize = 64 << 10;
-/// Addresses that a question can name.
+/// Maximum number of addresses in a trace request.
 const ADDRESSES_MAX: usize = 2;
 
 /// A message from one agent to another. The serialised names are part of the protocol.
@@ -86,33 +86,33 @@ pub enum PeerMessage {
     },
 }
 
-/// The way from an endpoint of the host that is asked.
+/// A request to trace the path from one of the receiver's endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PathRequest {
-    /// The endpoint.
+pub struct TraceRequest {
+    /// The source endpoint.
     pub endpoint: EndpointId,
-    /// The other end; none where it is outside.
+    /// The other end, or `None` if it is external.
     pub far: Option<FarEnd>,
-    /// The addresses to try, one of each family at most.
+    /// The addresses to probe, at most one per family.
     pub to: Vec<IpAddr>,
-    /// By which name programs of the endpoint's container look for the other end, if by one.
+    /// The other end's DNS name, to be resolved from the source container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Nothing explained a first try that was not answered: this one waits longer.
+    /// Use longer timeouts, because the first attempt timed out for no known reason.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub again: bool,
 }
 
-/// An endpoint on whichever host.
+/// An endpoint on any host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FarEnd {
-    /// The endpoint.
+    /// The endpoint's id.
     pub endpoint: EndpointId,
-    /// The member whose host it is on.
+    /// The node that has the endpoint.
     pub node: NodeId,
 }
 
-/// An [`EventQuery`]. What a later release adds to it is passed over.
+/// An [`EventQuery`] that ignores fields added by newer releases.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventFilter {
     #[serde(default)]
@@ -135,60 +135,60 @@ impl From<EventFilter> for EventQuery {
     }
 }
 
-/// The newest of the events that were asked for: as many as one answer has room for.
+/// The newest matching events that fit in one response.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct EventsResponse {
-    /// In the order in which they happened.
+    /// The events, oldest first.
     pub events: Vec<EventResource>,
-    /// When the newest of those happened that had no room.
+    /// The timestamp of the newest event that did not fit.
     pub more_until_ms: Option<u64>,
 }
 
 impl EventsResponse {
-    /// Takes them from the end of all.
+    /// Takes as many events as fit from the end of `all`.
     pub fn newest_of(mut all: Vec<EventResource>) -> Self {
         fn length(of: &impl Serialize) -> usize {
-            serde_json::to_string(of).expect("names and numbers are JSON").len()
+            serde_json::to_string(of).expect("strings and numbers always serialise").len()
         }
         let mut used = length(&Self { events: Vec::new(), more_until_ms: Some(u64::MAX) });
         let fitting = all.iter().rev().take_while(|event| {
             used += length(event) + 1;
-            used <= ANSWER_MAX
+            used <= RESPONSE_MAX
         });
         let events = all.split_off(all.len() - fitting.count());
         Self { events, more_until_ms: all.last().map(|event| event.at_ms) }
     }
 }
 
-/// What containers of a host get from those of another one.
+/// The rate at which a host's containers receive traffic from one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Received {
-    /// The member whose containers send.
+    /// The sending peer.
     pub from: NodeId,
-    /// Bytes in a second.
+    /// The rate.
     pub bytes_per_second: u64,
 }
 
-/// Characters of one part of an answer.
-const PART: usize = 600;
-/// Parts that are put together at most.
-const PARTS_MAX: usize = 64;
+/// Characters per response chunk.
+const CHUNK_LEN: usize = 600;
+/// Maximum number of chunks in a response.
+const CHUNKS_MAX: usize = 64;
 
-/// Characters of an answer that is passed on.
-const ANSWER_MAX: usize = PART * PARTS_MAX;
+/// Maximum number of characters in a response.
+const RESPONSE_MAX: usize = CHUNK_LEN * CHUNKS_MAX;
 
-/// Tells what was seen, in small words.
+/// Serialises a response and splits it into chunks.
 pub fn chunks(request_id: u64, answer: &impl Serialize) -> Vec<PeerMessage> {
-    let text = serde_json::to_string(answer).expect("names and numbers are JSON");
+    let text = serde_json::to_string(answer).expect("strings and numbers always serialise");
     let characters: Vec<char> = text.chars().collect();
-    let pieces: Vec<String> = characters.chunks(PART).map(|piece| piece.iter().collect()).collect();
+    let pieces: Vec<String> = characters.chunks(CHUNK_LEN).map(|piece| piece.iter().collect()).collect();
     let parts = pieces.len();
-    let word =
+    let message =
         |(part, text)| PeerMessage::ResponseChunk { request_id, index: part, count: parts, text };
-    pieces.into_iter().enumerate().map(word).collect()
+    pieces.into_iter().enumerate().map(message).collect()
 }
 
-/// The parts of an answer that have come.
+/// Collects the chunks of a response.
 #[derive(Debug, Default)]
 pub struct Reassembler {
     parts: usize,
@@ -196,19 +196,19 @@ pub struct Reassembler {
 }
 
 impl Reassembler {
-    /// Takes one; what was seen, once all are there.
+    /// Adds a chunk. Returns the response once it is complete.
     pub fn take<T: DeserializeOwned>(
         &mut self,
         part: usize,
         parts: usize,
         text: String,
     ) -> Option<T> {
-        // Parts of an earlier answer do not fit to those of a new one.
+        // Discard the chunks of an earlier, different response.
         let is_new = self.texts.get(&part).is_some_and(|before| *before != text);
         if parts != self.parts || is_new {
             *self = Self { parts, texts: BTreeMap::new() };
         }
-        if part < parts && parts <= PARTS_MAX {
+        if part < parts && parts <= CHUNKS_MAX {
             self.texts.insert(part, text);
         }
         let whole: String = self.texts.values().map(String::as_str).collect();
@@ -217,19 +217,19 @@ impl Reassembler {
 }
 
 impl PeerMessage {
-    /// Writes it.
+    /// Encodes the message as JSON.
     pub fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("names and numbers are JSON")
+        serde_json::to_vec(self).expect("strings and numbers always serialise")
     }
 
-    /// Reads one; none of what is too long, damaged, or of a later release.
+    /// Decodes a message. Returns `None` if it is too long, malformed or of an unknown type.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.len() > BYTES_MAX {
             return None;
         }
-        let word = serde_json::from_slice(bytes).ok()?;
-        match &word {
-            Self::PathRequest { request: question, .. } if question.to.len() > ADDRESSES_MAX => {
+        let message = serde_json::from_slice(bytes).ok()?;
+        match &message {
+            Self::TraceRequest { request: question, .. } if question.to.len() > ADDRESSES_MAX => {
                 None
             }
             Self::PathRequest { .. }
@@ -239,7 +239,7 @@ impl PeerMessage {
             | Self::EventsRequest { .. }
             | Self::TrafficRequest { .. }
             | Self::Subscribe {}
-            | Self::Event { .. } => Some(word),
+            | Self::Event { .. } => Some(message),
         }
     }
 }
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_question_has_its_golden_bytes() {
+    fn request_matches_golden_bytes() {
         let endpoint = "01".repeat(16);
         let text = format!(
             "{{\"trace\":{{\"number\":7,\"question\":{{\"endpoint\":\"{endpoint}\",\
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_question_of_a_later_release_is_understood() {
+    fn request_from_a_newer_release_is_decoded() {
         let text = br#"{"events":{"number":7,"query":{"since_ms":5,"kind":"member"}}}"#;
         let query = EventFilter { since_ms: 5, until_ms: None, network: None };
         assert_eq!(
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_too_long_or_too_much_is_no_word() {
+    fn unknown_and_oversized_messages_are_rejected() {
         assert_eq!(PeerMessage::decode(br#"{"sing":{"number":7}}"#), None);
         assert_eq!(PeerMessage::decode(&question(3).encode()), None);
         let long = [question(1).encode(), vec![b' '; BYTES_MAX]].concat();
@@ -289,17 +289,17 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_comes_in_small_parts_in_any_order_and_twice() {
+    fn chunks_are_small_and_reassemble_in_any_order() {
         let ping =
             Ping { to: "10.64.0.3".parse().unwrap(), time_us: None, size: None, whole: false };
         let side = Side { pings: vec![ping; 40], ..Side::default() };
-        let mut words = chunks(7, &side);
-        assert!(words.len() > 2 && words.iter().all(|word| word.encode().len() < 1000));
-        words.reverse();
-        let (mut pieces, last) = (Reassembler::default(), words.len() - 1);
-        for (request_id, word) in words.into_iter().enumerate() {
-            let PeerMessage::ResponseChunk { index: part, count: parts, text, .. } = word else {
-                panic!("{word:?}")
+        let mut messages = chunks(7, &side);
+        assert!(messages.len() > 2 && messages.iter().all(|message| message.encode().len() < 1000));
+        messages.reverse();
+        let (mut pieces, last) = (Reassembler::default(), messages.len() - 1);
+        for (request_id, message) in messages.into_iter().enumerate() {
+            let PeerMessage::ResponseChunk { index: part, count: parts, text, .. } = message else {
+                panic!("{message:?}")
             };
             let whole = pieces.take(part, parts, text);
             assert_eq!(whole, (request_id == last).then(|| side.clone()));
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn events_of_any_length_fill_an_answer_and_never_burst_it() {
+    fn events_fill_a_response_without_overflow() {
         for length in 0..60 {
             let event = |at_ms| EventResource {
                 at_ms,
@@ -318,15 +318,15 @@ mod tests {
                 subject: String::new(),
                 text: "x".repeat(length),
             };
-            let told = EventsResponse::newest_of((1000..2000).map(event).collect());
-            assert_eq!(chunks(7, &told).len(), PARTS_MAX);
-            assert_eq!(told.more_until_ms, Some(told.events[0].at_ms - 1));
+            let response = EventsResponse::newest_of((1000..2000).map(event).collect());
+            assert_eq!(chunks(7, &response).len(), CHUNKS_MAX);
+            assert_eq!(response.more_until_ms, Some(response.events[0].at_ms - 1));
         }
     }
 
     proptest! {
         #[test]
-        fn any_octets_are_a_word_or_not(octets: Vec<u8>) {
+        fn decode_never_panics(octets: Vec<u8>) {
             let _ = PeerMessage::decode(&octets);
         }
     }

@@ -1,8 +1,8 @@
-//! Pings from inside other network namespaces, many at a time, without a `ping` program.
+//! Sends concurrent pings from other network namespaces, without the `ping` program.
 //!
-//! A raw socket belongs to the namespace it was opened in, whoever uses it later. So each source
-//! opens its sockets there once, and one task a source sends and listens from here: no thread
-//! waits for an answer.
+//! A raw socket stays in the namespace where it was opened. Each source therefore enters its
+//! namespace once to open its sockets. One task per source then sends and receives, so no thread
+//! blocks on a reply.
 
 mod packet;
 
@@ -18,13 +18,13 @@ use weft_overlay::netlink::{Namespace, NetlinkError};
 
 use packet::{Echo, Family};
 
-/// Octets asked of the kernel for what has arrived and is not read yet.
+/// Requested size of the socket's receive buffer, in bytes.
 const RECEIVE_BUFFER: usize = 1 << 20;
-/// Octets of an echo request where the size does not matter, IP header included.
-const SMALL: usize = 84;
-/// Time that room in a socket's buffer is waited for.
-const SEND_MAX: Duration = Duration::from_millis(10);
-/// Octets of the largest packet that can be asked for or read.
+/// Default size of an echo request in bytes, including the IP header.
+const DEFAULT_SIZE: usize = 84;
+/// How long to wait for space in the socket's send buffer.
+const SEND_TIMEOUT: Duration = Duration::from_millis(10);
+/// Maximum size of a sent or received packet, in bytes.
 const PACKET_MAX: usize = 65_535;
 
 /// Why a source could not be opened.
@@ -33,12 +33,12 @@ pub enum PingError {
     /// The namespace could not be entered.
     #[error(transparent)]
     Namespace(#[from] NetlinkError),
-    /// The kernel gave no raw socket.
+    /// The raw socket could not be created.
     #[error("open a raw ICMP socket in `{namespace}`: {error}")]
     Socket {
         /// The namespace.
         namespace: String,
-        /// What the kernel said.
+        /// The kernel's error.
         error: io::Error,
     },
 }
@@ -46,53 +46,53 @@ pub enum PingError {
 /// The families a source can ping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Families {
-    /// IPv4 alone.
+    /// IPv4 only.
     V4,
-    /// Both.
+    /// IPv4 and IPv6.
     Both,
 }
 
 /// One address to ping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Probe {
-    /// Who should answer.
+    /// The destination.
     pub to: IpAddr,
-    /// Octets of the packet with its IP header; `None` is the usual 84. An IPv4 packet has "don't
-    /// fragment" set, so one larger than the path takes is not answered.
+    /// The packet size in bytes, including the IP header. The default is 84. IPv4 packets have
+    /// "don't fragment" set, so one that exceeds the path MTU gets no reply.
     pub size: Option<usize>,
 }
 
 impl Probe {
-    /// A ping of the usual size.
+    /// A ping of the default size.
     pub const fn small(to: IpAddr) -> Self {
         Self { to, size: None }
     }
 
-    /// A ping that fills a packet of `mtu` octets.
+    /// A ping of `mtu` bytes.
     pub const fn full(to: IpAddr, mtu: u32) -> Self {
         Self { to, size: Some(mtu as usize) }
     }
 }
 
-/// How often and how long to try.
+/// The retry interval and timeout of a ping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pace {
     /// Time between two echo requests to one address.
     pub every: Duration,
-    /// Time after which what has not answered will not.
+    /// Time after which an unanswered probe counts as lost.
     pub give_up: Duration,
 }
 
-/// The first answer to a probe.
+/// The first reply to a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Answer {
-    /// When it arrived.
+    /// The arrival time.
     pub at: Instant,
-    /// Time since the request it answers.
+    /// The round-trip time.
     pub round_trip: Duration,
 }
 
-/// What a steady stream of pings met.
+/// Statistics of a continuous ping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Stream {
     /// Requests sent.
@@ -103,7 +103,7 @@ pub struct Stream {
     pub longest_gap: Duration,
 }
 
-/// A place to ping from.
+/// The ping sockets of one namespace.
 #[derive(Debug)]
 pub struct Source {
     v4: UdpSocket,
@@ -113,11 +113,11 @@ pub struct Source {
 }
 
 impl Source {
-    /// Opens sockets in `namespace`. Needs a tokio runtime, and root. Answers go to the source
-    /// whose `identifier` asked, so sources in one namespace need different ones.
+    /// Opens sockets in `namespace`. Needs a tokio runtime and root. Replies are matched by
+    /// `identifier`, which must be unique within the namespace.
     ///
     /// # Errors
-    /// When the namespace cannot be entered or the kernel gives no socket.
+    /// The namespace cannot be entered, or a socket cannot be created.
     pub fn open(
         namespace: &Namespace,
         families: Families,
@@ -141,8 +141,8 @@ impl Source {
         })
     }
 
-    /// Pings each address until it answers or the time is up; the answers are in the order of the
-    /// probes. One round at a time a source.
+    /// Pings each address until it replies or the timeout expires. Returns the replies in the order
+    /// of `probes`. A source can run only one round at a time.
     pub async fn round(&self, probes: &[Probe], pace: Pace) -> Vec<Option<Answer>> {
         let begin = Instant::now();
         let deadline = begin + pace.give_up;
@@ -165,7 +165,7 @@ impl Source {
             let arrived = self.arrived(next.min(deadline)).await;
             let at = Instant::now();
             for echo in arrived {
-                // An echo of an earlier round, or of a forger, names no open probe of this one.
+                // Ignore replies from earlier rounds, and forged ones.
                 let sent = self.start + echo.sent;
                 let open = answers.get_mut(echo.index as usize);
                 if let Some(open @ None) = open.filter(|_| sent >= begin && sent <= at) {
@@ -177,8 +177,8 @@ impl Source {
         answers
     }
 
-    /// Pings one address steadily until `stop` is done, then waits at most `grace` for the last
-    /// answers.
+    /// Pings one address continuously until `stop` completes, then waits up to `grace` for the last
+    /// replies.
     pub async fn stream(
         &self,
         to: IpAddr,
@@ -224,10 +224,10 @@ impl Source {
         seen
     }
 
-    /// Sends an echo request. What the kernel has against it (no route yet, no buffer) is the same
-    /// as a lost packet: the next one may do better.
+    /// Sends an echo request. A send error (no route yet, no buffer space) counts as a lost packet,
+    /// because the next attempt may succeed.
     async fn send(&self, probe: Probe, index: u32) {
-        let size = probe.size.unwrap_or(SMALL).min(PACKET_MAX);
+        let size = probe.size.unwrap_or(DEFAULT_SIZE).min(PACKET_MAX);
         let echo = Echo { index, sent: self.start.elapsed() };
         let (socket, packet) = match (probe.to, &self.v6) {
             (IpAddr::V4(to), _) => (&self.v4, packet::request_v4(to, size, self.identifier, echo)),
@@ -235,10 +235,10 @@ impl Source {
             (IpAddr::V6(_), None) => return,
         };
         let sending = socket.send_to(&packet, SocketAddr::new(probe.to, 0));
-        let _ = timeout(SEND_MAX, sending).await;
+        let _ = timeout(SEND_TIMEOUT, sending).await;
     }
 
-    /// Waits for echo replies to this source until `wake`; returns as soon as there are any.
+    /// Waits until echo replies arrive for this source, or until `wake`.
     async fn arrived(&self, wake: Instant) -> Vec<Echo> {
         let v6 = async {
             match &self.v6 {
@@ -256,7 +256,7 @@ impl Source {
 
 fn open_v4() -> io::Result<std::net::UdpSocket> {
     let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4))?;
-    // Our own header is the portable way to "don't fragment".
+    // Supplying the IP header is the portable way to set "don't fragment".
     socket.set_header_included_v4(true)?;
     ready(socket, Ipv4Addr::UNSPECIFIED.into())
 }
@@ -266,8 +266,7 @@ fn open_v6() -> io::Result<std::net::UdpSocket> {
     ready(socket, Ipv6Addr::UNSPECIFIED.into())
 }
 
-/// Makes a raw socket one that tokio waits on. Its type for datagrams does not care which protocol
-/// they are of.
+/// Prepares a raw socket for tokio, whose `UdpSocket` works with any datagram protocol.
 fn ready(socket: Socket, any: IpAddr) -> io::Result<std::net::UdpSocket> {
     socket.set_nonblocking(true)?;
     socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
@@ -275,7 +274,7 @@ fn ready(socket: Socket, any: IpAddr) -> io::Result<std::net::UdpSocket> {
     Ok(socket.into())
 }
 
-/// Waits until the socket has something and reads all of it.
+/// Waits until the socket is readable, then drains it.
 async fn read(socket: &UdpSocket, family: Family, identifier: u16) -> Vec<Echo> {
     let mut echoes = Vec::new();
     if socket.readable().await.is_err() {
@@ -286,7 +285,7 @@ async fn read(socket: &UdpSocket, family: Family, identifier: u16) -> Vec<Echo> 
         match socket.try_recv(&mut buffer) {
             Ok(length) => echoes.extend(packet::reply(family, &buffer[..length], identifier)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return echoes,
-            // An ICMP error about an earlier packet; reading it cleared it.
+            // An ICMP error for an earlier packet. The read has cleared it.
             Err(_) => {}
         }
     }

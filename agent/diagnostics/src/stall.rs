@@ -10,12 +10,12 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// Shorter delays are normal on a busy machine.
 const STALL_MIN: Duration = Duration::from_secs(2);
 
-/// A time in which nothing of this process ran.
+/// A period in which this process did not run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stall {
-    /// How long it lasted.
+    /// The stall's duration.
     pub length: Duration,
-    /// When it was over.
+    /// When the stall ended.
     pub ended: Instant,
 }
 
@@ -40,7 +40,7 @@ impl StallDetector {
     fn note(&self, due: Instant, now: Instant) {
         let length = now.saturating_duration_since(due);
         if length >= STALL_MIN {
-            tracing::warn!(length_ms = length.as_millis(), "the agent stood still");
+            tracing::warn!(length_ms = length.as_millis(), "the agent stalled");
             let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
             *last = Some(Stall { length, ended: now });
         }
@@ -57,14 +57,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_beat_that_comes_late_is_a_standstill_and_the_last_one_is_remembered() {
-        let (pulse, due) = (StallDetector::default(), Instant::now());
-        pulse.note(due, due + Duration::from_millis(1900));
-        assert_eq!(pulse.last(), None);
+    fn late_timer_is_recorded_as_the_last_stall() {
+        let (detector, due) = (StallDetector::default(), Instant::now());
+        detector.note(due, due + Duration::from_millis(1900));
+        assert_eq!(detector.last(), None);
         for seconds in [9, 3] {
             let (length, now) = (Duration::from_secs(seconds), due + Duration::from_secs(seconds));
-            pulse.note(due, now);
-            assert_eq!(pulse.last(), Some(Stall { length, ended: now }));
+            detector.note(due, now);
+            assert_eq!(detector.last(), Some(Stall { length, ended: now }));
         }
     }
 }

@@ -1,7 +1,7 @@
-//! `weft trace`: judges what hosts see of the way that a packet takes.
+//! `weft trace`: evaluates the hosts' observations of a packet's path.
 //!
-//! Nothing here observes. Each host judges its own part ([`side`]); whoever asked puts the two
-//! parts together and says where packets end ([`report`]).
+//! This module does no I/O. Each host evaluates its own part ([`side`]). The requesting node
+//! combines both parts and locates the fault ([`report`]).
 
 pub mod report;
 pub mod side;
@@ -11,65 +11,65 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use weft_api::control::{HopState, TraceHop};
 
-/// What one host says of the way from a container of its own to the other end.
+/// One host's results for the path from a local container to the other end.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Side {
-    /// In the order in which a packet that leaves meets them.
+    /// The hops, in the order in which an outgoing packet passes them.
     pub hops: Vec<TraceHop>,
-    /// Packets from the container to the other end.
+    /// Pings from the container to the other end.
     pub pings: Vec<Ping>,
-    /// Octets of the largest packet that the container takes, where it could be looked at.
+    /// The container's MTU, if its interface could be inspected.
     #[serde(default)]
     pub mtu: Option<u32>,
-    /// Whether the container answers its own host; none where that could not be tried.
+    /// Whether the container replies to its own host. `None` if this could not be tested.
     pub answers_here: Option<bool>,
-    /// Whether the other end's host answers at all; none where it was not asked.
+    /// Whether the other end's host replies to pings. `None` if it was not pinged.
     pub host_answers: Option<bool>,
-    /// No probe of the tunnel was answered, and nobody said why.
+    /// All tunnel probes timed out without an error.
     pub is_silent: bool,
-    /// This host's port of encrypted tunnels, where nothing came to it from the other host.
+    /// This host's WireGuard port, if it received nothing from the other host.
     #[serde(default)]
     pub deaf_at: Option<u16>,
-    /// Where some packets pass and others do not.
+    /// Partial packet loss, if any.
     #[serde(default)]
     pub loss: Option<Loss>,
 }
 
-/// What became of pings that were sent once each.
+/// The packet loss in a burst of pings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
-    /// How many were not answered.
+    /// The number of lost pings.
     pub lost: usize,
-    /// The hosts lose some of their own to each other as well.
+    /// Pings between the hosts themselves are lost too.
     pub by_hosts: bool,
 }
 
 impl Loss {
-    /// How many are sent.
+    /// The number of pings in a burst.
     pub const OF: usize = 32;
 }
 
-/// Packets to one address.
+/// The result of pinging one address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ping {
-    /// Who should answer.
+    /// The destination.
     pub to: IpAddr,
-    /// Time until the answer to a small one, in microseconds.
+    /// The small ping's round-trip time, in microseconds.
     pub time_us: Option<u64>,
-    /// Octets of a large one; none where none was sent.
+    /// The large ping's size in bytes, if one was sent.
     pub size: Option<u32>,
-    /// The large one was answered.
+    /// The large ping got a reply.
     pub whole: bool,
 }
 
 impl Ping {
-    /// Tells whether all that was sent was answered.
+    /// Returns whether every ping got a reply.
     pub const fn is_well(&self) -> bool {
         self.time_us.is_some() && (self.whole || self.size.is_none())
     }
 }
 
-/// Makes the hops of one host.
+/// Builds the hops of one host.
 #[derive(Debug, Clone, Copy)]
 struct Hops<'a> {
     host: &'a str,
@@ -93,7 +93,7 @@ impl Hops<'_> {
     }
 }
 
-/// Puts addresses into a sentence.
+/// Formats a comma-separated list.
 fn listed<T: ToString>(all: impl IntoIterator<Item = T>) -> String {
     all.into_iter().map(|one| one.to_string()).collect::<Vec<_>>().join(", ")
 }

@@ -1,10 +1,10 @@
-//! Probes of the tunnels between hosts: a packet as large as a container's, to the port and over
-//! the uplink that containers' packets take, answered by the agent at the other end.
+//! Probes the tunnels between hosts. A probe has the size of a container's packet, and uses the
+//! same port and uplink. The peer's agent replies to it.
 //!
-//! Questions and answers leave by a plain socket, which may forbid that they are cut up on the
-//! way. They arrive at a VXLAN device of the kernel ([`weft_overlay::netlink::probe`]), so whatever
-//! stops the packets of containers stops them. A node answers members of its cluster alone, at the
-//! address that the cluster has of them.
+//! Requests and replies are sent from an ordinary UDP socket, which can forbid fragmentation. They
+//! arrive at a kernel VXLAN device ([`weft_overlay::netlink::probe`]), so anything that blocks
+//! container traffic blocks them too. A node replies only to cluster members, at their advertised
+//! address.
 
 pub use weft_node::tunnel_ends as ends;
 mod frame;
@@ -22,93 +22,92 @@ use tokio_util::sync::CancellationToken;
 use weft_api::NodeId;
 use weft_overlay::netlink::{Namespace, probe};
 
-use frame::{Cutting, Frame, Kind};
+use frame::{Fragmentation, Frame, Kind};
 use socket::Sender;
 
 pub use path::{Fault, Path, Peer};
 
-/// Between two looks whether the device stands.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// How soon a device is tried again that could not be made: the one of an agent that was killed
-/// stands for some milliseconds more.
-const TRY_EVERY: Duration = Duration::from_millis(250);
-/// How long the addresses of members are taken for right.
-const KNOWN_FOR: Duration = Duration::from_secs(1);
-/// Octets of the largest frame that is read.
+/// Interval between checks that the probe device is up.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Retry interval for creating the device. A killed agent's device lingers for some milliseconds.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// How long the members' addresses are cached.
+const MEMBERS_TTL: Duration = Duration::from_secs(1);
+/// Maximum size of a received frame, in bytes.
 const FRAME_MAX: usize = 65_536;
 
-/// This host's end of all tunnels.
+/// Sends and answers this host's tunnel probes.
 #[derive(Debug)]
 pub struct Tunnels {
     local: IpAddr,
     port: u16,
-    asked: Mutex<BTreeMap<u64, oneshot::Sender<Instant>>>,
-    /// Why no probe can arrive here; `None` while the device stands.
+    pending: Mutex<BTreeMap<u64, oneshot::Sender<Instant>>>,
+    /// Why probes cannot be received. `None` while the device is up.
     broken: Mutex<Option<String>>,
 }
 
 impl Tunnels {
-    /// Makes the end at this address and UDP port. Nothing is opened yet.
+    /// Creates the prober for this address and UDP port, without opening anything.
     pub fn new(local: IpAddr, port: u16) -> Self {
         let broken = Mutex::new(Some("the agent is starting".to_owned()));
-        Self { local, port, asked: Mutex::default(), broken }
+        Self { local, port, pending: Mutex::default(), broken }
     }
 
-    /// The UDP port of tunnels.
+    /// Returns the UDP port of the tunnels.
     pub const fn port(&self) -> u16 {
         self.port
     }
 
-    /// Why no probe can arrive here, if so.
+    /// Returns the reason if this host cannot receive probes.
     pub fn broken(&self) -> Option<String> {
         self.broken.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Answers probes until `stop`, and brings answers to whoever asked. `members` are all who may
-    /// ask, and where they are.
+    /// Replies to probes, and routes replies to local requesters, until `stop`. `members` returns
+    /// the nodes that may send probes, with their addresses.
     pub async fn run<F>(&self, members: impl Fn() -> F + Sync, stop: CancellationToken)
     where
         F: Future<Output = BTreeMap<NodeId, IpAddr>> + Send,
     {
-        let mut told = false;
+        let mut logged = false;
         while !stop.is_cancelled() {
             let end = match self.open().await {
                 Ok(end) => end,
                 Err(error) => {
-                    if !std::mem::replace(&mut told, true) {
-                        tracing::debug!(%error, "probes of the tunnels cannot arrive yet");
+                    if !std::mem::replace(&mut logged, true) {
+                        tracing::debug!(%error, "cannot receive tunnel probes yet");
                     }
                     self.note(Some(format!("{error:#}")));
                     tokio::select! {
                         () = stop.cancelled() => return,
-                        () = tokio::time::sleep(TRY_EVERY) => continue,
+                        () = tokio::time::sleep(RETRY_INTERVAL) => continue,
                     }
                 }
             };
             self.note(None);
-            told = false;
+            logged = false;
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = self.serve(&end, &members) => {}
-                () = end.falls() => tracing::warn!("the device of probes is gone: it is made anew"),
+                () = end.wait_until_down() => tracing::warn!("the probe device is gone; recreating it"),
             }
         }
     }
 
-    async fn open(&self) -> anyhow::Result<End> {
+    async fn open(&self) -> anyhow::Result<ProbeSockets> {
         let namespace = probe::make(&Namespace::current()?, self.port, self.local).await?;
         let frames = socket::frames(&namespace, frame::ETHERTYPE)?;
-        let whole = Sender::open(self.local, Cutting::Forbidden)?;
-        let cut = Sender::open(self.local, Cutting::Allowed)?;
-        Ok(End { namespace, frames, whole, cut })
+        let unfragmented = Sender::open(self.local, Fragmentation::Forbidden)?;
+        let fragmentable = Sender::open(self.local, Fragmentation::Allowed)?;
+        Ok(ProbeSockets { namespace, frames, unfragmented, fragmentable })
     }
 
     fn note(&self, why: Option<String>) {
         *self.broken.lock().unwrap_or_else(PoisonError::into_inner) = why;
     }
 
-    /// Reads probes for as long as it is let.
-    async fn serve<F>(&self, end: &End, members: &(impl Fn() -> F + Sync))
+    /// Reads probes until cancelled.
+    async fn serve<F>(&self, end: &ProbeSockets, members: &(impl Fn() -> F + Sync))
     where
         F: Future<Output = BTreeMap<NodeId, IpAddr>> + Send,
     {
@@ -117,18 +116,18 @@ impl Tunnels {
         loop {
             let length = match end.frames.recv(&mut buffer).await {
                 Ok(length) => length,
-                // The device was down for a moment; whether it is gone is seen elsewhere.
+                // The device was down briefly. Its deletion is detected separately.
                 Err(error) => {
-                    tracing::debug!(%error, "probes were not read");
-                    tokio::time::sleep(TRY_EVERY).await;
+                    tracing::debug!(%error, "cannot read probes");
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                     continue;
                 }
             };
             let Some(frame) = Frame::decode(&buffer[..length]) else { continue };
             match frame.kind {
-                Kind::Answer => self.answered(frame.number, Instant::now()),
-                Kind::Question => {
-                    if known_at.is_none_or(|at| at.elapsed() >= KNOWN_FOR) {
+                Kind::Reply => self.answered(frame.number, Instant::now()),
+                Kind::Request => {
+                    if known_at.is_none_or(|at| at.elapsed() >= MEMBERS_TTL) {
                         known = members().await;
                         known_at = Some(Instant::now());
                     }
@@ -140,62 +139,62 @@ impl Tunnels {
     }
 
     fn answered(&self, number: u64, at: Instant) {
-        let asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
-        if let Some(asked) = asked {
-            // Whoever asked may have given up.
-            let _ = asked.send(at);
+        let pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
+        if let Some(pending) = pending {
+            // The requester may have timed out.
+            let _ = pending.send(at);
         }
     }
 
-    /// Notes a question, until what is returned goes.
-    fn expect(&self, number: u64) -> (oneshot::Receiver<Instant>, Expected<'_>) {
+    /// Registers a request until the returned guard is dropped.
+    fn expect(&self, number: u64) -> (oneshot::Receiver<Instant>, PendingGuard<'_>) {
         let (sender, receiver) = oneshot::channel();
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner).insert(number, sender);
-        (receiver, Expected { tunnels: self, number })
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner).insert(number, sender);
+        (receiver, PendingGuard { tunnels: self, number })
     }
 }
 
-/// A question that may be answered.
-struct Expected<'t> {
+/// Unregisters an outstanding request on drop.
+struct PendingGuard<'t> {
     tunnels: &'t Tunnels,
     number: u64,
 }
 
-impl Drop for Expected<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
-        let mut asked = self.tunnels.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        asked.remove(&self.number);
+        let mut pending = self.tunnels.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        pending.remove(&self.number);
     }
 }
 
-/// What is open while the device stands.
-struct End {
+/// The probe device's namespace and sockets.
+struct ProbeSockets {
     namespace: Namespace,
     frames: UdpSocket,
-    whole: Sender,
-    cut: Sender,
+    unfragmented: Sender,
+    fragmentable: Sender,
 }
 
-impl End {
-    fn answer(&self, question: &Frame, to: std::net::SocketAddr) {
-        let sender = match question.cutting {
-            Cutting::Forbidden => &self.whole,
-            Cutting::Allowed => &self.cut,
+impl ProbeSockets {
+    fn answer(&self, request: &Frame, to: std::net::SocketAddr) {
+        let sender = match request.fragmentation {
+            Fragmentation::Forbidden => &self.unfragmented,
+            Fragmentation::Allowed => &self.fragmentable,
         };
-        let answer = Frame { kind: Kind::Answer, ..*question };
+        let answer = Frame { kind: Kind::Reply, ..*request };
         if let Err(error) = sender.send_to(&answer.encode(), to) {
-            tracing::debug!(%to, %error, "a probe was not answered");
+            tracing::debug!(%to, %error, "cannot reply to a probe");
         }
     }
 
     /// Waits until the device is gone or down.
-    async fn falls(&self) {
+    async fn wait_until_down(&self) {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             match probe::stands(&self.namespace).await {
                 Ok(true) => {}
                 Ok(false) => return,
-                Err(error) => tracing::debug!(%error, "the device of probes was not looked at"),
+                Err(error) => tracing::debug!(%error, "cannot check the probe device"),
             }
         }
     }

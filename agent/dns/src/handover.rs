@@ -12,86 +12,86 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{Instant, sleep, timeout};
 use weft_names::Update;
 
-use super::Known;
+use super::Shared;
 
 /// How long the new resolver waits for the old one's records.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// How long the new resolver may take to serve all sandboxes. With `PATIENCE`, below `LONGER`.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Setup time limit. Its sum with `SNAPSHOT_TIMEOUT` must be below `HANDOVER_TIMEOUT`.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(7);
-/// How long the old one waits for the new one.
-const LONGER: Duration = Duration::from_secs(10);
-/// Says that the old one may end.
+/// How long the old resolver waits for the new one.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The byte that lets the old resolver exit.
 const END: u8 = b'\n';
 
-/// A new resolver before it has taken the place of the old one. Others wait their turn meanwhile,
-/// and where this one is killed they find the old one still.
-pub(super) struct TakingOver {
+/// A handover in progress. A lock makes other new resolvers wait. If this one is killed, they still
+/// find the old one.
+pub(super) struct Takeover {
     predecessor: Option<UnixStream>,
     begun: Instant,
     own: PathBuf,
     socket: PathBuf,
-    _turn: File,
+    _lock: File,
 }
 
-/// Learns what the resolver at a socket knows, and prepares to take its place.
+/// Fetches the records of the resolver at `socket`, and prepares to replace it.
 pub(super) async fn take_over(
     socket: &Path,
-    known: &Known,
-) -> io::Result<(TakingOver, HandoverListener)> {
+    shared: &Shared,
+) -> io::Result<(Takeover, HandoverListener)> {
     let lock = File::create(socket.with_extension("lock"))?;
     let locked = tokio::task::spawn_blocking(move || lock.lock().map(|()| lock));
-    let turn = locked.await.map_err(io::Error::other)??;
-    let predecessor = ask(socket, known).await;
+    let lock_file = locked.await.map_err(io::Error::other)??;
+    let predecessor = fetch_snapshot(socket, shared).await;
     let own = socket.with_extension("new");
     let handover = HandoverListener::listen(&own)?;
     let (begun, socket) = (Instant::now(), socket.to_owned());
-    Ok((TakingOver { predecessor, begun, own, socket, _turn: turn }, handover))
+    Ok((Takeover { predecessor, begun, own, socket, _lock: lock_file }, handover))
 }
 
-impl TakingOver {
-    /// It is not to wait any longer for the last sandboxes.
-    pub(super) fn has_waited(&self) -> bool {
+impl Takeover {
+    /// Returns whether the wait for the remaining sandboxes has timed out.
+    pub(super) fn is_timed_out(&self) -> bool {
         self.begun.elapsed() > SETUP_TIMEOUT
     }
 
-    /// Takes the place of the old one, and lets it end.
+    /// Replaces the old resolver's socket, and lets that resolver exit.
     pub(super) async fn finish(self) -> io::Result<()> {
         std::fs::rename(&self.own, &self.socket)?;
         if let Some(mut predecessor) = self.predecessor {
-            // One that is gone has ended.
+            // A write error means that it has already exited.
             let _ = predecessor.write_all(&[END]).await;
         }
         Ok(())
     }
 }
 
-/// Learns all that the old one knows; none where there is none.
-async fn ask(socket: &Path, known: &Known) -> Option<UnixStream> {
+/// Fetches all of the old resolver's records. Returns `None` if there is no old resolver.
+async fn fetch_snapshot(socket: &Path, shared: &Shared) -> Option<UnixStream> {
     let mut stream = UnixStream::connect(socket).await.ok()?;
     let learn = async {
         let mut lines = BufReader::new(&mut stream).lines();
-        let mut is_partly = false;
+        let mut is_incomplete = false;
         while let Ok(Some(line)) = lines.next_line().await {
             match serde_json::from_str(&line) {
-                Ok(Update::Incomplete) => is_partly = true,
+                Ok(Update::Incomplete) => is_incomplete = true,
                 Ok(Update::SyncEnd) => {
-                    if !is_partly {
-                        known.hear(Update::SyncEnd);
+                    if !is_incomplete {
+                        shared.apply_update(Update::SyncEnd);
                     }
                     return true;
                 }
-                Ok(update) => drop(known.write().apply(update)),
-                // It is of another release.
+                Ok(update) => drop(shared.write().apply(update)),
+                // Ignore unknown updates from another release.
                 Err(_) => {}
             }
         }
         false
     };
-    let is_whole = timeout(PATIENCE, learn).await.unwrap_or(false);
+    let is_whole = timeout(SNAPSHOT_TIMEOUT, learn).await.unwrap_or(false);
     is_whole.then_some(stream)
 }
 
-/// Where the next resolver finds this one.
+/// The socket on which the next resolver connects to this one.
 pub(super) struct HandoverListener(UnixListener);
 
 impl HandoverListener {
@@ -105,26 +105,26 @@ impl HandoverListener {
         Ok(Self(listener))
     }
 
-    /// Waits until another one serves in place of this one.
-    pub(super) async fn comes(&self, known: &Known) {
+    /// Waits until a successor has taken over.
+    pub(super) async fn wait_for_successor(&self, shared: &Shared) {
         loop {
             match self.0.accept().await {
                 Ok((stream, _)) => {
-                    if let Ok(true) = timeout(LONGER, hand_over(stream, known)).await {
+                    if let Ok(true) = timeout(HANDOVER_TIMEOUT, hand_over(stream, shared)).await {
                         return;
                     }
                 }
                 // Out of file descriptors, most likely.
-                Err(_) => sleep(PATIENCE).await,
+                Err(_) => sleep(SNAPSHOT_TIMEOUT).await,
             }
         }
     }
 }
 
-/// Tells all; whether this one may end then.
-async fn hand_over(mut stream: UnixStream, known: &Known) -> bool {
-    let told: Vec<Update> = known.read().snapshot().chain([Update::SyncEnd]).collect();
-    let lines = told.iter().filter_map(|told| serde_json::to_string(told).ok());
+/// Sends all records. Returns whether this resolver may exit.
+async fn hand_over(mut stream: UnixStream, shared: &Shared) -> bool {
+    let updates: Vec<Update> = shared.read().snapshot().chain([Update::SyncEnd]).collect();
+    let lines = updates.iter().filter_map(|update| serde_json::to_string(update).ok());
     let text: String = lines.flat_map(|line| [line, "\n".to_owned()]).collect();
     stream.write_all(text.as_bytes()).await.is_ok() && stream.read_u8().await.ok() == Some(END)
 }

@@ -1,4 +1,4 @@
-//! The address at which the host's own programs resolve containers.
+//! Serves container names to the host's own programs.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,25 +9,25 @@ use tokio::time::sleep;
 
 use super::sandbox_server::SandboxEvent;
 use super::server::{self, Clients};
-use super::{Known, Report, sockets};
+use super::{Shared, Report, sockets};
 
-/// After which pause it is tried again to listen.
-const LISTEN_AGAIN: Duration = Duration::from_secs(1);
+/// Delay before a failed bind is retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Answers the host's own programs at an address. What fails is tried again.
-pub(super) async fn listen(at: SocketAddr, known: Arc<Known>, tell: Sender<SandboxEvent>) {
+/// Serves DNS for the host at an address. Retries on failure.
+pub(super) async fn listen(at: SocketAddr, shared: Arc<Shared>, event_sender: Sender<SandboxEvent>) {
     loop {
         let bound = sockets::listen_at(at);
         let error = bound.as_ref().err().map(ToString::to_string);
-        // The process ends, and with it this.
-        let _ = tell
+        // The receiver is gone only when the process exits.
+        let _ = event_sender
             .send(SandboxEvent::Settled(Report { sandbox: at.to_string(), error, services: None }))
             .await;
         if let Ok((udp, tcp)) = bound {
-            let _tasks = server::serve(Clients::Host(known), udp, tcp);
+            let _tasks = server::serve(Clients::Host(shared), udp, tcp);
             std::future::pending::<()>().await;
             return;
         }
-        sleep(LISTEN_AGAIN).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }

@@ -45,52 +45,52 @@ use weft_overlay::netlink::nft::services::Behind;
 
 use sandboxes::Sandboxes;
 
-/// The name that the program has as a resolver.
+/// The `argv[0]` that selects the resolver.
 const NAME: &str = "weft-resolver";
-/// Threads: the kernel takes its time with the tables of each container, and does not compute.
+/// Worker threads. They mostly wait for the kernel to update each container's nftables.
 const THREADS: usize = 4;
-/// The program that runs, also where another one was installed in its place since.
+/// The running executable, even if its file has been replaced since.
 const PROGRAM: &str = "/proc/self/exe";
-/// How long a resolver that another one follows goes on with the queries it has.
-const LAST_ANSWERS: Duration = Duration::from_secs(10);
-/// How often one without an agent looks whether it is still needed.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How long a replaced resolver keeps running to finish outstanding queries.
+const DRAIN_PERIOD: Duration = Duration::from_secs(10);
+/// How often a resolver without an agent checks whether it is still needed.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What became of one sandbox.
+/// The status of one sandbox.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// The path of its namespace.
+    /// The path of the sandbox's namespace.
     pub sandbox: String,
-    /// Why its lookups are not answered; nothing where they are.
+    /// Why DNS is not served in the sandbox, if it is not.
     pub error: Option<String>,
-    /// Why its connections to virtual addresses lead nowhere; nothing where they do not.
+    /// Why load balancing does not work in the sandbox, if it does not.
     #[serde(default)]
     pub services: Option<String>,
 }
 
-/// The command that runs a resolver, which others find at a socket.
+/// Returns the command that starts a resolver with this handover socket.
 pub fn command(socket: &Path) -> Command {
     let mut command = Command::new(PROGRAM);
     command.arg0(NAME).arg(socket);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-    // A signal to the agent's terminal is not for it.
+    // Signals from the agent's terminal must not reach the resolver.
     command.process_group(0);
     command
 }
 
-/// Removes what resolvers of a socket left on this host, where none of them runs.
+/// Removes the files left by earlier resolvers of `socket`. None of them may be running.
 pub fn sweep(socket: &Path) {
     resolv_conf::sweep(socket, &BTreeSet::new());
 }
 
-/// Opens the namespace of a sandbox, which an agent in a container may find elsewhere.
+/// Opens a sandbox's namespace, which a containerised agent may see at another path.
 pub fn namespace(sandbox: &str) -> Option<Namespace> {
     namespaces::open(sandbox)
 }
 
-/// Asks the engine's server in a sandbox for the addresses of a name; none where it is nobody's.
+/// Resolves a name with the engine's DNS server in a sandbox. An unknown name has no addresses.
 pub async fn ask_engine(sandbox: &str, name: &str) -> io::Result<Vec<IpAddr>> {
-    let odd = || io::Error::other(format!("the engine does not tell who `{name}` is"));
+    let odd = || io::Error::other(format!("cannot resolve `{name}` with the engine's DNS server"));
     let query = weft_names::ask(0, name).ok_or_else(odd)?;
     let gone = || io::Error::from(io::ErrorKind::NotFound);
     let namespace = Arc::new(namespaces::open(sandbox).ok_or_else(gone)?);
@@ -103,7 +103,7 @@ pub async fn engine_listens(sandbox: String) -> bool {
     sockets::connect(&Arc::new(namespace)).await.is_ok()
 }
 
-/// Whether a program that was started by this name is the resolver.
+/// Returns whether `program` (`argv[0]`) selects the resolver.
 pub fn is_called_by(program: Option<&OsStr>) -> bool {
     program == Some(OsStr::new(NAME))
 }
@@ -114,7 +114,7 @@ pub fn run() -> ExitCode {
     let Some(socket) = std::env::args_os().nth(1).map(PathBuf::from) else {
         return ExitCode::from(2);
     };
-    // What tools list; otherwise it is called as the link that it was started by.
+    // Without this, tools such as `ps` would show the name of the `/proc/self/exe` link.
     let _ = nix::sys::prctl::set_name(c"weft-resolver");
     raise_files_max();
     let runtime =
@@ -122,7 +122,7 @@ pub fn run() -> ExitCode {
     let Err(error) = runtime.and_then(|runtime| runtime.block_on(serve(&socket))) else {
         return ExitCode::SUCCESS;
     };
-    // The agent has the log.
+    // The agent logs the error.
     let report = Report {
         sandbox: socket.display().to_string(),
         error: Some(error.to_string()),
@@ -132,40 +132,40 @@ pub fn run() -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Lets this process open as many files as it may: each container needs some.
+/// Raises the open file limit to its maximum, because each container needs several descriptors.
 fn raise_files_max() {
     if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
     }
 }
 
-/// What this resolver was told, for all its sandboxes.
+/// The state that the tasks of all sandboxes share.
 #[derive(Debug, Default)]
-struct Known {
+struct Shared {
     directory: RwLock<Directory>,
-    /// The sandboxes that stand in one namespace, by its inode: a container can be attached under
-    /// another path than its engine has for it. Each is counted, as who serves it next may come
-    /// before the last one is gone.
+    /// Reference counts of sandbox paths, by namespace inode. A container can be attached under a
+    /// different path than its engine uses. A path's next task may start before the previous one
+    /// exits.
     places: Mutex<BTreeMap<u64, BTreeMap<String, usize>>>,
     hasher: RandomState,
     asked: AtomicU64,
-    /// A sandbox, its view, or the backends of a virtual address changed.
-    shifted: watch::Sender<()>,
+    /// Signals a change to a sandbox, its view, or the backends of a virtual address.
+    updated: watch::Sender<()>,
 }
 
-impl Known {
-    /// Reads it for a few instructions; never across an await.
+impl Shared {
+    /// Locks the directory for reading. Hold the guard briefly, and never across an await.
     fn read(&self) -> RwLockReadGuard<'_, Directory> {
         self.directory.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The same, to change it.
+    /// Locks the directory for writing, under the same rule.
     fn write(&self) -> RwLockWriteGuard<'_, Directory> {
         self.directory.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Hears one thing. Returns whether the sandboxes to serve may be others now.
-    fn hear(&self, update: impl Into<Update>) -> bool {
+    /// Applies an update. Returns whether the set of sandboxes may have changed.
+    fn apply_update(&self, update: impl Into<Update>) -> bool {
         let (moved, is_shift) = {
             let mut directory = self.write();
             let shifts = directory.shifts();
@@ -173,12 +173,13 @@ impl Known {
             (moved, moved || directory.shifts() != shifts)
         };
         if is_shift {
-            self.shifted.send_replace(());
+            self.updated.send_replace(());
         }
         moved
     }
 
-    /// Who gets the connections of each virtual address in a namespace, and whether that is all.
+    /// Returns the backends of each virtual address in a namespace, and whether the list is
+    /// complete.
     fn behind(&self, namespace: u64) -> (Behind, bool) {
         let (places, directory) = (self.places(), self.read());
         let paths = places.get(&namespace).into_iter().flat_map(BTreeMap::keys);
@@ -197,13 +198,13 @@ impl Known {
     }
 
     /// A seed for the order of one answer's records.
-    fn chance(&self) -> u64 {
+    fn shuffle_seed(&self) -> u64 {
         self.hasher.hash_one(self.asked.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Answers a query of the host's own programs.
     fn answer_host(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        self.read().answer_host(query, transport, self.chance())
+        self.read().answer_host(query, transport, self.shuffle_seed())
     }
 
     /// The upstream servers for sandboxes without an engine.
@@ -216,9 +217,9 @@ impl Known {
     }
 }
 
-/// The agent, at the other ends of this process' standard streams.
+/// The connection to the agent, over standard input and output.
 struct Agent {
-    told: Lines<BufReader<pipe::Receiver>>,
+    updates: Lines<BufReader<pipe::Receiver>>,
     reports: pipe::Sender,
 }
 
@@ -226,23 +227,23 @@ impl Agent {
     fn find() -> io::Result<Self> {
         let own =
             |stream: &dyn AsFd| -> io::Result<OwnedFd> { stream.as_fd().try_clone_to_owned() };
-        let told = pipe::Receiver::from_owned_fd(own(&io::stdin())?)?;
+        let updates = pipe::Receiver::from_owned_fd(own(&io::stdin())?)?;
         let reports = pipe::Sender::from_owned_fd(own(&io::stdout())?)?;
-        Ok(Self { told: BufReader::new(told).lines(), reports })
+        Ok(Self { updates: BufReader::new(updates).lines(), reports })
     }
 
-    /// Waits for the next thing that it tells; none when it is gone.
+    /// Waits for the next update. Returns `None` once the agent has exited.
     async fn next(&mut self) -> Option<Update> {
         loop {
-            let line = self.told.next_line().await.ok().flatten()?;
-            // An agent of another release may tell more.
-            if let Ok(told) = serde_json::from_str(&line) {
-                return Some(told);
+            let line = self.updates.next_line().await.ok().flatten()?;
+            // Ignore unknown updates from another release.
+            if let Ok(update) = serde_json::from_str(&line) {
+                return Some(update);
             }
         }
     }
 
-    /// Reports, unless it does not listen: lookups do not wait for that.
+    /// Sends a report, or drops it if the pipe is full, so that queries never wait for the agent.
     fn report(&self, report: &Report) {
         if let Ok(mut line) = serde_json::to_vec(report) {
             line.push(b'\n');
@@ -251,8 +252,8 @@ impl Agent {
     }
 }
 
-/// Waits for what the agent tells; for ever where there is none.
-async fn told_by(agent: &mut Option<Agent>) -> Option<Update> {
+/// Waits for the agent's next update, or forever if there is no agent.
+async fn next_update(agent: &mut Option<Agent>) -> Option<Update> {
     match agent {
         Some(agent) => agent.next().await,
         None => std::future::pending().await,
@@ -260,22 +261,22 @@ async fn told_by(agent: &mut Option<Agent>) -> Option<Update> {
 }
 
 async fn serve(socket: &Path) -> io::Result<()> {
-    let known = Arc::new(Known::default());
+    let shared = Arc::new(Shared::default());
     let mut agent = Some(Agent::find()?);
-    let (taking_over, handover) = handover::take_over(socket, &known).await?;
+    let (taking_over, handover) = handover::take_over(socket, &shared).await?;
     let mut taking_over = Some(taking_over);
-    let mut sandboxes = Sandboxes::new(known.clone(), socket);
+    let mut sandboxes = Sandboxes::new(shared.clone(), socket);
     sandboxes.follow();
-    let succeeded = handover.comes(&known);
+    let succeeded = handover.wait_for_successor(&shared);
     tokio::pin!(succeeded);
-    let mut look = interval(LOOK_EVERY);
+    let mut look = interval(IDLE_CHECK_INTERVAL);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            told = told_by(&mut agent) => match told {
-                Some(told) => {
-                    let is_whole = told == Update::SyncEnd;
-                    if known.hear(told) {
+            update = next_update(&mut agent) => match update {
+                Some(update) => {
+                    let is_whole = update == Update::SyncEnd;
+                    if shared.apply_update(update) {
                         sandboxes.follow();
                     }
                     if is_whole {
@@ -292,11 +293,11 @@ async fn serve(socket: &Path) -> io::Result<()> {
                 return Ok(());
             },
         }
-        if let Some(done) = taking_over.take_if(|one| sandboxes.is_settled() || one.has_waited()) {
+        if let Some(done) = taking_over.take_if(|one| sandboxes.is_settled() || one.is_timed_out()) {
             done.finish().await?;
         }
     }
     sandboxes.end_queries();
-    sleep(LAST_ANSWERS).await;
+    sleep(DRAIN_PERIOD).await;
     Ok(())
 }

@@ -5,21 +5,21 @@ use std::path::Path;
 
 use nix::net::if_::if_nametoindex;
 
-/// Where the name servers stand.
+/// The host's resolver configuration.
 const RESOLV: &str = "etc/resolv.conf";
-/// Where systemd-resolved writes those it asks itself.
+/// The file in which systemd-resolved lists its upstream servers.
 const RESOLVED: &str = "run/systemd/resolve/resolv.conf";
-/// systemd-resolved; where it is the only name server, an engine reads its file instead.
+/// The systemd-resolved stub. If it is the only name server, an engine reads `RESOLVED` instead.
 const STUB: &str = "127.0.0.53";
-/// Where the host's files are: its own, and those that the managed plugin sees.
+/// The host's root directory, as seen from the host and from the managed plugin.
 const ROOTS: [&str; 2] = ["/", "/host"];
 
-/// Reads the name servers that an engine on this host avoids, loopback ones left out.
+/// Returns the non-loopback name servers, which a local engine keeps out of its subnets.
 pub fn read() -> Vec<IpAddr> {
     read_below(&ROOTS.map(Path::new))
 }
 
-/// Reads the name servers that programs of this host ask.
+/// Returns the name servers that the host's programs query.
 pub(crate) fn asked() -> Vec<SocketAddr> {
     let files = [RESOLV, RESOLVED].into_iter().flat_map(|file| ROOTS.map(|root| (root, file)));
     let texts =
@@ -59,7 +59,7 @@ fn server(line: &str) -> Option<SocketAddr> {
 mod tests {
     use super::*;
 
-    /// The servers found where the files of a host say this.
+    /// Returns the servers found on a host with these files.
     fn found(files: &[(&str, &str)]) -> Vec<String> {
         let host = tempfile::tempdir().unwrap();
         for (name, text) in files {
@@ -79,14 +79,14 @@ mod tests {
     }
 
     #[test]
-    fn behind_systemd_resolved_are_those_that_it_asks() {
+    fn systemd_resolved_stub_is_replaced_by_its_upstreams() {
         let stub = (RESOLV, "nameserver 127.0.0.53\noptions edns0\n");
         let asked = "nameserver 10.128.0.2\n";
         assert_eq!(found(&[stub, (RESOLVED, asked)]), ["10.128.0.2"]);
         // As the managed plugin sees it.
         assert_eq!(found(&[stub, ("host/run/systemd/resolve/resolv.conf", asked)]), ["10.128.0.2"]);
         assert_eq!(found(&[stub]), [""; 0]);
-        // An engine reads it for that one server alone.
+        // An engine reads that file only if the stub is the only server.
         let two = (RESOLV, "nameserver 127.0.0.53\nnameserver 10.7.0.2\n");
         assert_eq!(found(&[two, (RESOLVED, asked)]), ["10.7.0.2"]);
     }

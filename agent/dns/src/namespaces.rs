@@ -8,7 +8,7 @@ const DOCKER_NAMESPACES: &str = "/run/docker/netns/";
 const HOST_ROOTS: [&str; 2] = ["", "/host"];
 
 /// Returns whether a namespace is the host's own.
-pub(super) fn is_hosts(namespace: &Namespace) -> bool {
+pub(super) fn is_host_namespace(namespace: &Namespace) -> bool {
     Namespace::current().is_ok_and(|own| own.inode() == namespace.inode())
 }
 

@@ -1,4 +1,4 @@
-//! Decides who answers a sandbox's query: this resolver, the engine, or the host's name servers.
+//! Routes a sandbox's query to this resolver, the engine, or the host's name servers.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,8 +8,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 use weft_names::{Inspection, Transport};
 use weft_overlay::netlink::Namespace;
 
-use super::sockets::{self, Stock};
-use super::{Known, upstream};
+use super::sockets::{self, SocketPool};
+use super::{Shared, upstream};
 
 /// How long queries wait for the engine to report a container's networks. With `PROBE_TIMEOUT`
 /// it is below the 5 s after which glibc and musl time out.
@@ -19,11 +19,12 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Resolves the queries of one namespace.
 pub(super) struct Queries {
-    known: Arc<Known>,
+    shared: Arc<Shared>,
     namespace: Arc<Namespace>,
     /// Sockets to the engine's DNS server, if the namespace has one.
-    engine: Option<Stock>,
-    /// The view lists the engine's networks too. Not so for a container attached only by hand.
+    engine: Option<SocketPool>,
+    /// Whether the view includes the engine's networks. False for a container attached only
+    /// manually.
     is_engine_endpoint: bool,
     /// Shared by all queries, so that an engine that never reports delays a container only once.
     hold_until: Mutex<Option<Instant>>,
@@ -31,13 +32,13 @@ pub(super) struct Queries {
 
 impl Queries {
     pub(super) async fn new(
-        known: Arc<Known>,
+        shared: Arc<Shared>,
         namespace: Arc<Namespace>,
         is_engine_endpoint: bool,
     ) -> Self {
         let has_engine = is_engine_endpoint || sockets::connect(&namespace).await.is_ok();
-        let engine = has_engine.then(|| Stock::new(namespace.clone()));
-        Self { known, namespace, engine, is_engine_endpoint, hold_until: Mutex::default() }
+        let engine = has_engine.then(|| SocketPool::new(namespace.clone()));
+        Self { shared, namespace, engine, is_engine_endpoint, hold_until: Mutex::default() }
     }
 
     /// Answers a query that needs no waiting.
@@ -51,7 +52,7 @@ impl Queries {
         if !is_engines && let Some(answer) = self.answer(query, transport) {
             return Some(answer);
         }
-        let is_internal = self.known.view(self.namespace.inode(), |_, view| view.is_internal)?;
+        let is_internal = self.shared.view(self.namespace.inode(), |_, view| view.is_internal)?;
         match &self.engine {
             // Older engines would forward it to a name server on the host's loopback interface.
             Some(_) if is_internal && self.is_engine_endpoint => weft_names::deny(query),
@@ -59,14 +60,14 @@ impl Queries {
             None => {
                 // The sandbox itself may have a route to a server, from another CNI plugin.
                 let from = is_internal.then_some(&self.namespace);
-                upstream::forward(&self.known.servers(), from, query, transport).await
+                upstream::forward(&self.shared.servers(), from, query, transport).await
             }
         }
     }
 
     fn answer(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        self.known.view(self.namespace.inode(), |directory, view| {
-            directory.answer_in(query, view, transport, self.known.chance())
+        self.shared.view(self.namespace.inode(), |directory, view| {
+            directory.answer_in(query, view, transport, self.shared.shuffle_seed())
         })?
     }
 
@@ -75,7 +76,7 @@ impl Queries {
     }
 
     fn is_pending(&self) -> bool {
-        let inspection = self.known.view(self.namespace.inode(), |_, view| view.inspection);
+        let inspection = self.shared.view(self.namespace.inode(), |_, view| view.inspection);
         let is_pending = inspection == Some(Inspection::Pending);
         if !is_pending {
             *self.hold_until() = None;
@@ -85,7 +86,7 @@ impl Queries {
 
     /// Returns false on timeout.
     async fn wait_for_inspection(&self) -> bool {
-        let mut changes = self.known.shifted.subscribe();
+        let mut changes = self.shared.updated.subscribe();
         while self.is_pending() {
             let deadline = *self.hold_until().get_or_insert_with(|| Instant::now() + HOLD_MAX);
             if !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
@@ -100,7 +101,7 @@ impl Queries {
     async fn engine_precedes(&self, query: &[u8]) -> bool {
         let probe = async {
             let inode = self.namespace.inode();
-            let (probe, later) = self.known.view(inode, |all, view| all.probe(query, view))??;
+            let (probe, later) = self.shared.view(inode, |all, view| all.probe(query, view))??;
             let answer = self.ask_engine(self.engine.as_ref()?, &probe, Transport::Udp).await;
             let address = *weft_names::addresses(&answer.ok()?)?.first()?;
             Some(!later.iter().any(|subnet| subnet.contains(address)))
@@ -110,12 +111,12 @@ impl Queries {
 
     async fn forward_to_engine(
         &self,
-        engine: &Stock,
+        engine: &SocketPool,
         query: &[u8],
         transport: Transport,
     ) -> Option<Vec<u8>> {
         let qualified =
-            self.known.view(self.namespace.inode(), |all, view| all.qualify(query, view))?;
+            self.shared.view(self.namespace.inode(), |all, view| all.qualify(query, view))?;
         if let Some(qualified) = qualified
             && let Ok(response) = self.ask_engine(engine, &qualified, transport).await
             && let Some(response) = weft_names::unqualify(&response, query)
@@ -127,7 +128,7 @@ impl Queries {
 
     async fn ask_engine(
         &self,
-        engine: &Stock,
+        engine: &SocketPool,
         query: &[u8],
         transport: Transport,
     ) -> io::Result<Vec<u8>> {

@@ -1,5 +1,5 @@
-//! The name server of a namespace that somebody made by `ip netns add`: `ip netns exec` shows what
-//! is in /etc/netns/NAME in place of the files in /etc.
+//! Writes `resolv.conf` for namespaces created with `ip netns add`. `ip netns exec` mounts the
+//! files in /etc/netns/NAME over those in /etc.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -10,10 +10,10 @@ use super::sockets::SERVER;
 
 const NAMESPACES: &str = "/etc/netns";
 const RESOLV: &str = "resolv.conf";
-/// What of the host's file holds there as well.
+/// The directives that are copied from the host's file.
 const KEPT: [&str; 3] = ["search", "domain", "options"];
 
-/// A file that names the resolver, as long as this is there.
+/// A `resolv.conf` that points to the resolver. The file is removed on drop.
 #[derive(Debug)]
 pub(super) struct ResolvConf {
     path: PathBuf,
@@ -21,8 +21,8 @@ pub(super) struct ResolvConf {
 }
 
 impl ResolvConf {
-    /// Writes it. Somebody's own file stays, and one that cannot be written is done without:
-    /// lookups by the address work all the same.
+    /// Writes the file, unless the user has one. Write errors are ignored, because queries sent
+    /// directly to the resolver's address still work.
     pub(super) fn write(netns: &str, socket: &Path) -> Option<Self> {
         Self::write_below(Path::new(NAMESPACES), Path::new("/etc"), netns, socket)
     }
@@ -44,8 +44,8 @@ impl ResolvConf {
         fs::create_dir_all(path.parent()?).ok()?;
         match File::create_new(&path) {
             Ok(mut file) => file.write_all(text.as_bytes()).ok()?,
-            // An earlier resolver's is taken over. Programs read it all the time, so it is whole at
-            // any moment.
+            // Adopt an earlier resolver's file. Replace it atomically, because programs read it
+            // constantly.
             Err(_) => {
                 let there = fs::read_to_string(&path).ok()?;
                 if !there.starts_with(&head) {
@@ -62,7 +62,7 @@ impl ResolvConf {
 }
 
 impl ResolvConf {
-    /// Leaves it to the resolver that follows.
+    /// Keeps the file for the next resolver.
     pub(super) fn leave(self) {
         std::mem::forget(self);
     }
@@ -76,7 +76,7 @@ impl Drop for ResolvConf {
     }
 }
 
-/// Removes the files that an earlier resolver of this socket left, but those of these namespaces.
+/// Removes the files left by earlier resolvers of `socket`, except in the `served` namespaces.
 pub(super) fn sweep(socket: &Path, served: &BTreeSet<&str>) {
     for directory in fs::read_dir(NAMESPACES).into_iter().flatten().flatten() {
         let Ok(netns) = directory.file_name().into_string() else { continue };
@@ -89,12 +89,12 @@ pub(super) fn sweep(socket: &Path, served: &BTreeSet<&str>) {
     }
 }
 
-/// How the file of a namespace begins.
+/// Returns the header line that marks a file as Weft's.
 fn head(netns: &str, socket: &Path) -> String {
     format!("# Weft's, as long as `{netns}` is on a network: {}\n", socket.display())
 }
 
-/// Removes a file, and its directory where nothing else is in it.
+/// Removes a file, and its directory if that is then empty.
 fn remove(path: &Path) {
     let _ = fs::remove_file(path);
     let _ = path.parent().map(fs::remove_dir);
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_is_there_with_its_resolver_and_somebodys_own_stays() {
+    fn file_is_removed_on_drop_and_user_files_are_kept() {
         let host = tempfile::tempdir().unwrap();
         let (etc, root) = (host.path().join("etc"), host.path().join("etc/netns"));
         fs::create_dir(&etc).unwrap();
@@ -114,10 +114,10 @@ mod tests {
         let write = || ResolvConf::write_below(&root, &etc, "web", Path::new("/run/weft/dns.sock"));
         let there = || fs::read_to_string(root.join("web/resolv.conf"));
         let file = write().unwrap();
-        let (_, told) =
+        let (_, body) =
             there().unwrap().split_once('\n').map(|(a, b)| (a.to_owned(), b.to_owned())).unwrap();
-        assert_eq!(told, "nameserver 127.0.0.11\nsearch shop.example\noptions ndots:2\n");
-        // The resolver that was killed left it. Nobody finds it empty meanwhile.
+        assert_eq!(body, "nameserver 127.0.0.11\nsearch shop.example\noptions ndots:2\n");
+        // A killed resolver's file is adopted without being rewritten.
         std::mem::forget(file);
         let written = || fs::metadata(root.join("web/resolv.conf")).unwrap().modified().unwrap();
         let before = written();

@@ -1,4 +1,4 @@
-//! One resolver in one sandbox.
+//! Serves DNS and load balancing in one sandbox.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,74 +12,75 @@ use weft_names::Behind;
 use weft_overlay::netlink::nft::dns_redirect::{Lookups, RENEW_EVERY, Resolver};
 use weft_overlay::netlink::{Connection, Namespace, link};
 
-use super::namespaces::{is_hosts, open};
+use super::namespaces::{is_host_namespace, open};
 use super::queries::Queries;
 use super::resolv_conf::ResolvConf;
 use super::server::{self, Clients};
-use super::services::{Balancer, Stir};
+use super::services::{Balancer, Trigger};
 use super::sockets::{self, SERVER};
-use super::{Known, Report};
+use super::{Shared, Report};
 
 /// The interface that the server's address is on.
 const LOOPBACK: &str = "lo";
-/// How often it is looked for a sandbox that is about to be made, at most and at least.
-const SOON: Duration = Duration::from_millis(1);
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// After which time a sandbox is tried again that could not be served.
-const AFTER_FAULT: Duration = Duration::from_secs(5);
+/// Minimum and maximum polling interval for a sandbox that does not exist yet.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// Delay before a failed sandbox is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Where a resolver is to be.
+/// The settings of a sandbox to serve.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Place {
-    /// The path of the namespace, as its sandbox is known.
+pub(super) struct SandboxConfig {
+    /// The namespace's path, which identifies the sandbox.
     pub(super) path: String,
-    /// Tells it from another one that was there before.
+    /// Distinguishes the sandbox from an earlier one at the same path.
     pub(super) id: String,
-    /// Who is asked about other names.
+    /// The upstream for all other names.
     pub(super) behind: Behind,
-    /// What `ip netns` calls it, where only that gives it a name server.
+    /// The namespace's `ip netns` name, if it needs a `resolv.conf` from Weft.
     pub(super) netns: Option<String>,
-    /// The socket by which this resolver is found.
+    /// This resolver's handover socket.
     pub(super) socket: PathBuf,
 }
 
-/// What becomes of a sandbox.
+/// A change in a sandbox's status.
 #[derive(Debug)]
 pub(super) enum SandboxEvent {
-    /// It is served, or cannot be yet.
+    /// The sandbox is served, or its setup failed for now.
     Settled(Report),
-    /// Its namespace ended, and its path may soon be another's.
+    /// The namespace was deleted, and its path may soon be reused.
     Gone(String),
 }
 
-/// Serves a sandbox while it is there. What fails is tried again.
+/// Serves a sandbox for as long as it exists. Retries on failure.
 pub(super) async fn run(
-    place: Place,
-    known: Arc<Known>,
+    place: SandboxConfig,
+    shared: Arc<Shared>,
     events: Sender<SandboxEvent>,
     ends: CancellationToken,
 ) {
     let begun = Instant::now();
     while !ends.is_cancelled() {
         let namespace = match place.behind {
-            Behind::Engine | Behind::Swarm => made(&place.path, begun).await,
-            Behind::Host => match open(&place.path).filter(|one| !is_hosts(one)) {
+            Behind::Engine | Behind::Swarm => wait_for_namespace(&place.path, begun).await,
+            Behind::Host => match open(&place.path).filter(|one| !is_host_namespace(one)) {
                 Some(namespace) => namespace,
                 None => return drop(events.send(SandboxEvent::Gone(place.path)).await),
             },
         };
-        let served = serve(&place, Arc::new(namespace), known.clone(), &events, ends.clone());
+        let served = serve(&place, Arc::new(namespace), shared.clone(), &events, ends.clone());
         if let Err(error) = served.await {
             report(&events, &place, Some(format!("{error:#}")), None).await;
-            // Where another resolver took the table away, this one is told to end by then.
-            sleep(AFTER_FAULT).await;
+            // If a successor has taken over the nftables table, this task is cancelled during the
+            // delay.
+            sleep(RETRY_DELAY).await;
         }
     }
 }
 
 async fn report(
     events: &Sender<SandboxEvent>,
-    place: &Place,
+    place: &SandboxConfig,
     error: Option<String>,
     services: Option<String>,
 ) {
@@ -88,37 +89,37 @@ async fn report(
     drop(events.send(SandboxEvent::Settled(report)).await);
 }
 
-/// Waits until there is a namespace at a path. Engines before 28 make it after they joined it.
-async fn made(path: &str, begun: Instant) -> Namespace {
+/// Waits until the namespace exists. Engines before 28 create it after the join call.
+async fn wait_for_namespace(path: &str, begun: Instant) -> Namespace {
     loop {
         if let Some(namespace) = open(path) {
             return namespace;
         }
-        // Little later than it is there, and seldom when that takes long.
-        sleep((begun.elapsed() / 128).clamp(SOON, LOOK_EVERY)).await;
+        // Poll quickly at first, then back off.
+        sleep((begun.elapsed() / 128).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)).await;
     }
 }
 
 async fn serve(
-    place: &Place,
+    place: &SandboxConfig,
     namespace: Arc<Namespace>,
-    known: Arc<Known>,
+    shared: Arc<Shared>,
     events: &Sender<SandboxEvent>,
     ends: CancellationToken,
 ) -> anyhow::Result<()> {
     let inode = namespace.inode();
-    let _placed = Placed::note(known.clone(), inode, &place.path);
-    let mut balancer = Balancer::new(known.clone(), namespace.clone());
+    let _placed = Registration::note(shared.clone(), inode, &place.path);
+    let mut balancer = Balancer::new(shared.clone(), namespace.clone());
     let answering = match place.behind {
         Behind::Swarm => None,
-        Behind::Engine | Behind::Host => Some(Answering::begin(place, namespace, known).await),
+        Behind::Engine | Behind::Host => Some(DnsListener::begin(place, namespace, shared).await),
     };
     // Virtual addresses work even if the kernel refuses to redirect queries.
-    let services_fault = balancer.follow(Stir::Shift).await.flatten();
+    let services_fault = balancer.follow(Trigger::BackendsChanged).await.flatten();
     let mut answering = answering.transpose()?;
     report(events, place, None, services_fault).await;
-    // What is open here keeps a namespace whose container is gone.
-    let mut look = interval(LOOK_EVERY.min(RENEW_EVERY));
+    // The open sockets would keep a deleted container's namespace alive.
+    let mut look = interval(POLL_INTERVAL_MAX.min(RENEW_EVERY));
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut has_ended = false;
     loop {
@@ -131,9 +132,9 @@ async fn serve(
                     answering.lookups.renew().await?;
                 }
             }
-            // Whoever comes next has the addresses from then on.
-            stir = balancer.stirs(), if !has_ended => {
-                if let Some(fault) = balancer.follow(stir).await {
+            // After a handover, the successor manages the virtual addresses.
+            trigger = balancer.next_trigger(), if !has_ended => {
+                if let Some(fault) = balancer.follow(trigger).await {
                     report(events, place, None, fault).await;
                 }
             }
@@ -147,34 +148,34 @@ async fn serve(
     }
 }
 
-/// The resolver's sockets in a sandbox, and what leads its queries there.
-struct Answering {
+/// The resolver's sockets in a sandbox, and the rules that redirect queries to them.
+struct DnsListener {
     lookups: Lookups,
     file: Option<ResolvConf>,
     _tasks: JoinSet<()>,
 }
 
-impl Answering {
+impl DnsListener {
     async fn begin(
-        place: &Place,
+        place: &SandboxConfig,
         namespace: Arc<Namespace>,
-        known: Arc<Known>,
+        shared: Arc<Shared>,
     ) -> anyhow::Result<Self> {
         if place.behind == Behind::Host {
-            // Whoever makes a namespace by hand may not have thought of it.
+            // In a manually created namespace, the loopback interface may be down.
             link::set_up(&mut Connection::open(&namespace).await?, LOOPBACK).await?;
         }
         let (udp, tcp) = sockets::listen(&namespace).await?;
         let (udp_port, tcp_port) = (udp.local_addr()?.port(), tcp.local_addr()?.port());
-        let led = Resolver { server: SERVER, udp: udp_port, tcp: tcp_port };
-        let lookups = Lookups::lead(&namespace, led).await?;
+        let redirect = Resolver { server: SERVER, udp: udp_port, tcp: tcp_port };
+        let lookups = Lookups::lead(&namespace, redirect).await?;
         let file = place.netns.as_deref().and_then(|name| ResolvConf::write(name, &place.socket));
-        let queries = Queries::new(known, namespace, place.behind == Behind::Engine).await;
+        let queries = Queries::new(shared, namespace, place.behind == Behind::Engine).await;
         let tasks = server::serve(Clients::Sandbox(queries), udp, tcp);
         Ok(Self { lookups, file, _tasks: tasks })
     }
 
-    /// Takes no further queries here; those that came are answered.
+    /// Stops accepting queries. Outstanding ones are still answered.
     async fn end_queries(&mut self) -> anyhow::Result<()> {
         self.lookups.end_queries().await?;
         if let Some(file) = self.file.take() {
@@ -184,27 +185,27 @@ impl Answering {
     }
 }
 
-/// A sandbox in its namespace, as long as this is there.
-struct Placed {
-    known: Arc<Known>,
+/// Registers a sandbox path for its namespace until dropped.
+struct Registration {
+    shared: Arc<Shared>,
     namespace: u64,
     path: String,
 }
 
-impl Placed {
-    fn note(known: Arc<Known>, namespace: u64, path: &str) -> Self {
-        let mut places = known.places();
+impl Registration {
+    fn note(shared: Arc<Shared>, namespace: u64, path: &str) -> Self {
+        let mut places = shared.places();
         *places.entry(namespace).or_default().entry(path.to_owned()).or_default() += 1;
         drop(places);
-        // Another sandbox may stand in the namespace, too.
-        known.shifted.send_replace(());
-        Self { known, namespace, path: path.to_owned() }
+        // Another sandbox may share the namespace.
+        shared.updated.send_replace(());
+        Self { shared, namespace, path: path.to_owned() }
     }
 }
 
-impl Drop for Placed {
+impl Drop for Registration {
     fn drop(&mut self) {
-        let mut places = self.known.places();
+        let mut places = self.shared.places();
         if let Some(paths) = places.get_mut(&self.namespace) {
             if let Some(count) = paths.get_mut(&self.path) {
                 *count -= 1;
@@ -215,7 +216,7 @@ impl Drop for Placed {
             }
         }
         drop(places);
-        self.known.shifted.send_replace(());
+        self.shared.updated.send_replace(());
     }
 }
 
@@ -224,13 +225,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_comes_before_the_last_one_is_gone_stays() {
-        let known = Arc::new(Known::default());
-        let last = Placed::note(known.clone(), 7, "/run/netns/web");
-        let next = Placed::note(known.clone(), 7, "/run/netns/web");
+    fn overlapping_registration_outlives_the_previous_one() {
+        let shared = Arc::new(Shared::default());
+        let last = Registration::note(shared.clone(), 7, "/run/netns/web");
+        let next = Registration::note(shared.clone(), 7, "/run/netns/web");
         drop(last);
-        assert!(known.places().contains_key(&7));
+        assert!(shared.places().contains_key(&7));
         drop(next);
-        assert!(known.places().is_empty());
+        assert!(shared.places().is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! The sandboxes of a resolver, each served by a task of its own.
+//! Runs one task per sandbox.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -10,38 +10,38 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use weft_names::Update;
 
-use super::sandbox_server::{self, Place, SandboxEvent};
-use super::{Known, Report, host, namespaces, resolv_conf, services};
+use super::sandbox_server::{self, SandboxConfig, SandboxEvent};
+use super::{Shared, Report, host, namespaces, resolv_conf, services};
 
 /// Events that may wait for the main task. Their senders wait when the queue is full.
 const EVENTS_QUEUED_MAX: usize = 256;
 
-/// Those that are served. They end with this.
+/// The served sandboxes. Their tasks are aborted on drop.
 pub(super) struct Sandboxes {
-    known: Arc<Known>,
+    shared: Arc<Shared>,
     socket: PathBuf,
-    /// By the paths of their namespaces.
-    all: BTreeMap<String, (Place, JoinSet<()>)>,
-    tell: mpsc::Sender<SandboxEvent>,
+    /// Keyed by namespace path.
+    all: BTreeMap<String, (SandboxConfig, JoinSet<()>)>,
+    event_sender: mpsc::Sender<SandboxEvent>,
     events: mpsc::Receiver<SandboxEvent>,
-    /// Those whose first report came.
+    /// Sandboxes that have sent their first report.
     settled: BTreeSet<String>,
-    /// Where the host's own programs ask.
+    /// The listener for the host's own programs.
     listener: Option<(SocketAddr, JoinSet<()>)>,
     /// Tasks that remove the load balancing rules of sandboxes that left.
     cleanups: JoinSet<()>,
-    /// Another resolver takes the queries.
+    /// Cancelled when a successor takes over.
     ends: CancellationToken,
 }
 
 impl Sandboxes {
-    pub(super) fn new(known: Arc<Known>, socket: &Path) -> Self {
-        let (tell, events) = mpsc::channel(EVENTS_QUEUED_MAX);
+    pub(super) fn new(shared: Arc<Shared>, socket: &Path) -> Self {
+        let (event_sender, events) = mpsc::channel(EVENTS_QUEUED_MAX);
         Self {
-            known,
+            shared,
             socket: socket.to_owned(),
             all: BTreeMap::new(),
-            tell,
+            event_sender,
             events,
             settled: BTreeSet::new(),
             listener: None,
@@ -50,44 +50,44 @@ impl Sandboxes {
         }
     }
 
-    /// Serves the sandboxes that are known, and no others.
+    /// Starts and stops tasks to match the directory's sandboxes.
     pub(super) fn follow(&mut self) {
-        let known = self.known.clone();
-        let directory = known.read();
+        let shared = self.shared.clone();
+        let directory = shared.read();
         let listen = directory.host().listen;
         if self.listener.as_ref().map(|(at, _)| *at) != listen {
             self.listener = listen.map(|at| {
                 let mut task = JoinSet::new();
-                task.spawn(host::listen(at, self.known.clone(), self.tell.clone()));
+                task.spawn(host::listen(at, self.shared.clone(), self.event_sender.clone()));
                 (at, task)
             });
         }
-        let places = directory.sandboxes().map(|sandbox| Place {
+        let places = directory.sandboxes().map(|sandbox| SandboxConfig {
             path: sandbox.path.clone(),
             id: sandbox.id.clone(),
             behind: sandbox.behind,
             netns: sandbox.netns.clone(),
             socket: self.socket.clone(),
         });
-        let wanted: BTreeMap<String, Place> =
+        let wanted: BTreeMap<String, SandboxConfig> =
             places.map(|place| (place.path.clone(), place)).collect();
         while self.cleanups.try_join_next().is_some() {}
         for path in self.all.keys().filter(|path| !wanted.contains_key(*path)) {
-            self.cleanups.spawn(services::clear(self.known.clone(), path.clone()));
+            self.cleanups.spawn(services::clear(self.shared.clone(), path.clone()));
         }
         self.all.retain(|path, (place, _)| wanted.get(path) == Some(place));
         self.settled.retain(|path| self.all.contains_key(path));
         for (path, place) in wanted {
             self.all.entry(path).or_insert_with(|| {
-                let (known, ends) = (self.known.clone(), self.ends.clone());
+                let (shared, ends) = (self.shared.clone(), self.ends.clone());
                 let mut task = JoinSet::new();
-                task.spawn(sandbox_server::run(place.clone(), known, self.tell.clone(), ends));
+                task.spawn(sandbox_server::run(place.clone(), shared, self.event_sender.clone(), ends));
                 (place, task)
             });
         }
     }
 
-    /// Removes what earlier resolvers left on this host.
+    /// Removes the files left by earlier resolvers.
     pub(super) fn sweep(&self) {
         let served = self.all.values().filter_map(|(place, _)| place.netns.as_deref()).collect();
         resolv_conf::sweep(&self.socket, &served);
@@ -96,31 +96,31 @@ impl Sandboxes {
     /// Waits for the next report.
     pub(super) async fn report(&mut self) -> Report {
         loop {
-            // One end is here, so it is never closed.
-            match self.events.recv().await.expect("a sender is there") {
+            // `self` holds a sender, so the channel never closes.
+            match self.events.recv().await.expect("`self` holds a sender") {
                 SandboxEvent::Settled(report) => {
                     self.settled.insert(report.sandbox.clone());
                     return report;
                 }
                 SandboxEvent::Gone(path) => {
-                    self.known.hear(Update::SandboxRemoved(path));
+                    self.shared.apply_update(Update::SandboxRemoved(path));
                     self.follow();
                 }
             }
         }
     }
 
-    /// Each is served, or cannot be.
+    /// Returns whether every sandbox is served or has reported an error.
     pub(super) fn is_settled(&self) -> bool {
         self.all.keys().all(|path| self.settled.contains(path))
     }
 
-    /// Whether the namespace of any is there.
+    /// Returns whether any sandbox's namespace still exists.
     pub(super) fn is_any_there(&self) -> bool {
         self.all.keys().any(|path| namespaces::open(path).is_some())
     }
 
-    /// Takes no further queries; those that came are answered.
+    /// Stops accepting queries. Outstanding ones are still answered.
     pub(super) fn end_queries(&mut self) {
         self.listener = None;
         self.ends.cancel();

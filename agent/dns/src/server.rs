@@ -1,4 +1,4 @@
-//! Answers queries that come to one pair of sockets, and hands on what is not for this resolver.
+//! Serves DNS on one UDP and one TCP socket, and forwards queries for other names.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,43 +10,42 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use weft_names::Transport;
 
-use super::Known;
+use super::Shared;
 use super::queries::Queries;
 use super::sockets::{receive, send};
 
-/// Bytes of a query by UDP, at most.
+/// Maximum size of a UDP query, in bytes.
 const QUERY_BYTES_MAX: usize = 4096;
-/// Queries of one sandbox that wait for who is behind, at most; those beyond it are dropped, as by
-/// a network that is too busy.
+/// Maximum number of outstanding forwarded queries per sandbox. Further ones are dropped.
 const WAITING_MAX: usize = 512;
-/// Connections of one sandbox, at most.
+/// Maximum number of TCP connections per sandbox.
 const CLIENTS_MAX: usize = 64;
-/// How long who is behind may take. Clients ask again after five seconds.
+/// Timeout for the upstream server. Clients retry after five seconds.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection may be idle.
 const IDLE: Duration = Duration::from_secs(10);
-/// After which pause connections are accepted again, where there was no file descriptor left.
-const ACCEPT_AGAIN: Duration = Duration::from_secs(1);
+/// Delay before accepting again after running out of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Whose queries a server answers.
+/// The source of a server's queries.
 pub(super) enum Clients {
     Sandbox(Queries),
     /// The host's programs. Their queries are never forwarded.
-    Host(Arc<Known>),
+    Host(Arc<Shared>),
 }
 
-/// A resolver at its sockets.
+/// A DNS server with its UDP socket.
 struct Server {
     clients: Clients,
     udp: UdpSocket,
 }
 
-/// Answers until the tasks are dropped.
+/// Serves until the returned tasks are dropped.
 pub(super) fn serve(clients: Clients, udp: UdpSocket, tcp: TcpListener) -> JoinSet<()> {
     let server = Arc::new(Server { clients, udp });
     let mut tasks = JoinSet::new();
-    tasks.spawn(server.clone().take_datagrams());
-    tasks.spawn(server.take_connections(tcp));
+    tasks.spawn(server.clone().serve_udp());
+    tasks.spawn(server.serve_tcp(tcp));
     tasks
 }
 
@@ -54,7 +53,7 @@ impl Server {
     fn answer_now(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         match &self.clients {
             Clients::Sandbox(queries) => queries.answer_now(query, transport),
-            Clients::Host(known) => known.answer_host(query, transport),
+            Clients::Host(shared) => shared.answer_host(query, transport),
         }
     }
 
@@ -66,7 +65,7 @@ impl Server {
         resolved.unwrap_or_else(|_| weft_names::fail(query))
     }
 
-    async fn take_datagrams(self: Arc<Self>) {
+    async fn serve_udp(self: Arc<Self>) {
         let mut buffer = vec![0; QUERY_BYTES_MAX];
         let mut waiting = JoinSet::new();
         loop {
@@ -74,28 +73,28 @@ impl Server {
                 Some(_) = waiting.join_next() => continue,
                 received = self.udp.recv_from(&mut buffer) => received,
             };
-            // An error is that of a client who was gone before its answer.
+            // An error here comes from a client that closed its socket before the response.
             let Ok((length, from)) = received else { continue };
             match self.answer_now(&buffer[..length], Transport::Udp) {
                 Some(answer) => drop(self.udp.send_to(&answer, from).await),
                 None if waiting.len() < WAITING_MAX => {
                     let query = buffer[..length].to_vec();
-                    waiting.spawn(self.clone().hand_on(query, from));
+                    waiting.spawn(self.clone().forward(query, from));
                 }
                 None => {}
             }
         }
     }
 
-    /// Lets who is behind answer. Where nobody does, the client asks again.
-    async fn hand_on(self: Arc<Self>, query: Vec<u8>, from: SocketAddr) {
+    /// Forwards a query. If there is no response, the client retries.
+    async fn forward(self: Arc<Self>, query: Vec<u8>, from: SocketAddr) {
         if let Some(answer) = self.resolve(&query, Transport::Udp).await {
-            // A client that is gone needs no answer.
+            // The client may be gone.
             let _ = self.udp.send_to(&answer, from).await;
         }
     }
 
-    async fn take_connections(self: Arc<Self>, listener: TcpListener) {
+    async fn serve_tcp(self: Arc<Self>, listener: TcpListener) {
         let mut clients = JoinSet::new();
         loop {
             tokio::select! {
@@ -103,19 +102,19 @@ impl Server {
                 accepted = listener.accept(), if clients.len() < CLIENTS_MAX => {
                     let Ok((client, _)) = accepted else {
                         // Out of file descriptors, most likely.
-                        sleep(ACCEPT_AGAIN).await;
+                        sleep(ACCEPT_RETRY_DELAY).await;
                         continue;
                     };
                     let resolver = self.clone();
-                    // Its end is the client's affair.
-                    clients.spawn(async move { drop(resolver.converse(client).await) });
+                    // A connection error affects only that client.
+                    clients.spawn(async move { drop(resolver.serve_connection(client).await) });
                 }
             }
         }
     }
 
-    /// Answers one query after the other, as they come.
-    async fn converse(&self, mut client: TcpStream) -> io::Result<()> {
+    /// Answers a connection's queries in order.
+    async fn serve_connection(&self, mut client: TcpStream) -> io::Result<()> {
         loop {
             let query = timeout(IDLE, receive(&mut client)).await??;
             let answer = self.resolve(&query, Transport::Tcp).await;

@@ -1,5 +1,4 @@
-//! The virtual addresses of one sandbox, as long as it is served. What stands there when the
-//! resolver ends, stays.
+//! Maintains the load balancing rules of one sandbox. The rules stay when the resolver exits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,91 +8,91 @@ use tokio::time::{Instant, sleep, sleep_until};
 use weft_overlay::netlink::nft::services::Services;
 use weft_overlay::netlink::{Namespace, NetlinkError};
 
-use super::{Known, namespaces};
+use super::{Shared, namespaces};
 
-/// How long changes of who stands behind virtual addresses are gathered.
-const SHIFTS_PAUSE: Duration = Duration::from_millis(5);
-/// By when all sandboxes have a change.
-const ALL_LED: Duration = Duration::from_millis(200);
-/// How often it is looked whether the addresses are still there: a container may flush its rules.
-/// What failed is tried again then, too.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// How long backend changes are batched.
+const BATCH_DELAY: Duration = Duration::from_millis(5);
+/// Time for a change to reach all sandboxes.
+const PROPAGATION_DELAY: Duration = Duration::from_millis(200);
+/// Interval between checks that the rules still exist, since a container may flush them. Failed
+/// updates are retried at the same interval.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What there is to do.
+/// The reason to update the rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stir {
-    /// Somebody else may stand behind an address.
-    Shift,
-    /// Connections may wait for somebody who is not there.
-    Waits,
-    /// It is time to look.
-    Look,
+pub(super) enum Trigger {
+    /// The backends of an address may have changed.
+    BackendsChanged,
+    /// Connections may be waiting for a backend that is gone.
+    PendingConnections,
+    /// The periodic check is due.
+    Check,
 }
 
-/// Follows who stands behind each address.
+/// Keeps a sandbox's rules in sync with the backends of each virtual address.
 pub(super) struct Balancer {
-    known: Arc<Known>,
+    shared: Arc<Shared>,
     namespace: Arc<Namespace>,
-    shifted: watch::Receiver<()>,
+    updated: watch::Receiver<()>,
     services: Option<Services>,
-    /// Nobody left anything here.
+    /// The namespace has no rules from an earlier resolver.
     is_clear: bool,
-    /// Why the sandbox does not have what it should.
+    /// The error of the last update, if it failed.
     fault: Option<String>,
-    look_at: Instant,
-    /// The first look after this time also renews conntrack entries.
+    check_at: Instant,
+    /// The first check after this time also renews conntrack entries.
     renew_at: Instant,
 }
 
 impl Balancer {
-    pub(super) fn new(known: Arc<Known>, namespace: Arc<Namespace>) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, namespace: Arc<Namespace>) -> Self {
         Self {
-            shifted: known.shifted.subscribe(),
-            known,
+            updated: shared.updated.subscribe(),
+            shared,
             namespace,
             services: None,
             is_clear: false,
             fault: None,
-            look_at: Instant::now() + LOOK_EVERY,
+            check_at: Instant::now() + CHECK_INTERVAL,
             renew_at: Instant::now(),
         }
     }
 
-    /// Waits until there is something to do. Nothing is lost when the wait is given up.
-    pub(super) async fn stirs(&mut self) -> Stir {
+    /// Waits for the next trigger. Cancel safe.
+    pub(super) async fn next_trigger(&mut self) -> Trigger {
         let waits = self.services.as_ref().is_some_and(Services::any_waits);
         tokio::select! {
-            changed = self.shifted.changed() => if changed.is_err() {
-                // What is known here changes no more.
+            changed = self.updated.changed() => if changed.is_err() {
+                // The sender is gone, so there will be no more changes.
                 std::future::pending::<()>().await;
             },
-            () = sleep(ALL_LED), if waits => return Stir::Waits,
-            () = sleep_until(self.look_at), if self.services.is_some() || self.fault.is_some() => {
-                return Stir::Look;
+            () = sleep(PROPAGATION_DELAY), if waits => return Trigger::PendingConnections,
+            () = sleep_until(self.check_at), if self.services.is_some() || self.fault.is_some() => {
+                return Trigger::Check;
             }
         }
-        self.shifted.mark_changed();
-        // More of the kind is about to be told, as a rule.
-        sleep(SHIFTS_PAUSE).await;
-        Stir::Shift
+        self.updated.mark_changed();
+        // More changes usually follow.
+        sleep(BATCH_DELAY).await;
+        Trigger::BackendsChanged
     }
 
-    /// Does it. Returns why it cannot be done, or that it can again, where that is news.
-    pub(super) async fn follow(&mut self, stir: Stir) -> Option<Option<String>> {
-        let done = match stir {
-            Stir::Shift => self.lead().await,
-            Stir::Waits => self.end_waiting().await,
-            Stir::Look => self.look().await,
+    /// Handles a trigger. Returns the new error status if it has changed.
+    pub(super) async fn follow(&mut self, trigger: Trigger) -> Option<Option<String>> {
+        let done = match trigger {
+            Trigger::BackendsChanged => self.write_rules().await,
+            Trigger::PendingConnections => self.end_waiting().await,
+            Trigger::Check => self.check().await,
         };
         let fault = done.err().map(|error| error.to_string());
         if fault.is_some() {
-            // Its socket may be of no use any more.
+            // The netlink socket may be unusable now.
             self.services = None;
             self.is_clear = false;
         }
-        let is_news = fault != self.fault;
+        let has_changed_status = fault != self.fault;
         self.fault.clone_from(&fault);
-        is_news.then_some(fault)
+        has_changed_status.then_some(fault)
     }
 
     async fn end_waiting(&mut self) -> Result<(), NetlinkError> {
@@ -104,8 +103,8 @@ impl Balancer {
         }
     }
 
-    async fn look(&mut self) -> Result<(), NetlinkError> {
-        self.look_at = Instant::now() + LOOK_EVERY;
+    async fn check(&mut self) -> Result<(), NetlinkError> {
+        self.check_at = Instant::now() + CHECK_INTERVAL;
         if let Some(services) = &mut self.services
             && !services.are_gone().await?
         {
@@ -115,19 +114,19 @@ impl Balancer {
             return Ok(());
         }
         self.services = None;
-        self.lead().await
+        self.write_rules().await
     }
 
-    /// Has the sandbox lead connections as it is known now.
-    async fn lead(&mut self) -> Result<(), NetlinkError> {
-        self.shifted.mark_unchanged();
-        let (behind, is_whole) = self.known.behind(self.namespace.inode());
+    /// Writes the rules for the current backends.
+    async fn write_rules(&mut self) -> Result<(), NetlinkError> {
+        self.updated.mark_unchanged();
+        let (behind, is_whole) = self.shared.behind(self.namespace.inode());
         let services = match &mut self.services {
             Some(services) => services,
             None if self.is_clear && behind.is_empty() => return Ok(()),
             None => {
                 let mut services = Services::open(&self.namespace).await?;
-                // An earlier resolver may have known more than this one does yet.
+                // An earlier resolver's rules may be more complete than this one's records so far.
                 let stands = services.stand().await?;
                 self.is_clear = !stands;
                 let is_kept = stands && !is_whole;
@@ -141,29 +140,28 @@ impl Balancer {
     }
 }
 
-/// How often it is looked whether the last one has ended.
-const ENDS_WITHIN: usize = 200;
+/// Maximum number of polls for the sandbox's previous task to exit.
+const EXIT_POLLS_MAX: usize = 200;
 
-/// Takes the addresses away from a namespace that was left, if it is there and is no other
-/// sandbox's.
-pub(super) async fn clear(known: Arc<Known>, path: String) {
-    let Some(namespace) = namespaces::open(&path).filter(|one| !namespaces::is_hosts(one)) else {
+/// Removes the rules from a detached namespace, if it still exists and no other sandbox uses it.
+pub(super) async fn clear(shared: Arc<Shared>, path: String) {
+    let Some(namespace) = namespaces::open(&path).filter(|one| !namespaces::is_host_namespace(one)) else {
         return;
     };
-    // Whoever served it is about to end. Another one may be there to stay.
-    let mut looks = 0;
-    while known.places().contains_key(&namespace.inode()) {
-        looks += 1;
-        if looks > ENDS_WITHIN {
+    // The previous task is about to exit. Another sandbox's task may remain.
+    let mut polls = 0;
+    while shared.places().contains_key(&namespace.inode()) {
+        polls += 1;
+        if polls > EXIT_POLLS_MAX {
             return;
         }
-        sleep(SHIFTS_PAUSE).await;
+        sleep(BATCH_DELAY).await;
     }
     let clear = async {
         let mut services = Services::open(&namespace).await?;
         services.remove().await
     };
-    // One that ends takes them along.
+    // If the namespace is being deleted, its rules go with it.
     let _ = clear.await;
 }
 
@@ -174,12 +172,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_change_is_not_lost_when_the_wait_for_it_is_given_up() {
-        let known = Arc::new(Known::default());
+    async fn cancelled_wait_does_not_lose_a_change() {
+        let shared = Arc::new(Shared::default());
         let namespace = Arc::new(Namespace::current().unwrap());
-        let mut balancer = Balancer::new(known.clone(), namespace);
-        known.shifted.send_replace(());
-        assert_eq!(balancer.stirs().now_or_never(), None, "it gathers changes");
-        assert!(balancer.shifted.has_changed().unwrap());
+        let mut balancer = Balancer::new(shared.clone(), namespace);
+        shared.updated.send_replace(());
+        assert_eq!(balancer.next_trigger().now_or_never(), None, "changes are batched");
+        assert!(balancer.updated.has_changed().unwrap());
     }
 }

@@ -1,4 +1,4 @@
-//! Sockets in a sandbox: where its queries come in, and where they go on to the engine.
+//! Sockets inside a sandbox, for receiving its queries and forwarding them to the engine.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -13,18 +13,18 @@ use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 use weft_overlay::netlink::nft::dns_redirect::MARK;
 
-/// Where engines serve names in each container.
+/// The address of the engine's embedded DNS server in each container.
 pub(super) const SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// Where DNS is served (RFC 1035).
+/// The DNS port (RFC 1035).
 pub(super) const DNS: u16 = 53;
-/// Connections that may wait to be accepted.
+/// The TCP listen backlog.
 const BACKLOG: i32 = 32;
-/// Sockets made in one go: to enter a sandbox takes longer than to make one.
-const STOCK: usize = 8;
+/// Sockets created per batch. Entering a namespace costs more than creating a socket.
+const BATCH_SIZE: usize = 8;
 /// How long the engine's server may take to accept a connection, or to answer the agent.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs something in a sandbox.
+/// Runs a closure in a sandbox's namespace.
 pub(super) async fn inside<T: Send + 'static>(
     namespace: &Arc<Namespace>,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -34,7 +34,7 @@ pub(super) async fn inside<T: Send + 'static>(
     done.await.map_err(io::Error::other)?.map_err(io::Error::other)?
 }
 
-/// Binds a free port of the engine's address. The loopback interface may not be up yet.
+/// Binds a free port on the engine's address. The loopback interface may not be up yet.
 fn bound(kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::IPV4, kind, None)?;
     socket.set_freebind_v4(true)?;
@@ -43,7 +43,7 @@ fn bound(kind: Type) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Opens what a resolver listens on.
+/// Opens the resolver's listening sockets.
 pub(super) async fn listen(namespace: &Arc<Namespace>) -> io::Result<(UdpSocket, TcpListener)> {
     let open = || {
         let (udp, tcp) = (bound(Type::DGRAM)?, bound(Type::STREAM)?);
@@ -54,7 +54,7 @@ pub(super) async fn listen(namespace: &Arc<Namespace>) -> io::Result<(UdpSocket,
     Ok((UdpSocket::from_std(udp.into())?, TcpListener::from_std(tcp.into())?))
 }
 
-/// Opens what answers the host at an address. The resolver before this one may still be there.
+/// Opens the host's listening sockets. The previous resolver may still be bound to the address.
 pub(super) fn listen_at(at: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
     let open = |kind| {
         let socket = Socket::new(Domain::for_address(at), kind, None)?;
@@ -68,7 +68,7 @@ pub(super) fn listen_at(at: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> 
     Ok((UdpSocket::from_std(udp.into())?, TcpListener::from_std(tcp.into())?))
 }
 
-/// A socket whose packets go to the engine's server.
+/// Opens a socket that is connected to the engine's server.
 fn to_engine(kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::IPV4, kind, None)?;
     socket.set_mark(MARK)?;
@@ -83,7 +83,7 @@ pub(super) async fn connect(namespace: &Arc<Namespace>) -> io::Result<TcpStream>
     TcpStream::from_std(socket.into())
 }
 
-/// Asks the engine's server in a sandbox, past any resolver.
+/// Queries the engine's server in a sandbox, bypassing Weft's resolver.
 pub(super) async fn ask(namespace: &Arc<Namespace>, query: &[u8]) -> io::Result<Vec<u8>> {
     let socket = inside(namespace, || to_engine(Type::DGRAM)).await?;
     let socket = UdpSocket::from_std(socket.into())?;
@@ -108,7 +108,7 @@ pub(super) async fn exchange_tcp(mut stream: TcpStream, query: &[u8]) -> io::Res
     receive(&mut stream).await
 }
 
-/// Reads a message with its length before it (RFC 1035, section 4.2.2).
+/// Reads a length-prefixed message (RFC 1035, section 4.2.2).
 pub(super) async fn receive(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let mut message = vec![0; usize::from(stream.read_u16().await?)];
     stream.read_exact(&mut message).await?;
@@ -121,15 +121,15 @@ pub(super) async fn send(stream: &mut TcpStream, message: &[u8]) -> io::Result<(
     stream.write_all(&framed).await
 }
 
-/// Sockets towards the engine's server, one a query: the port that an earlier one was led to may be
-/// that of an engine that is gone.
+/// Sockets to the engine's server, each used for one query. A reused socket could still be
+/// redirected to the port of an engine that has exited.
 #[derive(Debug)]
-pub(super) struct Stock {
+pub(super) struct SocketPool {
     namespace: Arc<Namespace>,
     sockets: Mutex<Vec<Socket>>,
 }
 
-impl Stock {
+impl SocketPool {
     pub(super) fn new(namespace: Arc<Namespace>) -> Self {
         Self { namespace, sockets: Mutex::default() }
     }
@@ -139,9 +139,9 @@ impl Stock {
         if let Some(socket) = ready {
             return UdpSocket::from_std(socket.into());
         }
-        let make = || (0..STOCK).map(|_| to_engine(Type::DGRAM)).collect::<io::Result<Vec<_>>>();
+        let make = || (0..BATCH_SIZE).map(|_| to_engine(Type::DGRAM)).collect::<io::Result<Vec<_>>>();
         let mut made = inside(&self.namespace, make).await?;
-        let socket = made.pop().ok_or_else(|| io::Error::other("no socket was made"))?;
+        let socket = made.pop().ok_or_else(|| io::Error::other("no socket was created"))?;
         self.sockets().append(&mut made);
         UdpSocket::from_std(socket.into())
     }

@@ -1,4 +1,4 @@
-//! Makes a lab: hosts, a cluster, networks, endpoints.
+//! Creates a lab: hosts, a cluster, networks and endpoints.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -16,11 +16,11 @@ use super::topology;
 use super::{Options, Progress};
 
 const GOSSIP_PORT: u16 = 7950;
-/// Time the hosts may take until each knows all.
-const SETTLE_MAX: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+/// Timeout for every host to see all others.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A lab that stands.
+/// A running lab.
 #[derive(Debug)]
 pub(super) struct Lab {
     pub(super) plan: Plan,
@@ -31,7 +31,7 @@ pub(super) struct Lab {
 }
 
 impl Lab {
-    /// Makes all of it.
+    /// Creates the whole lab.
     pub(super) async fn build(plan: Plan, options: &Options) -> Result<Self, Failure> {
         let progress = options.progress;
         let weft = options.weft.clone();
@@ -44,8 +44,8 @@ impl Lab {
     }
 
     async fn start_hosts(&mut self) -> Result<(), Failure> {
-        let step = self.progress.step("Lay the underlay");
-        let namespaces = topology::lay(&self.plan).await?;
+        let step = self.progress.step("Create the underlay");
+        let namespaces = topology::create_underlay(&self.plan).await?;
         step.done(format!("{} hosts on one bridge", namespaces.len()));
         let step = self.progress.step("Start the agents").of(namespaces.len());
         let (step_ref, weft) = (&step, self.weft.as_path());
@@ -80,9 +80,9 @@ impl Lab {
         Ok(())
     }
 
-    /// Waits until a host is ready and knows all others as alive.
+    /// Waits until a host is ready and sees all others as alive.
     pub(super) async fn settled(&self, host: &Host) -> Result<(), Failure> {
-        let deadline = Instant::now() + SETTLE_MAX;
+        let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
         let all = self.hosts.len() as u64;
         loop {
             let status = host.client.status().await?;
@@ -93,12 +93,12 @@ impl Lab {
             if Instant::now() >= deadline {
                 let state = serde_json::to_string(&status.state).unwrap_or_default();
                 return Err(Failure::failed(format!(
-                    "`{}` knows {alive} of {all} hosts as alive and is {state}",
+                    "`{}` sees {alive} of {all} hosts as alive, and its state is {state}",
                     host.plan.name
                 ))
-                .with_hint("is this machine very busy? The lab waits 30 s for its hosts to meet"));
+                .with_hint("check the load on this machine: the cluster must form within 30 s"));
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -107,7 +107,7 @@ impl Lab {
         for (index, name) in self.plan.networks.iter().enumerate() {
             let ipv6 = self.plan.size.inside == Inside::Dual;
             let request = NetworkCreate { ipv6, ..NetworkCreate::named(name) };
-            // Not all on one host: a network made anywhere is to be used everywhere.
+            // Spread creation over the hosts, to test that a network from any host works on all.
             self.host(index % self.hosts.len()).client.create_network(&request).await?;
             step.tick();
         }

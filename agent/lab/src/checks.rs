@@ -1,4 +1,4 @@
-//! Puts a lab to the test and writes the report.
+//! Tests a lab and builds the report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,37 +20,37 @@ use super::progress::Verdict;
 use super::report::{FAILURES_MAX, Quantiles, Report, milliseconds};
 use super::topology::explain;
 
-/// Endpoints attached only to measure how soon they answer.
+/// Number of extra endpoints that measure the time to the first ping reply.
 const FIRST_PINGS: usize = 20;
-/// For a first ping: often, so that the pause is no part of the result.
+/// A short interval, so that it does not distort the time to the first reply.
 const EAGER: Pace = Pace { every: Duration::from_millis(2), give_up: Duration::from_secs(10) };
-/// The stream of pings to an endpoint whose agent is killed.
+/// Timing of the continuous ping to an endpoint whose agent is killed.
 const STREAM_EVERY: Duration = Duration::from_millis(10);
 const STREAM_GRACE: Duration = Duration::from_millis(500);
-/// Time a restarted agent may take until it attaches again.
-const RECOVERY_MAX: Duration = Duration::from_secs(60);
+/// Timeout for the first attach after an agent restarts.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_EVERY: Duration = Duration::from_millis(5);
 
-/// Makes a lab out of `plan` and measures it; whoever called removes it.
+/// Creates the lab in `plan` and measures it. The caller removes it.
 pub(super) async fn run(plan: Plan, options: Options) -> Result<Report, Failure> {
     let begin = Instant::now();
     let lab = Lab::build(plan, &options).await?;
-    let mut trial = Trial { lab, found: Found::default() };
-    trial.ask_all("Ping every pair").await;
-    trial.first_pings().await?;
-    trial.round_trips().await;
-    trial.kill_one().await?;
-    trial.ask_all("Ping every pair again").await;
-    Ok(trial.report(begin.elapsed()))
+    let mut test_run = TestRun { lab, found: Findings::default() };
+    test_run.ping_all("Ping every pair").await;
+    test_run.first_pings().await?;
+    test_run.round_trips().await;
+    test_run.kill_one().await?;
+    test_run.ping_all("Ping every pair again").await;
+    Ok(test_run.report(begin.elapsed()))
 }
 
-struct Trial {
+struct TestRun {
     lab: Lab,
-    found: Found,
+    found: Findings,
 }
 
 #[derive(Default)]
-struct Found {
+struct Findings {
     silent: BTreeSet<Pair>,
     leaked: BTreeSet<Pair>,
     first_pings: Vec<Duration>,
@@ -61,27 +61,27 @@ struct Found {
     failures: Vec<String>,
 }
 
-impl Found {
+impl Findings {
     fn fail(&mut self, text: String) {
         self.failures.push(text);
     }
 }
 
-impl Trial {
-    /// Pings all pairs, those that should answer and those that should not.
-    async fn ask_all(&mut self, what: &str) {
+impl TestRun {
+    /// Pings all pairs, both within and across networks.
+    async fn ping_all(&mut self, what: &str) {
         let step = self.lab.progress.step(what);
         let inside = measure::pairs_inside(&self.lab.endpoints);
         let silent = measure::unreachable(&self.lab.endpoints, &inside).await;
         let answering = inside.len() - silent.len();
-        step.judged(Verdict::of(silent.len()), format!("{answering} of {} answer", inside.len()));
+        step.finish(Verdict::of(silent.len()), format!("{answering} of {} answer", inside.len()));
         self.note_silent(&silent);
 
         let step = self.lab.progress.step("Ping across networks");
         let across = measure::pairs_across(&self.lab.endpoints);
         let leaked = measure::leaked(&self.lab.endpoints, &across).await;
         let found = format!("{} of {} answer", leaked.len(), across.len());
-        step.judged(Verdict::of(leaked.len()), found);
+        step.finish(Verdict::of(leaked.len()), found);
         for &(from, to) in &leaked {
             let (from, to) = (self.name(from), self.name(to));
             self.found.fail(format!("{from} reaches {to} in another network"));
@@ -103,7 +103,7 @@ impl Trial {
         self.lab.endpoints[endpoint].plan.name.clone()
     }
 
-    /// Attaches endpoints one after the other and pings each from another host at once.
+    /// Attaches endpoints one at a time, and immediately pings each from another host.
     async fn first_pings(&mut self) -> Result<(), Failure> {
         let step = self.lab.progress.step("Attach to first ping").of(FIRST_PINGS);
         for number in 0..FIRST_PINGS {
@@ -117,7 +117,7 @@ impl Trial {
                 Some(at) => self.found.first_pings.push(at - begin),
                 None => {
                     self.found.first_pings_missed += 1;
-                    self.found.fail(format!("nobody reaches {} once it is attached", plan.name));
+                    self.found.fail(format!("{} is unreachable after it was attached", plan.name));
                 }
             }
             self.detach(&plan, &resource).await?;
@@ -125,7 +125,7 @@ impl Trial {
         }
         let times = Quantiles::of(self.found.first_pings.clone());
         let verdict = Verdict::of(self.found.first_pings_missed);
-        step.judged(verdict, format!("p50 {:.1} ms", times.p50));
+        step.finish(verdict, format!("p50 {:.1} ms", times.p50));
         Ok(())
     }
 
@@ -140,7 +140,7 @@ impl Trial {
         unpin(&plan.namespace).map_err(explain)
     }
 
-    /// Pings a new endpoint from one of its network on another host; returns when it answered.
+    /// Pings a new endpoint from another host in its network. Returns the time of the first reply.
     async fn first_answer(&self, plan: &EndpointPlan, made: &EndpointResource) -> Option<Instant> {
         let address = endpoint::addresses(made).into_iter().next()?;
         let from = self.peer_of(plan)?;
@@ -160,8 +160,8 @@ impl Trial {
         step.done(format!("p50 {:.2} ms", times.p50));
     }
 
-    /// Kills the last host's agent under a running ping, starts it again, and waits until an
-    /// endpoint attached there answers.
+    /// Kills the last host's agent during a continuous ping, restarts it, and waits until a new
+    /// endpoint on that host replies.
     async fn kill_one(&mut self) -> Result<(), Failure> {
         let victim = self.lab.hosts.len() - 1;
         let step = self.lab.progress.step("Kill one agent, start it again");
@@ -215,8 +215,9 @@ impl Trial {
         let resource = loop {
             match self.request(&plan).await {
                 Ok(resource) => break resource,
-                // It answers before it has heard from all others, and allocates only after.
-                Err(_) if begin.elapsed() < RECOVERY_MAX => sleep(RETRY_EVERY).await,
+                // The agent serves its API before it has synced with its peers, but allocates only
+                // afterwards.
+                Err(_) if begin.elapsed() < RECOVERY_TIMEOUT => sleep(RETRY_EVERY).await,
                 Err(failure) => return Err(failure),
             }
         };
@@ -226,7 +227,7 @@ impl Trial {
         Ok(answered.map(|at| at - begin))
     }
 
-    /// Checks that a restarted agent still has its endpoints, joined.
+    /// Checks that a restarted agent's endpoints are still joined.
     async fn expect_adopted(&mut self, victim: usize) -> Result<(), Failure> {
         let client = &self.lab.host(victim).client;
         let found = client.endpoints(None, &ListFilter::default()).await?;
@@ -253,7 +254,7 @@ impl Trial {
         let expected = measure::pairs_inside(endpoints).len();
         let duplicates = measure::duplicates(endpoints);
         for address in &duplicates {
-            self.found.failures.push(format!("{address} was given twice"));
+            self.found.failures.push(format!("{address} was allocated twice"));
         }
         let found = self.found;
         let recovered = found.recovery.is_some() && found.first_pings_missed == 0;
@@ -283,7 +284,7 @@ impl Trial {
 
 fn describe(probe: &Probe) -> String {
     match probe.size {
-        Some(octets) => format!("{} with {octets} octets", probe.to),
+        Some(octets) => format!("{} with {octets} bytes", probe.to),
         None => probe.to.to_string(),
     }
 }

@@ -1,4 +1,4 @@
-//! Endpoints of a lab, each in a namespace of its own.
+//! A lab's endpoints, each in its own namespace.
 
 use std::net::IpAddr;
 
@@ -15,12 +15,12 @@ use super::topology::explain;
 
 /// Name of an endpoint's interface in its namespace.
 const IFNAME: &str = "eth0";
-/// Identifier of the pings an endpoint sends.
+/// The ICMP identifier of an endpoint's pings.
 const PINGS: u16 = 1;
-/// Identifier of a steady stream beside them.
+/// The ICMP identifier of a concurrent continuous ping.
 pub(super) const STREAM: u16 = 2;
 
-/// An endpoint that is attached.
+/// An attached endpoint.
 #[derive(Debug)]
 pub(super) struct Endpoint {
     pub(super) plan: EndpointPlan,
@@ -32,7 +32,7 @@ pub(super) struct Endpoint {
     pub(super) mtu: u32,
 }
 
-/// Makes an endpoint's namespace.
+/// Creates an endpoint's namespace.
 pub(super) fn make_namespace(plan: &EndpointPlan) -> Result<Namespace, Failure> {
     make_pinned(&plan.namespace).map_err(explain)
 }
@@ -56,7 +56,7 @@ pub(super) async fn request(
 }
 
 impl Endpoint {
-    /// Attaches an endpoint and makes it ready to ping.
+    /// Attaches an endpoint and opens its ping sockets.
     pub(super) async fn attach(
         client: &Client,
         plan: EndpointPlan,
@@ -88,7 +88,7 @@ pub(super) const fn families(inside: Inside) -> Families {
     }
 }
 
-/// Says why there can be no pings.
+/// Converts an error from opening the ping sockets, and adds a hint.
 pub(super) fn refused(error: PingError) -> Failure {
     Failure::failed(error.to_string()).with_hint("raw sockets need CAP_NET_RAW")
 }

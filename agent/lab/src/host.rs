@@ -16,11 +16,11 @@ use weft_overlay::netlink::namespace::run_in;
 use super::plan::HostPlan;
 use super::topology::explain;
 
-/// Time an agent may take until it answers.
-const START_MAX: Duration = Duration::from_secs(20);
-/// Time between two looks for its socket.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
-/// Lines of an agent's log that an error shows.
+/// Timeout for an agent to start responding.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// Polling interval for the agent's socket.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Number of log lines that an error includes.
 const LOG_LINES: usize = 5;
 
 /// A host with its agent.
@@ -33,7 +33,7 @@ pub(super) struct Host {
 }
 
 impl Host {
-    /// Starts the agent and waits until it answers.
+    /// Starts the agent and waits until it responds.
     pub(super) async fn start(
         plan: HostPlan,
         namespace: Namespace,
@@ -42,33 +42,33 @@ impl Host {
         let process = spawn(&plan, &namespace, weft)?;
         let client = Client::new(&plan.socket);
         let mut host = Self { plan, client, namespace, process };
-        host.answers().await?;
+        host.wait_until_ready().await?;
         Ok(host)
     }
 
-    /// Kills the agent with SIGKILL and starts it again; returns when it answers.
+    /// Kills the agent with SIGKILL, restarts it, and waits until it responds.
     pub(super) async fn kill_and_restart(&mut self, weft: &Path) -> Result<(), Failure> {
         let killed = self.process.kill().and_then(|()| self.process.wait());
         killed.map_err(|error| {
-            Failure::failed(format!("the agent of `{}` cannot be killed: {error}", self.plan.name))
+            Failure::failed(format!("cannot kill the agent of `{}`: {error}", self.plan.name))
         })?;
         self.process = spawn(&self.plan, &self.namespace, weft)?;
-        self.answers().await
+        self.wait_until_ready().await
     }
 
-    async fn answers(&mut self) -> Result<(), Failure> {
-        let deadline = Instant::now() + START_MAX;
+    async fn wait_until_ready(&mut self) -> Result<(), Failure> {
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
             if let Ok(Some(status)) = self.process.try_wait() {
-                return Err(self.failed(&format!("ended ({status})")));
+                return Err(self.failed(&format!("exited ({status})")));
             }
-            if let Ok(Ok(_)) = timeout(START_MAX, self.client.status()).await {
+            if let Ok(Ok(_)) = timeout(START_TIMEOUT, self.client.status()).await {
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                return Err(self.failed("does not answer"));
+                return Err(self.failed("does not respond"));
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -76,7 +76,7 @@ impl Host {
         let log = last_lines(&self.plan.log);
         let name = &self.plan.name;
         Failure::failed(format!("the agent of `{name}` {what}{log}"))
-            .with_hint("the last lines of its log, if there are any, stand above")
+            .with_hint("see the last lines of its log above, if there are any")
     }
 }
 
@@ -90,7 +90,7 @@ fn last_lines(log: &Path) -> String {
 /// Starts the process. It inherits the namespace of the thread that starts it.
 fn spawn(plan: &HostPlan, namespace: &Namespace, weft: &Path) -> Result<Child, Failure> {
     let failed = |error: io::Error| {
-        Failure::failed(format!("the agent of `{}` cannot be started: {error}", plan.name))
+        Failure::failed(format!("cannot start the agent of `{}`: {error}", plan.name))
     };
     let mut command = prepare(plan, weft).map_err(failed)?;
     run_in(namespace, || command.spawn()).map_err(explain)?.map_err(failed)
@@ -101,7 +101,7 @@ fn prepare(plan: &HostPlan, weft: &Path) -> io::Result<Command> {
     for directory in [run, &plan.data] {
         fs::create_dir_all(directory)?;
     }
-    // The machine's own configuration is not the lab's.
+    // An empty file keeps the agent from reading the machine's own configuration.
     let config = plan.log.with_file_name("weft.toml");
     fs::write(&config, "")?;
     let log = File::options().create(true).append(true).open(&plan.log)?;
@@ -121,7 +121,7 @@ fn prepare(plan: &HostPlan, weft: &Path) -> io::Result<Command> {
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)
-        // A group of its own: Ctrl-C is for us to answer, not for the agents.
+        // Use a separate process group, so that Ctrl-C reaches only the lab.
         .process_group(0);
     Ok(command)
 }

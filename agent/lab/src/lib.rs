@@ -1,11 +1,11 @@
-//! A cluster of several hosts on one machine, made of network namespaces.
+//! Simulates a cluster of several hosts on one machine, using network namespaces.
 //!
-//! Each host is a namespace with a real agent process in it; they meet on a bridge in a namespace
-//! of its own. `run` makes a lab, measures whether all that Weft promises holds, and removes it;
-//! `up` leaves it standing for people to look around, `down` removes that.
+//! Each host is a namespace with a real agent process. A bridge in a separate namespace connects
+//! them. `run` creates a lab, tests Weft's guarantees and removes the lab. `up` leaves a lab
+//! running for exploration, and `down` removes it.
 //!
-//! All of a lab is below one directory: pinned namespaces, sockets, data, logs. Whatever ends a
-//! run (an error, a panic, Ctrl-C), the same function finds and removes it all from there.
+//! One directory holds the lab's pinned namespaces, sockets, data and logs. The same teardown
+//! removes everything from there after an error, a panic or Ctrl-C.
 //!
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 
@@ -40,21 +40,21 @@ use build::Lab;
 use plan::Plan;
 use weft_agent_client::failure::Failure;
 
-/// What a lab is made with.
+/// The options for creating a lab.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// How large.
+    /// The lab's size.
     pub size: Size,
     /// The program that is started as `weft agent`.
     pub weft: PathBuf,
-    /// Where to tell how far it is.
+    /// How progress is shown.
     pub progress: Progress,
 }
 
-/// Makes a lab, measures it, removes it.
+/// Creates a lab, measures it and removes it.
 ///
 /// # Errors
-/// When it could not be made or was interrupted. What did not hold is in the report, not here.
+/// The lab could not be created, or the run was interrupted. Failed checks are in the report.
 pub async fn run(name: &Name, options: Options) -> Result<Report, Failure> {
     let plan = begin(name, &options.size)?;
     let directory = plan.directory.clone();
@@ -66,7 +66,7 @@ pub async fn run(name: &Name, options: Options) -> Result<Report, Failure> {
     if cleared.is_ok() {
         step.done("nothing left");
     }
-    // Why the work failed is the news; what could not be removed is told besides.
+    // Return the run's failure, and only print the teardown's.
     match (outcome, cleared) {
         (Ok(report), cleared) => cleared.map(|()| report),
         (Err(failure), Ok(())) => Err(failure),
@@ -77,10 +77,10 @@ pub async fn run(name: &Name, options: Options) -> Result<Report, Failure> {
     }
 }
 
-/// Makes a lab and leaves it standing.
+/// Creates a lab and leaves it running.
 ///
 /// # Errors
-/// When it could not be made or was interrupted; nothing is left then.
+/// The lab could not be created, or the call was interrupted. The lab is then removed.
 pub async fn up(name: &Name, options: Options) -> Result<Standing, Failure> {
     let plan = begin(name, &options.size)?;
     let directory = plan.directory.clone();
@@ -100,25 +100,25 @@ pub async fn up(name: &Name, options: Options) -> Result<Standing, Failure> {
     outcome
 }
 
-/// Removes a lab that stands, or what is left of one whose maker was killed.
+/// Removes a running lab, or the remains of one whose process was killed.
 ///
 /// # Errors
-/// When there is none of this name, or something of it could not be removed.
+/// No lab has this name, or a part of it could not be removed.
 pub async fn down(name: &Name) -> Result<(), Failure> {
     expect_root()?;
     let directory = name.directory();
     if !plan::is_lab(&directory) {
-        return Err(Failure::failed(format!("no lab `{}` stands here", name.as_str())).with_hint(
+        return Err(Failure::failed(format!("no lab named `{}` exists", name.as_str())).with_hint(
             match plan::labs().as_slice() {
-                [] => "no other lab stands either; `weft lab up` makes one".to_owned(),
-                names => format!("these do: {}; choose with --name", names.join(", ")),
+                [] => "there are no labs; create one with `weft lab up`".to_owned(),
+                names => format!("existing labs: {}; select one with --name", names.join(", ")),
             },
         ));
     }
     remove(&directory).await
 }
 
-/// Checks what can be checked before anything is made, and makes the lab's directory.
+/// Validates the preconditions, and creates the lab's directory.
 fn begin(name: &Name, size: &Size) -> Result<Plan, Failure> {
     size.check()?;
     expect_root()?;
@@ -129,24 +129,24 @@ fn begin(name: &Name, size: &Size) -> Result<Plan, Failure> {
             let name = name.as_str();
             if !plan::is_lab(&directory) {
                 return Err(Failure::failed(format!(
-                    "`{}` exists and is no lab",
+                    "`{}` exists and is not a lab",
                     directory.display()
                 ))
-                .with_hint("give another --name, or remove it when nobody needs it"));
+                .with_hint("use another --name, or remove it if it is not needed"));
             }
-            return Err(Failure::failed(format!("a lab `{name}` stands already")).with_hint(
-                format!("remove it with `weft lab down --name {name}`, or give another --name"),
+            return Err(Failure::failed(format!("lab `{name}` already exists")).with_hint(
+                format!("remove it with `weft lab down --name {name}`, or use another --name"),
             ));
         }
         Err(error) => {
             return Err(Failure::failed(format!(
-                "`{}` cannot be made: {error}",
+                "cannot create `{}`: {error}",
                 directory.display()
             ))
-            .with_hint("TMPDIR names the directory that labs are made in"));
+            .with_hint("set TMPDIR to create the lab in another directory"));
         }
     }
-    // The mount table knows no symbolic links.
+    // The mount table lists canonical paths.
     let directory = directory.canonicalize().unwrap_or(directory);
     plan::mark(&directory)?;
     Ok(Plan::new(&directory, size))
@@ -156,11 +156,11 @@ fn expect_root() -> Result<(), Failure> {
     if nix::unistd::geteuid().is_root() {
         return Ok(());
     }
-    Err(Failure::failed("a lab needs root: it makes network namespaces")
+    Err(Failure::failed("a lab needs root: it creates network namespaces")
         .with_hint("run it with sudo; it touches nothing outside of its own namespaces"))
 }
 
-/// Waits for the work, but no longer than until a signal asks to stop. The work has ended then.
+/// Waits for the task, or aborts it on a termination signal. The task has finished on return.
 async fn until_interrupted<T: Send + 'static>(
     mut work: tokio::task::JoinHandle<Result<T, Failure>>,
 ) -> Result<T, Failure> {
@@ -173,12 +173,12 @@ async fn until_interrupted<T: Send + 'static>(
         }
     };
     ended.unwrap_or_else(|error| {
-        Err(Failure::failed(format!("the lab broke down: {error}"))
-            .with_hint("this is a bug of Weft's; please report it with the lines above"))
+        Err(Failure::failed(format!("the lab crashed: {error}"))
+            .with_hint("this is a bug in Weft; please report it with the lines above"))
     })
 }
 
-/// Waits for a signal that asks to stop, and names it.
+/// Waits for a termination signal, and returns its name.
 pub async fn interrupted() -> &'static str {
     let next = |kind| async move {
         match signal(kind) {
@@ -200,8 +200,8 @@ async fn remove(directory: &Path) -> Result<(), Failure> {
     if errors.is_empty() {
         return Ok(());
     }
-    Err(Failure::failed(format!("not all of the lab could be removed: {}", errors.join("; ")))
-        .with_hint("`weft lab down` with its --name tries again"))
+    Err(Failure::failed(format!("cannot remove the lab completely: {}", errors.join("; ")))
+        .with_hint("retry with `weft lab down` and the lab's --name"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Asks the endpoints of a lab who reaches whom, and how soon.
+//! Measures reachability and latency between a lab's endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,11 +9,10 @@ use weft_agent_diagnostics::ping::{Pace, Probe};
 
 use super::endpoint::Endpoint;
 
-/// For pairs that should answer: convergence is part of what may be waited for, not of what is
-/// judged here.
-const PATIENT: Pace = Pace { every: Duration::from_millis(100), give_up: Duration::from_secs(10) };
-/// For pairs that should not: enough for several requests and slow answers.
-const FINAL: Pace =
+/// For pairs that should reply. The timeout allows for convergence, which is not measured here.
+const EXPECT_REPLY: Pace = Pace { every: Duration::from_millis(100), give_up: Duration::from_secs(10) };
+/// For pairs that should not reply. Long enough for several requests and slow replies.
+const EXPECT_NO_REPLY: Pace =
     Pace { every: Duration::from_millis(300), give_up: Duration::from_millis(1000) };
 /// For round trips.
 const QUICK: Pace = Pace { every: Duration::from_millis(250), give_up: Duration::from_secs(1) };
@@ -40,7 +39,7 @@ fn pairs(endpoints: &[Endpoint], wanted: impl Fn(&Endpoint, &Endpoint) -> bool) 
         .collect()
 }
 
-/// Pings all pairs at once, small and full-size, and returns who did not answer to what.
+/// Pings all pairs concurrently with small and full-size packets. Returns the unanswered probes.
 pub(super) async fn unreachable(
     endpoints: &[Endpoint],
     pairs: &[Pair],
@@ -51,7 +50,7 @@ pub(super) async fn unreachable(
         to.addresses.iter().flat_map(both).collect::<Vec<_>>()
     };
     let mut silent = BTreeMap::new();
-    for (pair, probe, answered) in ask(endpoints, pairs, probes, PATIENT).await {
+    for (pair, probe, answered) in ping_pairs(endpoints, pairs, probes, EXPECT_REPLY).await {
         if !answered {
             silent.entry(pair).or_insert_with(Vec::new).push(probe);
         }
@@ -59,16 +58,16 @@ pub(super) async fn unreachable(
     silent
 }
 
-/// Pings all pairs at once and returns those that answered to anything.
+/// Pings all pairs concurrently, and returns those with any reply.
 pub(super) async fn leaked(endpoints: &[Endpoint], pairs: &[Pair]) -> BTreeSet<Pair> {
     let probes = |_: &Endpoint, to: &Endpoint| {
         to.addresses.iter().map(|&address| Probe::small(address)).collect::<Vec<_>>()
     };
-    let asked = ask(endpoints, pairs, probes, FINAL).await;
+    let asked = ping_pairs(endpoints, pairs, probes, EXPECT_NO_REPLY).await;
     asked.into_iter().filter(|(_, _, answered)| *answered).map(|(pair, ..)| pair).collect()
 }
 
-async fn ask(
+async fn ping_pairs(
     endpoints: &[Endpoint],
     pairs: &[Pair],
     probes: impl Fn(&Endpoint, &Endpoint) -> Vec<Probe>,
@@ -104,7 +103,7 @@ pub(super) async fn round_trips(endpoints: &[Endpoint]) -> Vec<Duration> {
     samples
 }
 
-/// Counts addresses that more than one endpoint has.
+/// Returns the IP and MAC addresses that more than one endpoint has.
 pub(super) fn duplicates(endpoints: &[Endpoint]) -> Vec<String> {
     let texts = endpoints.iter().flat_map(|endpoint| {
         let addresses = endpoint.addresses.iter().map(ToString::to_string);

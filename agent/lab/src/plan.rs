@@ -1,4 +1,4 @@
-//! What a lab consists of, decided before anything is made: names, addresses, paths.
+//! Plans a lab's names, addresses and paths before anything is created.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::MetadataExt;
@@ -8,28 +8,28 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use weft_agent_client::failure::Failure;
 
-/// Name of a lab that was not given one.
+/// The default name of a lab.
 pub const DEFAULT_NAME: &str = "weft-lab";
-/// Nodes of a lab that was not told how many.
+/// The default number of nodes.
 pub const DEFAULT_NODES: u32 = 3;
-/// Networks of a lab that was not told how many.
+/// The default number of networks.
 pub const DEFAULT_NETWORKS: u32 = 2;
-/// Endpoints a node has in each network of a lab that was not told how many.
+/// The default number of endpoints per node and network.
 pub const DEFAULT_ENDPOINTS: u32 = 2;
 
 const NODES_MAX: u32 = 64;
 const NETWORKS_MAX: u32 = 32;
 const ENDPOINTS_MAX: u32 = 32;
-/// Each endpoint is a namespace, and pairs grow with its square.
+/// Each endpoint is a namespace, and the number of pairs grows quadratically.
 const ENDPOINTS_TOTAL_MAX: usize = 512;
 const NAME_MAX: usize = 32;
-/// Outside of the default pools, which a host's own routes would take from the cluster.
+/// Outside the default pools, because the cluster avoids subnets that overlap host routes.
 const UNDERLAY4: [u8; 2] = [10, 99];
 const UNDERLAY6: [u16; 4] = [0xfd57, 0x6566, 0x7400, 0];
 const NETWORK_NAMES: [&str; 8] =
     ["blue", "green", "amber", "violet", "coral", "teal", "olive", "rose"];
 
-/// Which addresses the hosts reach each other at.
+/// The address family between the hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Underlay {
@@ -40,18 +40,18 @@ pub enum Underlay {
     V6,
 }
 
-/// Which addresses endpoints get.
+/// The address families of the endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Inside {
     /// IPv4.
     #[default]
     V4,
-    /// Both.
+    /// IPv4 and IPv6.
     Dual,
 }
 
-/// How large a lab is wanted.
+/// The size and address families of a lab.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Size {
     /// Hosts, each with an agent.
@@ -60,9 +60,9 @@ pub struct Size {
     pub networks: u32,
     /// Endpoints of each network on each host.
     pub endpoints: u32,
-    /// Addresses inside the networks.
+    /// The address families inside the networks.
     pub inside: Inside,
-    /// Addresses between the hosts.
+    /// The address family between the hosts.
     pub underlay: Underlay,
 }
 
@@ -79,16 +79,16 @@ impl Default for Size {
 }
 
 impl Size {
-    /// Returns how many endpoints there will be in all.
+    /// Returns the total number of endpoints.
     pub fn endpoints_total(&self) -> usize {
         let all = u64::from(self.nodes) * u64::from(self.networks) * u64::from(self.endpoints);
         usize::try_from(all).unwrap_or(usize::MAX)
     }
 
-    /// Checks that such a lab can be made and says something.
+    /// Checks that the lab is small enough to create, and large enough to be meaningful.
     ///
     /// # Errors
-    /// A usage failure that names the number at fault.
+    /// A usage failure that names the invalid number.
     pub fn check(&self) -> Result<(), Failure> {
         let rows = [
             ("--nodes", self.nodes, 2, NODES_MAX),
@@ -112,19 +112,19 @@ impl Size {
     }
 }
 
-/// A lab's name: what `weft lab down --name` finds it by.
+/// A lab's name, as in `weft lab down --name`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Name(String);
 
 impl Name {
-    /// Checks a name.
+    /// Validates a name.
     ///
     /// # Errors
-    /// A usage failure when it could not be a directory's.
+    /// A usage failure if the name is not a safe directory name.
     pub fn new(text: &str) -> Result<Self, Failure> {
         let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
         if text.is_empty() || text.len() > NAME_MAX || !text.chars().all(fits) {
-            return Err(Failure::usage(format!("`{text}` is not a name for a lab")).with_hint(
+            return Err(Failure::usage(format!("`{text}` is not a valid lab name")).with_hint(
                 format!("use at most {NAME_MAX} lower-case letters, digits and hyphens"),
             ));
         }
@@ -142,7 +142,7 @@ impl Name {
     }
 }
 
-/// One host to be.
+/// A planned host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HostPlan {
     pub(super) name: String,
@@ -153,7 +153,7 @@ pub(super) struct HostPlan {
     pub(super) log: PathBuf,
 }
 
-/// One endpoint to be.
+/// A planned endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct EndpointPlan {
     pub(super) name: String,
@@ -162,7 +162,7 @@ pub(super) struct EndpointPlan {
     pub(super) namespace: PathBuf,
 }
 
-/// Everything to be.
+/// A planned lab.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Plan {
     pub(super) directory: PathBuf,
@@ -198,12 +198,12 @@ impl Plan {
         }
     }
 
-    /// Where namespaces are pinned.
+    /// Returns the directory in which namespaces are pinned.
     pub(super) fn pins(&self) -> PathBuf {
         self.directory.join("ns")
     }
 
-    /// An endpoint beyond the planned ones, for one measurement.
+    /// Plans an extra endpoint for one measurement.
     pub(super) fn extra(&self, number: usize, host: usize, network: usize) -> EndpointPlan {
         let name = format!("extra-{number}");
         let namespace = self.pins().join(&name);
@@ -211,24 +211,24 @@ impl Plan {
     }
 }
 
-/// A file in each lab's directory, so that no other directory is removed as one.
+/// The marker file in each lab's directory. It prevents the removal of unrelated directories.
 const MARK: &str = ".weft-lab";
 
 /// Marks a directory as a lab's.
 pub(super) fn mark(directory: &Path) -> Result<(), Failure> {
     std::fs::write(directory.join(MARK), "").map_err(|error| {
-        Failure::failed(format!("`{}` cannot be written: {error}", directory.display()))
+        Failure::failed(format!("cannot write `{}`: {error}", directory.display()))
     })
 }
 
-/// Tells whether a directory is a lab's, and root's own.
+/// Returns whether a directory has the marker and is owned by the effective user, root.
 pub(super) fn is_lab(directory: &Path) -> bool {
     let is_ours = std::fs::symlink_metadata(directory)
         .is_ok_and(|found| found.is_dir() && found.uid() == nix::unistd::geteuid().as_raw());
     is_ours && directory.join(MARK).is_file()
 }
 
-/// Returns the names of all labs there are, also of those whose maker was killed.
+/// Returns the names of all labs, including those whose process was killed.
 pub(super) fn labs() -> Vec<String> {
     let Ok(entries) = std::fs::read_dir(std::env::temp_dir()) else { return Vec::new() };
     let labs = entries.flatten().filter(|entry| is_lab(&entry.path()));
@@ -261,7 +261,7 @@ fn underlay_address(number: u32, underlay: Underlay) -> IpNetwork {
             (Ipv6Addr::new(a, b, c, d, 0, 0, 0, number as u16).into(), 64)
         }
     };
-    IpNetwork::new(address, length).expect("16 and 64 are lengths of prefixes")
+    IpNetwork::new(address, length).expect("16 and 64 are valid prefix lengths")
 }
 
 fn network_name(index: usize) -> String {

@@ -1,4 +1,4 @@
-//! Tells on standard error how far a lab is: a live line on a terminal, plain lines elsewhere.
+//! Shows a lab's progress on standard error: a spinner on a terminal, plain lines otherwise.
 
 use std::io::{IsTerminal, Write, stderr};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,19 +10,19 @@ use tokio::task::JoinHandle;
 const FRAMES: [&str; 10] = ["⠋", "⠙", "⠹", "⠸", "⠼", "⠴", "⠦", "⠧", "⠇", "⠏"];
 const FRAME: Duration = Duration::from_millis(80);
 
-/// Where progress goes.
+/// How progress is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
-    /// A line that moves while a step is under way.
+    /// An animated line while a step runs.
     Live,
-    /// One line a step, when it is done.
+    /// One line per finished step.
     Plain,
-    /// Nowhere.
+    /// No output.
     Quiet,
 }
 
 impl Progress {
-    /// Returns what suits standard error.
+    /// Returns the mode that suits standard error.
     pub fn for_stderr() -> Self {
         let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
         if stderr().is_terminal() && !dumb { Self::Live } else { Self::Plain }
@@ -30,7 +30,7 @@ impl Progress {
 
     /// Begins a step. It ends as failed unless [`Step::done`] is called. Needs a tokio runtime.
     pub(super) fn step(self, what: impl Into<String>) -> Step {
-        let shown = Arc::new(Shown {
+        let shown = Arc::new(StepState {
             what: what.into(),
             total: AtomicUsize::new(0),
             reached: AtomicUsize::new(0),
@@ -54,16 +54,16 @@ impl Progress {
         Step { progress: self, shown, spinner, outcome: Outcome::Failed(String::new()) }
     }
 
-    /// Says a line of its own.
+    /// Prints a separate line.
     pub(super) fn note(self, text: &str) {
         match self {
-            Self::Live | Self::Plain => say(&format!("{text}\n")),
+            Self::Live | Self::Plain => write_stderr(&format!("{text}\n")),
             Self::Quiet => {}
         }
     }
 }
 
-struct Shown {
+struct StepState {
     what: String,
     total: AtomicUsize,
     reached: AtomicUsize,
@@ -71,13 +71,13 @@ struct Shown {
     ended: Mutex<bool>,
 }
 
-impl Shown {
-    /// Shows the line with a frame of the spinner; false once the step has ended, whose last line
-    /// must not be written over.
+impl StepState {
+    /// Draws a spinner frame. Returns false once the step has ended, so that its final line is not
+    /// overwritten.
     fn spin(&self, frame: &str) -> bool {
         let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
         if !*ended {
-            say(&format!("\r\x1b[K\x1b[36m{frame}\x1b[0m {}", self.line()));
+            write_stderr(&format!("\r\x1b[K\x1b[36m{frame}\x1b[0m {}", self.line()));
         }
         !*ended
     }
@@ -92,10 +92,10 @@ impl Shown {
     }
 }
 
-/// One step under way.
+/// A running step.
 pub(super) struct Step {
     progress: Progress,
-    shown: Arc<Shown>,
+    shown: Arc<StepState>,
     spinner: Option<JoinHandle<()>>,
     outcome: Outcome,
 }
@@ -106,44 +106,44 @@ enum Outcome {
 }
 
 impl Step {
-    /// Says how many parts the step has.
+    /// Sets the number of parts in the step.
     pub(super) fn of(self, total: usize) -> Self {
         self.shown.total.store(total, Ordering::Relaxed);
         self
     }
 
-    /// Counts one part as reached.
+    /// Counts one part as complete.
     pub(super) fn tick(&self) {
         self.shown.reached.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Ends the step well; `found` says what came of it.
+    /// Ends the step successfully, with `found` as its result.
     pub(super) fn done(mut self, found: impl Into<String>) {
         self.outcome = Outcome::Done(found.into());
     }
 
-    /// Ends the step, well or not; `found` says what came of it.
-    pub(super) fn judged(mut self, good: Verdict, found: impl Into<String>) {
+    /// Ends the step with a verdict, and with `found` as its result.
+    pub(super) fn finish(mut self, good: Verdict, found: impl Into<String>) {
         self.outcome = match good {
-            Verdict::Held => Outcome::Done(found.into()),
-            Verdict::Broken => Outcome::Failed(found.into()),
+            Verdict::Passed => Outcome::Done(found.into()),
+            Verdict::Failed => Outcome::Failed(found.into()),
         };
     }
 }
 
-/// Whether what a step looked at is as it should be.
+/// Whether a step's checks passed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// It is.
-    Held,
-    /// It is not.
-    Broken,
+    /// All checks passed.
+    Passed,
+    /// At least one check failed.
+    Failed,
 }
 
 impl Verdict {
-    /// Judges by how many things are not as they should be.
+    /// Returns the verdict for a number of failures.
     pub(super) const fn of(broken: usize) -> Self {
-        if broken == 0 { Self::Held } else { Self::Broken }
+        if broken == 0 { Self::Passed } else { Self::Failed }
     }
 }
 
@@ -160,20 +160,20 @@ impl Drop for Step {
         };
         let line = self.shown.line();
         match self.progress {
-            Progress::Live => say(&format!(
+            Progress::Live => write_stderr(&format!(
                 "\r\x1b[K\x1b[{colour}m{mark}\x1b[0m {line:<32} \x1b[2m{took:>6} ms\x1b[0m  {found}\n"
             )),
             Progress::Plain => {
                 let text = format!("{mark} {line:<32} {took:>6} ms  {found}");
-                say(&format!("{}\n", text.trim_end()));
+                write_stderr(&format!("{}\n", text.trim_end()));
             }
             Progress::Quiet => {}
         }
     }
 }
 
-/// Writes talk. Nobody listening is no reason to stop.
-fn say(text: &str) {
+/// Writes to standard error, and ignores write errors.
+fn write_stderr(text: &str) {
     let mut stderr = stderr().lock();
     let _ = stderr.write_all(text.as_bytes()).and_then(|()| stderr.flush());
 }

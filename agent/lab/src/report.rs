@@ -1,15 +1,15 @@
-//! What a lab found out, for people and for programs.
+//! A lab's results, as text and as JSON.
 
 use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// What was measured. `ok` is what the exit code says.
+/// The measurements of a lab run. `ok` determines the exit code.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Report {
-    /// Everything held: all pairs reached each other, none leaked, no address twice, also after
-    /// the restart.
+    /// All checks passed, before and after the restart: every pair was reachable, no traffic
+    /// crossed networks, and no address was duplicated.
     pub ok: bool,
     /// Hosts.
     pub nodes: usize,
@@ -19,49 +19,49 @@ pub struct Report {
     pub endpoints: usize,
     /// Ordered pairs of endpoints in one network.
     pub expected_pairs: usize,
-    /// Those of them that answered to every kind of ping, before and after the restart.
+    /// Expected pairs that replied to every kind of ping, before and after the restart.
     pub reachable_pairs: usize,
-    /// Ordered pairs of endpoints of two networks that answered to any.
+    /// Ordered pairs of endpoints in different networks that replied to any ping.
     pub leaked_pairs: usize,
     /// Addresses (IP or MAC) that more than one endpoint has.
     pub duplicate_addresses: usize,
     /// From the attach on one host to the first answered ping from another.
     pub first_ping_ms: Quantiles,
-    /// From kill -9 of an agent, through its restart, to the first answered ping from another host
-    /// to an endpoint attached there after.
+    /// Time from `kill -9` of an agent, through its restart, until a newly attached endpoint there
+    /// replies to a ping from another host.
     pub recovery_ms: Option<f64>,
     /// Round trips of pings between hosts.
     pub round_trip_ms: Quantiles,
     /// The longest time without an answer from an endpoint whose agent was killed.
     pub kill_gap_ms: Option<f64>,
-    /// Pings of that endpoint that were not answered.
+    /// Lost pings to that endpoint.
     pub kill_lost: u64,
     /// Whether IPv6 was measured, too.
     pub ipv6: bool,
-    /// What did not hold, at most [`FAILURES_MAX`] lines.
+    /// The failed checks, at most [`FAILURES_MAX`] lines.
     pub failures: Vec<String>,
-    /// Time for all of it, in seconds.
+    /// The total duration, in seconds.
     pub seconds: f64,
 }
 
-/// Lines of failures kept.
+/// Maximum number of failures in a report.
 pub const FAILURES_MAX: usize = 20;
 
-/// How samples of a time are spread, in milliseconds; all zero of no samples.
+/// The distribution of time samples, in milliseconds. All zero if there are no samples.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 pub struct Quantiles {
-    /// Half of the samples are at most this.
+    /// The median.
     pub p50: f64,
-    /// 99 of 100 samples are at most this.
+    /// The 99th percentile.
     pub p99: f64,
     /// The greatest sample.
     pub max: f64,
-    /// How many samples there are.
+    /// The number of samples.
     pub samples: usize,
 }
 
 impl Quantiles {
-    /// Sorts samples out: nearest rank, so each figure is a sample that was seen.
+    /// Computes the quantiles by nearest rank, so that each one is an actual sample.
     pub fn of(mut samples: Vec<Duration>) -> Self {
         samples.sort_unstable();
         let rank = |percent: usize| {
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn people_see_what_failed() {
+    fn text_report_shows_failures() {
         let text = report().to_string();
         assert!(!text.contains("FAIL") && text.contains("All held"), "{text}");
         let failures = vec!["blue-h1-1 does not reach blue-h2-1".to_owned()];

@@ -1,4 +1,4 @@
-//! What stands after `weft lab up`: written down for programs, told to people.
+//! Describes a lab after `weft lab up`, as a JSON file and as text.
 
 use std::fmt;
 use std::fs;
@@ -12,50 +12,50 @@ use super::build::Lab;
 
 const FILE: &str = "lab.json";
 
-/// A lab that stands.
+/// A running lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Standing {
-    /// Its name.
+    /// The lab's name.
     pub name: String,
-    /// Where all of it is.
+    /// The directory that holds all of the lab's files.
     pub directory: PathBuf,
-    /// Its hosts.
+    /// The hosts.
     pub hosts: Vec<StandingHost>,
-    /// Its networks, by name.
+    /// The names of the networks.
     pub networks: Vec<String>,
-    /// Its endpoints.
+    /// The endpoints.
     pub endpoints: Vec<StandingEndpoint>,
 }
 
-/// A host of a lab that stands.
+/// A host of a running lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandingHost {
-    /// Its name.
+    /// The host's name.
     pub name: String,
-    /// Its address on the underlay.
+    /// The host's underlay address.
     pub address: IpAddr,
-    /// Its namespace.
+    /// The path of the host's namespace.
     pub netns: PathBuf,
-    /// Its agent's control socket.
+    /// The agent's control socket.
     pub socket: PathBuf,
-    /// Its agent's log.
+    /// The agent's log file.
     pub log: PathBuf,
 }
 
-/// An endpoint of a lab that stands.
+/// An endpoint of a running lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandingEndpoint {
-    /// Its name.
+    /// The endpoint's name.
     pub name: String,
-    /// Its id.
+    /// The endpoint's id.
     pub id: String,
     /// The name of its network.
     pub network: String,
     /// The name of its host.
     pub host: String,
-    /// Its namespace.
+    /// The path of the endpoint's namespace.
     pub netns: PathBuf,
-    /// Its addresses, IPv4 first.
+    /// The endpoint's addresses, IPv4 first.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -91,16 +91,16 @@ impl Standing {
             .map_err(std::io::Error::from)
             .and_then(|json| fs::write(&path, json))
             .map_err(|error| {
-                Failure::failed(format!("`{}` cannot be written: {error}", path.display()))
+                Failure::failed(format!("cannot write `{}`: {error}", path.display()))
             })
     }
 }
 
 impl fmt::Display for Standing {
-    /// Says what stands and how to look around.
+    /// Describes the lab, and suggests commands to explore it.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { name, directory, .. } = self;
-        writeln!(f, "Lab `{name}` stands in {}.\n", directory.display())?;
+        writeln!(f, "Lab `{name}` is running in {}.\n", directory.display())?;
         for host in &self.hosts {
             writeln!(f, "  {:<6} {:<16} {}", host.name, host.address, host.socket.display())?;
         }
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn people_are_told_how_to_look_around_and_how_to_remove_it() {
+    fn description_lists_commands_to_explore_and_remove_the_lab() {
         let text = standing().to_string();
         for line in [
             "weft members --socket /lab/h1/run/weft.sock",
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_down_can_be_read_back() {
+    fn saved_state_can_be_read_back() {
         let directory = tempfile::tempdir().unwrap();
         standing().save(directory.path()).unwrap();
         let json = fs::read(directory.path().join(FILE)).unwrap();

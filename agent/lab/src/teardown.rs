@@ -1,7 +1,7 @@
-//! Removes a lab, whole, from nothing but its directory: processes, mounts, files.
+//! Removes a lab's processes, mounts and files, given only its directory.
 //!
-//! What a lab made is found, not remembered: each namespace it made is pinned below its directory,
-//! each process it started is in one of them. So a lab whose maker was killed goes as well.
+//! No saved state is needed: every namespace is pinned below the directory, and every process runs
+//! in one of them. Teardown therefore also works after the lab's own process was killed.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,14 +15,14 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use weft_overlay::netlink::Namespace;
 
-/// Time a killed process may take to end.
-const END_MAX: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(2);
-/// Mounts on one spot, stacked by starts of one agent.
+/// Timeout for killed processes to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Maximum number of mounts that an agent's restarts may have stacked on one mount point.
 const ROUNDS_MAX: usize = 100;
 
-/// Removes what is below `directory`, and it; goes on after an error, and returns all of them. An
-/// absent directory is no error. Blocks.
+/// Removes `directory` and everything in it. Continues after errors, and returns all of them. A
+/// missing directory is not an error. Blocks.
 pub(super) fn clear(directory: &Path) -> Vec<String> {
     let mut errors = Vec::new();
     let Ok(directory) = directory.canonicalize() else { return errors };
@@ -31,33 +31,33 @@ pub(super) fn clear(directory: &Path) -> Vec<String> {
         .filter_map(|path| Namespace::open(path).ok())
         .map(|namespace| namespace.inode())
         .collect();
-    errors.extend(end_processes(&inodes));
+    errors.extend(kill_processes(&inodes));
     errors.extend(unmount_all(&directory));
     if let Err(error) = fs::remove_dir_all(&directory)
         && error.kind() != io::ErrorKind::NotFound
     {
-        errors.push(format!("`{}` cannot be removed: {error}", directory.display()));
+        errors.push(format!("cannot remove `{}`: {error}", directory.display()));
     }
     errors
 }
 
-/// Kills every process in one of the namespaces, and waits until there is none.
-fn end_processes(inodes: &BTreeSet<u64>) -> Vec<String> {
-    let deadline = Instant::now() + END_MAX;
+/// Kills every process in the namespaces, and waits until all have exited.
+fn kill_processes(inodes: &BTreeSet<u64>) -> Vec<String> {
+    let deadline = Instant::now() + EXIT_TIMEOUT;
     loop {
         let found = processes_in(inodes);
         if found.is_empty() {
             return Vec::new();
         }
         if Instant::now() >= deadline {
-            return vec![format!("processes {found:?} do not end")];
+            return vec![format!("processes {found:?} did not exit")];
         }
         for process in found {
-            // One that ended meanwhile is what is wanted; one that may not be killed is reported
-            // above when the time is up.
+            // Ignore errors: the process may have exited, and a survivor is reported at the
+            // deadline.
             let _ = kill(Pid::from_raw(process), Signal::SIGKILL);
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -85,7 +85,7 @@ fn unmount_all(directory: &Path) -> Vec<String> {
         errors.clear();
         for path in mounts.iter().rev() {
             if let Err(error) = umount2(path, MntFlags::MNT_DETACH) {
-                errors.push(format!("`{}` cannot be unmounted: {error}", path.display()));
+                errors.push(format!("cannot unmount `{}`: {error}", path.display()));
             }
         }
         if mounts.is_empty() || errors.len() == mounts.len() {
@@ -101,8 +101,8 @@ fn mounts_below(directory: &Path) -> Vec<PathBuf> {
     mount_points(&table).filter(|path| path.starts_with(directory)).collect()
 }
 
-/// Reads mount points out of /proc/PID/mountinfo (proc(5)): the fifth field, in which blanks and
-/// backslashes are octal.
+/// Parses the mount points in /proc/PID/mountinfo (proc(5)). They are in the fifth field, with
+/// whitespace and backslashes escaped in octal.
 fn mount_points(table: &str) -> impl Iterator<Item = PathBuf> {
     table.lines().filter_map(|line| line.split(' ').nth(4)).map(|field| {
         let unescaped = field
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_point_is_read_as_it_is_named() {
+    fn mount_points_are_unescaped() {
         let table = "1 0 0:1 / /run/a\\040b\\134c rw - tmpfs tmpfs rw\n2 1 0:1 / /x rw - a b rw\n";
         let points: Vec<_> = mount_points(table).collect();
         assert_eq!(points, [PathBuf::from("/run/a b\\c"), PathBuf::from("/x")]);
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn processes_pins_and_files_go() {
+    fn processes_mounts_and_files_are_removed() {
         let directory = tempfile::tempdir().unwrap();
         let lab = directory.path().join("lab");
         fs::create_dir_all(lab.join("h1/run")).unwrap();

@@ -1,5 +1,4 @@
-//! These need root. What a lab does with real agents is shown by `weft lab run` itself, which the
-//! end-to-end tests start.
+//! These tests need root. The end-to-end tests cover labs with real agents, through `weft lab run`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -21,19 +20,19 @@ fn is_mounted(name: &Name) -> bool {
 }
 
 #[tokio::test]
-async fn an_agent_that_ends_at_once_is_told_and_nothing_is_left() {
+async fn early_agent_exit_is_reported_and_cleaned_up() {
     let name = name("test-lab-ends");
     let failure = run(&name, options("/bin/false")).await.unwrap_err();
-    assert!(failure.to_string().contains("the agent of `h1` ended"), "{failure}");
+    assert!(failure.to_string().contains("the agent of `h1` exited"), "{failure}");
     assert!(!name.directory().exists());
     assert!(!is_mounted(&name));
 }
 
 #[tokio::test]
-async fn a_program_that_is_not_there_is_told_and_nothing_is_left() {
+async fn missing_program_is_reported_and_cleaned_up() {
     let name = name("test-lab-none");
     let failure = up(&name, options("/nonexistent/weft")).await.unwrap_err();
-    assert!(failure.to_string().contains("cannot be started"), "{failure}");
+    assert!(failure.to_string().contains("cannot start the agent"), "{failure}");
     assert!(!name.directory().exists());
 }
 
@@ -41,9 +40,9 @@ async fn a_program_that_is_not_there_is_told_and_nothing_is_left() {
 async fn a_second_lab_of_one_name_is_refused_and_the_first_stays() {
     let name = name("test-lab-twice");
     let plan = begin(&name, &Size::default()).unwrap();
-    topology::lay(&plan).await.unwrap();
+    topology::create_underlay(&plan).await.unwrap();
     let failure = run(&name, options("/bin/false")).await.unwrap_err();
-    assert!(failure.to_string().contains("stands already"), "{failure}");
+    assert!(failure.to_string().contains("already exists"), "{failure}");
     assert!(plan.bridge_namespace.exists());
     down(&name).await.unwrap();
     assert!(!name.directory().exists());
@@ -52,7 +51,7 @@ async fn a_second_lab_of_one_name_is_refused_and_the_first_stays() {
 }
 
 #[tokio::test]
-async fn a_directory_that_is_no_lab_is_not_removed() {
+async fn down_keeps_an_unrelated_directory() {
     let name = name("test-lab-foreign");
     fs::create_dir(name.directory()).unwrap();
     let failure = down(&name).await.unwrap_err();
@@ -64,7 +63,7 @@ async fn a_directory_that_is_no_lab_is_not_removed() {
 async fn hosts_of_either_underlay_reach_each_other() {
     for (what, underlay) in [("test-lab-v4", Underlay::V4), ("test-lab-v6", Underlay::V6)] {
         let plan = begin(&name(what), &Size { underlay, ..Size::default() }).unwrap();
-        let hosts = topology::lay(&plan).await.unwrap();
+        let hosts = topology::create_underlay(&plan).await.unwrap();
         let source = ping::Source::open(&hosts[0], ping::Families::Both, 1).unwrap();
         let probes: Vec<_> =
             plan.hosts[1..].iter().map(|h| ping::Probe::full(h.address.ip(), 1500)).collect();
@@ -87,10 +86,10 @@ async fn a_panic_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_directory_that_is_no_lab_is_not_called_one_and_stays() {
+async fn run_rejects_and_keeps_an_unrelated_directory() {
     let name = name("test-lab-foreign");
     fs::create_dir(name.directory()).unwrap();
     let failure = run(&name, options("/bin/false")).await.unwrap_err();
-    assert!(failure.to_string().contains("is no lab"), "{failure}");
+    assert!(failure.to_string().contains("is not a lab"), "{failure}");
     fs::remove_dir(name.directory()).unwrap();
 }

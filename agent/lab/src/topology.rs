@@ -1,6 +1,6 @@
-//! The underlay: a bridge in a namespace of its own, and a namespace a host on it.
+//! The underlay: a bridge in its own namespace, and one namespace per host attached to it.
 //!
-//! A host with Docker drops bridged frames of its own namespace, so nothing of a lab is there.
+//! Docker's rules drop bridged frames in the machine's own namespace, so the lab does not use it.
 
 use nix::errno::Errno;
 use weft_agent_client::failure::Failure;
@@ -19,10 +19,10 @@ const UPLINK_MTU: u32 = 1500;
 const ENDPOINT_MTU: u32 = UPLINK_MTU - 50;
 const PROBE: &str = "probe";
 
-/// Makes the underlay and returns the hosts' namespaces.
-pub(super) async fn lay(plan: &Plan) -> Result<Vec<Namespace>, Failure> {
+/// Creates the underlay and returns the hosts' namespaces.
+pub(super) async fn create_underlay(plan: &Plan) -> Result<Vec<Namespace>, Failure> {
     std::fs::create_dir_all(plan.pins()).map_err(|error| {
-        Failure::failed(format!("`{}` cannot be made: {error}", plan.pins().display()))
+        Failure::failed(format!("cannot create `{}`: {error}", plan.pins().display()))
     })?;
     let namespace = make_pinned(&plan.bridge_namespace).map_err(explain)?;
     let mut connection = Connection::open(&namespace).await.map_err(explain)?;
@@ -48,7 +48,7 @@ pub(super) async fn lay(plan: &Plan) -> Result<Vec<Namespace>, Failure> {
     Ok(hosts)
 }
 
-/// Makes a VXLAN device and takes it away: whether the kernel has them shows in no file.
+/// Creates and deletes a VXLAN device, because no file shows whether the kernel supports them.
 async fn expect_vxlan(connection: &mut Connection, plan: &Plan) -> Result<(), Failure> {
     let namespace = Namespace::open(&plan.bridge_namespace).map_err(explain)?;
     let mut second = Connection::open(&namespace).await.map_err(explain)?;
@@ -67,14 +67,14 @@ async fn expect_vxlan(connection: &mut Connection, plan: &Plan) -> Result<(), Fa
     if let Err(error) = &made
         && error.is(Errno::EOPNOTSUPP)
     {
-        return Err(Failure::failed("this kernel has no VXLAN devices")
+        return Err(Failure::failed("this kernel does not support VXLAN")
             .with_hint("load the module with `modprobe vxlan`, or use a kernel that has it"));
     }
     made.map_err(explain)?;
     link::remove(connection, PROBE).await.map_err(explain)
 }
 
-/// Says what a refusal of the kernel means for a lab.
+/// Converts a netlink error, and adds a hint if permission was denied.
 pub(super) fn explain(error: NetlinkError) -> Failure {
     let is_denied = error.is(Errno::EPERM) || error.is(Errno::EACCES);
     let failure = Failure::failed(error.to_string());

@@ -19,7 +19,7 @@ fn joined(before: &Value) -> Value {
 }
 
 #[test]
-fn what_plugins_before_made_stays_with_all_it_says() {
+fn previous_result_is_preserved() {
     let before = json!({
         "cniVersion": "1.0.0", "example.net/more": {"a": [1]},
         "interfaces": [{"name": "eth0", "sandbox": "/n", "pciID": "1", "unknown": true}],
@@ -32,13 +32,13 @@ fn what_plugins_before_made_stays_with_all_it_says() {
     assert_eq!(joined["ips"][0], before["ips"][0]);
     assert_eq!(joined["dns"], before["dns"]);
     assert_eq!(joined["routes"], json!([{"dst": "0.0.0.0/0"}]));
-    // Ours come after, with the interfaces they are of.
+    // This plugin's entries follow, with shifted interface indices.
     assert_eq!(joined["interfaces"][2]["name"], "eth1");
     assert_eq!(joined["ips"][1]["interface"], 2);
 }
 
 #[test]
-fn a_result_that_says_nothing_is_joined_as_well() {
+fn empty_previous_result_is_merged() {
     for before in [json!({}), json!({"interfaces": null, "ips": []})] {
         let joined = joined(&before);
         assert_eq!(joined["interfaces"].as_array().map(Vec::len), Some(2));
@@ -48,7 +48,7 @@ fn a_result_that_says_nothing_is_joined_as_well() {
 }
 
 #[test]
-fn name_resolution_of_ours_counts_where_there_is_any() {
+fn own_dns_settings_take_precedence() {
     let mut ours = own();
     ours.insert("dns".to_owned(), json!({"nameservers": ["10.9.0.53"]}));
     let before = json!({"dns": {"nameservers": ["192.0.2.53"]}}).as_object().cloned().unwrap();

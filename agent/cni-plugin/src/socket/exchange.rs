@@ -1,29 +1,29 @@
-//! The little of HTTP/1.1 (RFC 9112) that one request and one answer of the agent need.
+//! The subset of HTTP/1.1 (RFC 9112) needed for one request to the agent and its response.
 
 use std::io::{self, Read};
 use std::time::{Duration, Instant};
 
 use socket2::Socket;
 
-/// Bytes of an answer's head, at most.
+/// Maximum size of the status line and headers, in bytes.
 const HEAD_MAX: usize = 16 << 10;
 /// Far more headers than the agent sends.
 const HEADERS_MAX: usize = 32;
-/// Bytes of an answer's body, at most.
+/// Maximum size of a response body, in bytes.
 const BODY_MAX: usize = 8 << 20;
-/// Bytes that are read at once.
+/// Size of the read buffer, in bytes.
 const CHUNK: usize = 8 << 10;
 
-/// An answer.
+/// An HTTP response.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Answer {
-    /// Its status code.
+pub(super) struct Response {
+    /// The status code.
     pub(super) status: u16,
-    /// What was said.
+    /// The body.
     pub(super) body: Vec<u8>,
 }
 
-/// The bytes of a request. The target has no character that means something in HTTP.
+/// Encodes a request. `target` must already be escaped.
 pub(super) fn request(method: &str, target: &str, body: &[u8]) -> Vec<u8> {
     let mut bytes = format!("{method} {target} HTTP/1.1\r\nhost: weft\r\nconnection: close\r\n");
     if !body.is_empty() {
@@ -35,14 +35,14 @@ pub(super) fn request(method: &str, target: &str, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Reads an answer.
-pub(super) fn receive(socket: &mut Socket, deadline: Instant) -> io::Result<Answer> {
+/// Reads a response.
+pub(super) fn receive(socket: &mut Socket, deadline: Instant) -> io::Result<Response> {
     let mut bytes = Vec::new();
     let mut chunk = [0; CHUNK];
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "no answer in time"));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the response"));
         }
         socket.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
         let length = match socket.read(&mut chunk) {
@@ -59,39 +59,39 @@ pub(super) fn receive(socket: &mut Socket, deadline: Instant) -> io::Result<Answ
     }
 }
 
-/// Whether there may be more bytes than those read.
+/// Whether more bytes can arrive.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
-    /// The other end has closed.
+    /// The server closed the connection.
     Reached,
-    /// It has not.
+    /// The connection is still open.
     MayFollow,
 }
 
-/// Takes an answer apart; none while it is not whole.
-pub(super) fn parse(bytes: &[u8], end: End) -> Result<Option<Answer>, &'static str> {
+/// Parses a response. Returns `None` while it is incomplete.
+pub(super) fn parse(bytes: &[u8], end: End) -> Result<Option<Response>, &'static str> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut response = httparse::Response::new(&mut headers);
-    let parsed = response.parse(bytes).map_err(|_| "the answer is not HTTP")?;
+    let parsed = response.parse(bytes).map_err(|_| "the response is not HTTP")?;
     let httparse::Status::Complete(length) = parsed else {
         return match end {
-            End::Reached => Err("the answer broke off"),
-            End::MayFollow if bytes.len() > HEAD_MAX => Err("the answer's head is too long"),
+            End::Reached => Err("the response is truncated"),
+            End::MayFollow if bytes.len() > HEAD_MAX => Err("the response headers are too long"),
             End::MayFollow => Ok(None),
         };
     };
     let body = bytes.get(length..).unwrap_or_default();
     let status = response.code.filter(|code| (200..600).contains(code));
-    let status = status.ok_or("the answer is not HTTP")?;
+    let status = status.ok_or("the response is not HTTP")?;
     let expected = body_length(response.headers, status)?;
     match (expected, end) {
-        (Some(expected), _) if expected > BODY_MAX => Err("the answer is too long"),
-        (None, _) if body.len() > BODY_MAX => Err("the answer is too long"),
+        (Some(expected), _) if expected > BODY_MAX => Err("the response is too long"),
+        (None, _) if body.len() > BODY_MAX => Err("the response is too long"),
         (Some(expected), _) if body.len() >= expected => {
-            Ok(Some(Answer { status, body: body.get(..expected).unwrap_or_default().to_vec() }))
+            Ok(Some(Response { status, body: body.get(..expected).unwrap_or_default().to_vec() }))
         }
-        (None, End::Reached) => Ok(Some(Answer { status, body: body.to_vec() })),
-        (Some(_), End::Reached) => Err("the answer broke off"),
+        (None, End::Reached) => Ok(Some(Response { status, body: body.to_vec() })),
+        (Some(_), End::Reached) => Err("the response is truncated"),
         (Some(_) | None, End::MayFollow) => Ok(None),
     }
 }
@@ -106,9 +106,9 @@ fn body_length(
     for header in headers {
         if header.name.eq_ignore_ascii_case("content-length") {
             let parsed = String::from_utf8_lossy(header.value).parse();
-            length = Some(parsed.map_err(|_| "the answer's length is no number")?);
+            length = Some(parsed.map_err(|_| "the response's Content-Length is not a number")?);
         } else if header.name.eq_ignore_ascii_case("transfer-encoding") {
-            return Err("the answer comes in pieces");
+            return Err("the response uses an unsupported Transfer-Encoding");
         }
     }
     Ok(length)

@@ -8,7 +8,7 @@ use super::*;
 const ANSWER: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
 
 #[test]
-fn a_request_says_how_long_its_body_is() {
+fn request_has_content_length() {
     let bytes = request("POST", "/attachments", b"{}");
     let text = String::from_utf8(bytes).unwrap();
     assert!(text.starts_with("POST /attachments HTTP/1.1\r\nhost: weft\r\nconnection: close\r\n"));
@@ -18,7 +18,7 @@ fn a_request_says_how_long_its_body_is() {
 }
 
 #[test]
-fn an_answer_is_whole_when_all_its_bytes_are_there() {
+fn response_is_complete_after_its_last_byte() {
     for length in 0..ANSWER.len() {
         assert_eq!(parse(&ANSWER[..length], End::MayFollow), Ok(None), "{length}");
         assert!(parse(&ANSWER[..length], End::Reached).is_err(), "{length}");
@@ -33,7 +33,7 @@ fn an_answer_is_whole_when_all_its_bytes_are_there() {
 }
 
 #[test]
-fn what_is_no_answer_is_an_error() {
+fn malformed_response_is_an_error() {
     for bad in [
         &b"SSH-2.0\r\n\r\n"[..],
         b"HTTP/1.1 abc\r\n\r\n",
@@ -51,7 +51,7 @@ fn what_is_no_answer_is_an_error() {
 
 proptest! {
     #[test]
-    fn no_bytes_make_it_panic(
+    fn parser_never_panics(
         bytes in prop::collection::vec(any::<u8>(), 0..200),
         tail in prop::collection::vec(any::<u8>(), 0..40),
     ) {
@@ -63,7 +63,7 @@ proptest! {
 }
 
 #[test]
-fn an_agent_that_says_nothing_is_not_waited_for_beyond_the_time() {
+fn call_to_unresponsive_agent_times_out() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("weft.sock");
     let _listener = UnixListener::bind(&socket).unwrap();
@@ -72,7 +72,7 @@ fn an_agent_that_says_nothing_is_not_waited_for_beyond_the_time() {
 }
 
 #[test]
-fn what_is_no_socket_is_not_taken_for_an_absent_agent() {
+fn invalid_socket_path_is_not_an_absent_agent() {
     let directory = tempfile::tempdir().unwrap();
     let long = directory.path().join("x".repeat(200));
     for (path, absent) in [(directory.path().join("none"), true), (long, false)] {

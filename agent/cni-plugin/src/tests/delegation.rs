@@ -1,4 +1,4 @@
-//! Addresses from another plugin.
+//! Tests delegation to a third-party IPAM plugin.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -8,10 +8,10 @@ use cni::invoke::blocking::Exec;
 use cni::types::{Code, PluginError};
 use serde_json::{Value, json};
 
-use super::played::{Call, Played, attachment};
+use super::played::{Call, MockAgent, attachment};
 use super::{no, ok};
 
-/// A plugin that is played: what it answers to ADD, and the commands it got.
+/// A mock IPAM plugin: its response to ADD, and the commands that it received.
 #[derive(Clone)]
 struct Ipam {
     answer: Result<Value, u32>,
@@ -59,15 +59,15 @@ fn given() -> Value {
     })
 }
 
-fn call(agent: &Played, command: &str) -> Call {
+fn call(agent: &MockAgent, command: &str) -> Call {
     let mut call = agent.call(command);
     call.conf["ipam"] = json!({"type": "host-local"});
     call
 }
 
 #[test]
-fn addresses_that_another_plugin_gave_are_passed_on_with_their_subnet() {
-    let agent = Played::answering(|_| ok(attachment(&["10.9.0.2/24"])));
+fn ipam_addresses_are_forwarded_with_their_subnet() {
+    let agent = MockAgent::answering(|_| ok(attachment(&["10.9.0.2/24"])));
     let ipam = Ipam::giving(given());
     let printed = call(&agent, "ADD").run(Box::new(ipam.clone())).unwrap();
     let (_, request) = agent.only_request();
@@ -80,8 +80,8 @@ fn addresses_that_another_plugin_gave_are_passed_on_with_their_subnet() {
 }
 
 #[test]
-fn what_the_other_plugin_gave_goes_back_when_the_agent_refuses() {
-    let agent = Played::answering(|_| no(403, "forbidden"));
+fn ipam_addresses_are_released_when_the_agent_refuses() {
+    let agent = MockAgent::answering(|_| no(403, "forbidden"));
     let ipam = Ipam::giving(given());
     let error = call(&agent, "ADD").run(Box::new(ipam.clone())).unwrap_err();
     assert_eq!(error["code"], 101);
@@ -89,7 +89,7 @@ fn what_the_other_plugin_gave_goes_back_when_the_agent_refuses() {
 }
 
 #[test]
-fn what_cannot_be_used_goes_back_and_the_agent_is_not_asked() {
+fn unusable_ipam_result_is_released_without_calling_the_agent() {
     for (bad, code) in [
         (json!({"cniVersion": "1.1.0"}), 7),
         (json!({"cniVersion": "1.1.0", "ips": [{"address": "10.8.0.2/24"}]}), 7),
@@ -102,7 +102,7 @@ fn what_cannot_be_used_goes_back_and_the_agent_is_not_asked() {
             2,
         ),
     ] {
-        let agent = Played::answering(|_| ok(attachment(&["10.9.0.2/24"])));
+        let agent = MockAgent::answering(|_| ok(attachment(&["10.9.0.2/24"])));
         let ipam = Ipam::giving(bad.clone());
         let mut call = call(&agent, "ADD");
         call.conf["subnet"] = json!("10.9.0.0/24");
@@ -114,8 +114,8 @@ fn what_cannot_be_used_goes_back_and_the_agent_is_not_asked() {
 }
 
 #[test]
-fn the_other_plugins_error_is_the_error_and_nothing_is_undone() {
-    let agent = Played::answering(|_| ok(attachment(&["10.9.0.2/24"])));
+fn ipam_error_is_returned_without_rollback() {
+    let agent = MockAgent::answering(|_| ok(attachment(&["10.9.0.2/24"])));
     let ipam = Ipam::failing(11);
     let error = call(&agent, "ADD").run(Box::new(ipam.clone())).unwrap_err();
     assert_eq!((&error["code"], &error["msg"]), (&json!(11), &json!("none left")));
@@ -124,9 +124,9 @@ fn the_other_plugins_error_is_the_error_and_nothing_is_undone() {
 }
 
 #[test]
-fn every_other_command_reaches_the_other_plugin_too() {
+fn del_status_and_gc_are_delegated() {
     let ready = json!({"ready": true, "limited_connectivity": false, "removed": []});
-    let agent = Played::answering(move |_| ok(ready.clone()));
+    let agent = MockAgent::answering(move |_| ok(ready.clone()));
     let ipam = Ipam::giving(given());
     for command in ["DEL", "STATUS", "GC"] {
         let mut call = call(&agent, command);
@@ -134,8 +134,8 @@ fn every_other_command_reaches_the_other_plugin_too() {
         call.run(Box::new(ipam.clone())).unwrap();
     }
     assert_eq!(ipam.commands(), ["DEL", "STATUS", "GC"]);
-    // The agent's failure keeps nobody from collecting.
-    let broken = Played::answering(|_| no(500, "internal"));
+    // GC reaches the IPAM plugin even if the agent fails.
+    let broken = MockAgent::answering(|_| no(500, "internal"));
     let mut call = call(&broken, "GC");
     call.conf["cni.dev/valid-attachments"] = json!([]);
     let error = call.run(Box::new(ipam.clone())).unwrap_err();
@@ -145,8 +145,8 @@ fn every_other_command_reaches_the_other_plugin_too() {
 }
 
 #[test]
-fn addresses_of_ours_are_not_asked_for_beside_another_plugin() {
-    let agent = Played::answering(|_| ok(attachment(&["10.9.0.2/24"])));
+fn static_addresses_are_rejected_with_an_ipam_plugin() {
+    let agent = MockAgent::answering(|_| ok(attachment(&["10.9.0.2/24"])));
     let mut call = call(&agent, "ADD");
     call.conf["ips"] = json!("10.9.0.7");
     let ipam = Ipam::giving(given());

@@ -1,4 +1,4 @@
-//! Whatever comes in, what goes out is a result or an error object.
+//! Any input produces a result or an error object.
 
 use cni::invoke::blocking::RawExec;
 use cni::skel::{Process, dispatch};
@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use super::super::WeftCni;
 use super::ok;
-use super::played::{Played, attachment};
+use super::played::{MockAgent, attachment};
 
-/// Answers a call and tells the code of its error object, if it fails.
+/// Runs a call, and returns its error code if it fails.
 fn code(variables: &[(String, String)], stdin: &[u8]) -> Option<u64> {
     let variable = |name: &str| {
         let found = variables.iter().find(|(known, _)| known == name);
@@ -31,7 +31,7 @@ fn code(variables: &[(String, String)], stdin: &[u8]) -> Option<u64> {
     object["code"].as_u64()
 }
 
-/// A value that a member could have, of any shape.
+/// Generates an arbitrary configuration value.
 fn any_value() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
         Just(Value::Null),
@@ -81,7 +81,7 @@ proptest! {
 
 #[test]
 fn members_of_any_shape_end_in_a_result_or_an_error_object() {
-    let agent = Played::answering(|_| ok(attachment(&["10.9.0.2/24"])));
+    let agent = MockAgent::answering(|_| ok(attachment(&["10.9.0.2/24"])));
     let usual = agent.call("ADD");
     let mut runner = proptest::test_runner::TestRunner::new(ProptestConfig::with_cases(600));
     let inputs = (

@@ -1,4 +1,4 @@
-//! An agent that is played, and a call of the plugin.
+//! A mock agent, and a helper that calls the plugin.
 
 use std::io::{Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -13,43 +13,43 @@ use tempfile::TempDir;
 
 use super::super::WeftCni;
 
-/// A request as it came: its method and target, and its body.
+/// A received request: its method and target, and its body.
 pub(super) type Request = (String, Value);
-type Seen = Arc<Mutex<Vec<Request>>>;
+type RequestLog = Arc<Mutex<Vec<Request>>>;
 
-/// An agent's socket, and who sits behind it.
-pub(super) struct Played {
+/// A mock agent on a temporary control socket.
+pub(super) struct MockAgent {
     directory: TempDir,
-    seen: Seen,
+    seen: RequestLog,
 }
 
-impl Played {
-    /// One that answers each request so: a status and a body.
+impl MockAgent {
+    /// Starts an agent that responds with the status and body that `answer` returns.
     pub(super) fn answering(answer: impl Fn(&Request) -> (u16, Value) + Send + 'static) -> Self {
         let mut played = Self::absent();
         played.seen = Self::listen(&played.socket(), answer);
         played
     }
 
-    /// Nobody.
+    /// Creates the directory, but no listener.
     pub(super) fn absent() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        // No namespace, but a path that is there.
+        // The plugin only checks that the namespace path exists.
         std::fs::write(directory.path().join("netns"), "").unwrap();
-        Self { directory, seen: Seen::default() }
+        Self { directory, seen: RequestLog::default() }
     }
 
     pub(super) fn socket(&self) -> PathBuf {
         self.directory.path().join("weft.sock")
     }
 
-    /// Answers on a socket from now on, until the process ends.
+    /// Serves `socket` until the process exits.
     pub(super) fn listen(
         socket: &Path,
         answer: impl Fn(&Request) -> (u16, Value) + Send + 'static,
-    ) -> Seen {
+    ) -> RequestLog {
         let listener = UnixListener::bind(socket).unwrap();
-        let seen = Seen::default();
+        let seen = RequestLog::default();
         let noted = Arc::clone(&seen);
         std::thread::spawn(move || {
             for stream in listener.incoming() {
@@ -60,7 +60,7 @@ impl Played {
                 let body = if body.is_null() { String::new() } else { body.to_string() };
                 let length = body.len();
                 let head = format!("HTTP/1.1 {status} X\r\nContent-Length: {length}\r\n\r\n");
-                // A caller may have gone away.
+                // The client may have disconnected.
                 let _ = stream.write_all((head + &body).as_bytes());
             }
         });
@@ -77,7 +77,7 @@ impl Played {
         requests.remove(0)
     }
 
-    /// A call with the usual variables and configuration.
+    /// Returns a call with default environment and configuration.
     pub(super) fn call(&self, command: &str) -> Call {
         Call {
             command: command.to_owned(),
@@ -106,7 +106,7 @@ fn read(stream: &mut UnixStream) -> Option<Request> {
     Some((line, body))
 }
 
-/// What an agent answers for `eth0` of `web-1` with these addresses.
+/// Returns the agent's response for `eth0` of `web-1` with these addresses.
 pub(super) fn attachment(addresses: &[&str]) -> Value {
     let of = |v4: bool| addresses.iter().find(|text| text.contains('.') == v4);
     json!({
@@ -132,39 +132,39 @@ pub(super) struct Call {
     pub(super) conf: Value,
 }
 
-/// Runs no plugin.
+/// Panics if a plugin is executed.
 struct NoExec;
 
 impl Exec for NoExec {
     fn exec_plugin(&self, call: PluginCall<'_>) -> Result<Vec<u8>, cni::Error> {
-        panic!("no plugin was to be run: {call:?}")
+        panic!("unexpected plugin call: {call:?}")
     }
 }
 
 impl Call {
-    /// The same for the namespace of another agent's call.
-    pub(super) fn same_netns(mut self, of: &Played) -> Self {
+    /// Uses the namespace path of another mock agent.
+    pub(super) fn same_netns(mut self, of: &MockAgent) -> Self {
         self.netns = of.call("ADD").netns;
         self
     }
 
-    pub(super) fn succeeds_like(self, of: &Played) -> String {
+    pub(super) fn succeeds_like(self, of: &MockAgent) -> String {
         self.same_netns(of).succeeds()
     }
 
-    /// What it prints; empty for commands that have nothing to say.
+    /// Returns the output, which is empty for commands without a result.
     pub(super) fn succeeds(&self) -> String {
         self.run(Box::new(NoExec)).unwrap_or_else(|error| panic!("{}: {error}", self.command))
     }
 
-    /// The error object that it prints.
+    /// Asserts the error code, and returns the error object.
     pub(super) fn fails(&self, code: u32) -> Value {
-        let error = self.run(Box::new(NoExec)).expect_err("it fails");
+        let error = self.run(Box::new(NoExec)).expect_err("the call should fail");
         assert_eq!(error["code"], code, "{}: {error}", self.command);
         error
     }
 
-    /// Runs it, with what plugins it delegates to answer.
+    /// Runs the call, with `exec` in place of delegated plugins.
     pub(super) fn run(&self, exec: Box<dyn Exec>) -> Result<String, Value> {
         let variable = |name: &str| match name {
             "CNI_COMMAND" => self.command.clone(),

@@ -16,39 +16,39 @@ use weft_overlay::{PEER_TABLE, PeerRecord};
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
 
-/// An address of a Swarm's service stands on the loopback interface, and is meant to.
+/// The loopback interface's index. Swarm puts service addresses there on purpose.
 const LOOPBACK: u32 = 1;
 
 impl Diagnostics {
-    /// Looks into the namespace of each endpoint.
-    pub(super) async fn added_everywhere(&self) -> Answer<Vec<Check>> {
+    /// Checks the namespace of every local endpoint.
+    pub(super) async fn added_address_checks(&self) -> Answer<Vec<Check>> {
         let mut checks = Vec::new();
         let joined = |all: &Endpoints| {
             let joined = all.all().filter(|e| e.sandbox.is_some());
-            (joined.cloned().collect::<Vec<Endpoint>>(), given(all))
+            (joined.cloned().collect::<Vec<Endpoint>>(), allocated(all))
         };
-        let (endpoints, given) = self.controller.endpoints(joined).await?;
+        let (endpoints, allocated) = self.controller.endpoints(joined).await?;
         for endpoint in endpoints {
-            let added = self.added_beside(&given, &endpoint).await?;
+            let added = self.added_excluding(&allocated, &endpoint).await?;
             checks.extend(doctor::added_addresses(&endpoint.called(), &added));
         }
         Ok(checks)
     }
 
-    /// Looks into the namespace of one endpoint.
+    /// Returns the addresses that were added in one endpoint's namespace.
     pub(crate) async fn added_to(&self, endpoint: &Endpoint) -> Answer<Vec<AddedAddress>> {
-        let given = self.controller.endpoints(given).await?;
-        self.added_beside(&given, endpoint).await
+        let allocated = self.controller.endpoints(allocated).await?;
+        self.added_excluding(&allocated, endpoint).await
     }
 
-    async fn added_beside(&self, given: &Given, endpoint: &Endpoint) -> Answer<Vec<AddedAddress>> {
+    async fn added_excluding(&self, allocated: &Allocated, endpoint: &Endpoint) -> Answer<Vec<AddedAddress>> {
         let Some(sandbox) = &endpoint.sandbox else { return Ok(Vec::new()) };
         let Some(definition) = self.controller.definition_of(endpoint.network).await? else {
             return Ok(Vec::new());
         };
-        // One that ends at this moment has no namespace any more.
+        // The endpoint may be being deleted, and its namespace already gone.
         let Ok(there) = addresses(Path::new(&sandbox.key)).await else { return Ok(Vec::new()) };
-        let own = given.get(&sandbox.key);
+        let own = allocated.get(&sandbox.key);
         let is_added = |ip: &IpAddr| {
             !own.is_some_and(|own| own.contains(ip))
                 && definition.subnets.iter().any(|subnet| subnet.pool.contains(*ip))
@@ -63,7 +63,7 @@ impl Diagnostics {
         Ok(added.iter().map(|ip| AddedAddress { address: *ip, reach: reach(ip) }).collect())
     }
 
-    /// Which of some addresses the network has given to an endpoint, or has itself.
+    /// Returns the addresses in `of` that belong to an endpoint or a gateway.
     async fn holders(
         &self,
         definition: &Definition,
@@ -76,8 +76,8 @@ impl Diagnostics {
             .node(move |node, _| {
                 let records = node.db().walk(network, PEER_TABLE);
                 let records = records.filter_map(|entry| PeerRecord::decode(&entry.value).ok());
-                let given = records.flat_map(|record| record.v4.into_iter().chain(record.v6));
-                given
+                let allocated = records.flat_map(|record| record.v4.into_iter().chain(record.v6));
+                allocated
                     .map(|address| address.ip())
                     .chain(gateways)
                     .filter(|ip| of.contains(ip))
@@ -87,17 +87,17 @@ impl Diagnostics {
     }
 }
 
-/// The addresses that were given to endpoints, by the path of their namespace.
-type Given = BTreeMap<String, BTreeSet<IpAddr>>;
+/// The addresses allocated to endpoints, by namespace path.
+type Allocated = BTreeMap<String, BTreeSet<IpAddr>>;
 
-fn given(all: &Endpoints) -> Given {
-    let mut given = Given::new();
+fn allocated(all: &Endpoints) -> Allocated {
+    let mut allocated = Allocated::new();
     for endpoint in all.all() {
         let Some(sandbox) = &endpoint.sandbox else { continue };
-        let there = given.entry(sandbox.key.clone()).or_default();
+        let there = allocated.entry(sandbox.key.clone()).or_default();
         there.extend(endpoint.addresses().map(|address| address.ip()));
     }
-    given
+    allocated
 }
 
 async fn addresses(namespace: &Path) -> Result<BTreeSet<IpAddr>, NetlinkError> {

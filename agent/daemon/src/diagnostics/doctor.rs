@@ -20,8 +20,8 @@ use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
 use crate::discovery::Services;
 
-/// How long the timer's lateness is measured.
-const TIMER_TRIAL: Duration = Duration::from_millis(20);
+/// Length of the sleep that measures timer delay.
+const TIMER_TEST: Duration = Duration::from_millis(20);
 
 impl Diagnostics {
     pub(crate) async fn diagnose(&self) -> Answer<DoctorReport> {
@@ -32,7 +32,7 @@ impl Diagnostics {
         checks
             .extend(SystemHost::lacks_address(address).then(|| membership::lost_address(address)));
         checks.extend(self.ports().await?);
-        // A node in no cluster has none.
+        // A node outside a cluster has no networks.
         let networks =
             self.controller.list_networks(ListFilter::default()).await.unwrap_or_default();
         checks.extend(obstacles(&networks).await);
@@ -44,7 +44,7 @@ impl Diagnostics {
         let lateness = lateness().await;
         checks.push(doctor::clock(lateness, self.stalls.last(), Instant::now()));
         let path = self.controller.overlay().status().await.unwrap_or_default();
-        let conflicts = self.conflict_words(path.conflicts).await;
+        let conflicts = self.describe_conflicts(path.conflicts).await;
         let failure = path.last_failure.as_deref();
         checks.extend(doctor::data_path(path.failed_operations, failure, &conflicts));
         let repaired = path.repaired_at.map(|at| at.elapsed());
@@ -63,7 +63,7 @@ impl Diagnostics {
         Ok(DoctorReport { checks })
     }
 
-    /// Looks at members and networks; a node in no cluster has neither.
+    /// Checks members and networks, which exist only in a cluster.
     async fn cluster_checks(&self) -> Answer<Vec<Check>> {
         if !self.controller.is_member().await {
             let hint = "`weft init` makes one, `weft join ADDR` joins one";
@@ -98,7 +98,7 @@ impl Diagnostics {
         checks.push(doctor::lookups(&sandboxes, ended.as_deref()));
         checks.extend(doctor::services(&self.controller.dns().unled()));
         checks.extend(doctor::unserved(&Services::new(self.controller.clone()).unserved().await?));
-        checks.extend(self.added_everywhere().await?);
+        checks.extend(self.added_address_checks().await?);
         let routes: Vec<(String, IpNetwork)> =
             self.controller.node(|node, _| crate::host_routes::by_host(node)).await?;
         checks.extend(doctor::overlaps(&networks, &routes));
@@ -111,7 +111,7 @@ impl Diagnostics {
         let joined =
             self.controller.endpoints(|all| all.all().any(|endpoint| endpoint.sandbox.is_some()));
         let joined = joined.await?;
-        // Devices of an earlier start that are yet to be removed.
+        // Devices from an earlier run may not have been removed yet.
         let pinned = std::fs::read_dir(self.controller.settings().run_dir.join("netns"));
         let ours = joined
             || self.tunnels.broken().is_none()
@@ -119,7 +119,7 @@ impl Diagnostics {
         let holder = if ours {
             PortHolder::Us
         } else {
-            tried(self.controller.settings().local_address, tunnels)
+            port_holder(self.controller.settings().local_address, tunnels)
         };
         let gossip = doctor::port("gossip", gossip, &PortHolder::Us);
         Ok([gossip, doctor::port("vxlan", tunnels, &holder)])
@@ -132,7 +132,7 @@ impl Diagnostics {
     }
 }
 
-/// Tries what networks need of the kernel.
+/// Tests the kernel features that networks need.
 pub async fn kernel() -> Vec<Check> {
     match uplink::features().await {
         Ok(features) => features
@@ -168,18 +168,18 @@ async fn obstacles(networks: &[NetworkResource]) -> Vec<Check> {
     }
 }
 
-/// Tries to take a port that no device of ours holds yet.
-fn tried(address: IpAddr, port: u16) -> PortHolder {
+/// Finds the owner of a port that Weft does not hold yet, by trying to bind it.
+fn port_holder(address: IpAddr, port: u16) -> PortHolder {
     match UdpSocket::bind(SocketAddr::new(address, port)) {
         Ok(_) => PortHolder::Free,
-        Err(_) if is_kernels(&read("/proc/net/udp"), port) => PortHolder::Kernel,
-        Err(_) if is_kernels(&read("/proc/net/udp6"), port) => PortHolder::Kernel,
+        Err(_) if is_kernel_port(&read("/proc/net/udp"), port) => PortHolder::Kernel,
+        Err(_) if is_kernel_port(&read("/proc/net/udp6"), port) => PortHolder::Kernel,
         Err(error) => PortHolder::Another(error.to_string()),
     }
 }
 
-/// Tells whether the kernel itself has a UDP port: its sockets have no inode (proc_net(5)).
-fn is_kernels(sockets: &str, port: u16) -> bool {
+/// Returns whether the kernel owns a UDP port. Kernel sockets have no inode (proc_net(5)).
+fn is_kernel_port(sockets: &str, port: u16) -> bool {
     let at_port = format!(":{port:04X}");
     sockets.lines().skip(1).any(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -187,19 +187,19 @@ fn is_kernels(sockets: &str, port: u16) -> bool {
     })
 }
 
-/// Returns how many bytes the file system of a directory has left for us.
+/// Returns the bytes available on the directory's file system.
 fn free(directory: &std::path::Path) -> Result<u64, String> {
     let there = nix::sys::statvfs::statvfs(directory).map_err(|error| error.to_string())?;
     Ok(there.blocks_available().saturating_mul(there.fragment_size()))
 }
 
 async fn lateness() -> Duration {
-    let due = Instant::now() + TIMER_TRIAL;
+    let due = Instant::now() + TIMER_TEST;
     tokio::time::sleep_until(due.into()).await;
     due.elapsed()
 }
 
-/// Tells whether the mount that holds `path` passes its mounts on (proc(5), mountinfo).
+/// Returns whether the mount that contains `path` has shared propagation (proc(5), mountinfo).
 fn is_shared(mountinfo: &str, path: &std::path::Path) -> bool {
     mountinfo
         .lines()
@@ -217,7 +217,7 @@ fn neighbour_tables() -> Option<Check> {
     match Namespace::current().and_then(|host| neighbour_tables::low(&host)) {
         Ok(low) => doctor::neighbour_tables(&low),
         Err(error) => {
-            tracing::debug!(%error, "the bounds of neighbour tables were not read");
+            tracing::debug!(%error, "cannot read the neighbour table limits");
             None
         }
     }
@@ -232,17 +232,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_of_the_kernel_is_told_from_that_of_a_program() {
+    fn kernel_port_is_distinguished_from_process_port() {
         let line = |port: &str, inode: &str| {
             format!("1: 00000000:{port} 00000000:0000 07 00:00 00:00 00000000 0 0 {inode} 2 0 0\n")
         };
         let table = ["sl local_address\n", &line("12B5", "0"), &line("1F0E", "4242")].concat();
-        assert!(is_kernels(&table, 4789));
-        assert!(!is_kernels(&table, 7950) && !is_kernels(&table, 53));
+        assert!(is_kernel_port(&table, 4789));
+        assert!(!is_kernel_port(&table, 7950) && !is_kernel_port(&table, 53));
     }
 
     #[test]
-    fn the_innermost_mount_says_whether_a_path_is_shared() {
+    fn innermost_mount_decides_whether_a_path_is_shared() {
         let mounts = "22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/root rw\n\
                       30 22 0:26 / /run rw,nosuid - tmpfs tmpfs rw\n\
                       31 30 0:27 / /run/weft rw shared:9 - tmpfs tmpfs rw\n";

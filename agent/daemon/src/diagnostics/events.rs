@@ -16,26 +16,26 @@ use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
 use crate::journal::now_ms;
 
-/// Events that may wait for one who follows them.
+/// Capacity of each watcher's event queue.
 const LINES_QUEUED_MAX: usize = 256;
-/// Members that are asked at once what happened.
-const ASKED_AT_ONCE: usize = 16;
-/// How long members are asked for older events than their first answer had room for.
-const OLDER_ASKED_FOR: Duration = Duration::from_secs(5);
-/// Events that may be read and heard of as well.
-const TWICE_MAX: usize = 1024;
-/// How often other members are asked to go on telling what happens at their hosts.
+/// Maximum number of concurrent event requests to peers.
+const CONCURRENT_REQUESTS_MAX: usize = 16;
+/// Time limit for fetching older events that did not fit in a peer's first response.
+const PAGING_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many of the newest stored events are compared with live ones to drop duplicates.
+const DUPLICATES_MAX: usize = 1024;
+/// Interval at which event subscriptions to peers are renewed.
 const RENEW_EVERY: Duration = Duration::from_secs(5);
-/// Members notice within this time what became of another one: that is one event.
-const NOTICED_WITHIN_MS: u64 = 30_000;
+/// Reports of the same membership change within this window count as one event.
+const DEDUP_WINDOW_MS: u64 = 30_000;
 
 impl Diagnostics {
-    /// Reads what happened at all hosts, and says of which something is missing.
+    /// Returns the events of all nodes, with a gap event for each incomplete list.
     pub(crate) async fn list_events(&self, query: EventQuery) -> Vec<EventResource> {
-        self.gather_events(query, Instant::now() + OLDER_ASKED_FOR).await
+        self.gather_events(query, Instant::now() + PAGING_TIMEOUT).await
     }
 
-    /// Each member is asked for its newest events, and for older ones until the deadline.
+    /// Requests each peer's newest events, then older ones until the deadline.
     async fn gather_events(&self, query: EventQuery, deadline: Instant) -> Vec<EventResource> {
         let others = self.controller.node(|node, _| {
             let others = node.db().members().filter(|member| member.id != node.id());
@@ -43,8 +43,8 @@ impl Diagnostics {
         });
         let others = others.await.unwrap_or_default();
         let asked = others.into_iter().map(|other| self.events_of(other, query.clone(), deadline));
-        // Their answers share a socket with gossip.
-        let asked = stream::iter(asked).buffer_unordered(ASKED_AT_ONCE).collect::<Vec<_>>();
+        // Limit concurrency, because the responses share a socket with gossip.
+        let asked = stream::iter(asked).buffer_unordered(CONCURRENT_REQUESTS_MAX).collect::<Vec<_>>();
         let (own, others) =
             tokio::join!(self.controller.settings().journal.read(query.clone()), asked);
         in_order(own.into_iter().chain(others.into_iter().flatten()).collect())
@@ -58,18 +58,18 @@ impl Diagnostics {
     ) -> Vec<EventResource> {
         let mut events = Vec::new();
         let text = loop {
-            let told = match state {
+            let response = match state {
                 MemberState::Alive | MemberState::Suspect => {
                     self.ask_events(id, query.clone()).await
                 }
                 MemberState::Failed => None,
                 MemberState::Left | MemberState::Forgotten => return events,
             };
-            let Some(told) = told else {
+            let Some(response) = response else {
                 break "did not tell its events up to here: it is away, or of an earlier release";
             };
-            events.extend(told.events);
-            let Some(until_ms) = told.more_until_ms else { return events };
+            events.extend(response.events);
+            let Some(until_ms) = response.more_until_ms else { return events };
             let is_stuck = query.until_ms.replace(until_ms) == Some(until_ms);
             if is_stuck || Instant::now() >= deadline {
                 break "has more events up to here: `weft events --until` this time shows them";
@@ -86,13 +86,13 @@ impl Diagnostics {
         events
     }
 
-    async fn follow_others(&self) {
+    async fn subscribe_to_peers(&self) {
         for host in self.others().await {
             self.say(host, PeerMessage::Subscribe {}).await;
         }
     }
 
-    /// The other members that answer.
+    /// Returns the peers that are alive.
     pub(super) async fn others(&self) -> Vec<NodeId> {
         let others = self.controller.node(|node, _| {
             let own = node.id();
@@ -102,26 +102,26 @@ impl Diagnostics {
         others.await.unwrap_or_default()
     }
 
-    /// First the newest of what a query names, then each event as it happens.
+    /// Streams the newest stored events that match the query, then live events.
     pub(crate) async fn watch_events(
         self: Arc<Self>,
         query: EventQuery,
     ) -> Answer<mpsc::Receiver<WatchLine<EventResource>>> {
-        // Listening begins before reading, so that nothing is missed between.
-        let mut news = self
+        // Subscribe before reading, so that no event is missed in between.
+        let mut live = self
             .controller
             .settings()
             .journal
             .follow()
-            .ok_or_else(|| ControlError::unavailable("this agent keeps no events"))?;
-        self.follow_others().await;
+            .ok_or_else(|| ControlError::unavailable("this agent has no event journal"))?;
+        self.subscribe_to_peers().await;
         let before = self.gather_events(query.clone(), Instant::now()).await;
         let (sender, lines) = mpsc::channel(LINES_QUEUED_MAX);
         let diagnostics = self.clone();
         self.controller.tasks().spawn(async move {
             let mut renewal = interval_at(Instant::now() + RENEW_EVERY, RENEW_EVERY);
-            // What happened while it was read comes again.
-            let last = before.len().saturating_sub(TWICE_MAX);
+            // Events that occurred during the read also arrive on the subscription.
+            let last = before.len().saturating_sub(DUPLICATES_MAX);
             let read = before[last..].to_vec();
             for event in before {
                 if sender.send(WatchLine::Event(event)).await.is_err() {
@@ -132,15 +132,15 @@ impl Diagnostics {
                 let line = tokio::select! {
                     () = sender.closed() => return,
                     _ = renewal.tick() => {
-                        diagnostics.follow_others().await;
+                        diagnostics.subscribe_to_peers().await;
                         continue;
                     }
-                    event = news.recv() => match event {
+                    event = live.recv() => match event {
                         Ok(event) if !query.wants(&event) || read.contains(&event) => continue,
                         Ok(event) => WatchLine::Event(event),
                         Err(broadcast::error::RecvError::Lagged(_)) => WatchLine::Error(
-                            ControlError::unavailable("more happened than was read")
-                                .with_hint("ask again, from a time on: --since"),
+                            ControlError::unavailable("events were dropped because the client read too slowly")
+                                .with_hint("run `weft events` again with `--since`"),
                         ),
                         Err(broadcast::error::RecvError::Closed) => return,
                     },
@@ -155,8 +155,8 @@ impl Diagnostics {
     }
 }
 
-/// Puts events in the order in which they happened. What became of a member is told once, by
-/// whoever noticed it first; when he notices it again, it happened again.
+/// Sorts events by time. A membership change appears once, from the first node that saw it. A
+/// second report from that same node is a new event.
 fn in_order(mut events: Vec<EventResource>) -> Vec<EventResource> {
     events.sort();
     events.dedup();
@@ -167,7 +167,7 @@ fn in_order(mut events: Vec<EventResource>) -> Vec<EventResource> {
         }
         let what = (event.subject.clone(), event.text.clone());
         let is_known =
-            |(at, by): &(u64, String)| event.at_ms - at <= NOTICED_WITHIN_MS && *by != event.host;
+            |(at, by): &(u64, String)| event.at_ms - at <= DEDUP_WINDOW_MS && *by != event.host;
         if noticed.get(&what).is_some_and(is_known) {
             return false;
         }
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_became_of_a_member_is_told_once() {
+    fn membership_change_is_reported_once() {
         let event = |at_ms, host: &str, kind, subject: &str| EventResource {
             at_ms,
             host: host.to_owned(),
@@ -194,14 +194,14 @@ mod tests {
         let first = event(1_000, "h2", EventKind::Member, "h3");
         let again = event(90_000, "h1", EventKind::Member, "h3");
         let other = event(1_500, "h1", EventKind::Repair, "fdb");
-        let told = in_order(vec![
+        let response = in_order(vec![
             again.clone(),
             other.clone(),
             event(1_700, "h1", EventKind::Member, "h3"),
             first.clone(),
             first.clone(),
         ]);
-        assert_eq!(told, [first.clone(), other, again]);
+        assert_eq!(response, [first.clone(), other, again]);
         let soon = event(9_000, "h2", EventKind::Member, "h3");
         assert_eq!(in_order(vec![soon.clone(), first.clone()]), [first, soon]);
     }

@@ -28,9 +28,9 @@ const ENDPOINT_STATES: [(EndpointState, &str); 3] = [
     (EndpointState::Stale, "stale"),
 ];
 
-/// What only the node knows.
-struct Known {
-    /// Networks, as people call them.
+/// The metrics' inputs that come from the node's state.
+struct NodeSnapshot {
+    /// Display names of the networks.
     networks: BTreeMap<NetworkId, String>,
     segments: Vec<(NetworkId, Vec<Vni>)>,
     peers: BTreeMap<NodeId, String>,
@@ -39,7 +39,7 @@ struct Known {
     write_spread: Times,
 }
 
-impl Known {
+impl NodeSnapshot {
     fn read(node: &Node) -> Self {
         let db = node.db();
         let networks = db.definitions().map(|network| (network.id, network.name.clone()));
@@ -50,9 +50,9 @@ impl Known {
             *endpoints.entry((endpoint.network, endpoint.state())).or_default() += 1;
         }
         Self {
-            networks: told_apart(networks.collect(), NetworkId::short),
+            networks: disambiguate(networks.collect(), NetworkId::short),
             segments: segments.map(|network| (network.id, vnis(network))).collect(),
-            peers: told_apart(
+            peers: disambiguate(
                 db.members().map(|member| (member.id, member.name.clone())).collect(),
                 NodeId::short,
             ),
@@ -63,8 +63,8 @@ impl Known {
     }
 }
 
-/// Where two have one name, each has the beginning of its id beside it.
-fn told_apart<I: Ord + Copy>(
+/// Appends the short id to each duplicate name.
+fn disambiguate<I: Ord + Copy>(
     mut names: BTreeMap<I, String>,
     short: impl Fn(&I) -> String,
 ) -> BTreeMap<I, String> {
@@ -78,7 +78,7 @@ fn told_apart<I: Ord + Copy>(
     names
 }
 
-#[expect(clippy::cast_precision_loss, reason = "Prometheus has no other numbers")]
+#[expect(clippy::cast_precision_loss, reason = "Prometheus values are floats")]
 const fn number(count: u64) -> f64 {
     count as f64
 }
@@ -91,7 +91,7 @@ impl Diagnostics {
         let status = self.controller.describe_status_with(Some(&path)).await?;
         let (alarms, known) = self
             .controller
-            .core(|core, _| (core.alarms().values().sum(), core.node().map(Known::read)))
+            .core(|core, _| (core.alarms().values().sum(), core.node().map(NodeSnapshot::read)))
             .await?;
         let name = [status.name.clone(), status.version.clone()];
         page.each(&f::NODE_INFO, ["name", "version"], [(name, 1.0)]);
@@ -99,13 +99,13 @@ impl Diagnostics {
         let states = STATES.map(|(one, name)| ([name.to_owned()], f64::from(one == status.state)));
         page.each(&f::NODE_STATE, ["state"], states);
         page.one(&f::ALARMS, number(alarms));
-        tell_members(&mut page, &status);
-        tell_counters(&mut page, &status.counters);
+        write_members(&mut page, &status);
+        write_counters(&mut page, &status.counters);
         page.one(&f::CONFLICTS, number(path.conflicts.len() as u64));
         self.controller.calls().tell(&mut page);
-        // In no cluster there is nothing more.
+        // The remaining metrics exist only in a cluster.
         if let Some(known) = known {
-            tell_known(&mut page, &known);
+            write_snapshot(&mut page, &known);
             let traffic = self.controller.overlay().tunnel_traffic(known.segments.clone());
             let (pools, traffic, peers, encrypted) = tokio::join!(
                 self.controller.list_ipam(),
@@ -113,40 +113,40 @@ impl Diagnostics {
                 self.traffic_by_member(),
                 self.controller.encrypted_tunnels()
             );
-            tell_pools(&mut page, &pools?, &known.networks);
+            write_pools(&mut page, &pools?, &known.networks);
             let traffic = traffic.unwrap_or_else(|error| {
-                tracing::warn!(%error, "the tunnels' counters were not read");
+                tracing::warn!(%error, "cannot read the tunnel counters");
                 BTreeMap::new()
             });
-            tell_traffic(&mut page, &named(&known.networks, traffic));
-            tell_peers(&mut page, &named(&known.peers, peers.unwrap_or_default()));
-            tell_encrypted(&mut page, &named(&known.peers, encrypted));
+            write_traffic(&mut page, &named(&known.networks, traffic));
+            write_peers(&mut page, &named(&known.peers, peers.unwrap_or_default()));
+            write_encrypted(&mut page, &named(&known.peers, encrypted));
         }
         Ok(page)
     }
 }
 
-/// Puts names in the place of ids.
+/// Replaces ids with names.
 fn named<I: Ord, T>(names: &BTreeMap<I, String>, of: BTreeMap<I, T>) -> Vec<(String, T)> {
     of.into_iter().filter_map(|(id, value)| Some((names.get(&id)?.clone(), value))).collect()
 }
 
-fn tell_traffic(page: &mut Page, networks: &[(String, Tunnelled)]) {
+fn write_traffic(page: &mut Page, networks: &[(String, Tunnelled)]) {
     let by_path = networks.iter().flat_map(|(name, tunnelled)| {
         let both = [("device", Some(tunnelled.device)), ("shortcut", tunnelled.shortcut)];
         both.into_iter().filter_map(move |(path, traffic)| Some((name, path, traffic?)))
     });
     let by_path: Vec<(&String, &str, Traffic)> = by_path.collect();
-    let mut tell = |family, read: fn(&Traffic) -> u64| {
+    let mut write = |family, read: fn(&Traffic) -> u64| {
         let counts = by_path.iter().map(|(name, path, traffic)| {
             ([(*name).clone(), (*path).to_owned()], number(read(traffic)))
         });
         page.each(family, ["network", "path"], counts);
     };
-    tell(&f::TUNNEL_RECEIVED_BYTES, |traffic| traffic.received.bytes);
-    tell(&f::TUNNEL_SENT_BYTES, |traffic| traffic.sent.bytes);
-    tell(&f::TUNNEL_RECEIVED, |traffic| traffic.received.packets);
-    tell(&f::TUNNEL_SENT, |traffic| traffic.sent.packets);
+    write(&f::TUNNEL_RECEIVED_BYTES, |traffic| traffic.received.bytes);
+    write(&f::TUNNEL_SENT_BYTES, |traffic| traffic.sent.bytes);
+    write(&f::TUNNEL_RECEIVED, |traffic| traffic.received.packets);
+    write(&f::TUNNEL_SENT, |traffic| traffic.sent.packets);
     let dropped = by_path.iter().flat_map(|(name, path, traffic)| {
         [("received", traffic.received), ("sent", traffic.sent)].map(|(way, flow)| {
             ([(*name).clone(), (*path).to_owned(), way.to_owned()], number(flow.dropped))
@@ -155,15 +155,15 @@ fn tell_traffic(page: &mut Page, networks: &[(String, Tunnelled)]) {
     page.each(&f::TUNNEL_DROPPED, ["network", "path", "direction"], dropped);
 }
 
-fn tell_peers(page: &mut Page, peers: &[(String, Traffic)]) {
-    let mut tell = |family, read: fn(&Traffic) -> u64| {
+fn write_peers(page: &mut Page, peers: &[(String, Traffic)]) {
+    let mut write = |family, read: fn(&Traffic) -> u64| {
         let counts = peers.iter().map(|(name, traffic)| ([name.clone()], number(read(traffic))));
         page.each(family, ["peer"], counts);
     };
-    tell(&f::PEER_RECEIVED_BYTES, |traffic| traffic.received.bytes);
-    tell(&f::PEER_SENT_BYTES, |traffic| traffic.sent.bytes);
-    tell(&f::PEER_RECEIVED, |traffic| traffic.received.packets);
-    tell(&f::PEER_SENT, |traffic| traffic.sent.packets);
+    write(&f::PEER_RECEIVED_BYTES, |traffic| traffic.received.bytes);
+    write(&f::PEER_SENT_BYTES, |traffic| traffic.sent.bytes);
+    write(&f::PEER_RECEIVED, |traffic| traffic.received.packets);
+    write(&f::PEER_SENT, |traffic| traffic.sent.packets);
     let dropped = peers.iter().flat_map(|(name, traffic)| {
         [("received", traffic.received), ("sent", traffic.sent)]
             .map(|(way, flow)| ([name.clone(), way.to_owned()], number(flow.dropped)))
@@ -171,17 +171,17 @@ fn tell_peers(page: &mut Page, peers: &[(String, Traffic)]) {
     page.each(&f::PEER_DROPPED, ["peer", "direction"], dropped);
 }
 
-fn tell_encrypted(page: &mut Page, peers: &[(String, EncryptedTunnel)]) {
-    let mut tell = |family, read: fn(&EncryptedTunnel) -> Option<u64>| {
+fn write_encrypted(page: &mut Page, peers: &[(String, EncryptedTunnel)]) {
+    let mut write = |family, read: fn(&EncryptedTunnel) -> Option<u64>| {
         let known = peers.iter().filter_map(|(name, peer)| Some((name, read(peer)?)));
         page.each(family, ["peer"], known.map(|(name, count)| ([name.clone()], number(count))));
     };
-    tell(&f::ENCRYPTED_RECEIVED_BYTES, |peer| Some(peer.received_bytes));
-    tell(&f::ENCRYPTED_SENT_BYTES, |peer| Some(peer.sent_bytes));
-    tell(&f::ENCRYPTED_HANDSHAKE, |peer| peer.last_handshake_s);
+    write(&f::ENCRYPTED_RECEIVED_BYTES, |peer| Some(peer.received_bytes));
+    write(&f::ENCRYPTED_SENT_BYTES, |peer| Some(peer.sent_bytes));
+    write(&f::ENCRYPTED_HANDSHAKE, |peer| peer.last_handshake_s);
 }
 
-fn tell_members(page: &mut Page, status: &StatusResource) {
+fn write_members(page: &mut Page, status: &StatusResource) {
     let members = [
         ("alive", status.members.alive),
         ("suspect", status.members.suspect),
@@ -192,21 +192,21 @@ fn tell_members(page: &mut Page, status: &StatusResource) {
     page.one(&f::NETWORKS, number(status.networks));
 }
 
-fn tell_known(page: &mut Page, known: &Known) {
+fn write_snapshot(page: &mut Page, known: &NodeSnapshot) {
     page.one(&f::PROBES, number(known.probing.sent));
     page.one(&f::PROBES_FAILED, number(known.probing.missed));
     page.times(&f::PROBE_ROUND_TRIP, &known.probing.round_trips);
     page.times(&f::WRITE_SPREAD, &known.write_spread);
     let endpoints = known.networks.iter().flat_map(|(id, name)| {
-        ENDPOINT_STATES.map(|(state, word)| {
+        ENDPOINT_STATES.map(|(state, label)| {
             let count = known.endpoints.get(&(*id, state)).copied().unwrap_or_default();
-            ([name.clone(), word.to_owned()], number(count))
+            ([name.clone(), label.to_owned()], number(count))
         })
     });
     page.each(&f::ENDPOINTS, ["network", "state"], endpoints);
 }
 
-fn tell_pools(page: &mut Page, pools: &[IpamPool], networks: &BTreeMap<NetworkId, String>) {
+fn write_pools(page: &mut Page, pools: &[IpamPool], networks: &BTreeMap<NetworkId, String>) {
     let network = |pool: &IpamPool| {
         let name = pool.network.and_then(|id| networks.get(&id));
         name.cloned().unwrap_or_default()
@@ -219,8 +219,8 @@ fn tell_pools(page: &mut Page, pools: &[IpamPool], networks: &BTreeMap<NetworkId
     page.each(&f::POOL_ADDRESSES, ["network", "pool", "state"], addresses);
 }
 
-/// Puts the counters of `weft status` where they belong.
-fn tell_counters(page: &mut Page, counters: &BTreeMap<String, u64>) {
+/// Maps the counters of `weft status` to metric families.
+fn write_counters(page: &mut Page, counters: &BTreeMap<String, u64>) {
     let mut rest = counters.clone();
     let mut take = |name: &str| number(rest.remove(name).unwrap_or_default());
     let carriers = ["datagram", "stream"].map(|carrier| [carrier.to_owned()]);
@@ -253,15 +253,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_of_one_name_are_told_apart() {
+    fn duplicate_names_are_disambiguated() {
         let names = [(1, "blue"), (2, "red"), (3, "blue")];
         let names = names.map(|(id, name)| (id, name.to_owned())).into();
-        let told = told_apart(names, |id| format!("0{id}"));
-        assert_eq!(told.into_values().collect::<Vec<_>>(), ["blue (01)", "red", "blue (03)"]);
+        let unique = disambiguate(names, |id| format!("0{id}"));
+        assert_eq!(unique.into_values().collect::<Vec<_>>(), ["blue (01)", "red", "blue (03)"]);
     }
 
     #[test]
-    fn encrypted_tunnels_are_told_by_peer_and_keys_once_there_are_some() {
+    fn encrypted_tunnels_are_reported_per_peer_with_optional_handshake() {
         let peer = |last_handshake_s| EncryptedTunnel {
             endpoint: None,
             last_handshake_s,
@@ -270,7 +270,7 @@ mod tests {
         };
         let mut page = Page::default();
         let peers = [("a".to_owned(), peer(Some(9))), ("b".to_owned(), peer(None))];
-        tell_encrypted(&mut page, &peers);
+        write_encrypted(&mut page, &peers);
         let text = page.text().unwrap();
         let values: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
         let expected = [
@@ -284,11 +284,11 @@ mod tests {
     }
 
     #[test]
-    fn each_counter_is_told_once() {
+    fn each_counter_is_reported_once() {
         let names = ["repaired_fdb_missing", "repaired_port_missing", "gossip_frames_in", "news"];
         let counters = names.map(|name| (name.to_owned(), 3)).into();
         let mut page = Page::default();
-        tell_counters(&mut page, &counters);
+        write_counters(&mut page, &counters);
         let text = page.text().unwrap();
         for line in [
             r#"weft_repairs_total{fault="missing"} 6"#,

@@ -20,111 +20,111 @@ use weft_networkdb::MemberState;
 
 use crate::diagnostics::Diagnostics;
 
-/// Questions of others that are worked on at once; those beyond are passed over.
-const AT_ONCE: usize = 4;
-/// Replies that may wait for whoever asked.
+/// Maximum number of peer requests that are handled concurrently. Further ones are not accepted.
+const CONCURRENT_REQUESTS_MAX: usize = 4;
+/// Capacity of each request's reply queue.
 const REPLIES_QUEUED_MAX: usize = 128;
-/// How often a question is repeated until it is heard.
-const AGAIN: Duration = Duration::from_millis(300);
-/// How long an agent may take to hear it that the cluster holds alive, and one that it does not.
-const HEARD_MAX: Duration = Duration::from_millis(1800);
-const HEARD_MAX_FAILED: Duration = Duration::from_millis(900);
-/// How long a member may take to tell what happened. One of an earlier release never does.
-const EVENTS_TOLD_MAX: Duration = Duration::from_millis(1500);
-/// With more events of members than these, none of them is told: who asks has noticed the same,
-/// and they would leave no room for what only this host knows.
-const OF_MEMBERS_MAX: usize = 64;
-/// How long its answer may take: the other host sends packets, too, and waits for theirs.
-const ANSWER_MAX: Duration = Duration::from_secs(6);
-/// How long a member hears what happens here, unless it asks again.
-const FOLLOWED_FOR: Duration = Duration::from_secs(15);
-/// Octets of the probe that tells whether an agent runs.
-const SMALL: usize = 128;
+/// Retransmission interval for an unacknowledged request.
+const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(300);
+/// Acknowledgement timeouts for a peer that is alive, and for one that is not.
+const ACK_TIMEOUT: Duration = Duration::from_millis(1800);
+const ACK_TIMEOUT_FAILED: Duration = Duration::from_millis(900);
+/// Timeout for an events request. Older releases never respond.
+const EVENTS_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Above this count, all membership events are omitted from a response. The requester has seen them
+/// too, and they would displace the events that only this node has.
+const MEMBER_EVENTS_MAX: usize = 64;
+/// Timeout for a trace response. The peer sends its own probes and waits for their replies.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
+/// Lifetime of an event subscription that is not renewed.
+const SUBSCRIPTION_TTL: Duration = Duration::from_secs(15);
+/// Size in bytes of the probe that tests whether an agent is running.
+const PROBE_SIZE: usize = 128;
 
-/// What comes of a question.
+/// A reply to an outgoing request.
 #[derive(Debug)]
 enum Reply {
-    /// It is being worked on.
-    Heard,
-    /// This came of it.
+    /// The peer is handling the request.
+    Ack,
+    /// The final result.
     Result(HostResult),
-    /// This is one part, by its number, of so many.
-    Piece(usize, usize, String),
+    /// A response chunk: its index, the number of chunks, and its text.
+    Chunk(usize, usize, String),
 }
 
-/// The questions that are open, and those of others that are worked on.
+/// Outstanding requests to peers, and peers' requests in progress.
 #[derive(Debug, Default)]
-pub(super) struct Questions {
-    asked: Mutex<BTreeMap<(NodeId, u64), mpsc::Sender<Reply>>>,
-    answering: Mutex<BTreeSet<(NodeId, u64)>>,
-    /// Who waits for what this host receives, by their last question.
-    counted_for: Mutex<BTreeMap<NodeId, u64>>,
-    /// Members who follow what happens here, and until when.
-    followers: Mutex<BTreeMap<NodeId, Instant>>,
+pub(super) struct PeerRequests {
+    outgoing: Mutex<BTreeMap<(NodeId, u64), mpsc::Sender<Reply>>>,
+    incoming: Mutex<BTreeSet<(NodeId, u64)>>,
+    /// Peers that wait for the current traffic measurement, with their latest request id.
+    traffic_waiters: Mutex<BTreeMap<NodeId, u64>>,
+    /// Event subscribers, with the expiry of each subscription.
+    subscribers: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Questions {
+impl PeerRequests {
     fn reply(&self, to: (NodeId, u64), reply: Reply) {
-        // Whoever asked may have given up.
-        drop(locked(&self.asked).get(&to).map(|asked| asked.try_send(reply)));
+        // The requester may have timed out.
+        drop(locked(&self.outgoing).get(&to).map(|outgoing| outgoing.try_send(reply)));
     }
 
-    /// Takes a question up; false where there is no room, or it was taken up before.
-    fn take_up(&self, question: (NodeId, u64)) -> bool {
-        let mut answering = locked(&self.answering);
-        answering.len() < AT_ONCE && answering.insert(question)
+    /// Accepts a request. Returns false at the concurrency limit, or if it is already in progress.
+    fn try_accept(&self, question: (NodeId, u64)) -> bool {
+        let mut incoming = locked(&self.incoming);
+        incoming.len() < CONCURRENT_REQUESTS_MAX && incoming.insert(question)
     }
 
-    /// Notes who waits for a count. True where nobody counts yet.
-    fn count_for(&self, who: NodeId, request_id: u64) -> bool {
-        let mut waiting = locked(&self.counted_for);
+    /// Registers a peer for the traffic measurement. Returns true if none is running yet.
+    fn add_traffic_waiter(&self, peer_id: NodeId, request_id: u64) -> bool {
+        let mut waiting = locked(&self.traffic_waiters);
         let is_first = waiting.is_empty();
-        waiting.insert(who, request_id);
+        waiting.insert(peer_id, request_id);
         is_first
     }
 
-    pub(super) fn take_counted_for(&self) -> BTreeMap<NodeId, u64> {
-        std::mem::take(&mut locked(&self.counted_for))
+    pub(super) fn take_traffic_waiters(&self) -> BTreeMap<NodeId, u64> {
+        std::mem::take(&mut locked(&self.traffic_waiters))
     }
 
-    fn follow(&self, who: NodeId) {
-        locked(&self.followers).insert(who, Instant::now() + FOLLOWED_FOR);
+    fn follow(&self, peer_id: NodeId) {
+        locked(&self.subscribers).insert(peer_id, Instant::now() + SUBSCRIPTION_TTL);
     }
 
-    fn followers(&self) -> Vec<NodeId> {
-        let mut followers = locked(&self.followers);
-        followers.retain(|_, until| *until > Instant::now());
-        followers.keys().copied().collect()
+    fn subscribers(&self) -> Vec<NodeId> {
+        let mut subscribers = locked(&self.subscribers);
+        subscribers.retain(|_, until| *until > Instant::now());
+        subscribers.keys().copied().collect()
     }
 
-    fn is_taken_up(&self, question: (NodeId, u64)) -> bool {
-        locked(&self.answering).contains(&question)
+    fn is_in_progress(&self, question: (NodeId, u64)) -> bool {
+        locked(&self.incoming).contains(&question)
     }
 }
 
 impl Diagnostics {
-    /// Answers the questions of other members until `stop`, and brings answers to whoever asked.
-    pub(crate) async fn answer_agents(self: Arc<Self>, stop: CancellationToken) {
-        let Ok(mut words) = self.controller.core(|core, _| core.hear_agents()).await else {
+    /// Serves peers' requests, and routes replies to local requesters, until `stop`.
+    pub(crate) async fn serve_peer_requests(self: Arc<Self>, stop: CancellationToken) {
+        let Ok(mut messages) = self.controller.core(|core, _| core.hear_agents()).await else {
             return;
         };
         loop {
-            let word = tokio::select! {
+            let message = tokio::select! {
                 () = stop.cancelled() => return,
-                word = words.recv() => word,
+                message = messages.recv() => message,
             };
-            let Some((from, bytes)) = word else { return };
+            let Some((from, bytes)) = message else { return };
             match PeerMessage::decode(&bytes) {
-                Some(PeerMessage::PathRequest { request_id, request: question }) => {
-                    if self.questions.take_up((from, request_id)) {
+                Some(PeerMessage::TraceRequest { request_id, request: question }) => {
+                    if self.requests.try_accept((from, request_id)) {
                         self.controller
                             .tasks()
                             .spawn(self.clone().answer(from, request_id, question));
-                    } else if !self.questions.is_taken_up((from, request_id)) {
+                    } else if !self.requests.is_in_progress((from, request_id)) {
                         let why = "it looks for others at the moment: try again".to_owned();
                         self.say(from, PeerMessage::Failure { request_id, reason: why }).await;
                         continue;
@@ -132,11 +132,11 @@ impl Diagnostics {
                     self.say(from, PeerMessage::Ack { request_id }).await;
                 }
                 Some(PeerMessage::Ack { request_id }) => {
-                    self.questions.reply((from, request_id), Reply::Heard)
+                    self.requests.reply((from, request_id), Reply::Ack)
                 }
                 Some(PeerMessage::EventsRequest { request_id, query }) => {
-                    // Whoever finds no room asks again.
-                    if self.questions.take_up((from, request_id)) {
+                    // At the limit, drop the request. The peer retransmits it.
+                    if self.requests.try_accept((from, request_id)) {
                         self.controller.tasks().spawn(self.clone().answer_events(
                             from,
                             request_id,
@@ -145,12 +145,12 @@ impl Diagnostics {
                     }
                 }
                 Some(PeerMessage::TrafficRequest { request_id }) => {
-                    if self.questions.count_for(from, request_id) {
+                    if self.requests.add_traffic_waiter(from, request_id) {
                         self.controller.tasks().spawn(self.clone().answer_traffic());
                     }
                     self.say(from, PeerMessage::Ack { request_id }).await;
                 }
-                Some(PeerMessage::Subscribe {}) => self.questions.follow(from),
+                Some(PeerMessage::Subscribe {}) => self.requests.follow(from),
                 Some(PeerMessage::Event { event }) => {
                     self.controller.settings().journal.hear(event)
                 }
@@ -160,18 +160,18 @@ impl Diagnostics {
                     count: parts,
                     text,
                 }) => {
-                    self.questions.reply((from, request_id), Reply::Piece(part, parts, text));
+                    self.requests.reply((from, request_id), Reply::Chunk(part, parts, text));
                 }
                 Some(PeerMessage::Failure { request_id, reason: why }) => {
-                    self.questions
+                    self.requests
                         .reply((from, request_id), Reply::Result(HostResult::Failed(why)));
                 }
-                None => tracing::debug!(%from, "a word of a later release was passed over"),
+                None => tracing::debug!(%from, "ignoring unknown peer message, probably from a newer release"),
             }
         }
     }
 
-    /// Learns what happened at another member's host; nothing where it does not say.
+    /// Requests a peer's events. Returns `None` if it does not respond.
     pub(super) async fn ask_events(
         &self,
         host: NodeId,
@@ -179,29 +179,29 @@ impl Diagnostics {
     ) -> Option<EventsResponse> {
         let events =
             |request_id| PeerMessage::EventsRequest { request_id, query: query.clone().into() };
-        self.ask_agent(host, EVENTS_TOLD_MAX, events).await
+        self.ask_agent(host, EVENTS_TIMEOUT, events).await
     }
 
-    /// Asks another member until all of its answer is there; nothing where that takes too long.
+    /// Retransmits a request until the whole response has arrived. Returns `None` on timeout.
     pub(super) async fn ask_agent<T: DeserializeOwned>(
         &self,
         host: NodeId,
-        patience: Duration,
+        time_limit: Duration,
         question: impl Fn(u64) -> PeerMessage,
     ) -> Option<T> {
         let request_id = crate::identity::random().map(u64::from_be_bytes).ok()?;
         let (sender, mut replies) = mpsc::channel(REPLIES_QUEUED_MAX);
-        locked(&self.questions.asked).insert((host, request_id), sender);
-        let told = async {
+        locked(&self.requests.outgoing).insert((host, request_id), sender);
+        let response = async {
             let mut pieces = Reassembler::default();
-            let mut again = AGAIN;
+            let mut again = RETRANSMIT_INTERVAL;
             loop {
                 self.say(host, question(request_id)).await;
                 while let Ok(Some(reply)) = timeout(again, replies.recv()).await {
                     match reply {
-                        // The answer comes by itself.
-                        Reply::Heard => again = patience,
-                        Reply::Piece(part, parts, text) => {
+                        // The response will follow, so stop retransmitting.
+                        Reply::Ack => again = time_limit,
+                        Reply::Chunk(part, parts, text) => {
                             if let Some(answer) = pieces.take(part, parts, text) {
                                 return answer;
                             }
@@ -211,46 +211,46 @@ impl Diagnostics {
                 }
             }
         };
-        let told = timeout(patience, told).await;
-        locked(&self.questions.asked).remove(&(host, request_id));
-        told.ok()
+        let response = timeout(time_limit, response).await;
+        locked(&self.requests.outgoing).remove(&(host, request_id));
+        response.ok()
     }
 
-    /// Says an answer twice, since some of it may be lost. One after the other, the same words do
-    /// not share packets.
-    pub(super) async fn tell_twice(&self, to: NodeId, words: &[PeerMessage]) {
-        for word in words.iter().chain(words) {
-            self.say(to, word.clone()).await;
+    /// Sends a response twice, in case of packet loss. The copies are sent in sequence, so that
+    /// they do not share a packet.
+    pub(super) async fn send_twice(&self, to: NodeId, messages: &[PeerMessage]) {
+        for message in messages.iter().chain(messages) {
+            self.say(to, message.clone()).await;
         }
     }
 
-    /// The newest, as many as an answer has room for.
+    /// Responds with the newest events that fit in one response.
     async fn answer_events(self: Arc<Self>, from: NodeId, request_id: u64, query: EventQuery) {
         let mut events = self.controller.settings().journal.read(query).await;
         let is_of_member = |event: &EventResource| event.kind == EventKind::Member;
-        if events.iter().filter(|event| is_of_member(event)).count() > OF_MEMBERS_MAX {
+        if events.iter().filter(|event| is_of_member(event)).count() > MEMBER_EVENTS_MAX {
             events.retain(|event| !is_of_member(event));
         }
         let newest = EventsResponse::newest_of(events);
-        for word in chunks(request_id, &newest) {
-            self.say(from, word).await;
+        for message in chunks(request_id, &newest) {
+            self.say(from, message).await;
         }
-        locked(&self.questions.answering).remove(&(from, request_id));
+        locked(&self.requests.incoming).remove(&(from, request_id));
     }
 
-    /// Tells other members' agents what happens here, as long as they want to hear it.
-    pub(crate) async fn tell_followers(self: Arc<Self>, stop: CancellationToken) {
-        let Some(mut news) = self.controller.settings().journal.follow_own() else { return };
+    /// Sends local events to subscribed peers.
+    pub(crate) async fn publish_events(self: Arc<Self>, stop: CancellationToken) {
+        let Some(mut events) = self.controller.settings().journal.follow_own() else { return };
         loop {
             let event = tokio::select! {
                 () = stop.cancelled() => return,
-                event = news.recv() => event,
+                event = events.recv() => event,
             };
             match event {
-                // Each member notices by itself what becomes of another one.
+                // Every node detects membership changes itself.
                 Ok(event) if event.kind == EventKind::Member => {}
                 Ok(event) => {
-                    for follower in self.questions.followers() {
+                    for follower in self.requests.subscribers() {
                         self.say(follower, PeerMessage::Event { event: event.clone() }).await;
                     }
                 }
@@ -260,14 +260,14 @@ impl Diagnostics {
         }
     }
 
-    pub(super) async fn say(&self, to: NodeId, word: PeerMessage) {
-        let bytes = word.encode();
-        // An agent that stops says nothing more.
+    pub(super) async fn say(&self, to: NodeId, message: PeerMessage) {
+        let bytes = message.encode();
+        // This fails only while the agent is stopping.
         drop(self.controller.core(move |core, now| core.say(to, bytes, now)).await);
     }
 
-    async fn answer(self: Arc<Self>, from: NodeId, request_id: u64, question: PathRequest) {
-        let words = match timeout(ANSWER_MAX, self.side(question)).await {
+    async fn answer(self: Arc<Self>, from: NodeId, request_id: u64, question: TraceRequest) {
+        let messages = match timeout(RESPONSE_TIMEOUT, self.side(question)).await {
             Ok(Ok(side)) => chunks(request_id, &side),
             Ok(Err(error)) => vec![PeerMessage::Failure { request_id, reason: error.to_string() }],
             Err(_) => vec![PeerMessage::Failure {
@@ -275,12 +275,12 @@ impl Diagnostics {
                 reason: "it took too long to look".to_owned(),
             }],
         };
-        self.tell_twice(from, &words).await;
-        locked(&self.questions.answering).remove(&(from, request_id));
+        self.send_twice(from, &messages).await;
+        locked(&self.requests.incoming).remove(&(from, request_id));
     }
 
-    /// Learns what a host sees of its part.
-    pub(super) async fn ask_host(&self, host: NodeId, question: PathRequest) -> HostResult {
+    /// Requests a host's observations of its part of the path.
+    pub(super) async fn ask_host(&self, host: NodeId, question: TraceRequest) -> HostResult {
         let known = self.controller.node(move |node, _| {
             let member = node.db().member(host);
             let is_alive = member.is_some_and(|member| member.state == MemberState::Alive);
@@ -300,31 +300,31 @@ impl Diagnostics {
             return HostResult::NoResponse;
         };
         let (sender, mut replies) = mpsc::channel(REPLIES_QUEUED_MAX);
-        locked(&self.questions.asked).insert((host, request_id), sender);
-        let word = PeerMessage::PathRequest { request_id, request: question };
-        let patience = if is_alive { HEARD_MAX } else { HEARD_MAX_FAILED };
-        let told = async {
-            let heard = async {
+        locked(&self.requests.outgoing).insert((host, request_id), sender);
+        let message = PeerMessage::TraceRequest { request_id, request: question };
+        let time_limit = if is_alive { ACK_TIMEOUT } else { ACK_TIMEOUT_FAILED };
+        let response = async {
+            let acked = async {
                 loop {
-                    self.say(host, word.clone()).await;
-                    if let Ok(Some(reply)) = timeout(AGAIN, replies.recv()).await {
+                    self.say(host, message.clone()).await;
+                    if let Ok(Some(reply)) = timeout(RETRANSMIT_INTERVAL, replies.recv()).await {
                         return reply;
                     }
                 }
             };
-            let mut reply = timeout(patience, heard).await.ok()?;
+            let mut reply = timeout(time_limit, acked).await.ok()?;
             let mut pieces = Reassembler::default();
             loop {
                 match reply {
                     Reply::Result(part) => return Some(part),
-                    Reply::Heard => {}
-                    Reply::Piece(part, parts, text) => {
+                    Reply::Ack => {}
+                    Reply::Chunk(part, parts, text) => {
                         if let Some(side) = pieces.take(part, parts, text) {
                             return Some(HostResult::Observed(side));
                         }
                     }
                 }
-                reply = match timeout(ANSWER_MAX, replies.recv()).await {
+                reply = match timeout(RESPONSE_TIMEOUT, replies.recv()).await {
                     Ok(Some(reply)) => reply,
                     Ok(None) | Err(_) => {
                         return Some(HostResult::Failed("it took too long to look".to_owned()));
@@ -332,14 +332,15 @@ impl Diagnostics {
                 };
             }
         };
-        // Probes take another way than questions. An earlier release answers neither.
+        // Probes use the tunnel port, and requests the gossip port. Older releases respond to
+        // neither.
         let probed = async {
             let peer = Peer { asker: own, address: address.ip() };
-            answers_probes && self.tunnels.ask(peer, SMALL).await.is_ok()
+            answers_probes && self.tunnels.ask(peer, PROBE_SIZE).await.is_ok()
         };
-        let (told, runs) = tokio::join!(told, probed);
-        locked(&self.questions.asked).remove(&(host, request_id));
-        match told {
+        let (response, runs) = tokio::join!(response, probed);
+        locked(&self.requests.outgoing).remove(&(host, request_id));
+        match response {
             Some(part) => part,
             None if runs => HostResult::GossipBlocked(address.port()),
             None if is_alive && !answers_probes => HostResult::OlderRelease,

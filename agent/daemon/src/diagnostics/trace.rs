@@ -24,25 +24,25 @@ use crate::control::{Answer, EndpointRef, ErrorKind};
 use crate::diagnostics::Diagnostics;
 use crate::discovery::Services;
 
-/// Characters of an id that stand for it, as lists show them. Fewer may be a name, such as `db`.
+/// Length of a short id, as lists print it. A shorter hex string may be a name, such as `db`.
 const SHORT_ID: usize = 8;
 
-/// What a text means.
-enum Found {
-    /// The container in each of its networks; of one name there may be several.
+/// The resolution of a source or destination argument.
+enum Resolved {
+    /// One entry per container and network. Several containers may share a name.
     Containers(Vec<ContainerResource>),
-    /// Nothing of the networks.
+    /// An address outside the overlay networks.
     Outside(IpAddr),
 }
 
-/// One end: a container in a network, or an address outside.
+/// A source or destination: a container in a network, or an external address.
 #[derive(Clone)]
 enum End {
     Container(ContainerResource),
     Outside(IpAddr),
 }
 
-/// Two ends, with those of their addresses that count.
+/// Both ends, with the addresses to trace.
 struct Pair {
     from: End,
     to: End,
@@ -50,21 +50,21 @@ struct Pair {
     to_addresses: Vec<IpAddr>,
 }
 
-/// Whether there is a way between two ends.
+/// Whether two ends have a path between them.
 enum Paired {
-    Together(Box<Pair>),
-    Apart(Box<TraceReport>),
+    Connected(Box<Pair>),
+    Isolated(Box<TraceReport>),
 }
 
 impl Diagnostics {
-    /// Follows the way of a packet.
+    /// Traces a packet's path.
     pub(crate) async fn trace(&self, request: TraceRequest) -> Answer<TraceReport> {
         let (from, to) = (self.find_end(&request.from).await?, self.find_end(&request.to).await?);
         let Pair { from, to, from_addresses, to_addresses } = match pair(&request, from, to)? {
-            Paired::Together(pair) => *pair,
-            Paired::Apart(report) => return Ok(*report),
+            Paired::Connected(pair) => *pair,
+            Paired::Isolated(report) => return Ok(*report),
         };
-        // A program looks for the other end first, where it knows it by a name.
+        // If the destination is given by name, test its DNS resolution too.
         let is_name = |one: &ContainerResource| {
             let called = |name: &String| {
                 request.to.eq_ignore_ascii_case(name)
@@ -72,7 +72,7 @@ impl Diagnostics {
             };
             one.names.iter().any(called)
         };
-        // That of a service means the service's address.
+        // Skip a service's name, which resolves to the virtual address.
         let name = match &to {
             End::Container(one) if is_name(one) && one.serves.is_empty() => {
                 Some(request.to.clone())
@@ -93,7 +93,7 @@ impl Diagnostics {
         }
     }
 
-    /// Asks the host of one end, which may be this one.
+    /// Requests the observations of one end's host, which may be the local one.
     async fn part(
         &self,
         (own, other): (&End, &End),
@@ -110,7 +110,7 @@ impl Diagnostics {
         self.ask_host(own.node, question).await
     }
 
-    /// Says so where a text means a service that leads nowhere.
+    /// Fails if `text` names a service without a healthy backend.
     async fn refuse_unserved(&self, text: &str) -> Answer<()> {
         let mut meant = Services::new(self.controller.clone()).unserved().await?;
         meant.retain(|one| {
@@ -121,41 +121,41 @@ impl Diagnostics {
         })
     }
 
-    async fn find_end(&self, text: &str) -> Answer<Found> {
+    async fn find_end(&self, text: &str) -> Answer<Resolved> {
         let all = self.controller.list_containers(ContainerQuery::default()).await?;
         if let Ok(ip) = text.parse::<IpAddr>() {
             let has = |one: &&ContainerResource| one.addresses.contains(&ip);
             let found: Vec<_> = all.iter().filter(has).cloned().collect();
             if found.is_empty() {
                 if let Some(one) = all.iter().find(|one| one.serves.contains(&ip)) {
-                    let error = format!("{ip} is a service's address, which leads to several");
-                    let hint = format!("name a container behind it, such as `{}`", one.name);
+                    let error = format!("{ip} is a service's virtual address, not a single container");
+                    let hint = format!("specify one of its backends, such as `{}`", one.name);
                     return Err(ControlError::invalid(error).with_hint(hint));
                 }
                 self.refuse_unserved(text).await?;
                 let network = self.controller.node(move |node, _| unused_in(node, ip)).await?;
-                return network.map_or(Ok(Found::Outside(ip)), |name| {
-                    let error = format!("no container that this host knows has {ip} in `{name}`");
-                    Err(ControlError::not_found(error).with_hint(KNOWN))
+                return network.map_or(Ok(Resolved::Outside(ip)), |name| {
+                    let error = format!("no known container has address {ip} in network `{name}`");
+                    Err(ControlError::not_found(error).with_hint(NOT_FOUND_HINT))
                 });
             }
-            return Ok(Found::Containers(found));
+            return Ok(Resolved::Containers(found));
         }
         let query = ContainerQuery { name: Some(text.to_owned()), ..ContainerQuery::default() };
         let called = self.controller.list_containers(query).await?;
         if !called.is_empty() {
-            return Ok(Found::Containers(called));
+            return Ok(Resolved::Containers(called));
         }
         self.refuse_unserved(text).await?;
         let begins = |id: EndpointId| text.len() >= SHORT_ID && id.to_string().starts_with(text);
         let begun: Vec<_> = all.iter().filter(|one| begins(one.endpoint)).cloned().collect();
         if !begun.is_empty() {
-            return Ok(Found::Containers(begun));
+            return Ok(Resolved::Containers(begun));
         }
-        // One that is in no container stands in no table.
+        // An endpoint without a container is in no replicated table, so search the local ones.
         let unknown = || {
-            let error = format!("nothing is called `{text}`, here or on other hosts");
-            ControlError::not_found(error).with_hint(KNOWN)
+            let error = format!("no container named `{text}` on this or any other host");
+            ControlError::not_found(error).with_hint(NOT_FOUND_HINT)
         };
         if text.len() < SHORT_ID && text.chars().all(|c| c.is_ascii_hexdigit()) {
             let name = text.to_owned();
@@ -167,7 +167,7 @@ impl Diagnostics {
         match self.controller.find_endpoint(None, &EndpointRef::new(text)).await {
             Ok(endpoint) => {
                 self.controller
-                    .node(move |node, _| Found::Containers(vec![own(node, &endpoint)]))
+                    .node(move |node, _| Resolved::Containers(vec![own(node, &endpoint)]))
                     .await
             }
             Err(error) if error.kind == ErrorKind::NotFound => Err(unknown()),
@@ -176,16 +176,16 @@ impl Diagnostics {
     }
 }
 
-/// Finds the two ends among all that the words of a request may mean.
-fn pair(request: &TraceRequest, from: Found, to: Found) -> Answer<Paired> {
+/// Selects the two ends from the candidates that the request's arguments match.
+fn pair(request: &TraceRequest, from: Resolved, to: Resolved) -> Answer<Paired> {
     let only: BTreeSet<IpAddr> =
         [&request.from, &request.to].iter().filter_map(|text| text.parse().ok()).collect();
     let (from, to) = match (from, to) {
-        (Found::Outside(_), Found::Outside(_)) => {
-            let error = "neither of the two is a container of the networks";
-            return Err(ControlError::invalid(error).with_hint(KNOWN));
+        (Resolved::Outside(_), Resolved::Outside(_)) => {
+            let error = "neither source nor destination is a container on a Weft network";
+            return Err(ControlError::invalid(error).with_hint(NOT_FOUND_HINT));
         }
-        (Found::Containers(from), Found::Containers(to)) => {
+        (Resolved::Containers(from), Resolved::Containers(to)) => {
             let pair = from.iter().flat_map(|one| to.iter().map(move |other| (one, other)));
             let same = |(one, other): &(&ContainerResource, &ContainerResource)| {
                 one.network_id == other.network_id
@@ -193,20 +193,20 @@ fn pair(request: &TraceRequest, from: Found, to: Found) -> Answer<Paired> {
             let pairs: Vec<_> = pair.filter(same).collect();
             let Some(pair) = pairs.first() else {
                 let (one, other) = (single(&request.from, &from)?, single(&request.to, &to)?);
-                return Ok(Paired::Apart(Box::new(apart(end(&one, &[]), end(&other, &[])))));
+                return Ok(Paired::Isolated(Box::new(apart(end(&one, &[]), end(&other, &[])))));
             };
             single(&request.from, pairs.iter().map(|(one, _)| *one))?;
             single(&request.to, pairs.iter().map(|(_, other)| *other))?;
             if pair.0.endpoint == pair.1.endpoint {
-                let error = format!("`{}` and `{}` are one container", request.from, request.to);
+                let error = format!("`{}` and `{}` are the same container", request.from, request.to);
                 return Err(ControlError::invalid(error));
             }
             (End::Container(pair.0.clone()), End::Container(pair.1.clone()))
         }
-        (Found::Containers(from), Found::Outside(to)) => {
+        (Resolved::Containers(from), Resolved::Outside(to)) => {
             (End::Container(single(&request.from, &from)?), End::Outside(to))
         }
-        (Found::Outside(from), Found::Containers(to)) => {
+        (Resolved::Outside(from), Resolved::Containers(to)) => {
             (End::Outside(from), End::Container(single(&request.to, &to)?))
         }
     };
@@ -214,12 +214,12 @@ fn pair(request: &TraceRequest, from: Found, to: Found) -> Answer<Paired> {
     if to_addresses.is_empty() {
         let error = format!("`{}` and `{}` have no IP version in common", request.from, request.to);
         return Err(ControlError::invalid(error)
-            .with_hint("give the container an address of the other one, too: `--ipv6`"));
+            .with_hint("give the container an address of the other IP version too (`--ipv6`)"));
     }
-    Ok(Paired::Together(Box::new(Pair { from, to, from_addresses, to_addresses })))
+    Ok(Paired::Connected(Box::new(Pair { from, to, from_addresses, to_addresses })))
 }
 
-/// Describes an endpoint of this host.
+/// Describes a local endpoint.
 fn own(node: &Node, endpoint: &Endpoint) -> ContainerResource {
     ContainerResource {
         name: endpoint.called(),
@@ -235,7 +235,7 @@ fn own(node: &Node, endpoint: &Endpoint) -> ContainerResource {
     }
 }
 
-/// The network that an address is of, where only containers that were given one have some there.
+/// Returns the network whose subnet contains `ip`, unless containers may add addresses there.
 fn unused_in(node: &Node, ip: IpAddr) -> Option<String> {
     let is_of = |subnet: &Subnet| subnet.pool.contains(ip) && subnet.gateway != Some(ip);
     let floats = |one: &Definition| one.is_multicast() || one.is_floating();
@@ -243,17 +243,16 @@ fn unused_in(node: &Node, ip: IpAddr) -> Option<String> {
     found.filter(|one| !floats(one)).map(|one| one.name.clone())
 }
 
-/// Where to find what can be named.
-const KNOWN: &str = "`weft ps` lists the containers of the networks that this node takes part in, \
-                     `weft events` those that ended; what is outside goes by its address";
+/// The hint for an unknown source or destination.
+const NOT_FOUND_HINT: &str = "`weft ps` lists the containers in this node's networks, and `weft events` shows removed ones; specify an external host by IP address";
 
-/// Finds the one container that a text means.
+/// Returns the only container that `text` matches.
 fn single<'c>(
     text: &str,
     found: impl IntoIterator<Item = &'c ContainerResource>,
 ) -> Answer<ContainerResource> {
     let mut found = found.into_iter();
-    let first = found.next().expect("something was found");
+    let first = found.next().expect("there is at least one match");
     // One container may be in several networks.
     let other = found.find(|other| (other.node, &other.name) != (first.node, &first.name));
     let Some(other) = other else { return Ok(first.clone()) };
@@ -264,12 +263,12 @@ fn single<'c>(
             one.host
         )
     };
-    let error = format!("`{text}` means several: {}, {}", shown(first), shown(other));
-    Err(ControlError::conflict(error).with_hint("give the address of one"))
+    let error = format!("`{text}` is ambiguous: {}, {}", shown(first), shown(other));
+    Err(ControlError::conflict(error).with_hint("specify the container by IP address"))
 }
 
-/// The addresses of both ends that count: those of families that both have, and of an address that
-/// was given, its family alone.
+/// Returns both ends' addresses in the families that they share. An address given as an argument
+/// restricts the trace to its family.
 fn common(from: &End, to: &End, only: &BTreeSet<IpAddr>) -> (Vec<IpAddr>, Vec<IpAddr>) {
     let all = |end: &End| match end {
         End::Container(one) => one.addresses.clone(),

@@ -18,35 +18,35 @@ use weft_overlay::netlink::traffic::Traffic;
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
 
-/// How long is counted.
+/// The measurement interval.
 const SPAN: Duration = Duration::from_secs(1);
-/// How long a member may take to tell. One of an earlier release never does.
-const TOLD_MAX: Duration = Duration::from_millis(2500);
-/// Members that are asked: in a larger cluster the others count as untold.
-const ASKED_MAX: usize = 128;
-/// Hosts that a member tells of, the busiest.
-const TOLD_OF_MAX: usize = 16;
+/// Timeout for a traffic request. Older releases never respond.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(2500);
+/// Maximum number of peers that are queried. The rest are listed as not reporting.
+const PEERS_QUERIED_MAX: usize = 128;
+/// A node reports only this many of its busiest peers.
+const PEERS_REPORTED_MAX: usize = 16;
 
-/// By what bytes come, each of which is counted by itself.
+/// The tunnel types, which have separate counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Way {
-    Plain,
+enum TunnelKind {
+    Unencrypted,
     Encrypted,
 }
 
-/// The other members at each address that are there or may be back.
+/// Maps underlay addresses to the peers that have not left.
 fn by_address(node: &Node) -> BTreeMap<IpAddr, NodeId> {
     let members = node.db().members().filter(|one| !one.state.is_gone() && one.id != node.id());
     let mut members: Vec<_> = members.collect();
-    // Of two, the one that answers.
+    // If two peers share an address, the live one wins.
     members.sort_by_key(|member| member.state == MemberState::Alive);
     let at = |ip: IpAddr| ip.to_canonical();
     members.into_iter().map(|member| (at(member.addr.ip()), member.id)).collect()
 }
 
 impl Diagnostics {
-    /// Reads what came from each member and went there, in plain networks; nothing where the agent
-    /// is stopping.
+    /// Reads the traffic counters per peer for unencrypted networks. Returns `None` if the agent is
+    /// stopping.
     pub(super) async fn traffic_by_member(&self) -> Option<BTreeMap<NodeId, Traffic>> {
         let mut members = self.controller.node(|node, _| by_address(node)).await.ok()?;
         members
@@ -57,17 +57,17 @@ impl Diagnostics {
         Some(counted.ok()?.into_iter().filter_map(named).collect())
     }
 
-    /// Reads the bytes that came, with those of encrypted tunnels.
-    async fn bytes_received(&self) -> Option<BTreeMap<(NodeId, Way), u64>> {
+    /// Reads the received bytes per peer, for both tunnel types.
+    async fn bytes_received(&self) -> Option<BTreeMap<(NodeId, TunnelKind), u64>> {
         let (plain, encrypted) =
             tokio::join!(self.traffic_by_member(), self.controller.encrypted_tunnels());
-        let plain = plain?.into_iter().map(|(from, all)| ((from, Way::Plain), all.received.bytes));
+        let plain = plain?.into_iter().map(|(from, all)| ((from, TunnelKind::Unencrypted), all.received.bytes));
         let encrypted = encrypted.into_iter();
-        let encrypted = encrypted.map(|(from, peer)| ((from, Way::Encrypted), peer.received_bytes));
+        let encrypted = encrypted.map(|(from, peer)| ((from, TunnelKind::Encrypted), peer.received_bytes));
         Some(plain.chain(encrypted).collect())
     }
 
-    /// Counts for a while what this host receives; nothing where it cannot.
+    /// Measures this host's receive rates. Returns `None` if the counters are unavailable.
     async fn measure_received(&self) -> Option<Vec<Received>> {
         let before = self.bytes_received().await?;
         let since = Instant::now();
@@ -75,9 +75,9 @@ impl Diagnostics {
         let after = self.bytes_received().await?;
         let passed_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX).max(1);
         let mut rates: BTreeMap<NodeId, u64> = BTreeMap::new();
-        for ((from, way), bytes) in after {
-            // Of what was not counted before, nobody knows how much came just now.
-            let Some(before) = before.get(&(from, way)) else { continue };
+        for ((from, kind), bytes) in after {
+            // A new counter has no baseline.
+            let Some(before) = before.get(&(from, kind)) else { continue };
             let more = bytes.saturating_sub(*before).saturating_mul(1000) / passed_ms;
             *rates.entry(from).or_default() += more;
         }
@@ -86,48 +86,48 @@ impl Diagnostics {
             rates.into_iter().map(|(from, rate)| Received { from, bytes_per_second: rate });
         let mut received: Vec<Received> = received.collect();
         received.sort_by_key(|one| std::cmp::Reverse(one.bytes_per_second));
-        received.truncate(TOLD_OF_MAX);
+        received.truncate(PEERS_REPORTED_MAX);
         Some(received)
     }
 
-    /// Tells other members what this host receives: all who ask meanwhile get the same.
+    /// Sends one measurement to all peers that request it while it runs.
     pub(super) async fn answer_traffic(self: Arc<Self>) {
         let received = self.measure_received().await;
-        for (from, request_id) in self.questions.take_counted_for() {
-            self.tell_twice(from, &chunks(request_id, &received)).await;
+        for (from, request_id) in self.requests.take_traffic_waiters() {
+            self.send_twice(from, &chunks(request_id, &received)).await;
         }
     }
 
-    /// Learns what another host receives.
+    /// Requests a peer's receive rates.
     async fn ask_traffic(&self, host: NodeId) -> (NodeId, Option<Vec<Received>>) {
-        let question = |request_id| PeerMessage::TrafficRequest { request_id };
-        let told: Option<Option<Vec<Received>>> = self.ask_agent(host, TOLD_MAX, question).await;
-        (host, told.flatten())
+        let request = |request_id| PeerMessage::TrafficRequest { request_id };
+        let responses: Option<Option<Vec<Received>>> = self.ask_agent(host, REQUEST_TIMEOUT, request).await;
+        (host, responses.flatten())
     }
 
-    /// Learns from all hosts what they receive.
+    /// Collects the receive rates of all nodes.
     pub(crate) async fn read_traffic(&self) -> Answer<TrafficReport> {
         let own = self.controller.node(|node, _| node.id()).await?;
         let others = self.others().await;
         let mut asked = others;
-        let unasked = asked.split_off(asked.len().min(ASKED_MAX));
+        let unasked = asked.split_off(asked.len().min(PEERS_QUERIED_MAX));
         let asked = stream::iter(asked).map(|host| self.ask_traffic(host));
-        let asked = asked.buffer_unordered(ASKED_MAX).collect::<Vec<_>>();
-        let (here, mut told) = tokio::join!(self.measure_received(), asked);
-        told.push((own, here));
-        told.extend(unasked.into_iter().map(|host| (host, None)));
-        self.controller.node(move |node, _| report(node, told)).await
+        let asked = asked.buffer_unordered(PEERS_QUERIED_MAX).collect::<Vec<_>>();
+        let (here, mut responses) = tokio::join!(self.measure_received(), asked);
+        responses.push((own, here));
+        responses.extend(unasked.into_iter().map(|host| (host, None)));
+        self.controller.node(move |node, _| report(node, responses)).await
     }
 }
 
-fn report(node: &Node, told: Vec<(NodeId, Option<Vec<Received>>)>) -> TrafficReport {
+fn report(node: &Node, responses: Vec<(NodeId, Option<Vec<Received>>)>) -> TrafficReport {
     let mut report = TrafficReport::default();
     let silent = |state| matches!(state, MemberState::Suspect | MemberState::Failed);
     let silent = node.db().members().filter(|member| silent(member.state));
-    let asked: BTreeSet<NodeId> = told.iter().map(|(host, _)| *host).collect();
+    let asked: BTreeSet<NodeId> = responses.iter().map(|(host, _)| *host).collect();
     let silent = silent.map(|member| member.id).filter(|host| !asked.contains(host));
     report.untold.extend(silent.map(|host| node.member_name(host)));
-    for (host, received) in told {
+    for (host, received) in responses {
         let to = node.member_name(host);
         let Some(received) = received else {
             report.untold.push(to);

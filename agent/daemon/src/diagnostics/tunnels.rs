@@ -19,15 +19,15 @@ use weft_networkdb::MemberState as Standing;
 use crate::control::{Answer, ErrorKind, resolve};
 use crate::diagnostics::Diagnostics;
 
-/// Members that are probed at once: with full packets, a hundred kilobytes are on their way.
-const AT_ONCE: usize = 64;
-/// Octets of the largest packet that can be asked for, with room for what is around it.
+/// Maximum number of peers probed concurrently: about 100 kB in flight with full-size packets.
+const CONCURRENT_PROBES_MAX: usize = 64;
+/// Maximum probe size in bytes. It leaves room for the encapsulation.
 const SIZE_MAX: u32 = 65_000;
-/// How long a doctor probes. Whom it has not reached by then it says.
-const PROBING_MAX: Duration = Duration::from_secs(6);
+/// Time limit for the doctor's probes. Peers that were not probed by then are reported.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl Diagnostics {
-    /// Answers other members' probes until `stop`.
+    /// Responds to peers' probes until `stop`.
     pub(crate) async fn answer_probes(&self, stop: CancellationToken) {
         self.tunnels.run(|| self.member_addresses(), stop).await;
     }
@@ -39,12 +39,12 @@ impl Diagnostics {
                 .filter(|member| !matches!(member.state, Standing::Left | Standing::Forgotten));
             present.map(|member| (member.id, member.addr.ip())).collect()
         });
-        // In no cluster nobody is answered.
+        // A node outside a cluster responds to no probes.
         addresses.await.unwrap_or_default()
     }
 
-    /// Octets of the largest packet that containers of these networks send. Encryption makes its
-    /// own as large again.
+    /// Returns the largest MTU among these networks. Encryption overhead brings the packets of an
+    /// encrypted network to the same size.
     fn full_size(&self, networks: &[NetworkResource]) -> u32 {
         let largest = self.controller.largest_mtu(Definition::OVERLAY);
         let sizes = networks.iter().map(|network| network.mtu.unwrap_or(largest).min(largest));
@@ -56,7 +56,7 @@ impl Diagnostics {
         Way { size, port: self.tunnels.port(), uplink: uplink.map(|link| link.name) }
     }
 
-    /// Sends a full packet to each member that answers, and judges what came of it.
+    /// Sends a full-size probe to each live peer, and evaluates the results.
     pub(super) async fn tunnel_checks(
         &self,
         members: &[MemberResource],
@@ -67,7 +67,7 @@ impl Diagnostics {
             return Ok(vec![tunnels::broken(&why)]);
         }
         let (asker, ports) = self.controller.node(|node, _| (node.id(), ends::ports(node))).await?;
-        let deadline = Instant::now() + PROBING_MAX;
+        let deadline = Instant::now() + PROBE_TIMEOUT;
         let size = way.size;
         let mut alive = members.to_vec();
         alive.retain(|member| !member.this && member.state == MemberState::Alive);
@@ -79,9 +79,9 @@ impl Diagnostics {
                 Tried { id: member.id, name: member.name, outcome }
             }
         });
-        let mut tried: Vec<Tried> = explored.buffer_unordered(AT_ONCE).collect().await;
+        let mut tried: Vec<Tried> = explored.buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
         if tried.iter().any(|tried| matches!(tried.outcome, Outcome::Path(Path::Blocked(_)))) {
-            // One that went away meanwhile is another check's.
+            // Another check reports peers that failed in the meantime.
             let now = self.controller.list_members().await?;
             let is_there = |tried: &Tried| {
                 now.iter().any(|m| m.id == tried.id && m.state == MemberState::Alive)
@@ -89,7 +89,7 @@ impl Diagnostics {
             tried.retain(is_there);
         }
         if !networks.is_empty() && networks.iter().all(encryption::is_encrypted) {
-            // Nobody needs this port, and it may be closed.
+            // No network uses the VXLAN port, so it may be closed.
             tried.retain(|tried| !matches!(tried.outcome, Outcome::Path(Path::Blocked(_))));
             if tried.is_empty() {
                 return Ok(vec![tunnels::unneeded(way.port)]);
@@ -115,7 +115,7 @@ impl Diagnostics {
         timeout_at(deadline, explored).await.map_or(Outcome::Late, Outcome::Path)
     }
 
-    /// Sends one packet to a member and waits for its answer.
+    /// Sends one probe to a peer and waits for the reply.
     pub(crate) async fn ping(&self, member: &str, request: PingRequest) -> Answer<PingResource> {
         let members = self.controller.list_members().await?;
         let describe = |member: &MemberResource| (member.id.to_string(), member.name.clone());
@@ -132,12 +132,12 @@ impl Diagnostics {
             error
         })?;
         if member.this {
-            let error = format!("`{}` is this node: no tunnel leads there", member.name);
-            return Err(ControlError::invalid(error).with_hint("`weft members` shows the others"));
+            let error = format!("`{}` is this node, so there is no tunnel to it", member.name);
+            return Err(ControlError::invalid(error).with_hint("`weft members` lists the peers"));
         }
         if let Some(why) = self.tunnels.broken() {
-            let error = format!("no probe can arrive at this node: {why}");
-            return Err(ControlError::unavailable(error).with_hint("`weft doctor` says more"));
+            let error = format!("this node cannot receive probes: {why}");
+            return Err(ControlError::unavailable(error).with_hint("run `weft doctor` for details"));
         }
         let (asker, ports) = self.controller.node(|node, _| (node.id(), ends::ports(node))).await?;
         let size = match request.size {
@@ -145,8 +145,8 @@ impl Diagnostics {
             None => self.full_size(&self.controller.list_networks(Default::default()).await?),
         };
         if size > SIZE_MAX {
-            let error = format!("a packet of {size} bytes is more than IP has room for");
-            return Err(ControlError::invalid(error).with_hint(format!("at most {SIZE_MAX}")));
+            let error = format!("a probe of {size} bytes does not fit in an IP packet");
+            return Err(ControlError::invalid(error).with_hint(format!("use a size of at most {SIZE_MAX}")));
         }
         let peer = Peer { asker, address: member.address.ip() };
         let mut ping = PingResource {
@@ -159,7 +159,7 @@ impl Diagnostics {
             hint: None,
         };
         let time = if request.explain {
-            let deadline = Instant::now() + PROBING_MAX;
+            let deadline = Instant::now() + PROBE_TIMEOUT;
             let port = ports.get(&member.id).copied();
             let outcome = self.try_path(peer, port, size, deadline).await;
             let tried = Tried { id: member.id, name: member.name, outcome };

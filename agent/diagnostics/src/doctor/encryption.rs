@@ -1,4 +1,4 @@
-//! Judges what encrypted networks need.
+//! Checks for encrypted networks.
 
 use weft_agent_client::network_options;
 use weft_api::Definition;
@@ -6,10 +6,10 @@ use weft_api::control::{Check, NetworkResource};
 use weft_overlay::netlink::NetlinkError;
 
 /// The first release of Linux that has WireGuard.
-const FIRST: (u32, u32) = (5, 6);
+const WIREGUARD_SINCE: (u32, u32) = (5, 6);
 
-/// Says what to do about what stands in the way of encryption here: the port, or a kernel without
-/// WireGuard, by its release.
+/// Returns the hint for an encryption error: the port is in use, or the kernel `release` lacks
+/// WireGuard.
 pub fn remedy(error: &str, release: &str) -> String {
     if error != NetlinkError::NoWireguard.to_string() {
         return "`ss -lunp` shows who has the port; another one is set by `wireguard_port`"
@@ -17,7 +17,7 @@ pub fn remedy(error: &str, release: &str) -> String {
     }
     let mut parts = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
     let version = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-    if version < FIRST {
+    if version < WIREGUARD_SINCE {
         return format!("Linux has it from 5.6 on, and this is {release}: boot a newer kernel");
     }
     format!(
@@ -27,7 +27,7 @@ pub fn remedy(error: &str, release: &str) -> String {
     )
 }
 
-/// Judges whether this host can take part in encrypted networks, by what came of trying it.
+/// Evaluates the test of whether this host can join encrypted networks.
 pub fn ability(tried: Result<(), String>, release: &str, networks: &[NetworkResource]) -> Check {
     let name = "encryption";
     let encrypted = networks.iter().filter(|network| is_encrypted(network));
@@ -45,7 +45,7 @@ pub fn ability(tried: Result<(), String>, release: &str, networks: &[NetworkReso
     }
 }
 
-/// Judges a member with whom no keys can be agreed on, though both take part in a network.
+/// Reports a failed WireGuard handshake with a peer that shares an encrypted network.
 pub fn no_keys(member: &str, port: u16) -> Check {
     Check::fail(
         format!("encrypted tunnel {member}"),
@@ -57,7 +57,7 @@ pub fn no_keys(member: &str, port: u16) -> Check {
     )
 }
 
-/// Judges networks that were to be encrypted and are plain: releases before 0.2 passed over the
+/// Reports networks that requested encryption but are unencrypted. Releases before 0.2 ignored the
 /// option.
 pub fn misled(networks: &[NetworkResource]) -> Vec<Check> {
     let asks = |network: &&NetworkResource| {
@@ -74,7 +74,7 @@ pub fn misled(networks: &[NetworkResource]) -> Vec<Check> {
     misled.collect()
 }
 
-/// Tells whether what leaves a host of a network is encrypted.
+/// Returns whether the network's traffic between hosts is encrypted.
 pub fn is_encrypted(network: &NetworkResource) -> bool {
     network.driver == Definition::ENCRYPTED_OVERLAY
 }

@@ -1,4 +1,4 @@
-//! Judges endpoints of this host.
+//! Checks for local endpoints.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use weft_api::control::{
     AddedAddress, Check, EndpointResource, EndpointState, Reach, ServiceResource,
 };
 
-/// Judges endpoints: those whose namespace is gone.
+/// Reports endpoints whose namespace no longer exists.
 pub fn endpoints(endpoints: &[EndpointResource]) -> Vec<Check> {
     let stale = endpoints.iter().filter(|endpoint| endpoint.state == EndpointState::Stale);
     stale
@@ -20,7 +20,7 @@ pub fn endpoints(endpoints: &[EndpointResource]) -> Vec<Check> {
         .collect()
 }
 
-/// Judges whether lookups in the sandboxes of endpoints are answered.
+/// Checks that DNS is served in each endpoint's sandbox.
 pub fn lookups(sandboxes: &BTreeMap<String, Option<String>>, ended: Option<&str>) -> Check {
     let name = "lookups";
     let hint = "containers find each other by address until then; the agent tries again by itself";
@@ -39,7 +39,7 @@ pub fn lookups(sandboxes: &BTreeMap<String, Option<String>>, ended: Option<&str>
     }
 }
 
-/// Judges whether containers reach services; `faults` are those that do not, with the reasons.
+/// Reports sandboxes that cannot reach services. `faults` maps their paths to the errors.
 pub fn services(faults: &BTreeMap<String, String>) -> Option<Check> {
     let (path, error) = faults.first_key_value()?;
     let detail = format!("not reached from {} places: `{path}`: {error}", faults.len());
@@ -47,7 +47,7 @@ pub fn services(faults: &BTreeMap<String, String>) -> Option<Check> {
     Some(Check::warn("services", detail, hint))
 }
 
-/// Names services whose connections no container takes.
+/// Reports services without a healthy backend.
 pub fn unserved(all: &[ServiceResource]) -> Option<Check> {
     let ServiceResource { name, network, .. } = all.first()?;
     let more =
@@ -57,7 +57,7 @@ pub fn unserved(all: &[ServiceResource]) -> Option<Check> {
     Some(Check::warn("services", detail, hint))
 }
 
-/// Judges addresses that somebody added inside of an endpoint's container.
+/// Reports addresses that were added inside an endpoint's container.
 pub fn added_addresses(endpoint: &str, added: &[AddedAddress]) -> Vec<Check> {
     let name = || format!("endpoint {endpoint}");
     let check = |reach: Reach| {
@@ -83,7 +83,7 @@ pub fn added_addresses(endpoint: &str, added: &[AddedAddress]) -> Vec<Check> {
     [Reach::Nobody, Reach::ThisHost, Reach::AllHosts].into_iter().filter_map(check).collect()
 }
 
-/// Who reaches an address that somebody added.
+/// Describes from where an added address is reachable.
 pub const fn reached_by(reach: Reach) -> &'static str {
     match reach {
         Reach::AllHosts => "endpoints of all hosts reach it",

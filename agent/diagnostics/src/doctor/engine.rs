@@ -1,5 +1,5 @@
-//! Judges what a Docker Engine on this host has of the cluster. The engine itself is never asked:
-//! what it forgot shows only in what is left here.
+//! Checks for the local Docker Engine's networks and endpoints. The engine is not queried, so
+//! objects that it has forgotten show only as leftovers in the agent.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,38 +8,38 @@ use weft_agent_client::docker_names::is_engine_local;
 use weft_api::control::Check;
 use weft_api::driver::Scope;
 
-/// Names told of each finding; the others are counted.
-const NAMES_TOLD_MAX: usize = 5;
+/// Maximum number of names listed per check. The rest are counted.
+const NAMES_LISTED_MAX: usize = 5;
 
-/// Who answers at the plugin's socket.
+/// The process that listens on the plugin socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answers {
     /// This agent.
     Us,
-    /// Another process took its place.
+    /// Another process has replaced the socket.
     Another,
-    /// Nobody; what the operating system said when it was tried.
+    /// No process. Holds the connection error.
     Nobody(String),
 }
 
-/// A network that an engine has.
+/// One of an engine's networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EngineNetwork {
-    /// Its name in the cluster; none when the cluster has deleted it.
+    /// The network's name in the cluster, or `None` if the cluster has deleted it.
     pub name: Option<String>,
     /// Endpoints in containers.
     pub in_containers: usize,
-    /// Endpoints in no container that the engine may be about to join, or to end.
+    /// Endpoints without a container, which the engine may be about to join or delete.
     pub apart: usize,
     /// Names of endpoints whose interface is gone.
     pub gone: Vec<String>,
 }
 
-/// Networks of engines by the engine's id.
+/// Engine networks, keyed by the engine's network id.
 pub type EngineNetworks = BTreeMap<String, EngineNetwork>;
 
-/// Judges whether an engine finds its plugin; `served` is where it is and what it says of its
-/// networks. Without it, what an engine has here has nobody to end it.
+/// Checks that the engine can reach the plugin. `served` holds the socket, the network scope and
+/// the listener. Without the plugin, the engine cannot delete its networks and endpoints.
 pub fn plugin(served: Option<(&Path, Scope, &Answers)>, networks: &EngineNetworks) -> Check {
     let name = "docker plugin";
     let Some((socket, scope, answers)) = served else {
@@ -61,10 +61,10 @@ pub fn plugin(served: Option<(&Path, Scope, &Answers)>, networks: &EngineNetwork
     }
 }
 
-/// Judges whether the engine tells what its containers are called.
-pub fn names(engine: &Path, told: Result<(), String>) -> Check {
+/// Checks that container names can be read from the engine's API.
+pub fn names(engine: &Path, result: Result<(), String>) -> Check {
     let name = "docker names";
-    match told {
+    match result {
         Ok(()) => Check::ok(name, format!("the engine tells them at `{}`", engine.display())),
         Err(error) => Check::warn(
             name,
@@ -75,7 +75,7 @@ pub fn names(engine: &Path, told: Result<(), String>) -> Check {
     }
 }
 
-/// Counts what engines have, and judges what nobody seems to end.
+/// Counts the engines' networks and endpoints, and reports apparent orphans.
 pub fn networks(networks: &EngineNetworks) -> Vec<Check> {
     if networks.is_empty() {
         return Vec::new();
@@ -98,7 +98,7 @@ pub fn networks(networks: &EngineNetworks) -> Vec<Check> {
         if !network.gone.is_empty() {
             checks.push(Check::warn(
                 format!("docker network {name}"),
-                format!("endpoints without an interface: {}", told(&network.gone)),
+                format!("endpoints without an interface: {}", list_names(&network.gone)),
                 "they end two minutes after the engine's next call; `weft endpoint rm` ends one \
                  at once, `weft network rm --force` all of a network that the engine forgot",
             ));
@@ -118,15 +118,15 @@ fn counted(networks: &EngineNetworks) -> String {
     let unused: Vec<String> =
         networks.values().filter(unused).filter_map(|n| n.name.clone()).collect();
     if !unused.is_empty() {
-        detail += &format!("; without endpoints: {}", told(&unused));
+        detail += &format!("; without endpoints: {}", list_names(&unused));
     }
     detail
 }
 
-fn told(names: &[String]) -> String {
+fn list_names(names: &[String]) -> String {
     let shown: Vec<String> =
-        names.iter().take(NAMES_TOLD_MAX).map(|name| format!("`{name}`")).collect();
-    let more = names.len().saturating_sub(NAMES_TOLD_MAX);
+        names.iter().take(NAMES_LISTED_MAX).map(|name| format!("`{name}`")).collect();
+    let more = names.len().saturating_sub(NAMES_LISTED_MAX);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     format!("{}{more}", shown.join(", "))
 }
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plugin_that_no_engine_finds_fails() {
+    fn unreachable_plugin_socket_fails() {
         let (path, none) = (Path::new("/run/docker/plugins/weft.sock"), EngineNetworks::new());
         let judge = |answers| plugin(Some((path, Scope::Local, &answers)), &none);
         let served = judge(Answers::Us);
@@ -155,13 +155,13 @@ mod tests {
     }
 
     #[test]
-    fn a_plugin_that_is_not_served_is_missed_where_an_engine_has_networks() {
+    fn disabled_plugin_warns_if_an_engine_has_networks() {
         assert_eq!(plugin(None, &EngineNetworks::new()).status, CheckStatus::Ok);
         assert_eq!(plugin(None, &blue(0, 0, &[])).status, CheckStatus::Warn);
     }
 
     #[test]
-    fn what_engines_have_is_counted_and_no_line_stands_where_they_have_nothing() {
+    fn engine_networks_are_counted_if_there_are_any() {
         assert_eq!(networks(&EngineNetworks::new()), []);
         let all = networks(&blue(2, 1, &[]));
         let detail = "1 held, 2 endpoints in containers, 1 in none at the moment";
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_that_only_the_engine_has_is_its_to_remove() {
+    fn deleted_network_suggests_docker_network_rm() {
         let gone = EngineNetwork::default();
         let all = networks(&EngineNetworks::from([("24b65d5d04ed7da9".to_owned(), gone)]));
         assert_eq!((all[1].check.as_str(), all[1].status), ("docker network 24b65d5d04ed", WARN));
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_that_no_other_engine_can_be_on_stands_out() {
+    fn engine_local_network_is_reported() {
         let engine = "24b65d5d04ed7da927de56e66a2f630e5f37a43dc2d8c0cfd20fe82511627044";
         let named =
             |name: &str| EngineNetwork { name: Some(name.to_owned()), ..EngineNetwork::default() };
@@ -197,7 +197,7 @@ mod tests {
         let all = networks(&EngineNetworks::from([(engine.to_owned(), alone)]));
         assert_eq!(all[1].check, "docker network docker-24b65d5d04ed");
         assert!(all[1].detail.contains("alone"), "{all:?}");
-        // All nodes of a Swarm have its network.
+        // A Swarm network exists on all of the Swarm's nodes.
         let engine = "ur8tmux5x1o7sl8c5ckjx1a5d";
         let swarms = named("docker-ur8tmux5x1o7");
         assert_eq!(networks(&EngineNetworks::from([(engine.to_owned(), swarms)])).len(), 1);

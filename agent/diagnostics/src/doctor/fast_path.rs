@@ -1,10 +1,10 @@
-//! Judges whether packets of containers may take the shortcut. The plain way is always there, so
-//! nothing here is a fault.
+//! Reports whether the eBPF fast path is in use. The bridge path always works, so this check never
+//! fails.
 
 use weft_api::control::Check;
 use weft_overlay::netlink::fast_path::{Obstacle, Status};
 
-/// Judges how the shortcut is; `failure` says why it is unavailable or restricted.
+/// Describes the fast path's status. `failure` is the reason why it is unavailable or restricted.
 pub fn shortcut(status: Option<&Status>, failure: Option<&str>) -> Check {
     let name = "shortcut";
     let Some(status) = status else {
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn why_packets_take_the_plain_way_is_said() {
+    fn reason_for_the_bridge_path_is_reported() {
         assert!(shortcut(None, None).detail.contains("shortcut = false"));
         assert!(shortcut(None, Some("no such helper")).detail.ends_with("no such helper"));
         let status = Status { ports: 2, peers: 7, ..Status::default() };

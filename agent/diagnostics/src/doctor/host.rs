@@ -1,11 +1,11 @@
-//! Judges what other programs set on this host.
+//! Checks for host settings that other programs control.
 
 use std::collections::BTreeSet;
 
 use weft_api::control::{Check, NetworkResource};
 use weft_overlay::netlink::neighbour_tables::Low;
 
-/// Judges that firewalld rejects what networks send out; one command lets them through.
+/// Reports that firewalld rejects egress traffic, with the command that allows it.
 pub fn firewalld(networks: &[NetworkResource]) -> Check {
     let pools = networks.iter().filter(|n| !n.internal).flat_map(|n| &n.subnets);
     let pools: BTreeSet<String> = pools.map(|subnet| subnet.pool.to_string()).collect();
@@ -24,7 +24,7 @@ pub fn firewalld(networks: &[NetworkResource]) -> Check {
     )
 }
 
-/// Judges that the host forwards whatever Docker's rules leave over.
+/// Reports that the host forwards all packets that Docker's rules do not match.
 pub fn open_forwarding() -> Check {
     Check::warn(
         format!("firewall {}", "ip filter FORWARD"),
@@ -36,11 +36,11 @@ pub fn open_forwarding() -> Check {
     )
 }
 
-/// Judges the bounds of the kernel's neighbour tables that are lower than they should be.
+/// Reports neighbour table limits that are too low.
 pub fn neighbour_tables(low: &[Low]) -> Option<Check> {
     let first = low.first()?;
     let settings = low.iter().map(|low| {
-        // A dot would be a slash, were there one in these names.
+        // These keys contain no dots, which sysctl would need as slashes.
         format!(" net.{}={}", low.key.replace('/', "."), low.wanted)
     });
     Some(Check::warn(
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounds_that_are_too_low_come_with_the_command_that_raises_them() {
+    fn low_limits_suggest_a_sysctl_command() {
         assert_eq!(neighbour_tables(&[]), None);
         let key = "ipv4/neigh/default/gc_thresh3".to_owned();
         let check = neighbour_tables(&[Low { key, is: 1024, wanted: 65_536 }]).unwrap();

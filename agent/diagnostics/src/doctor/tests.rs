@@ -57,18 +57,18 @@ fn a_missing_feature_fails_unless_a_network_can_do_without() {
 }
 
 #[test]
-fn pins_in_a_mount_namespace_of_its_own_are_warned_of() {
+fn private_mount_namespace_warns() {
     assert_eq!(pins(Some(1), Some(1), false).status, CheckStatus::Ok);
     assert_eq!(pins(Some(2), Some(1), true).status, CheckStatus::Ok);
     assert_eq!(pins(Some(2), Some(1), false).status, CheckStatus::Warn);
     assert_eq!(pins(None, None, false).status, CheckStatus::Warn);
-    let told = |own, first| pins(own, first, false).detail;
-    assert_eq!(told(Some(2), None), told(None, Some(1)));
-    assert_ne!(told(Some(2), None), told(Some(2), Some(1)), "cannot tell is its own answer");
+    let detail = |own, first| pins(own, first, false).detail;
+    assert_eq!(detail(Some(2), None), detail(None, Some(1)));
+    assert_ne!(detail(Some(2), None), detail(Some(2), Some(1)), "an unknown namespace has its own message");
 }
 
 #[test]
-fn what_drops_forwarded_packets_is_named() {
+fn dropping_firewall_chain_is_named() {
     assert_eq!(obstacle("ip filter FORWARD", true).status, CheckStatus::Ok);
     let check = obstacle("inet mine forward", false);
     assert_eq!(check.status, CheckStatus::Warn);
@@ -76,7 +76,7 @@ fn what_drops_forwarded_packets_is_named() {
 }
 
 #[test]
-fn refusals_conflicts_and_alarms_show() {
+fn kernel_errors_conflicts_and_alarms_are_reported() {
     assert_eq!(data_path(0, None, &[]).len(), 1);
     let checks = data_path(2, Some("no such device"), &["10.0.0.2 twice".to_owned()]);
     assert!(checks.iter().all(|check| check.status == CheckStatus::Warn));
@@ -85,7 +85,7 @@ fn refusals_conflicts_and_alarms_show() {
 }
 
 #[test]
-fn announcements_that_were_not_sent_are_no_refusal_of_the_data_path() {
+fn unsent_announcements_warn() {
     assert_eq!(announcements(0, None, 0).status, CheckStatus::Ok);
     let failed = announcements(3, Some("operation not permitted"), 7);
     assert_eq!(failed.status, CheckStatus::Warn);
@@ -110,7 +110,7 @@ fn privileges_are_read_bit_by_bit() {
 }
 
 #[test]
-fn a_port_of_another_fails() {
+fn port_in_use_fails() {
     let taken = PortHolder::Another("address in use".to_owned());
     assert_eq!(port("gossip udp", 7950, &taken).status, CheckStatus::Fail);
     assert_eq!(port("gossip udp", 7950, &PortHolder::Us).status, CheckStatus::Ok);
@@ -142,7 +142,7 @@ fn late_timers_warn() {
 }
 
 #[test]
-fn a_standstill_is_told_of_for_an_hour() {
+fn stall_warns_for_an_hour() {
     let ended = Instant::now();
     let stood = Some(Stall { length: Duration::from_secs(9), ended });
     let after = |seconds| clock(Duration::ZERO, stood, ended + Duration::from_secs(seconds));
@@ -153,9 +153,9 @@ fn a_standstill_is_told_of_for_an_hour() {
 }
 
 #[test]
-fn repairs_are_warned_of_for_an_hour_and_strays_are_not() {
-    let strays = BTreeMap::from([("fdb_stray".to_owned(), 3)]);
-    assert_eq!(repairs(&strays, None).status, CheckStatus::Ok);
+fn repairs_warn_for_an_hour_and_orphans_do_not() {
+    let orphans = BTreeMap::from([("fdb_stray".to_owned(), 3)]);
+    assert_eq!(repairs(&orphans, None).status, CheckStatus::Ok);
     let both = BTreeMap::from([("fdb_missing".to_owned(), 2), ("vxlan_missing".to_owned(), 1)]);
     let check = repairs(&both, Some(Duration::from_secs(4)));
     assert_eq!(check.status, CheckStatus::Warn);
@@ -182,18 +182,18 @@ fn probes_that_go_unanswered_warn_once_there_are_enough_of_them() {
 }
 
 #[test]
-fn who_finds_no_agent_is_told_how_the_last_one_ended() {
+fn absent_agent_shows_the_last_exit_reason() {
     let hint = "start it";
     assert_eq!(absent("no agent", hint, None), Check::fail("agent", "no agent", hint));
     let last = |ago| ExitReason { reason: "the disk is full".to_owned(), ago };
-    let told = |ago| absent("no agent", hint, Some(&last(ago))).detail;
-    assert_eq!(told(None), "no agent; one ended: the disk is full");
+    let detail = |ago| absent("no agent", hint, Some(&last(ago))).detail;
+    assert_eq!(detail(None), "no agent; one ended: the disk is full");
     let days = Duration::from_secs(200_000);
-    assert_eq!(told(Some(days)), "no agent; 55 h ago one ended: the disk is full");
+    assert_eq!(detail(Some(days)), "no agent; 55 h ago one ended: the disk is full");
 }
 
 #[test]
-fn a_node_that_hears_none_of_several_is_called_cut_off() {
+fn node_without_reachable_peers_is_reported_as_cut_off() {
     let lost = |count: usize| {
         let names = ["me", "a", "b"].into_iter().take(count + 1);
         let state = |name| if name == "me" { MemberState::Alive } else { MemberState::Suspect };
@@ -247,7 +247,7 @@ fn a_route_inside_or_around_a_subnet_is_reported_and_the_default_route_is_not() 
 }
 
 #[test]
-fn lookups_that_are_not_answered_are_named_with_the_reason() {
+fn dns_failures_are_reported_with_the_reason() {
     let mut sandboxes = BTreeMap::from([("/run/netns/a".to_owned(), None)]);
     assert_eq!(lookups(&sandboxes, None).status, CheckStatus::Ok);
     sandboxes.insert("/run/netns/b".to_owned(), Some("no nftables".to_owned()));
@@ -267,12 +267,12 @@ fn services_that_are_not_reached_are_named_with_the_reason() {
 }
 
 #[test]
-fn a_host_that_cannot_encrypt_matters_where_a_network_is_encrypted() {
+fn missing_wireguard_fails_only_with_encrypted_networks() {
     use crate::doctor::encryption::{ability, misled, remedy};
     use weft_overlay::netlink::NetlinkError;
     let plain = network("plain", "10.1.0.0/24", None);
     let asked = BTreeMap::from([("encrypted".to_owned(), String::new())]);
-    let led_astray = NetworkResource { options: asked, ..network("old", "10.2.0.0/24", None) };
+    let unencrypted = NetworkResource { options: asked, ..network("old", "10.2.0.0/24", None) };
     let secret = NetworkResource {
         driver: weft_api::Definition::ENCRYPTED_OVERLAY.to_owned(),
         ..network("secret", "10.3.0.0/24", None)
@@ -287,6 +287,6 @@ fn a_host_that_cannot_encrypt_matters_where_a_network_is_encrypted() {
     let lacking = lacks().unwrap_err();
     assert!(remedy(&lacking, "5.4.0-150-generic").contains("boot a newer kernel"));
     assert!(remedy("UDP port 51820 is in use", release).contains("`wireguard_port`"));
-    let found = misled(&[plain, led_astray, secret]);
+    let found = misled(&[plain, unencrypted, secret]);
     assert!(found.len() == 1 && found[0].check == "network old", "{found:?}");
 }

@@ -1,59 +1,59 @@
-//! Judges what passes through the tunnels to other hosts.
+//! Evaluates the probes of the tunnels to other hosts.
 
 use weft_api::NodeId;
 use weft_api::control::{Check, CheckStatus};
 
 use crate::tunnels::{Fault, Path};
 
-/// What a probe is like.
+/// The parameters of a tunnel probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Way {
-    /// Octets of a full packet, as a container sends it.
+    /// The size of a container's largest packet, in bytes.
     pub size: u32,
     /// UDP port of this node's tunnels.
     pub port: u16,
-    /// This host's uplink, where it is known.
+    /// The name of this host's uplink, if known.
     pub uplink: Option<String>,
 }
 
-/// What came of probing one member.
+/// The result of probing one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tried {
-    /// The member.
+    /// The peer's id.
     pub id: NodeId,
-    /// Its name.
+    /// The peer's name.
     pub name: String,
-    /// What came of it.
+    /// The probe's outcome.
     pub outcome: Outcome,
 }
 
-/// What is known of the tunnel to a member.
+/// The state of the tunnel to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was probed.
+    /// The tunnel was probed.
     Path(Path),
-    /// Its release answers no probes.
+    /// The peer's release does not respond to probes.
     Older,
-    /// It takes tunnels at this port, which is not ours.
+    /// The peer uses this VXLAN port, which differs from the local one.
     OtherPort(u16),
-    /// There was no time left.
+    /// The deadline passed before the probe finished.
     Late,
 }
 
-/// Judges that probes cannot arrive at this node.
+/// Reports that this node cannot receive probes.
 pub fn broken(why: &str) -> Check {
     let hint = "`port vxlan` says who has the port; the agent tries again by itself";
     Check::warn("tunnels", format!("not probed: {why}"), hint)
 }
 
-/// Judges that nothing passes where nothing has to.
+/// Reports that the VXLAN port is blocked, but that no network needs it.
 pub fn unneeded(port: u16) -> Check {
     let detail = format!("all networks are encrypted, and none needs UDP port {port}");
     Check::ok("tunnels", detail)
 }
 
-/// Judges the tunnels: one check for all, and one for each that does not carry full packets or was
-/// not probed.
+/// Returns a summary check, and one check for each tunnel that was not probed or does not carry
+/// full-size packets.
 pub fn judge(way: &Way, tried: &[Tried]) -> Vec<Check> {
     let whole = tried.iter().filter(|t| matches!(t.outcome, Outcome::Path(Path::Whole(_))));
     let (whole, size) = (whole.count(), way.size);
@@ -62,11 +62,11 @@ pub fn judge(way: &Way, tried: &[Tried]) -> Vec<Check> {
         all => format!("packets of {size} bytes reach {whole} of {all} members and come back"),
     };
     let mut checks = vec![Check::ok("tunnels", detail)];
-    checks.extend(tried.iter().filter_map(|tried| one(way, tried)));
+    checks.extend(tried.iter().filter_map(|tried| peer_check(way, tried)));
     checks
 }
 
-/// Says why no full packet passes to a member, and what to do; nothing when one does.
+/// Returns the problem and a hint if full-size packets do not reach a peer.
 pub fn explain(way: &Way, tried: &Tried) -> (Option<String>, Option<String>) {
     if tried.outcome == Outcome::Older {
         let why = "its release of Weft answers no probes".to_owned();
@@ -75,11 +75,11 @@ pub fn explain(way: &Way, tried: &Tried) -> (Option<String>, Option<String>) {
             Some("upgrade it; containers reach each other all the same".to_owned()),
         );
     }
-    let check = one(way, tried);
+    let check = peer_check(way, tried);
     check.map_or((None, None), |check| (Some(check.detail), check.hint))
 }
 
-fn one(way: &Way, tried: &Tried) -> Option<Check> {
+fn peer_check(way: &Way, tried: &Tried) -> Option<Check> {
     let check = format!("tunnel {}", tried.name);
     let port = way.port;
     let (status, detail, hint) = match tried.outcome {
@@ -114,7 +114,7 @@ fn narrow(way: &Way, passes: usize, in_pieces: bool) -> (CheckStatus, String, St
         (CheckStatus::Fail, "larger ones are lost")
     };
     let uplink = uplink.as_deref().unwrap_or("UPLINK");
-    // What is around a packet has the same size whether it is full or not.
+    // The encapsulation overhead does not depend on the packet size.
     let less = (*size as usize).saturating_sub(passes);
     let hint = format!(
         "raise the MTU of the path, or lower both hosts' uplinks by {less} (`ip link set dev \
@@ -159,14 +159,14 @@ mod tests {
     }
 
     #[test]
-    fn a_full_packet_that_passes_is_all_there_is_to_say() {
+    fn working_tunnel_yields_only_the_summary() {
         let checks = judged(Outcome::Path(Path::Whole(Duration::from_millis(1))));
         let all = "packets of 1450 bytes reach 1 of 1 members and come back";
         assert_eq!(checks, [Check::ok("tunnels", all)]);
     }
 
     #[test]
-    fn each_fault_names_the_member_and_what_helps() {
+    fn each_fault_names_the_peer_and_a_fix() {
         let path = |path| Outcome::Path(path);
         let narrow = |in_pieces| path(Path::Narrow { passes: 1350, in_pieces });
         let cases = [

@@ -1,4 +1,4 @@
-//! Echo requests and replies as octets (RFC 792, RFC 4443), with our own data in them.
+//! Encodes echo requests and decodes echo replies (RFC 792, RFC 4443) with Weft's payload.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use etherparse::{
     Ipv6Header,
 };
 
-/// Begins the data of our echo requests, so that nobody else's are taken for ours.
+/// The payload prefix that distinguishes Weft's pings from others.
 const MAGIC: [u8; 8] = *b"weft lab";
 /// MAGIC, probe index, time sent.
 const PAYLOAD_MIN: usize = 8 + 4 + 8;
@@ -20,12 +20,12 @@ pub(super) enum Family {
     V6,
 }
 
-/// What a request carries and its reply brings back.
+/// The payload of a request, which the reply echoes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Echo {
-    /// Which probe.
+    /// The probe's index.
     pub(super) index: u32,
-    /// When, since the source was opened; in nanoseconds on the wire.
+    /// The send time, relative to the opening of the source. Encoded in nanoseconds.
     pub(super) sent: Duration,
 }
 
@@ -56,16 +56,16 @@ pub(super) fn request_v4(to: Ipv4Addr, size: usize, identifier: u16, echo: Echo)
     [&ip.to_bytes()[..], &icmp.to_bytes(), &payload].concat()
 }
 
-/// An ICMPv6 message; the kernel puts the IPv6 header before it and fills in the checksum, which
-/// covers that header (RFC 3542, section 3.1).
+/// An ICMPv6 message. The kernel adds the IPv6 header and the checksum, which covers that header
+/// (RFC 3542, section 3.1).
 pub(super) fn request_v6(size: usize, identifier: u16, echo: Echo) -> Vec<u8> {
     let payload = echo.payload(size.saturating_sub(Ipv6Header::LEN + Icmpv6Header::MIN_LEN));
     let icmp = Icmpv6Header::new(Icmpv6Type::EchoRequest(echo.header(identifier)));
     [&icmp.to_bytes()[..], &payload].concat()
 }
 
-/// Reads what a raw socket gave: for IPv4 with its header, for IPv6 without. `None` for anything
-/// but an intact reply to a request of ours.
+/// Parses a packet from a raw socket, which includes the IP header only for IPv4. Returns `None`
+/// unless it is a valid reply to this source.
 pub(super) fn reply(family: Family, octets: &[u8], identifier: u16) -> Option<Echo> {
     let (header, data) = match family {
         Family::V4 => {
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_brings_back_what_the_request_carried() {
+    fn reply_echoes_the_payload() {
         let packet = answered(request_v4(Ipv4Addr::LOCALHOST, 84, 5, ECHO), Family::V4);
         assert_eq!(reply(Family::V4, &packet, 5), Some(ECHO));
         let message = answered(request_v6(84, 5, ECHO), Family::V6);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_other_identifiers_and_damaged_replies_are_no_replies() {
+    fn requests_other_identifiers_and_corrupt_replies_are_ignored() {
         let request = request_v4(Ipv4Addr::LOCALHOST, 84, 5, ECHO);
         assert_eq!(reply(Family::V4, &request, 5), None);
         let mut packet = answered(request, Family::V4);
@@ -150,7 +150,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_octets_are_a_reply_or_not(octets: Vec<u8>, identifier: u16) {
+        fn parser_never_panics(octets: Vec<u8>, identifier: u16) {
             let _ = reply(Family::V4, &octets, identifier);
             let _ = reply(Family::V6, &octets, identifier);
         }

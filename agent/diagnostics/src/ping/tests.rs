@@ -1,4 +1,4 @@
-//! These need root: they make namespaces of their own, joined by a veth pair.
+//! These tests need root: they create namespaces connected by a veth pair.
 
 use std::path::Path;
 
@@ -7,10 +7,10 @@ use weft_overlay::netlink::{Connection, address, link, veth};
 use super::*;
 
 const QUICK: Pace = Pace { every: Duration::from_millis(10), give_up: Duration::from_secs(5) };
-/// Ends without an answer, so it is waited for whole; long enough for a busy machine to answer.
+/// For pings that get no reply, so tests wait for the full timeout. Long enough for a busy host.
 const SHORT: Pace = Pace { every: Duration::from_millis(10), give_up: Duration::from_secs(1) };
 
-/// Two namespaces, pinned nowhere, and a veth pair between them.
+/// Two unpinned namespaces, connected by a veth pair.
 struct Pair {
     near: Namespace,
     far: Namespace,
@@ -44,15 +44,15 @@ impl Pair {
         set_up(&near, &["192.0.2.1/24", "2001:db8::1/64"]).await;
         set_up(&far, &["192.0.2.2/24", "2001:db8::2/64"]).await;
         let pair = Self { near, far };
-        pair.is_warm().await;
+        pair.wait_until_reachable().await;
         pair
     }
 }
 
 impl Pair {
-    /// Waits until the two have met. A link that has just come up drops its first frames (the
-    /// kernel's link watch), and a question for a neighbour is asked again only after a second.
-    async fn is_warm(&self) {
+    /// Waits until the namespaces reach each other. A link drops its first frames after coming up
+    /// (the kernel's link watch), and neighbour requests are retried only after a second.
+    async fn wait_until_reachable(&self) {
         let source = Source::open(&self.near, Families::Both, 9).unwrap();
         let probes = [Probe::small(ip("192.0.2.2")), Probe::small(ip("2001:db8::2"))];
         let answers = source.round(&probes, QUICK).await;
@@ -65,7 +65,7 @@ fn ip(text: &str) -> IpAddr {
 }
 
 #[tokio::test]
-async fn who_is_there_answers_in_both_families_and_at_full_size() {
+async fn reachable_host_replies_in_both_families_and_at_full_size() {
     let pair = Pair::make(1450).await;
     let source = Source::open(&pair.near, Families::Both, 1).unwrap();
     let probes = [
@@ -79,7 +79,7 @@ async fn who_is_there_answers_in_both_families_and_at_full_size() {
 }
 
 #[tokio::test]
-async fn who_is_not_there_does_not_answer_and_hides_nobody() {
+async fn unreachable_hosts_do_not_affect_other_probes() {
     let pair = Pair::make(1450).await;
     let source = Source::open(&pair.near, Families::V4, 1).unwrap();
     let probes = [
@@ -142,7 +142,7 @@ async fn a_stream_counts_its_answers_until_it_is_stopped() {
 }
 
 #[tokio::test]
-async fn a_stream_to_nobody_is_one_gap() {
+async fn stream_to_an_unreachable_host_is_one_gap() {
     let pair = Pair::make(1450).await;
     let source = Source::open(&pair.near, Families::V4, 1).unwrap();
     let tens = |count: u64| Duration::from_millis(10 * count);

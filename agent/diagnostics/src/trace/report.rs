@@ -1,21 +1,20 @@
-//! Puts the parts of the two hosts together, and says where packets end.
+//! Combines the results of both hosts, and locates the fault.
 
 use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
 
-use super::side::MENDED;
+use super::side::REPAIR_HINT;
 use super::{Hops, Loss, Ping, Side, listed};
 
-/// The last hop: what came of packets from end to end.
+/// The last hop: the result of the end-to-end pings.
 const PACKETS: &str = "packets";
-/// Hops that are judged by answers which did not come.
+/// Hops whose faults are inferred from timeouts.
 const NAME: &str = "name";
 const FIREWALL: &str = "firewall";
 const OUTSIDE: &str = "outside";
 const ENCRYPTION: &str = "encryption";
-/// The hop of a host whose agent says nothing.
+/// The hop for a host whose agent does not respond.
 const AGENT: &str = "agent";
-/// Hops of the other host in the order in which an arriving packet meets them, and then its
-/// answer.
+/// The remote host's hops, in the order in which an incoming packet and then its reply pass them.
 const ARRIVAL: [&str; 14] = [
     "tunnel",
     "bridge",
@@ -33,22 +32,22 @@ const ARRIVAL: [&str; 14] = [
     AGENT,
 ];
 
-/// What became of the question to a host.
+/// The outcome of a trace request to a host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostResult {
-    /// It told.
+    /// The host returned its observations.
     Observed(Side),
-    /// Its agent is of an earlier release, which tells nothing.
+    /// The agent's release does not support traces.
     OlderRelease,
-    /// Its agent answers probes of the tunnel, and nothing at this port of gossip.
+    /// The agent responds to tunnel probes, but not on this gossip port.
     GossipBlocked(u16),
-    /// Its agent could not look, for this reason.
+    /// The agent could not inspect the path, for this reason.
     Failed(String),
-    /// Its agent said nothing at all.
+    /// The agent did not respond.
     NoResponse,
-    /// No agent runs here that could ask it.
+    /// No local agent is running to send the request.
     NoLocalAgent,
-    /// There is no such host: the end is outside.
+    /// The end is external, so it has no host in the cluster.
     External,
 }
 
@@ -67,8 +66,8 @@ impl HostResult {
 }
 
 impl HostResult {
-    /// Forgets large packets that the other container does not take, because it wants it so.
-    fn forgive(&mut self, mtu: Option<u32>) {
+    /// Ignores lost large pings that exceed the other container's own MTU.
+    fn ignore_oversized_pings(&mut self, mtu: Option<u32>) {
         let (Self::Observed(side), Some(mtu)) = (self, mtu) else { return };
         for ping in &mut side.pings {
             ping.size = ping.size.filter(|size| ping.whole || *size <= mtu);
@@ -76,7 +75,7 @@ impl HostResult {
     }
 }
 
-/// Makes the report.
+/// Builds the report.
 pub fn report(
     from: TraceEnd,
     to: TraceEnd,
@@ -85,8 +84,8 @@ pub fn report(
 ) -> TraceReport {
     let mtu = |part: &HostResult| part.side().and_then(|side| side.mtu);
     let (near_mtu, far_mtu) = (mtu(&near), mtu(&far));
-    near.forgive(far_mtu);
-    far.forgive(near_mtu);
+    near.ignore_oversized_pings(far_mtu);
+    far.ignore_oversized_pings(near_mtu);
     let passes = passes(&near, &far);
     let mut hops = Vec::new();
     let hosts = [(&from, &near, &to, &far), (&to, &far, &from, &near)];
@@ -97,7 +96,7 @@ pub fn report(
             let place = |hop: &TraceHop| ARRIVAL.iter().position(|name| *name == hop.hop);
             its.sort_by_key(|hop| place(hop).unwrap_or(ARRIVAL.len()));
         }
-        // Two containers of one host share its bridge.
+        // Two containers on one host share the bridge hop.
         its.retain(|hop| !hops.contains(hop));
         hops.extend(its);
     }
@@ -118,14 +117,14 @@ pub fn report(
             let there = other.host.as_deref().unwrap_or_default();
             hop.hint = Some(format!("no agent runs here to ask further: trace on `{there}`"));
         }
-        // Loss between the hosts explains whatever their probes came to.
+        // Packet loss between the hosts replaces the result of their probes.
         hops.retain(|hop| last.as_ref().is_none_or(|last| last.hop != hop.hop));
         hops.extend(last);
         round_trip_us = side.pings.iter().filter_map(|ping| ping.time_us).min();
     }
     let fault = first(&hops).cloned();
     if near == HostResult::External {
-        // Nobody sends for us from outside: the other direction is all that was tried.
+        // Weft cannot send from an external address, so only the reverse direction was tested.
         let detail = format!("what {} begins was not tried", from.name);
         let hint = "only published ports lead in: connect to one from there";
         let verdict = format!("{}; {detail}", verdict(&to, &from, fault.as_ref(), passes));
@@ -137,38 +136,38 @@ pub fn report(
     TraceReport { from, to, hops, passes, round_trip_us, fault, verdict }
 }
 
-/// Completes what was seen on a host whose agent does not run: nothing is mended there, and the way
-/// between the hosts is judged by pings.
+/// Adjusts the results for a host whose agent is down. Nothing is repaired there, and the underlay
+/// is evaluated with pings.
 pub fn unattended(host: &str, mut side: Side) -> Side {
     let hops = Hops { host };
     let start = "start the agent (`weft doctor` says why it ended)";
     let passes = side.pings.iter().any(|ping| ping.time_us.is_some());
     for hop in &mut side.hops {
-        if hop.hint.as_deref() == Some(MENDED) {
+        if hop.hint.as_deref() == Some(REPAIR_HINT) {
             hop.hint = Some(format!("{start}: it puts this right"));
         } else if hop.hop == "tunnel neighbour" && is_fault(hop) {
             let why = "no container has that address, or it came since, or its entry was removed";
             hop.hint = Some(format!("{why}: {start}"));
             hop.state = if passes { HopState::Unknown } else { HopState::Fault };
-        } else if is_between(hop) && passes {
+        } else if is_inter_host(hop) && passes {
             *hop = hops.ok("underlay", "packets reach the other host and come back");
-        } else if is_between(hop) && side.host_answers == Some(false) {
+        } else if is_inter_host(hop) && side.host_answers == Some(false) {
             let hint = "see that it runs and is reached; if it never answers pings, trace there";
             *hop = hops.fault("underlay", "the other host answers no ping", hint);
-        } else if is_between(hop) {
+        } else if is_inter_host(hop) {
             hop.hint = Some(start.to_owned());
         }
     }
     let detail = "it does not answer, so this host hears of no change and asks no other one";
     let hint = format!("{start}; until then `weft trace` on another host tells that one's part");
-    // Packets need no agent: where they are lost, something else is to blame.
+    // Forwarding does not need the agent, so packet loss has another cause.
     let is_all = side.pings.iter().all(Ping::is_well) && side.loss.is_none();
     let state = if is_all { HopState::Fault } else { HopState::Unknown };
     side.hops.push(hops.make(AGENT, state, detail.to_owned(), Some(hint)));
     side
 }
 
-/// Makes the report on two ends that no network has in common.
+/// Builds the report for two ends that share no network.
 pub fn apart(from: TraceEnd, to: TraceEnd) -> TraceReport {
     let host = from.host.clone().unwrap_or_default();
     let network = |end: &TraceEnd| end.network.clone().unwrap_or_default();
@@ -186,8 +185,8 @@ pub fn apart(from: TraceEnd, to: TraceEnd) -> TraceReport {
     TraceReport { from, to, hops, passes: None, round_trip_us: None, fault, verdict }
 }
 
-/// Packets that were answered have gone both ways. Those of the far end count only where the near
-/// one sent none: a firewall may let in answers and nothing else.
+/// A reply proves both directions. The far end's pings count only if the near end sent none,
+/// because a firewall may admit only replies.
 fn passes(near: &HostResult, far: &HostResult) -> Option<bool> {
     let mut sides = [near, far].into_iter().filter_map(HostResult::side);
     let sender = sides.find(|side| !side.pings.is_empty())?;
@@ -207,20 +206,20 @@ fn part_of(
         HostResult::Observed(side) => {
             let mut its = side.hops.clone();
             if side.is_silent && matches!(others, HostResult::NoResponse) {
-                its.retain(|hop| !is_between(hop));
+                its.retain(|hop| !is_inter_host(hop));
                 its.extend(unanswered(hops, other, side, passes));
             }
-            if side.is_silent && others.side().is_some_and(knows_why) {
-                let silent = its.iter_mut().filter(|hop| is_between(hop));
+            if side.is_silent && others.side().is_some_and(has_explicit_error) {
+                let silent = its.iter_mut().filter(|hop| is_inter_host(hop));
                 silent.for_each(|hop| hop.state = HopState::Unknown);
             }
-            if let Some(fault) = others.side().and_then(|others| deaf(hops, other, side, others)) {
+            if let Some(fault) = others.side().and_then(|others| blocked_encrypted_tunnel(hops, other, side, others)) {
                 let well = its.iter_mut().filter(|hop| hop.hop == ENCRYPTION && !is_fault(hop));
                 well.for_each(|hop| hop.clone_from(&fault));
             }
             if side.answers_here == Some(false)
                 && passes != Some(true)
-                && !its.iter().any(|hop| is_fault(hop) && distance(hop) == 0)
+                && !its.iter().any(|hop| is_fault(hop) && cause_rank(hop) == 0)
             {
                 let detail = format!("`{}` does not answer pings of its own host", own.name);
                 let hint = "a firewall in the container drops them (`nft list ruleset` there), or \
@@ -264,22 +263,22 @@ fn part_of(
     }
 }
 
-/// Keys last for minutes after the way has closed. That shows where both containers send, nothing
-/// keeps their packets from the tunnel, and none comes out of it.
-fn deaf(hops: Hops<'_>, other: &TraceEnd, side: &Side, others: &Side) -> Option<TraceHop> {
-    let sends_in_vain = |side: &Side| {
+/// Detects a blocked encrypted tunnel, whose session keys stay valid for minutes. Both containers
+/// send, no local fault stops their packets, and nothing arrives from the tunnel.
+fn blocked_encrypted_tunnel(hops: Hops<'_>, other: &TraceEnd, side: &Side, others: &Side) -> Option<TraceHop> {
+    let sends_without_reply = |side: &Side| {
         !side.pings.is_empty()
             && side.pings.iter().all(|ping| ping.time_us.is_none())
             && side.answers_here != Some(false)
-            && !side.hops.iter().any(|hop| is_fault(hop) && distance(hop) == 0)
+            && !side.hops.iter().any(|hop| is_fault(hop) && cause_rank(hop) == 0)
     };
-    let port = side.deaf_at.filter(|_| sends_in_vain(side) && sends_in_vain(others))?;
+    let port = side.deaf_at.filter(|_| sends_without_reply(side) && sends_without_reply(others))?;
     let host = other.host.as_deref()?;
     let detail = format!("keys were agreed on with `{host}`, and now nothing comes from there");
     Some(hops.fault(ENCRYPTION, detail, format!("let UDP port {port} through to this host")))
 }
 
-/// Says what is known of the way to a host whose agent cannot answer probes.
+/// Describes the underlay to a host whose agent does not respond to probes.
 fn unanswered(
     hops: Hops<'_>,
     other: &TraceEnd,
@@ -336,19 +335,19 @@ fn packets(hops: Hops<'_>, own: &TraceEnd, other: &TraceEnd, pings: &[Ping]) -> 
     Some(hops.ok(PACKETS, format!("those{size} reach `{to}` and are answered")))
 }
 
-/// Tells whether a hop is what is between the hosts.
-fn is_between(hop: &TraceHop) -> bool {
+/// Returns whether a hop describes the path between the hosts.
+fn is_inter_host(hop: &TraceHop) -> bool {
     hop.hop == "underlay" || hop.hop == ENCRYPTION
 }
 
-/// Tells whether a host was told why nothing passes, where the other one heard nothing.
-fn knows_why(side: &Side) -> bool {
-    !side.is_silent && side.hops.iter().any(|hop| is_between(hop) && is_fault(hop))
+/// Returns whether a host got an explicit error for the underlay, rather than a timeout.
+fn has_explicit_error(side: &Side) -> bool {
+    !side.is_silent && side.hops.iter().any(|hop| is_inter_host(hop) && is_fault(hop))
 }
 
-/// How far a fault is from being the cause, from 0 on. What the kernel holds is certain; that
-/// nothing comes back is often the work of something else.
-fn distance(hop: &TraceHop) -> u8 {
+/// Ranks a fault, with 0 as the most likely root cause. Kernel state is certain, whereas a timeout
+/// often has another cause.
+fn cause_rank(hop: &TraceHop) -> u8 {
     match hop.hop.as_str() {
         NAME => 4,
         PACKETS => 3,
@@ -362,12 +361,12 @@ fn is_fault(hop: &TraceHop) -> bool {
     hop.state == HopState::Fault
 }
 
-/// The fault that explains the others.
+/// Returns the most likely root cause.
 fn first(hops: &[TraceHop]) -> Option<&TraceHop> {
-    hops.iter().filter(|hop| is_fault(hop)).min_by_key(|hop| distance(hop))
+    hops.iter().filter(|hop| is_fault(hop)).min_by_key(|hop| cause_rank(hop))
 }
 
-/// Tells whether all that was found is that answers did not come in time: a busy host may be slow.
+/// Returns whether the only faults are timeouts, which a busy host can also cause.
 pub fn is_hasty(report: &TraceReport) -> bool {
     let by_time = [NAME, PACKETS, FIREWALL, OUTSIDE];
     report.fault.as_ref().is_some_and(|fault| by_time.contains(&fault.hop.as_str()))

@@ -1,4 +1,4 @@
-//! One host's part of the way: from a container of its own up to the other host, or outside.
+//! Evaluates one host's part of the path: from a local container to the other host, or to egress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,140 +14,140 @@ use super::{Hops, Ping, listed};
 use crate::doctor::tunnels::{self, Outcome, Tried};
 use crate::tunnels::{Fault, Path};
 
-/// What a hint says of all that an agent keeps as it planned it.
-pub(super) const MENDED: &str = "the agent puts it back within seconds; if it goes again, another \
+/// The hint for any fault that the agent repairs automatically.
+pub(super) const REPAIR_HINT: &str = "the agent puts it back within seconds; if it goes again, another \
     program of this host changes it: `weft doctor` (`repairs`) counts how often";
 
-/// What was seen of it.
+/// One host's observations of the path.
 #[derive(Debug, Clone)]
 pub struct Seen {
     /// This host's name.
     pub host: String,
-    /// What the container is called.
+    /// The container's name.
     pub name: String,
-    /// Its addresses that count on this way.
+    /// The container's addresses in the traced families.
     pub addresses: Vec<IpAddr>,
-    /// Where packets go.
+    /// The destination addresses.
     pub to: Vec<IpAddr>,
-    /// The container's end.
+    /// The state of the container's namespace.
     pub inside: Inside,
-    /// The bridge's end of its pair.
+    /// The name of the veth end on the bridge.
     pub port: String,
-    /// The bridge.
+    /// The bridge's name.
     pub bridge: String,
-    /// What the kernel has of the network; none where it could not be read.
+    /// The network's kernel state, or `None` if it could not be read.
     pub kernel: Option<Kernel>,
-    /// What came of looking the other end up, where that was tried.
+    /// The result of resolving the other end's name, if that was tested.
     pub lookup: Option<Lookup>,
-    /// Where the other end is.
+    /// The location of the other end.
     pub far: Far,
-    /// What came of packets from the container.
+    /// The results of the pings from the container.
     pub pings: Vec<Ping>,
 }
 
-/// What came of looking a name up in a container.
+/// The result of a DNS query in a container.
 #[derive(Debug, Clone)]
 pub struct Lookup {
-    /// The name.
+    /// The queried name.
     pub name: String,
-    /// What was answered in place of an address of the other end's.
+    /// The error describes a response that lacks the other end's address.
     pub outcome: Result<(), String>,
 }
 
-/// What the kernel has of a network.
+/// A network's kernel state.
 #[derive(Debug, Clone, Default)]
 pub struct Kernel {
-    /// What is there.
+    /// The observed state.
     pub there: ObservedNamespace,
-    /// What would put it right.
+    /// The operations that would repair it.
     pub amiss: Vec<KernelOp>,
-    /// No agent runs: there is no plan to hold it against, and only what is gone is found.
+    /// No agent is running, so there is no plan to compare with. Only missing objects are detected.
     pub is_unattended: bool,
 }
 
 impl Kernel {
-    /// What can be said of something that is not amiss.
-    const fn well(&self) -> &'static str {
+    /// Describes an object that needs no repair.
+    const fn ok_text(&self) -> &'static str {
         if self.is_unattended { "there" } else { "as planned" }
     }
 }
 
-/// What was seen in a container's namespace.
+/// The state of a container's namespace.
 #[derive(Debug, Clone)]
 pub enum Inside {
-    /// It is in none.
+    /// The endpoint has no namespace.
     Nowhere,
-    /// It is gone.
+    /// The namespace no longer exists.
     Gone,
-    /// It cannot be looked into.
+    /// The namespace cannot be inspected, for this reason.
     Hidden(String),
-    /// No interface there is the network's.
+    /// The namespace has no interface on the network.
     Bare,
-    /// This one is.
+    /// The namespace's interface on the network.
     Interface(Interface),
 }
 
 /// A container's interface.
 #[derive(Debug, Clone)]
 pub struct Interface {
-    /// Its name there.
+    /// The interface's name.
     pub name: String,
-    /// Its number there.
+    /// The interface's index.
     pub index: u32,
-    /// Set up.
+    /// Whether the interface is administratively up.
     pub up: bool,
-    /// In bytes.
+    /// The MTU, in bytes.
     pub mtu: u32,
-    /// Its addresses.
+    /// The interface's addresses.
     pub addresses: BTreeSet<IpAddr>,
-    /// How the other end is reached; none where no route leads there.
+    /// The route to each destination, or `None` if there is none.
     pub ways: BTreeMap<IpAddr, Option<Way>>,
-    /// What it remembers of its neighbours.
+    /// The interface's neighbour table.
     pub memory: Vec<Memory>,
 }
 
-/// Where the other end is.
+/// The location of the other end.
 #[derive(Debug, Clone)]
 pub enum Far {
     /// On this host, with this MAC.
     Here(Option<Mac>),
     /// On another host of the cluster.
     Elsewhere(Box<Elsewhere>),
-    /// Not in the network.
+    /// Outside the network.
     Outside(Outside),
 }
 
-/// What this host knows of an endpoint on another one.
+/// This host's information about a remote endpoint.
 #[derive(Debug, Clone)]
 pub struct Elsewhere {
     /// The other host's name.
     pub host: String,
-    /// The tunnel's device on this one.
+    /// The name of the local VXLAN device.
     pub device: String,
-    /// The endpoint's MAC and its host's address, as far as they are known.
+    /// The endpoint's MAC and its host's address, if known.
     pub peer: Option<(Mac, Option<IpAddr>)>,
-    /// What passes between the hosts.
+    /// The state of the path between the hosts.
     pub underlay: Underlay,
 }
 
-/// What passes between two hosts.
+/// The state of the path between two hosts.
 #[derive(Debug, Clone)]
 pub enum Underlay {
-    /// Plain tunnels were probed.
+    /// The result of probing an unencrypted tunnel.
     Plain(tunnels::Way, Tried),
-    /// Encrypted ones.
+    /// An encrypted tunnel.
     Encrypted {
-        /// Keys are agreed on.
+        /// The WireGuard handshake succeeded.
         agreed: bool,
-        /// The UDP port that takes packets there, where it is known.
+        /// The peer's WireGuard port, if known.
         port: Option<u16>,
     },
-    /// Nothing could be sent.
+    /// No probe could be sent, for this reason.
     Untried(String),
 }
 
 impl Underlay {
-    /// Tells whether no probe came back, and nobody said why.
+    /// Returns whether all probes timed out without an error.
     pub const fn is_silent(&self) -> bool {
         match self {
             Self::Plain(_, tried) => {
@@ -159,18 +159,18 @@ impl Underlay {
     }
 }
 
-/// What was found of the way out of this host.
+/// The state of this host's egress.
 #[derive(Debug, Clone, Default)]
 pub struct Outside {
-    /// The network has none.
+    /// The network is internal, so it has no egress.
     pub is_internal: bool,
-    /// Whether the host itself is answered.
+    /// Whether the destination replies to the host itself.
     pub host_reaches: Option<bool>,
-    /// Chains of other people's firewalls that drop what is forwarded.
+    /// Third-party firewall chains that drop forwarded packets.
     pub obstacles: Vec<String>,
 }
 
-/// Judges it, in the order in which a packet that leaves meets it.
+/// Evaluates the hops, in the order in which an outgoing packet passes them.
 pub fn judge(seen: &Seen) -> Vec<TraceHop> {
     let hops = Hops { host: &seen.host };
     let mut judged: Vec<_> = seen.lookup.iter().map(|lookup| found(hops, lookup)).collect();
@@ -198,7 +198,7 @@ pub fn judge(seen: &Seen) -> Vec<TraceHop> {
 }
 
 impl Seen {
-    /// Tells whether packets to an address were answered.
+    /// Returns whether an address replied to pings.
     fn is_answered(&self, ip: IpAddr) -> bool {
         self.pings.iter().any(|ping| ping.to == ip && ping.time_us.is_some())
     }
@@ -237,7 +237,7 @@ impl Seen {
         if !up {
             let hint = format!("`ip link set {link} up` in the container, and see who set it down");
             judged.push(hops.fault("interface", format!("`{link}` is down"), hint));
-            // Addresses and routes went with it.
+            // Its missing addresses and routes are only a consequence.
             return judged;
         }
         judged.push(hops.ok("interface", format!("`{link}` is up, its MTU is {mtu}")));
@@ -247,12 +247,12 @@ impl Seen {
             let detail = format!("`{link}` has not got {}", listed(missing));
             let hint = "start the container anew, and see who took the address from it";
             judged.push(hops.fault("address", detail, hint));
-            // Nor is there a route from it.
+            // The missing route is only a consequence.
             return judged;
         }
         judged.push(hops.ok("address", format!("`{link}` has {}", listed(&self.addresses))));
-        // An internal network gives no route outside, and its way out says so.
-        if !self.is_shut_in() {
+        // An internal network has no external route. The egress hop reports that.
+        if !self.is_internal_only() {
             judged.push(self.route(hops, interface));
         }
         judged.extend(self.memory(hops, interface));
@@ -284,18 +284,19 @@ impl Seen {
         matches!(self.far, Far::Outside(_))
     }
 
-    /// Tells whether the container has no other way outside than by an internal network.
-    fn is_shut_in(&self) -> bool {
+    /// Returns whether the destination is external and the container has only an internal network.
+    fn is_internal_only(&self) -> bool {
         let has_none = |interface: &Interface| interface.ways.values().all(Option::is_none);
         matches!(&self.far, Far::Outside(outside) if outside.is_internal)
             && matches!(&self.inside, Inside::Interface(interface) if has_none(interface))
     }
 
-    /// Whom nobody answers for is asked for in vain; what is to answer comes later on the way.
+    /// Checks the container's neighbour table. An unresolved entry is left to a later hop to
+    /// explain.
     fn memory(&self, hops: Hops<'_>, interface: &Interface) -> Option<TraceHop> {
         let far_mac = match &self.far {
             Far::Here(mac) => *mac,
-            // Without a table nobody knows which of two entries is right.
+            // Without the peer table, it is unknown which of two entries is correct.
             Far::Elsewhere(_) if self.kernel.as_ref().is_some_and(|k| k.is_unattended) => None,
             Far::Elsewhere(far) => far.peer.map(|(mac, _)| mac),
             Far::Outside(_) => None,
@@ -329,7 +330,7 @@ impl Seen {
         if matches!(self.inside, Inside::Nowhere | Inside::Gone) {
             return None;
         }
-        let fault = |detail: String| Some(hops.fault("port", detail, MENDED));
+        let fault = |detail: String| Some(hops.fault("port", detail, REPAIR_HINT));
         let Some(there) = kernel.there.ports.get(port) else {
             return fault(format!("`{port}`, the bridge's end of the container's link, is gone"));
         };
@@ -348,29 +349,29 @@ impl Seen {
 
     fn bridge(&self, hops: Hops<'_>, kernel: &Kernel) -> TraceHop {
         let name = &self.bridge;
-        let is_amiss = |op: &KernelOp| {
+        let needs_repair = |op: &KernelOp| {
             matches!(op, KernelOp::EnsureNamespace { .. })
                 || matches!(op, KernelOp::EnsureBridge { bridge, .. } if bridge.name == *name)
         };
-        if kernel.amiss.iter().any(is_amiss) || !kernel.there.bridges.contains_key(name) {
+        if kernel.amiss.iter().any(needs_repair) || !kernel.there.bridges.contains_key(name) {
             let detail = format!("`{name}` is down, gone or changed");
-            return hops.fault("bridge", detail, MENDED);
+            return hops.fault("bridge", detail, REPAIR_HINT);
         }
-        hops.ok("bridge", format!("`{name}` is {}", kernel.well()))
+        hops.ok("bridge", format!("`{name}` is {}", kernel.ok_text()))
     }
 
     fn tunnel(&self, hops: Hops<'_>, kernel: &Kernel, far: &Elsewhere) -> Vec<TraceHop> {
         let device = &far.device;
-        let is_amiss = |op: &KernelOp| {
+        let needs_repair = |op: &KernelOp| {
             let KernelOp::EnsureVxlan { vxlan, .. } = op else { return false };
             vxlan.name == *device
         };
         let there = kernel.there.vxlans.get(device);
-        let Some(there) = there.filter(|_| !kernel.amiss.iter().any(is_amiss)) else {
+        let Some(there) = there.filter(|_| !kernel.amiss.iter().any(needs_repair)) else {
             let detail = format!("`{device}` is down, gone or changed");
-            return vec![hops.fault("tunnel", detail, MENDED)];
+            return vec![hops.fault("tunnel", detail, REPAIR_HINT)];
         };
-        let shown = format!("`{device}` is {}", kernel.well());
+        let shown = format!("`{device}` is {}", kernel.ok_text());
         vec![
             hops.ok("tunnel", shown),
             self.tunnel_neighbour(hops, kernel, there, far),
@@ -386,7 +387,7 @@ impl Seen {
         far: &Elsewhere,
     ) -> TraceHop {
         let hop = "tunnel neighbour";
-        let Some((wanted, _)) = far.peer else { return unheard(hops, hop, self, &far.host) };
+        let Some((wanted, _)) = far.peer else { return unknown_peer(hops, hop, self, &far.host) };
         for ip in &self.to {
             let found = there.neighbours.iter().find(|neighbour| neighbour.ip == *ip);
             let is_planned = kernel.amiss.iter().any(
@@ -398,11 +399,11 @@ impl Seen {
                     let detail = format!("{ip} is taken for {mac}; it is {wanted}");
                     let claimed = "two endpoints claim the address: `weft doctor` (`conflict`) \
                                    names them";
-                    return hops.fault(hop, detail, if is_planned { MENDED } else { claimed });
+                    return hops.fault(hop, detail, if is_planned { REPAIR_HINT } else { claimed });
                 }
                 None => {
                     let detail = format!("no entry says which MAC {ip} has");
-                    return hops.fault(hop, detail, MENDED);
+                    return hops.fault(hop, detail, REPAIR_HINT);
                 }
             }
         }
@@ -418,22 +419,22 @@ impl Seen {
             Inside::Nowhere | Inside::Gone | Inside::Hidden(_) | Inside::Bare => true,
         };
         let mut judged = Vec::new();
-        // An address that floats is in no table either, and answers from inside.
-        if self.is_shut_in() || leaves_here && outside.is_internal && !is_answered {
+        // A floating address is in no table either, but replies from inside the network.
+        if self.is_internal_only() || leaves_here && outside.is_internal && !is_answered {
             let hint = "attach the container to another network as well: this one was made so";
             let detail = "the network is internal: nothing leaves it";
             return vec![hops.fault("way out", detail, hint)];
         }
         if leaves_here {
-            let is_amiss = |op: &KernelOp| matches!(op, KernelOp::EnsureWayOut { .. });
+            let needs_repair = |op: &KernelOp| matches!(op, KernelOp::EnsureWayOut { .. });
             let is_gone = kernel.is_unattended && kernel.there.way_out.is_none() && !is_answered;
-            if is_gone || kernel.amiss.iter().any(is_amiss) {
+            if is_gone || kernel.amiss.iter().any(needs_repair) {
                 let detail = "links, routes or rules of the network's way out are gone or changed";
-                judged.push(hops.fault("way out", detail, MENDED));
+                judged.push(hops.fault("way out", detail, REPAIR_HINT));
                 return judged;
             }
             judged.push(
-                hops.ok("way out", format!("its links, routes and rules are {}", kernel.well())),
+                hops.ok("way out", format!("its links, routes and rules are {}", kernel.ok_text())),
             );
         }
         let to = listed(&self.to);
@@ -475,7 +476,7 @@ fn found(hops: Hops<'_>, Lookup { name, outcome }: &Lookup) -> TraceHop {
     }
 }
 
-fn unheard(hops: Hops<'_>, hop: &str, seen: &Seen, host: &str) -> TraceHop {
+fn unknown_peer(hops: Hops<'_>, hop: &str, seen: &Seen, host: &str) -> TraceHop {
     let detail = format!("this host has not heard where {} is", listed(&seen.to));
     let hint = format!("`weft members` here and on `{host}`: each should see the other `alive`");
     hops.fault(hop, detail, hint)
@@ -490,12 +491,12 @@ fn fdb(hops: Hops<'_>, there: &ObservedVxlan, far: &Elsewhere) -> TraceHop {
     match (found, wanted) {
         (Some(vtep), Some(wanted)) if vtep != wanted => {
             let detail = format!("{mac} is looked for behind {vtep}; it is behind {wanted}");
-            hops.fault(hop, detail, MENDED)
+            hops.fault(hop, detail, REPAIR_HINT)
         }
         (Some(vtep), _) => hops.ok(hop, format!("{mac} is behind {vtep}")),
         (None, _) => {
             let detail = format!("no entry says behind which host {mac} is");
-            hops.fault(hop, detail, MENDED)
+            hops.fault(hop, detail, REPAIR_HINT)
         }
     }
 }

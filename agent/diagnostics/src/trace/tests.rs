@@ -35,8 +35,8 @@ fn bridge() -> Bridge {
     Bridge { name: "wb1".to_owned(), mac: OTHER, mtu: 1450, addresses: Vec::new() }
 }
 
-/// `web` on h1, whose packets go to `db` on h2, and all is as it should be.
-fn well() -> Seen {
+/// A fault-free path from `web` on h1 to `db` on h2.
+fn healthy() -> Seen {
     let (own, to) = (ip("10.64.0.2"), ip("10.64.0.3"));
     let neighbours = BTreeSet::from([Neighbour { ip: to, mac: FAR }]);
     let fdb = BTreeSet::from([FdbEntry { mac: FAR, vtep: ip("192.0.2.2") }]);
@@ -75,7 +75,7 @@ fn well() -> Seen {
 }
 
 fn interface(seen: &mut Seen) -> &mut Interface {
-    let Inside::Interface(interface) = &mut seen.inside else { panic!("it has none") };
+    let Inside::Interface(interface) = &mut seen.inside else { panic!("the container has no interface") };
     interface
 }
 
@@ -88,7 +88,7 @@ fn device(seen: &mut Seen) -> &mut ObservedVxlan {
 }
 
 #[test]
-fn each_thing_that_is_not_as_it_should_be_is_the_first_fault() {
+fn each_injected_fault_is_the_only_one_reported() {
     type Plant = fn(&mut Seen);
     let cases: [(&str, Plant); 16] = [
         ("name", |seen| seen.lookup.as_mut().unwrap().outcome = Err("unknown".to_owned())),
@@ -96,7 +96,7 @@ fn each_thing_that_is_not_as_it_should_be_is_the_first_fault() {
         ("container", |seen| seen.inside = Inside::Nowhere),
         ("interface", |seen| seen.inside = Inside::Bare),
         ("interface", |seen| {
-            // What goes with it is not told as well.
+            // The consequences are not reported as further faults.
             let interface = interface(seen);
             (interface.up, interface.addresses) = (false, BTreeSet::new());
             kernel(seen).there.ports.get_mut("wp1").unwrap().carrier = false;
@@ -117,13 +117,13 @@ fn each_thing_that_is_not_as_it_should_be_is_the_first_fault() {
             device(seen).fdb = BTreeSet::from([FdbEntry { mac: FAR, vtep: ip("192.0.2.9") }]);
         }),
         ("encryption", |seen| {
-            let Far::Elsewhere(far) = &mut seen.far else { panic!("it is elsewhere") };
+            let Far::Elsewhere(far) = &mut seen.far else { panic!("the other end should be remote") };
             far.underlay = Underlay::Encrypted { agreed: false, port: Some(51820) };
         }),
     ];
-    assert!(judge(&well()).iter().all(|hop| hop.state == HopState::Ok), "{:#?}", judge(&well()));
+    assert!(judge(&healthy()).iter().all(|hop| hop.state == HopState::Ok), "{:#?}", judge(&healthy()));
     for (wanted, plant) in cases {
-        let mut seen = well();
+        let mut seen = healthy();
         plant(&mut seen);
         let judged = judge(&seen);
         let faults: Vec<_> = judged.iter().filter(|hop| hop.state == HopState::Fault).collect();
@@ -134,8 +134,8 @@ fn each_thing_that_is_not_as_it_should_be_is_the_first_fault() {
 }
 
 #[test]
-fn whom_nobody_answers_for_is_no_fault_of_the_container() {
-    let mut seen = well();
+fn unresolved_neighbour_is_not_a_container_fault() {
+    let mut seen = healthy();
     interface(&mut seen).memory[0].mac = None;
     assert!(judge(&seen).iter().all(|hop| hop.state == HopState::Ok));
 }
@@ -171,7 +171,7 @@ fn named(report: &TraceReport) -> Option<(&str, &str)> {
 }
 
 #[test]
-fn the_other_host_is_met_from_its_tunnel_on_and_then_on_the_way_back() {
+fn remote_hops_are_in_arrival_order() {
     let way = ["interface", "port", "tunnel", "underlay"].map(|hop| (hop, HopState::Ok));
     let near = HostResult::Observed(side("h1", &way, Some(300)));
     let far = HostResult::Observed(side("h2", &way, Some(400)));
@@ -187,7 +187,7 @@ fn the_other_host_is_met_from_its_tunnel_on_and_then_on_the_way_back() {
 }
 
 #[test]
-fn what_the_kernel_holds_goes_before_what_does_not_come_back() {
+fn kernel_faults_rank_before_timeouts() {
     let near = side("h1", &[("underlay", HopState::Fault)], None);
     let far = side("h2", &[("port", HopState::Fault)], None);
     let report = reported(HostResult::Observed(near), HostResult::Observed(far));
@@ -196,7 +196,7 @@ fn what_the_kernel_holds_goes_before_what_does_not_come_back() {
 }
 
 #[test]
-fn an_agent_that_is_away_is_named_and_its_probes_are_not_missed() {
+fn unreachable_agent_is_reported_instead_of_its_probes() {
     let silent = |time_us, host_answers| Side {
         is_silent: true,
         host_answers: Some(host_answers),
@@ -214,7 +214,7 @@ fn an_agent_that_is_away_is_named_and_its_probes_are_not_missed() {
 }
 
 #[test]
-fn a_container_that_answers_nobody_is_told_from_a_way_that_loses_packets() {
+fn container_firewall_is_distinguished_from_packet_loss() {
     let mute = Side { answers_here: Some(false), ..side("h2", &[("port", HopState::Ok)], None) };
     let near = || HostResult::Observed(side("h1", &[("port", HopState::Ok)], None));
     assert_eq!(named(&reported(near(), HostResult::Observed(mute))), Some(("h2", "firewall")));
@@ -223,7 +223,7 @@ fn a_container_that_answers_nobody_is_told_from_a_way_that_loses_packets() {
 }
 
 #[test]
-fn a_container_that_wants_small_packets_is_well() {
+fn small_container_mtu_is_not_a_fault() {
     let mut near = side("h1", &[], Some(300));
     near.pings[0].whole = false;
     let report = |far_mtu| {
@@ -235,7 +235,7 @@ fn a_container_that_wants_small_packets_is_well() {
 }
 
 #[test]
-fn the_host_that_knows_why_nothing_passes_is_named_from_both_ends() {
+fn host_with_an_explicit_error_is_reported() {
     let knows = || side("h2", &[("underlay", HopState::Fault)], None);
     let silent = || Side { is_silent: true, ..side("h1", &[("underlay", HopState::Fault)], None) };
     let report = reported(HostResult::Observed(silent()), HostResult::Observed(knows()));
@@ -243,12 +243,12 @@ fn the_host_that_knows_why_nothing_passes_is_named_from_both_ends() {
 }
 
 #[test]
-fn keys_that_are_still_good_do_not_hide_a_way_that_has_closed() {
+fn valid_session_keys_do_not_hide_a_blocked_tunnel() {
     let keys = [("encryption", HopState::Ok)];
     let deaf = || HostResult::Observed(Side { deaf_at: Some(51820), ..side("h2", &keys, None) });
     let report = reported(HostResult::Observed(side("h1", &keys, None)), deaf());
     assert_eq!(named(&report), Some(("h2", "encryption")));
-    // Where nothing is sent, that nothing comes is no fault of the tunnel.
+    // If nothing is sent, receiving nothing is not a tunnel fault.
     let report =
         reported(HostResult::Observed(side("h1", &[("port", HopState::Fault)], None)), deaf());
     assert!(report.hops.iter().any(|hop| hop.hop == "encryption" && hop.state == HopState::Ok));

@@ -1,70 +1,70 @@
-//! A probe as it travels: the payload of a UDP datagram to the port of the tunnels.
+//! The wire format of a probe: the payload of a UDP datagram to the tunnel port.
 //!
-//! | octets | |
+//! | bytes | |
 //! | --- | --- |
 //! | 8 | VXLAN header (RFC 7348, 5) with the VNI of probes |
-//! | 14 | Ethernet header; both MACs are nobody's |
+//! | 14 | Ethernet header; both MACs are unassigned |
 //! | 4 | `weft` |
 //! | 1 | version, 1 |
-//! | 1 | 1 asks, 2 answers |
-//! | 1 | 1 if routers may cut it up, else 0 |
+//! | 1 | 1 for a request, 2 for a reply |
+//! | 1 | 1 if routers may fragment it, else 0 |
 //! | 1 | 0 |
-//! | 8 | the number of the question |
-//! | 16 | the node that asked |
+//! | 8 | the request id |
+//! | 16 | the requesting node's id |
 //! | | zeros up to the size |
 //!
-//! An answer is as long as its question, so nobody is sent more than was spent. Older and newer
-//! agents pass over what has another version.
+//! A reply is as long as its request, which prevents amplification. Agents ignore probes of another
+//! version.
 
 use etherparse::{EtherType, Ethernet2Header};
 use weft_api::NodeId;
 use weft_overlay::netlink::probe::VNI;
 
-/// "Local experimental" (IEEE 802, 9.2.3): no protocol of the kernel takes it.
+/// "Local experimental" (IEEE 802, 9.2.3), which no kernel protocol handles.
 pub(super) const ETHERTYPE: u16 = 0x88b5;
-/// Octets before the packet that a container would send.
+/// Size in bytes of the headers before the inner packet.
 pub(super) const OUTER: usize = 8 + ETHERNET;
 const ETHERNET: usize = Ethernet2Header::LEN;
-/// Octets of a packet that holds all that is said.
+/// Minimum size in bytes of an inner packet that holds all fields.
 pub(super) const SIZE_MIN: usize = 32;
 const MAGIC: &[u8; 4] = b"weft";
 const VERSION: u8 = 1;
-/// Locally administered, and given to no interface: the kernel drops a frame from its own MAC.
+/// Locally administered and unassigned, because the kernel drops frames from its own MAC.
 const MAC: [u8; 6] = [0x02, b'w', b'e', b'f', b't', 0];
 
-/// Whether a packet that is too long for a link on its way may go on in pieces.
+/// Whether a packet that exceeds a link's MTU may be fragmented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Cutting {
+pub(super) enum Fragmentation {
     Forbidden,
     Allowed,
 }
 
-/// Who speaks.
+/// The direction of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    Question,
-    Answer,
+    Request,
+    Reply,
 }
 
 /// One probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Frame {
     pub(super) kind: Kind,
-    pub(super) cutting: Cutting,
-    /// Drawn by chance, so that nobody answers what was not asked.
+    pub(super) fragmentation: Fragmentation,
+    /// The request id. It is random, so that replies cannot be forged.
     pub(super) number: u64,
-    /// Who asked.
+    /// The requesting node.
     pub(super) asker: NodeId,
-    /// Octets of the packet, as a container would count them: without any header around it.
+    /// The inner packet's size in bytes, without encapsulation.
     pub(super) size: usize,
 }
 
 impl Frame {
-    /// The datagram.
+    /// Encodes the UDP payload.
     pub(super) fn encode(&self) -> Vec<u8> {
         let kind = match self.kind {
-            Kind::Question => 1,
-            Kind::Answer => 2,
+            Kind::Request => 1,
+            Kind::Reply => 2,
         };
         let vni = VNI.to_be_bytes();
         let mut bytes = vec![0x08, 0, 0, 0, vni[1], vni[2], vni[3], 0];
@@ -72,29 +72,29 @@ impl Frame {
             Ethernet2Header { source: MAC, destination: MAC, ether_type: EtherType(ETHERTYPE) };
         bytes.extend(ethernet.to_bytes());
         bytes.extend_from_slice(MAGIC);
-        let cutting = u8::from(self.cutting == Cutting::Allowed);
-        bytes.extend_from_slice(&[VERSION, kind, cutting, 0]);
+        let fragmentation = u8::from(self.fragmentation == Fragmentation::Allowed);
+        bytes.extend_from_slice(&[VERSION, kind, fragmentation, 0]);
         bytes.extend_from_slice(&self.number.to_be_bytes());
         bytes.extend_from_slice(self.asker.as_bytes());
         bytes.resize(OUTER + self.size.max(SIZE_MIN), 0);
         bytes
     }
 
-    /// Reads what the device gives: the Ethernet frame. `None` for what is no probe.
+    /// Decodes an Ethernet frame from the probe device. Returns `None` if it is not a probe.
     pub(super) fn decode(frame: &[u8]) -> Option<Self> {
         let (_, packet) = Ethernet2Header::from_slice(frame).ok()?;
         let (magic, rest) = packet.split_first_chunk::<4>()?;
-        let ([version, kind, cutting, _], rest) = rest.split_first_chunk::<4>()?;
+        let ([version, kind, fragmentation, _], rest) = rest.split_first_chunk::<4>()?;
         let (number, rest) = rest.split_first_chunk::<8>()?;
         let (asker, _) = rest.split_first_chunk::<16>()?;
         let kind = match kind {
-            1 => Kind::Question,
-            2 => Kind::Answer,
+            1 => Kind::Request,
+            2 => Kind::Reply,
             _ => return None,
         };
         (magic == MAGIC && *version == VERSION).then_some(Self {
             kind,
-            cutting: if *cutting == 0 { Cutting::Forbidden } else { Cutting::Allowed },
+            fragmentation: if *fragmentation == 0 { Fragmentation::Forbidden } else { Fragmentation::Allowed },
             number: u64::from_be_bytes(*number),
             asker: NodeId::from_bytes(*asker),
             size: packet.len(),
@@ -108,8 +108,8 @@ mod tests {
 
     fn frame(size: usize) -> Frame {
         Frame {
-            kind: Kind::Question,
-            cutting: Cutting::Allowed,
+            kind: Kind::Request,
+            fragmentation: Fragmentation::Allowed,
             number: 0x0102_0304_0506_0708,
             asker: NodeId::from_bytes([7; 16]),
             size,
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sent_is_read_and_anything_else_is_passed_over() {
+    fn probes_round_trip_and_other_frames_are_ignored() {
         for size in [SIZE_MIN, 1450] {
             let bytes = frame(size).encode();
             assert_eq!(Frame::decode(&bytes[8..]), Some(frame(size)));

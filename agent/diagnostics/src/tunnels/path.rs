@@ -1,4 +1,4 @@
-//! What passes between this host and another: whether a full packet does, and if not, which does.
+//! Tests whether full-size packets reach a peer, and finds the path MTU if they do not.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -10,57 +10,57 @@ use futures_util::stream::FuturesUnordered;
 use weft_api::NodeId;
 
 use super::Tunnels;
-use super::frame::{Cutting, Frame, Kind, SIZE_MIN};
+use super::frame::{Fragmentation, Frame, Kind, SIZE_MIN};
 use super::socket::Sender;
 
-/// Questions of one size before it counts as too large, and the time between them. With three
-/// packets in ten lost, one in thirty goes unanswered five times.
+/// Attempts before a size counts as too large, and the interval between them. At 30% packet loss,
+/// all five fail in one case out of thirty.
 const TRIES: u32 = 5;
-const TRY_EVERY: Duration = Duration::from_millis(120);
-/// How long an answer may take: more than twice around the earth.
-const ANSWER_MAX: Duration = Duration::from_millis(900);
-/// Sizes that are tried at once while the largest that passes is looked for.
+const RETRY_INTERVAL: Duration = Duration::from_millis(120);
+/// Reply timeout. It exceeds the latency of two trips around the earth.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(900);
+/// Number of sizes that the path MTU search tries concurrently.
 const SIZES: usize = 16;
 
-/// Whom to ask.
+/// The target of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Peer {
-    /// This node: the other one answers by its id.
+    /// This node's id, from which the peer finds the reply address.
     pub asker: NodeId,
-    /// Where the other one's tunnels end.
+    /// The peer's tunnel endpoint address.
     pub address: IpAddr,
 }
 
-/// What was found of the way there and back.
+/// The state of the round-trip path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Path {
-    /// A packet of the size that was asked for passes, in this time.
+    /// A packet of the requested size passes, with this round-trip time.
     Whole(Duration),
-    /// No more than this many octets pass in one piece.
+    /// The path MTU is below the requested size.
     Narrow {
-        /// Octets of the largest packet that passes.
+        /// The size of the largest packet that passes unfragmented, in bytes.
         passes: usize,
-        /// Larger ones pass in pieces.
+        /// Larger packets pass as fragments.
         in_pieces: bool,
     },
-    /// Nothing passes.
+    /// No packet passes.
     Blocked(Fault),
 }
 
-/// Why a packet was not answered.
+/// Why a probe got no reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// Nothing came back.
+    /// The probe timed out.
     Silence,
-    /// The other host said that nobody listens at the port.
+    /// The peer's host reported that the port is closed.
     Closed,
-    /// A firewall on the way, or the other host's, said no.
+    /// A firewall on the path or on the peer's host rejected the probe.
     Rejected,
-    /// This host's own firewall does not let it out.
+    /// This host's firewall blocked the probe.
     Forbidden,
-    /// No route leads there.
+    /// There is no route to the peer.
     Unreachable,
-    /// It is longer than this host's uplink takes.
+    /// The probe exceeds the MTU of this host's uplink.
     TooLong,
 }
 
@@ -79,11 +79,11 @@ impl Fault {
 }
 
 impl Tunnels {
-    /// Finds out what passes to a peer and back, up to packets of `size` octets.
+    /// Probes the path to a peer with packets of up to `size` bytes.
     pub async fn explore(&self, peer: Peer, size: usize) -> Path {
-        let mut full = pin!(self.insist(peer, size));
+        let mut full = pin!(self.probe_unfragmented(peer, size));
         let mut less = pin!(self.explore_below(peer, size));
-        // What passes in place of a full packet is looked for while that is still waited for.
+        // Search for a smaller working size while the full-size probe is still outstanding.
         tokio::select! {
             answer = &mut full => match answer {
                 Ok(time) => Path::Whole(time),
@@ -93,52 +93,52 @@ impl Tunnels {
         }
     }
 
-    /// Finds out what passes where packets of `size` octets do not.
+    /// Finds the largest working size below `size`.
     async fn explore_below(&self, peer: Peer, size: usize) -> Path {
         let small = size.min(SIZE_MIN * 2);
-        let round_trip = match self.insist(peer, small).await {
+        let round_trip = match self.probe_unfragmented(peer, small).await {
             Ok(time) => time,
             Err(fault) => return Path::Blocked(fault),
         };
-        // On a way that is whole the full packet is back by then, and nothing more is sent.
-        tokio::time::sleep(TRY_EVERY * 2).await;
+        // On a healthy path the full-size reply arrives during this delay, and cancels the search.
+        tokio::time::sleep(RETRY_INTERVAL * 2).await;
         let (passes, cut) = tokio::join!(
             self.largest(peer, small..size, round_trip),
-            self.ask_often(peer, size, Cutting::Allowed)
+            self.probe_with_retries(peer, size, Fragmentation::Allowed)
         );
-        // The kernel never cuts up what a tunnel sends over IPv6.
+        // The kernel never fragments tunnel packets over IPv6.
         Path::Narrow { passes, in_pieces: peer.address.is_ipv4() && cut.is_ok() }
     }
 
-    /// Asks once with a packet of `size` octets that must not be cut up.
+    /// Sends one probe of `size` bytes, with fragmentation forbidden.
     ///
     /// # Errors
-    /// Why there was no answer.
+    /// The reason why there was no reply.
     pub async fn ask(&self, peer: Peer, size: usize) -> Result<Duration, Fault> {
-        self.ask_once(peer, size, Cutting::Forbidden, ANSWER_MAX).await
+        self.probe_once(peer, size, Fragmentation::Forbidden, REPLY_TIMEOUT).await
     }
 
-    async fn insist(&self, peer: Peer, size: usize) -> Result<Duration, Fault> {
-        self.ask_often(peer, size, Cutting::Forbidden).await
+    async fn probe_unfragmented(&self, peer: Peer, size: usize) -> Result<Duration, Fault> {
+        self.probe_with_retries(peer, size, Fragmentation::Forbidden).await
     }
 
-    /// Asks again and again, without waiting for one answer before the next question.
-    async fn ask_often(
+    /// Sends several probes at intervals, without waiting for each reply.
+    async fn probe_with_retries(
         &self,
         peer: Peer,
         size: usize,
-        cutting: Cutting,
+        fragmentation: Fragmentation,
     ) -> Result<Duration, Fault> {
-        let question = |number| async move {
-            tokio::time::sleep(TRY_EVERY * number).await;
-            self.ask_once(peer, size, cutting, ANSWER_MAX).await
+        let request = |number| async move {
+            tokio::time::sleep(RETRY_INTERVAL * number).await;
+            self.probe_once(peer, size, fragmentation, REPLY_TIMEOUT).await
         };
-        let mut questions: FuturesUnordered<_> = (0..TRIES).map(question).collect();
+        let mut requests: FuturesUnordered<_> = (0..TRIES).map(request).collect();
         let mut why = Fault::Silence;
-        while let Some(answer) = questions.next().await {
+        while let Some(answer) = requests.next().await {
             match answer {
                 Ok(time) => return Ok(time),
-                // What was said tells more than silence.
+                // An explicit error is more informative than a timeout.
                 Err(Fault::Silence) => {}
                 Err(fault) => why = fault,
             }
@@ -146,7 +146,7 @@ impl Tunnels {
         Err(why)
     }
 
-    /// Narrows down the largest size that passes; the first of the range does, its end does not.
+    /// Searches for the largest size that passes. `range.start` passes, and `range.end` does not.
     async fn largest(
         &self,
         peer: Peer,
@@ -154,16 +154,16 @@ impl Tunnels {
         round_trip: Duration,
     ) -> usize {
         let (mut passes, mut lost) = (range.start, range.end);
-        let patience = (round_trip * 4 + TRY_EVERY).min(ANSWER_MAX);
+        let timeout = (round_trip * 4 + RETRY_INTERVAL).min(REPLY_TIMEOUT);
         while lost - passes > 1 {
             let step = (lost - passes).div_ceil(SIZES + 1).max(1);
             let sizes = (1..=SIZES).map(|n| passes + n * step).take_while(|size| *size < lost);
-            let questions = sizes.map(|size| async move {
-                let ask = || self.ask_once(peer, size, Cutting::Forbidden, patience);
+            let requests = sizes.map(|size| async move {
+                let ask = || self.probe_once(peer, size, Fragmentation::Forbidden, timeout);
                 let (one, other) = tokio::join!(ask(), ask());
                 (size, one.or(other).is_ok())
             });
-            let answers: Vec<_> = questions.collect::<FuturesUnordered<_>>().collect().await;
+            let answers: Vec<_> = requests.collect::<FuturesUnordered<_>>().collect().await;
             let largest = answers.iter().filter(|(_, passed)| *passed).map(|(size, _)| *size).max();
             passes = largest.unwrap_or(passes);
             let least = answers.iter().map(|(size, _)| *size).filter(|size| *size > passes).min();
@@ -172,24 +172,24 @@ impl Tunnels {
         passes
     }
 
-    async fn ask_once(
+    async fn probe_once(
         &self,
         peer: Peer,
         size: usize,
-        cutting: Cutting,
-        patience: Duration,
+        fragmentation: Fragmentation,
+        timeout: Duration,
     ) -> Result<Duration, Fault> {
         let number = getrandom::u64().map(u64::to_ne_bytes).map_err(|_| Fault::Silence)?;
         let number = u64::from_be_bytes(number);
-        let question = Frame { kind: Kind::Question, cutting, number, asker: peer.asker, size };
+        let request = Frame { kind: Kind::Request, fragmentation, number, asker: peer.asker, size };
         let fault = |error: io::Error| Fault::of(&error);
         let to = SocketAddr::new(peer.address, self.port);
-        let socket = Sender::open(self.local, cutting).and_then(|sender| sender.connect(to));
+        let socket = Sender::open(self.local, fragmentation).and_then(|sender| sender.connect(to));
         let socket = socket.map_err(fault)?;
         let (answer, _expected) = self.expect(number);
         let asked_at = Instant::now();
-        socket.send(&question.encode()).await.map_err(fault)?;
-        // Nobody writes to this socket: what is read is what somebody has against the packet.
+        socket.send(&request.encode()).await.map_err(fault)?;
+        // No data is sent to this socket, so reading it yields only ICMP errors.
         let refusal = async {
             loop {
                 match socket.recv(&mut [0]).await {
@@ -204,7 +204,7 @@ impl Tunnels {
                 Err(_) => Err(Fault::Silence),
             },
             fault = refusal => Err(fault),
-            () = tokio::time::sleep(patience) => Err(Fault::Silence),
+            () = tokio::time::sleep(timeout) => Err(Fault::Silence),
         }
     }
 }

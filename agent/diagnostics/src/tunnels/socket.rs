@@ -1,4 +1,4 @@
-//! The sockets of probes.
+//! The sockets that send and receive probes.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -12,30 +12,30 @@ use socket2::{Domain, Protocol, Socket, Type};
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 
-use super::frame::Cutting;
+use super::frame::Fragmentation;
 
-/// A socket that sends from the address that tunnels begin at.
+/// A socket that sends from the local tunnel endpoint address.
 #[derive(Debug)]
 pub(super) struct Sender(UdpSocket);
 
 impl Sender {
-    /// Opens one. What is sent by it may be cut up on its way, or is lost where it is too long.
-    pub(super) fn open(local: IpAddr, cutting: Cutting) -> io::Result<Self> {
+    /// Opens a socket whose oversized packets are either fragmented or dropped.
+    pub(super) fn open(local: IpAddr, fragmentation: Fragmentation) -> io::Result<Self> {
         let socket = UdpSocket::bind(SocketAddr::new(local, 0))?;
         socket.set_nonblocking(true)?;
-        match (local, cutting) {
-            // "Probe" passes over what the kernel learnt of the path before.
-            (IpAddr::V4(_), Cutting::Forbidden) => {
+        match (local, fragmentation) {
+            // `PROBE` ignores the kernel's cached path MTU.
+            (IpAddr::V4(_), Fragmentation::Forbidden) => {
                 set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)?;
             }
-            (IpAddr::V4(_), Cutting::Allowed) => {
+            (IpAddr::V4(_), Fragmentation::Allowed) => {
                 set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::DONT)?;
             }
-            (IpAddr::V6(_), Cutting::Forbidden) => {
+            (IpAddr::V6(_), Fragmentation::Forbidden) => {
                 set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::PROBE)?;
                 setsockopt(&socket, sockopt::Ipv6DontFrag, &true)?;
             }
-            (IpAddr::V6(_), Cutting::Allowed) => {
+            (IpAddr::V6(_), Fragmentation::Allowed) => {
                 set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::WANT)?;
             }
         }
@@ -46,15 +46,15 @@ impl Sender {
         self.0.send_to(bytes, to).map(drop)
     }
 
-    /// Has one peer only, so that the kernel tells what routers and the peer have against it.
+    /// Connects the socket, so that the kernel reports ICMP errors from routers and the peer.
     pub(super) fn connect(self, to: SocketAddr) -> io::Result<tokio::net::UdpSocket> {
         self.0.connect(to)?;
         tokio::net::UdpSocket::from_std(self.0)
     }
 }
 
-/// Opens a socket that gets every frame of this type in a namespace. Its type is the one that tokio
-/// has for datagrams, whatever their protocol.
+/// Opens a packet socket for all frames of this EtherType in a namespace. Tokio's `UdpSocket` works
+/// with any datagram protocol.
 pub(super) fn frames(
     namespace: &Namespace,
     ethertype: u16,

@@ -9,19 +9,19 @@ use weft_overlay::{Claimant, Conflict, Subject};
 use crate::diagnostics::Diagnostics;
 
 impl Diagnostics {
-    /// Says who claims what.
-    pub(super) async fn conflict_words(&self, conflicts: Vec<Conflict>) -> Vec<String> {
+    /// Describes each conflict and its claimants.
+    pub(super) async fn describe_conflicts(&self, conflicts: Vec<Conflict>) -> Vec<String> {
         if conflicts.is_empty() {
             return Vec::new();
         }
-        let words =
-            self.controller.node(move |node, _| conflicts.iter().map(|c| words(node, c)).collect());
-        // A node that left its cluster meanwhile has none.
-        words.await.unwrap_or_default()
+        let describe =
+            self.controller.node(move |node, _| conflicts.iter().map(|c| describe(node, c)).collect());
+        // A node that has just left its cluster has no conflicts.
+        describe.await.unwrap_or_default()
     }
 }
 
-fn words(node: &Node, conflict: &Conflict) -> String {
+fn describe(node: &Node, conflict: &Conflict) -> String {
     let what = match conflict.subject {
         Subject::Address(address) => address.to_string(),
         Subject::Mac(mac) => format!("MAC {mac}"),
@@ -39,8 +39,7 @@ fn words(node: &Node, conflict: &Conflict) -> String {
     )
 }
 
-/// One that is in no sandbox has its name in another table of its network; the id has to do for one
-/// without.
+/// An endpoint without a sandbox has its name in the network's names table. Falls back to the id.
 fn endpoint_name(node: &Node, conflict: &Conflict, endpoint: EndpointId) -> String {
     let id = endpoint.to_string();
     if let Some(container) = node.container_name(conflict.network, &id) {

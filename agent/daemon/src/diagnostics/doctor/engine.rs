@@ -18,15 +18,15 @@ impl Diagnostics {
         let networks = self.engine_networks().await?;
         let plugin = match &self.controller.settings().docker {
             Some(docker) => {
-                let answers = who_answers(&docker.socket).await;
+                let answers = socket_listener(&docker.socket).await;
                 engine::plugin(Some((&docker.socket, docker.scope, &answers)), &networks)
             }
             None => engine::plugin(None, &networks),
         };
         let mut checks = vec![plugin];
         if let Some(docker) = &self.controller.settings().docker {
-            let told = EngineApi::new(&docker.engine).check().await;
-            checks.push(engine::names(&docker.engine, told.map_err(|error| error.to_string())));
+            let result = EngineApi::new(&docker.engine).check().await;
+            checks.push(engine::names(&docker.engine, result.map_err(|error| error.to_string())));
         }
         checks.extend(engine::networks(&networks));
         Ok(checks)
@@ -51,7 +51,7 @@ impl Diagnostics {
     }
 }
 
-/// The networks engines have without their names, and which of the cluster's each one is.
+/// Returns the engines' networks, still without names, and the cluster network that each maps to.
 fn held_by_engines(all: &Endpoints) -> (EngineNetworks, Vec<(String, NetworkId)>) {
     let mut networks = EngineNetworks::new();
     let held = all.holds().map(|hold| (hold.engine_network.clone(), hold.network));
@@ -72,8 +72,8 @@ fn held_by_engines(all: &Endpoints) -> (EngineNetworks, Vec<(String, NetworkId)>
     (networks, ids)
 }
 
-/// Connects as an engine would. The kernel tells who listens.
-async fn who_answers(socket: &Path) -> Answers {
+/// Connects like an engine, and identifies the listener by its peer credentials.
+async fn socket_listener(socket: &Path) -> Answers {
     let stream = match UnixStream::connect(socket).await {
         Ok(stream) => stream,
         Err(error) => return Answers::Nobody(error.to_string()),
@@ -91,13 +91,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_socket_of_this_process_is_told_from_one_that_nobody_serves() {
+    async fn own_socket_is_distinguished_from_one_without_listener() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("weft.sock");
-        assert!(matches!(who_answers(&path).await, Answers::Nobody(_)));
+        assert!(matches!(socket_listener(&path).await, Answers::Nobody(_)));
         let listener = tokio::net::UnixListener::bind(&path).unwrap();
-        assert_eq!(who_answers(&path).await, Answers::Us);
+        assert_eq!(socket_listener(&path).await, Answers::Us);
         drop(listener);
-        assert!(matches!(who_answers(&path).await, Answers::Nobody(_)));
+        assert!(matches!(socket_listener(&path).await, Answers::Nobody(_)));
     }
 }

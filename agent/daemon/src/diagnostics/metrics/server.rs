@@ -21,31 +21,31 @@ use weft_agent_client::failure::Failure;
 use crate::control::{BindError, Bounds, Listening, drive, serve_each};
 use crate::diagnostics::Diagnostics;
 
-/// Few ask, each by one connection.
+/// There are few scrapers, each with one connection.
 const BOUNDS: Bounds = Bounds { connections: 64, drain: Duration::from_secs(1) };
-/// How long a connection may wait for its next request. Prometheus asks once a minute, or oftener.
+/// Keep-alive timeout. Prometheus scrapes at least once a minute.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
-/// How long one may last, also where nobody reads the answer. Prometheus opens another one then.
+/// Maximum lifetime of a connection, even if the client stops reading. Prometheus reconnects.
 const CONNECTION_MAX: Duration = Duration::from_secs(600);
-/// As long as Prometheus waits where it is not told otherwise.
+/// Prometheus' default scrape timeout.
 const READ_MAX: Duration = Duration::from_secs(10);
 
-/// Where metrics are asked for, bound and not yet served.
+/// The metrics listener, bound but not yet serving.
 #[derive(Debug)]
 pub(crate) enum MetricsServer {
-    /// At an address.
+    /// A TCP listener.
     Address(TcpListener, SocketAddr),
-    /// At a socket of the file system.
+    /// A Unix socket.
     Socket(Listening),
 }
 
 impl MetricsServer {
-    /// Binds it.
+    /// Binds the listener.
     ///
     /// # Errors
-    /// A sentence and a hint when something else is there, or the operating system refuses.
+    /// The address or path is in use, or the operating system refuses it.
     pub(crate) async fn bind(at: &MetricsAt) -> Result<Self, Failure> {
-        let hint = "choose another place with --metrics, or leave it out";
+        let hint = "choose another address with `--metrics`, or omit the flag";
         match at {
             MetricsAt::Address(at) => match TcpListener::bind(at).await {
                 Ok(listener) => Ok(Self::Address(listener, *at)),
@@ -89,10 +89,10 @@ async fn metrics(State(diagnostics): State<Arc<Diagnostics>>) -> Response {
     match tokio::time::timeout(READ_MAX, diagnostics.read_metrics()).await {
         Ok(Ok(page)) => match page.text() {
             Ok(text) => ([(header::CONTENT_TYPE, prometheus::TEXT_FORMAT)], text).into_response(),
-            Err(error) => unavailable(format!("the metrics were not written: {error}\n")),
+            Err(error) => unavailable(format!("cannot encode the metrics: {error}\n")),
         },
         Ok(Err(error)) => unavailable(format!("{error}\n")),
-        Err(_) => unavailable(format!("not read within {} s\n", READ_MAX.as_secs())),
+        Err(_) => unavailable(format!("collecting the metrics timed out after {} s\n", READ_MAX.as_secs())),
     }
 }
 

@@ -1,5 +1,5 @@
-//! What the agent adds to a [walk](super::walk) from one of its containers: its plan, its tables,
-//! and probes of the tunnel.
+//! Adds the agent's data to a [walk](super::walk) from a local container: the planned kernel state,
+//! the replicated tables and tunnel probes.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,26 +16,26 @@ use weft_api::{Definition, Mac, NetworkId, NodeId};
 use weft_node::Node;
 use weft_overlay::{PEER_TABLE, PeerRecord, names};
 
-use super::walk::{Ground, PATIENT, QUICK, Toward, Walk};
+use super::walk::{HostContext, SLOW, QUICK, Destination, Walk};
 use super::{container, dns};
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
 
-/// How long the probes of a tunnel may take.
-const PROBING_MAX: Duration = Duration::from_secs(5);
-/// How long it may take to agree on keys.
-const AGREEING_MAX: Duration = Duration::from_millis(1500);
-/// How long news of an endpoint may be on their way from the table to the kernel.
-const NEWS_MAX: Duration = Duration::from_millis(400);
+/// Timeout for probing a tunnel.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the WireGuard handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Time allowed for an endpoint's table entry to reach the kernel.
+const PROPAGATION_DELAY: Duration = Duration::from_millis(400);
 
-/// What this node knows of both ends.
+/// This node's information about both ends.
 struct Plan {
     walk: Walk,
-    far: Known,
+    far: Location,
 }
 
-/// What it knows of the other one.
-enum Known {
+/// The location of the other end.
+enum Location {
     Here(Option<Mac>),
     Elsewhere(Peering),
     Outside,
@@ -53,27 +53,27 @@ struct Peering {
 impl Plan {
     fn of(node: &Node, question: PathRequest) -> Answer<Self> {
         let endpoint = node.endpoints().get(question.endpoint).cloned();
-        let endpoint = endpoint.ok_or_else(|| ControlError::not_found("the endpoint has ended"))?;
+        let endpoint = endpoint.ok_or_else(|| ControlError::not_found("the endpoint no longer exists"))?;
         let definition = node.db().definition(endpoint.network).cloned();
         let definition = definition.ok_or_else(|| ControlError::not_found("no such network"))?;
         if !Definition::is_built_in(&definition.driver) {
-            let error = format!("`{}` is a network of a plugin", definition.name);
+            let error = format!("network `{}` uses a third-party driver", definition.name);
             return Err(ControlError::invalid(error));
         }
         let far = match question.far {
-            None => Known::Outside,
+            None => Location::Outside,
             Some(far) => match node.endpoints().get(far.endpoint) {
-                Some(far) => Known::Here(far.mac),
-                None => Known::Elsewhere(Peering::of(node, endpoint.network, far)?),
+                Some(far) => Location::Here(far.mac),
+                None => Location::Elsewhere(Peering::of(node, endpoint.network, far)?),
             },
         };
         let host = node.member_name(node.id());
-        let toward = match &far {
-            Known::Here(_) => Toward::Network(None),
-            Known::Elsewhere(far) => Toward::Network(Some(far.address)),
-            Known::Outside => Toward::Outside,
+        let destination = match &far {
+            Location::Here(_) => Destination::Network(None),
+            Location::Elsewhere(far) => Destination::Network(Some(far.address)),
+            Location::Outside => Destination::Outside,
         };
-        Ok(Self { walk: Walk { host, endpoint, definition, to: question.to, toward }, far })
+        Ok(Self { walk: Walk { host, endpoint, definition, to: question.to, destination }, far })
     }
 }
 
@@ -83,7 +83,7 @@ impl Peering {
         let entries = node.db().walk_counting(network, PEER_TABLE);
         let entry = entries.into_iter().find(|entry| *entry.key == key);
         let member = node.db().member(far.node);
-        let member = member.ok_or_else(|| ControlError::not_found("its host has left"))?;
+        let member = member.ok_or_else(|| ControlError::not_found("the other end's host has left the cluster"))?;
         Ok(Self {
             node: far.node,
             host: node.member_name(far.node),
@@ -96,32 +96,32 @@ impl Peering {
 }
 
 impl Diagnostics {
-    /// Looks at the way from an endpoint of this host, and sends packets along it.
-    pub(in crate::diagnostics) async fn side(&self, question: PathRequest) -> Answer<Side> {
+    /// Inspects the path from a local endpoint, and sends probes along it.
+    pub(in crate::diagnostics) async fn side(&self, question: TraceRequest) -> Answer<Side> {
         let (mut plan, mut kernel) = self.plan(question.clone()).await?;
-        if matches!(&kernel, Ok(kernel) if lacks_news(kernel, &plan)) {
-            tokio::time::sleep(NEWS_MAX).await;
+        if matches!(&kernel, Ok(kernel) if is_update_pending(kernel, &plan)) {
+            tokio::time::sleep(PROPAGATION_DELAY).await;
             (plan, kernel) = self.plan(question.clone()).await?;
         }
         if let Err(error) = &kernel {
-            tracing::debug!(%error, "the kernel was not read for a trace");
+            tracing::debug!(%error, "cannot read the kernel state for a trace");
         }
-        let ground = Ground {
+        let context = HostContext {
             run_dir: &self.controller.settings().run_dir,
             size: self.size_of(&plan.walk.definition),
             kernel: kernel.ok(),
-            pace: if question.again { PATIENT } else { QUICK },
+            pace: if question.again { SLOW } else { QUICK },
         };
         let lookup = async { self.look_up(&plan, question.name.as_deref()?).await };
-        let deciphered = self.deciphered(&plan).await;
-        let side = plan.walk.take(ground, self.explore(&plan), lookup).await;
-        let is_deaf = deciphered.is_some() && deciphered == self.deciphered(&plan).await;
-        Ok(Side { deaf_at: is_deaf.then_some(self.controller.settings().wireguard_port), ..side })
+        let decrypted_bytes = self.decrypted_bytes(&plan).await;
+        let side = plan.walk.take(context, self.explore(&plan), lookup).await;
+        let received_nothing = decrypted_bytes.is_some() && decrypted_bytes == self.decrypted_bytes(&plan).await;
+        Ok(Side { deaf_at: received_nothing.then_some(self.controller.settings().wireguard_port), ..side })
     }
 
-    /// Bytes that have come by the encrypted tunnel from the other end's host, where there is one.
-    async fn deciphered(&self, plan: &Plan) -> Option<u64> {
-        let Known::Elsewhere(far) = &plan.far else { return None };
+    /// Returns the bytes received from the other end's host over the encrypted tunnel, if any.
+    async fn decrypted_bytes(&self, plan: &Plan) -> Option<u64> {
+        let Location::Elsewhere(far) = &plan.far else { return None };
         if !plan.walk.definition.is_encrypted() {
             return None;
         }
@@ -134,8 +134,8 @@ impl Diagnostics {
         Ok((plan, kernel))
     }
 
-    /// Looks the other end up where programs of the container would. None where that is not ours
-    /// to answer.
+    /// Resolves the other end's name from inside the container. Returns `None` if Weft does not
+    /// serve its DNS.
     async fn look_up(&self, plan: &Plan, name: &str) -> Option<Lookup> {
         let sandbox = &plan.walk.endpoint.sandbox.as_ref()?.key;
         let namespace = container::open(sandbox).ok()?;
@@ -148,29 +148,29 @@ impl Diagnostics {
         Some(Lookup { name: name.to_owned(), outcome })
     }
 
-    /// Octets of the largest packet that containers of a network send.
+    /// Returns the MTU of a network's containers.
     fn size_of(&self, network: &Definition) -> u32 {
         let largest = self.controller.largest_mtu(&network.driver);
         network.mtu.map_or(largest, |mtu| mtu.min(largest))
     }
 
-    /// Looks at what is between this host and the other end.
+    /// Inspects the path between this host and the other end.
     async fn explore(&self, plan: &Plan) -> Far {
         match &plan.far {
-            Known::Here(mac) => Far::Here(*mac),
-            Known::Elsewhere(far) => Far::Elsewhere(Box::new(Elsewhere {
+            Location::Here(mac) => Far::Here(*mac),
+            Location::Elsewhere(far) => Far::Elsewhere(Box::new(Elsewhere {
                 host: far.host.clone(),
                 device: plan.walk.device(plan.walk.to.first(), names::vxlan),
                 peer: far.record.as_ref().map(|record| (record.mac, Some(record.vtep))),
                 underlay: self.underlay(plan, far).await,
             })),
-            Known::Outside => plan.walk.outside().await,
+            Location::Outside => plan.walk.outside().await,
         }
     }
 
     async fn underlay(&self, plan: &Plan, far: &Peering) -> Underlay {
         if plan.walk.definition.is_encrypted() {
-            let (agreed, port) = self.controller.agrees_with(far.node, AGREEING_MAX).await;
+            let (agreed, port) = self.controller.agrees_with(far.node, HANDSHAKE_TIMEOUT).await;
             return Underlay::Encrypted { agreed, port };
         }
         if let Some(why) = self.tunnels.broken() {
@@ -178,15 +178,15 @@ impl Diagnostics {
         }
         let way = self.way(self.size_of(&plan.walk.definition)).await;
         let peer = Peer { asker: far.asker, address: far.address };
-        let deadline = Instant::now() + PROBING_MAX;
+        let deadline = Instant::now() + PROBE_TIMEOUT;
         let outcome = self.try_path(peer, far.port, way.size, deadline).await;
         Underlay::Plain(way, Tried { id: far.node, name: far.host.clone(), outcome })
     }
 }
 
-/// Tells whether the plan itself lacks the other end, of which the table has heard already.
-fn lacks_news(kernel: &Kernel, plan: &Plan) -> bool {
-    let Known::Elsewhere(far) = &plan.far else { return false };
+/// Returns whether the other end's entry has not reached the table or the planner yet.
+fn is_update_pending(kernel: &Kernel, plan: &Plan) -> bool {
+    let Location::Elsewhere(far) = &plan.far else { return false };
     let Some(record) = &far.record else { return true };
     let device = plan.walk.device(plan.walk.to.first(), names::vxlan);
     let Some(there) = kernel.there.vxlans.get(&device) else { return false };

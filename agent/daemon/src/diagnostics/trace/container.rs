@@ -1,4 +1,4 @@
-//! What a container's own namespace has, as seen from outside of it.
+//! Inspects a container's network namespace from the host.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,16 +9,16 @@ use weft_api::Mac;
 use weft_overlay::netlink::link::Link;
 use weft_overlay::netlink::{Connection, Namespace, NetlinkError, address, link, neigh, route};
 
-/// An endpoint's interface, as it was placed.
-pub(super) struct Placed {
+/// Identifies an endpoint's interface in its namespace.
+pub(super) struct InterfaceId {
     pub(super) mac: Option<Mac>,
-    /// Its name, where we gave it.
+    /// The interface's name, if Weft assigned it.
     pub(super) ifname: Option<String>,
 }
 
-/// Looks into a namespace. Nothing there is changed.
-pub(super) async fn look(namespace: &Namespace, placed: &Placed, to: &[IpAddr]) -> Inside {
-    match try_look(namespace, placed, to).await {
+/// Inspects a namespace without changing it.
+pub(super) async fn look(namespace: &Namespace, placed: &InterfaceId, to: &[IpAddr]) -> Inside {
+    match try_inspect(namespace, placed, to).await {
         Ok(Some(interface)) => Inside::Interface(interface),
         Ok(None) => Inside::Bare,
         Err(error) => Inside::Hidden(error.to_string()),
@@ -34,9 +34,9 @@ pub(super) fn open(path: &str) -> Result<Namespace, Inside> {
     })
 }
 
-async fn try_look(
+async fn try_inspect(
     namespace: &Namespace,
-    placed: &Placed,
+    placed: &InterfaceId,
     to: &[IpAddr],
 ) -> Result<Option<Interface>, NetlinkError> {
     let mut connection = Connection::open(namespace).await?;

@@ -1,4 +1,4 @@
-//! Looks a name up as programs in a container do.
+//! Resolves a name from inside a container.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -11,16 +11,16 @@ use tokio::time::timeout;
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 
-/// Where containers ask.
+/// The DNS server that containers query.
 const SERVER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
-/// How often it is asked, and how long an answer may take. News of a name may be on their way.
+/// Number of attempts, and the timeout of each. A new record may still be propagating.
 const TRIES: u16 = 3;
-const ANSWER_MAX: Duration = Duration::from_millis(200);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Checks that a name has one of these addresses in a container.
+/// Checks that a name resolves to one of the `wanted` addresses in a container.
 ///
 /// # Errors
-/// What was answered instead, for people.
+/// A description of the actual response, for the user.
 pub(super) async fn look_up(
     namespace: &Namespace,
     name: &str,
@@ -30,14 +30,14 @@ pub(super) async fn look_up(
     let kind = if wanted.iter().any(IpAddr::is_ipv4) { TYPE::A } else { TYPE::AAAA };
     let mut why = "nobody answers".to_owned();
     for number in 1..=TRIES {
-        match timeout(ANSWER_MAX, ask(&socket, name, kind, number)).await {
+        match timeout(QUERY_TIMEOUT, ask(&socket, name, kind, number)).await {
             Ok(Ok(found)) if found.iter().any(|ip| wanted.contains(ip)) => return Ok(()),
             Ok(Ok(found)) => {
                 why = match found.first() {
                     Some(other) => format!("it is said to be {other}"),
                     None => "it is said to be unknown".to_owned(),
                 };
-                tokio::time::sleep(ANSWER_MAX).await;
+                tokio::time::sleep(QUERY_TIMEOUT).await;
             }
             Ok(Err(error)) => why = error.to_string(),
             Err(_) => {}
@@ -46,10 +46,10 @@ pub(super) async fn look_up(
     Err(why)
 }
 
-/// Finds the addresses that a name has in a container; none where nobody tells.
+/// Resolves a name in a container. Returns no addresses if the server does not respond.
 pub(super) async fn addresses(namespace: &Namespace, name: &str) -> Vec<IpAddr> {
     let of = async |kind| {
-        timeout(ANSWER_MAX * TRIES.into(), ask(&open(namespace).ok()?, name, kind, 1))
+        timeout(QUERY_TIMEOUT * TRIES.into(), ask(&open(namespace).ok()?, name, kind, 1))
             .await
             .ok()?
             .ok()
@@ -78,7 +78,7 @@ async fn ask(socket: &UdpSocket, name: &str, kind: TYPE, number: u16) -> io::Res
     let mut answer = [0; 4096];
     loop {
         let length = socket.recv(&mut answer).await?;
-        // An answer to an earlier try does as well.
+        // A response to an earlier attempt is accepted too.
         if !(1..=number).contains(&u16::from_be_bytes([answer[0], answer[1]])) {
             continue;
         }

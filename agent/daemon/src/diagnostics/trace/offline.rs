@@ -1,6 +1,5 @@
-//! A trace on a host whose agent does not run, made by the command itself. Its own containers are
-//! in the state file; those of other hosts are known to the kernel and to the resolver, which both
-//! go on without an agent. Nothing is changed.
+//! A read-only trace that the CLI runs itself when the agent is down. Local containers come from
+//! the state file. Remote ones come from the kernel and the resolver, which both outlive the agent.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,8 +17,8 @@ use weft_overlay::names;
 use weft_overlay::netlink::{Namespace, observe_network};
 use weft_overlay::observed::ObservedNamespace;
 
-use super::walk::{Ground, PATIENT, Toward, Walk};
-use super::{End, Found, Pair, Paired, SHORT_ID, container, describe, dns, own, pair};
+use super::walk::{HostContext, SLOW, Destination, Walk};
+use super::{End, Resolved, Pair, Paired, SHORT_ID, container, describe, dns, own, pair};
 use crate::control::Answer;
 use crate::controller::is_called;
 use crate::core::Settings;
@@ -27,30 +26,29 @@ use crate::core::cluster::restore_node;
 use crate::identity::Identity;
 use crate::store::Store;
 
-/// What can be named.
-const KNOWN: &str = "no agent runs here: name a container of this host, and the other end by its \
-                     address; or trace on another host";
+/// The hint for an unknown source or destination.
+const NOT_FOUND_HINT: &str = "the agent is not running: specify a local container and the other end's IP address, or run the trace on another host";
 
-/// What is left of an agent.
+/// The state that a stopped agent left on the host.
 pub struct Alone {
     node: Node,
     run_dir: PathBuf,
-    /// What the kernel has of the networks with endpoints here.
+    /// The kernel state of the networks that have local endpoints.
     networks: BTreeMap<NetworkId, ObservedNamespace>,
 }
 
 impl Alone {
-    /// Reads the state and the kernel.
+    /// Reads the state file and the kernel state.
     pub async fn read(places: RuntimeInfo) -> anyhow::Result<Self> {
         let RuntimeInfo { name, advertise, state, run_dir, namespace } = places;
-        // From anywhere else, another host's routes and rules would be judged.
+        // In another namespace, the trace would evaluate the wrong routes and rules.
         let is_there = namespace == Some(Namespace::current()?.inode());
-        ensure!(is_there, "its host is another network namespace than this command's");
-        // An agent in a container knows its places by other names.
-        ensure!(run_dir.is_dir(), "`{}` is not there", run_dir.display());
+        ensure!(is_there, "the agent ran in a different network namespace than this command");
+        // A containerised agent records paths that may not exist on the host.
+        ensure!(run_dir.is_dir(), "`{}` does not exist", run_dir.display());
         let store = Store::copy_of(&state)?;
-        let mut identity = Identity::load(&store)?.context("this node is in no cluster")?;
-        identity.next_boot().context("no randomness")?;
+        let mut identity = Identity::load(&store)?.context("this node is not in a cluster")?;
+        identity.next_boot().context("cannot get random bytes")?;
         let settings = Settings { name, advertise, rest: Duration::ZERO };
         let node = restore_node(&store, &identity, &settings, Instant::now())?;
         let mut networks = BTreeMap::new();
@@ -63,48 +61,48 @@ impl Alone {
         Ok(Self { node, run_dir, networks })
     }
 
-    /// Follows the way of a packet as far as this host has it.
+    /// Traces the local part of a packet's path.
     pub async fn trace(&self, request: &TraceRequest) -> Answer<TraceReport> {
-        let (from, to) = (self.here(&request.from), self.here(&request.to));
+        let (from, to) = (self.find_local(&request.from), self.find_local(&request.to));
         let (from, to) = match (from.is_empty(), to.is_empty()) {
             (false, false) => {
                 let shares =
                     |one: &ContainerResource| to.iter().any(|to| to.network_id == one.network_id);
-                // One of that name on another host may be in the same network.
-                let beyond = if from.iter().any(shares) {
+                // A remote container with the same name may share the network.
+                let remote = if from.iter().any(shares) {
                     None
                 } else {
-                    self.beyond(&from, &request.to).await.ok()
+                    self.remote(&from, &request.to).await.ok()
                 };
-                let beyond = beyond.filter(|found| matches!(found, Found::Containers(_)));
-                (Found::Containers(from), beyond.unwrap_or(Found::Containers(to)))
+                let remote = remote.filter(|found| matches!(found, Resolved::Containers(_)));
+                (Resolved::Containers(from), remote.unwrap_or(Resolved::Containers(to)))
             }
             (false, true) => {
-                (Found::Containers(from.clone()), self.beyond(&from, &request.to).await?)
+                (Resolved::Containers(from.clone()), self.remote(&from, &request.to).await?)
             }
-            (true, false) => (self.beyond(&to, &request.from).await?, Found::Containers(to)),
+            (true, false) => (self.remote(&to, &request.from).await?, Resolved::Containers(to)),
             (true, true) => {
-                let error = "neither of the two is a container of this host";
-                return Err(ControlError::not_found(error).with_hint(KNOWN));
+                let error = "neither source nor destination is a container on this host";
+                return Err(ControlError::not_found(error).with_hint(NOT_FOUND_HINT));
             }
         };
         let Pair { from, to, from_addresses, to_addresses } = match pair(request, from, to)? {
-            Paired::Together(pair) => *pair,
-            Paired::Apart(report) => return Ok(*report),
+            Paired::Connected(pair) => *pair,
+            Paired::Isolated(report) => return Ok(*report),
         };
         let (near, far) = tokio::join!(
             self.part(&from, &to, &to_addresses),
             self.part(&to, &from, &from_addresses)
         );
-        let told = |end, addresses| {
+        let trace_end = |end, addresses| {
             let end = describe(end, addresses);
             TraceEnd { endpoint: end.endpoint.filter(|id| *id != EndpointId::default()), ..end }
         };
-        Ok(report(told(&from, &from_addresses), told(&to, &to_addresses), near, far))
+        Ok(report(trace_end(&from, &from_addresses), trace_end(&to, &to_addresses), near, far))
     }
 
-    /// Finds the containers of this host that a text means.
-    fn here(&self, text: &str) -> Vec<ContainerResource> {
+    /// Returns the local containers that `text` matches.
+    fn find_local(&self, text: &str) -> Vec<ContainerResource> {
         let is_meant = |one: &ContainerResource| {
             text.parse().is_ok_and(|ip| one.addresses.contains(&ip))
                 || is_called(one, &text.trim_end_matches('.').to_ascii_lowercase())
@@ -114,8 +112,8 @@ impl Alone {
         endpoints.map(|endpoint| own(&self.node, endpoint)).filter(is_meant).collect()
     }
 
-    /// Finds what a text means to a container of this host, in one of its networks or outside.
-    async fn beyond(&self, near: &[ContainerResource], text: &str) -> Answer<Found> {
+    /// Resolves `text` as a local container would, to a remote container or an external address.
+    async fn remote(&self, near: &[ContainerResource], text: &str) -> Answer<Resolved> {
         let given = text.parse::<IpAddr>().ok();
         let addresses = match given {
             Some(ip) => vec![ip],
@@ -130,14 +128,14 @@ impl Alone {
             let Some(first) = addresses.first() else { continue };
             let v4 = addresses.iter().filter(|ip| ip.is_ipv4()).count();
             if v4 > 1 || addresses.len() - v4 > 1 {
-                let error = format!("`{text}` means several, such as {first}");
-                return Err(ControlError::conflict(error).with_hint("give the address of one"));
+                let error = format!("`{text}` is ambiguous: it resolves to several addresses, including {first}");
+                return Err(ControlError::conflict(error).with_hint("specify the container by IP address"));
             }
             let vtep = self.entries(network.id, *first).and_then(|(_, vtep)| vtep);
             let mut members = self.node.db().members().filter(|member| !member.state.is_gone());
             let host = members.find(|member| Some(member.addr.ip()) == vtep);
-            // The kernel has no ids.
-            return Ok(Found::Containers(vec![ContainerResource {
+            // The kernel does not store endpoint or node ids.
+            return Ok(Resolved::Containers(vec![ContainerResource {
                 name: text.to_owned(),
                 names: Vec::new(),
                 endpoint: EndpointId::default(),
@@ -147,8 +145,8 @@ impl Alone {
                 ..one.clone()
             }]));
         }
-        given.map(Found::Outside).ok_or_else(|| {
-            ControlError::not_found(format!("`{text}` is not found by name")).with_hint(KNOWN)
+        given.map(Resolved::Outside).ok_or_else(|| {
+            ControlError::not_found(format!("cannot resolve `{text}`")).with_hint(NOT_FOUND_HINT)
         })
     }
 
@@ -160,12 +158,12 @@ impl Alone {
         if near.iter().any(|one| self.entries(one.network_id, first).is_some()) {
             return Some(found);
         }
-        // The address of a service is behind no host: its containers are meant.
+        // A service's virtual address has no FDB entry, so resolve its backends instead.
         let behind = dns::addresses(&namespace, &format!("tasks.{text}")).await;
         Some(if behind.is_empty() { found } else { behind })
     }
 
-    /// The MAC that the kernel has for an address, and the host for that.
+    /// Returns an address's MAC from the neighbour table, and that MAC's VTEP from the FDB.
     fn entries(&self, network: NetworkId, ip: IpAddr) -> Option<(Mac, Option<IpAddr>)> {
         self.networks.get(&network)?.vxlans.values().find_map(|device| {
             let mac = device.neighbours.iter().find(|entry| entry.ip == ip)?.mac;
@@ -186,9 +184,9 @@ impl Alone {
             endpoint: endpoint.clone(),
             definition: definition.clone(),
             to: to.to_vec(),
-            toward: match other {
-                End::Container(_) => Toward::Network(peer.and_then(|(_, vtep)| vtep)),
-                End::Outside(_) => Toward::Outside,
+            destination: match other {
+                End::Container(_) => Destination::Network(peer.and_then(|(_, vtep)| vtep)),
+                End::Outside(_) => Destination::Outside,
             },
         };
         let far = async {
@@ -204,12 +202,12 @@ impl Alone {
             }))
         };
         let there = self.networks.get(&own.network_id).cloned().unwrap_or_default();
-        let ground = Ground {
+        let context = HostContext {
             run_dir: &self.run_dir,
             size: there.vxlans.values().map(|device| device.shape.mtu).min().unwrap_or(u32::MAX),
             kernel: Some(Kernel { there, amiss: Vec::new(), is_unattended: true }),
-            pace: PATIENT,
+            pace: SLOW,
         };
-        HostResult::Observed(unattended(&own.host, walk.take(ground, far, async { None }).await))
+        HostResult::Observed(unattended(&own.host, walk.take(context, far, async { None }).await))
     }
 }

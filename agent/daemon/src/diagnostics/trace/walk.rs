@@ -16,45 +16,45 @@ use weft_overlay::names;
 use weft_overlay::netlink::nft::Handled;
 use weft_overlay::netlink::{Namespace, uplink};
 
-use super::container::{self, Placed};
+use super::container::{self, InterfaceId};
 
-/// How packets are sent at first, and again where none was answered and nothing explains it.
+/// Ping timing for the first attempt, and for the retry after an unexplained timeout.
 pub(super) const QUICK: Pace =
     Pace { every: Duration::from_millis(100), give_up: Duration::from_millis(600) };
-pub(super) const PATIENT: Pace =
+pub(super) const SLOW: Pace =
     Pace { every: Duration::from_millis(100), give_up: Duration::from_millis(1200) };
-/// How much later than usual an answer may come before it counts as lost.
+/// Extra delay after which a reply counts as lost.
 const LATE: Duration = Duration::from_millis(300);
 
-/// From where to where.
+/// The source and destination of one host's probes.
 pub(super) struct Walk {
     /// This host's name.
     pub(super) host: String,
     pub(super) endpoint: Endpoint,
     pub(super) definition: Definition,
     pub(super) to: Vec<IpAddr>,
-    pub(super) toward: Toward,
+    pub(super) destination: Destination,
 }
 
-/// Where the other end is.
+/// The location of the other end.
 #[derive(Clone, Copy)]
-pub(super) enum Toward {
-    /// In the network: behind the host of this address, where that is another one and known.
+pub(super) enum Destination {
+    /// In the overlay network. Holds its host's address, if it is remote and the address is known.
     Network(Option<IpAddr>),
     Outside,
 }
 
-/// What a walk needs to know of the host.
-pub(super) struct Ground<'a> {
+/// The host state that a walk needs.
+pub(super) struct HostContext<'a> {
     pub(super) run_dir: &'a Path,
-    /// Octets of the largest packet that containers of the network send.
+    /// The MTU of the network's containers.
     pub(super) size: u32,
     pub(super) kernel: Option<Kernel>,
     pub(super) pace: Pace,
 }
 
-/// What came of packets that were sent.
-struct Sent {
+/// The results of the probes.
+struct ProbeResults {
     pings: Vec<Ping>,
     loss: Option<Loss>,
     answers_here: Option<bool>,
@@ -62,15 +62,15 @@ struct Sent {
 }
 
 impl Walk {
-    /// Looks and sends, while the caller explores what is beyond and looks the other end up.
+    /// Inspects the container and sends the probes, concurrently with `far` and `lookup`.
     pub(super) async fn take(
         &self,
-        ground: Ground<'_>,
+        context: HostContext<'_>,
         far: impl Future<Output = Far>,
         lookup: impl Future<Output = Option<Lookup>>,
     ) -> Side {
         let sandbox = self.endpoint.sandbox.as_ref();
-        let placed = Placed {
+        let placed = InterfaceId {
             mac: self.endpoint.mac,
             ifname: sandbox.filter(|s| s.placed_by == PlacedBy::Driver).map(|s| s.ifname.clone()),
         };
@@ -82,7 +82,7 @@ impl Walk {
             Ok(namespace) => container::look(namespace, &placed, &self.to).await,
             Err(inside) => inside.clone(),
         };
-        let sent = self.send(&ground, opened.as_ref().ok(), &before);
+        let sent = self.send(&context, opened.as_ref().ok(), &before);
         let (sent, far, lookup) = tokio::join!(sent, far, lookup);
         let mut seen = Seen {
             host: self.host.clone(),
@@ -92,13 +92,13 @@ impl Walk {
             inside: before,
             port: names::port(self.endpoint.id),
             bridge: self.device(self.own().first(), names::bridge),
-            kernel: ground.kernel,
+            kernel: context.kernel,
             lookup,
             far,
             pings: sent.pings.clone(),
         };
         if let Ok(namespace) = &opened {
-            // By now it has asked for its neighbours.
+            // The probes have filled the neighbour table by now.
             seen.inside = container::look(namespace, &placed, &self.to).await;
         }
         if let Far::Elsewhere(far) = &mut seen.far
@@ -108,7 +108,7 @@ impl Walk {
         }
         let hops = judge(&seen);
         let is_silent = matches!(&seen.far, Far::Elsewhere(far) if far.underlay.is_silent());
-        let Sent { pings, loss, answers_here, host_answers } = sent;
+        let ProbeResults { pings, loss, answers_here, host_answers } = sent;
         let mtu = match &seen.inside {
             Inside::Interface(interface) => Some(interface.mtu),
             Inside::Nowhere | Inside::Gone | Inside::Hidden(_) | Inside::Bare => None,
@@ -116,7 +116,7 @@ impl Walk {
         Side { hops, pings, mtu, answers_here, host_answers, is_silent, deaf_at: None, loss }
     }
 
-    /// Looks at the host's own way out.
+    /// Inspects the host's own egress.
     pub(super) async fn outside(&self) -> Far {
         let host = Namespace::current().ok();
         let obstacles = match &host {
@@ -135,7 +135,7 @@ impl Walk {
         })
     }
 
-    /// The device of an address's segment, by the way it is named.
+    /// Returns the name of a device of the segment that contains `ip`.
     pub(super) fn device(
         &self,
         ip: Option<&IpAddr>,
@@ -146,23 +146,23 @@ impl Walk {
         of.or(self.definition.subnets.first()).map_or_else(String::new, |subnet| name(subnet.vni))
     }
 
-    /// Its addresses of the families that are tried.
+    /// Returns the endpoint's addresses in the traced families.
     fn own(&self) -> Vec<IpAddr> {
         let is_tried = |ip: &IpAddr| self.to.iter().any(|to| to.is_ipv4() == ip.is_ipv4());
         self.endpoint.addresses().map(|address| address.ip()).filter(is_tried).collect()
     }
 
-    /// Sends packets from the container, to it from its bridge, and to the other host.
+    /// Pings from the container, from the bridge to the container, and from host to host.
     async fn send(
         &self,
-        ground: &Ground<'_>,
+        context: &HostContext<'_>,
         namespace: Option<&Namespace>,
         inside: &Inside,
-    ) -> Sent {
-        let pace = ground.pace;
-        let size = match (inside, self.toward) {
-            (Inside::Interface(interface), Toward::Network(_)) => {
-                Some(interface.mtu.min(ground.size))
+    ) -> ProbeResults {
+        let pace = context.pace;
+        let size = match (inside, self.destination) {
+            (Inside::Interface(interface), Destination::Network(_)) => {
+                Some(interface.mtu.min(context.size))
             }
             (_, _) => None,
         };
@@ -171,7 +171,7 @@ impl Walk {
             let loss = self.loss(namespace?, &pings).await;
             Some((pings, loss))
         };
-        let network = ground.run_dir.join("netns").join(names::namespace(self.definition.id));
+        let network = context.run_dir.join("netns").join(names::namespace(self.definition.id));
         let own = self.own();
         let has_gateway = |ip: &IpAddr| {
             let mut subnets = self.definition.subnets.iter();
@@ -183,32 +183,32 @@ impl Walk {
             (!own.is_empty()).then(|| answered.iter().all(Ping::is_well))
         };
         let host = async {
-            let to = match self.toward {
-                Toward::Network(host) => vec![host?],
-                Toward::Outside => self.to.clone(),
+            let to = match self.destination {
+                Destination::Network(host) => vec![host?],
+                Destination::Outside => self.to.clone(),
             };
             let answered = ping(&Namespace::current().ok()?, &to, None, pace).await?;
             Some(answered.iter().all(Ping::is_well))
         };
         let (pings, answers_here, host_answers) = tokio::join!(pings, here, host);
         let (pings, loss) = pings.unwrap_or_default();
-        Sent { pings, loss, answers_here, host_answers }
+        ProbeResults { pings, loss, answers_here, host_answers }
     }
 
-    /// Finds whether a way to another host that answers loses packets all the same.
+    /// Measures partial packet loss on a working path to another host.
     async fn loss(&self, from: &Namespace, pings: &[Ping]) -> Option<Loss> {
-        let Toward::Network(Some(host)) = self.toward else { return None };
+        let Destination::Network(Some(host)) = self.destination else { return None };
         let (to, time_us) = pings.iter().find_map(|ping| Some((ping.to, ping.time_us?)))?;
-        // A slow host answers them one after the other.
-        let wait = (LATE + Duration::from_micros(time_us * Loss::OF as u64)).min(PATIENT.give_up);
-        let lost = lose(from, to, wait).await?;
-        let by_hosts = lose(&Namespace::current().ok()?, host, wait).await.is_some();
+        // A slow host replies to the pings serially.
+        let wait = (LATE + Duration::from_micros(time_us * Loss::OF as u64)).min(SLOW.give_up);
+        let lost = count_lost(from, to, wait).await?;
+        let by_hosts = count_lost(&Namespace::current().ok()?, host, wait).await.is_some();
         Some(Loss { lost, by_hosts })
     }
 }
 
-/// Sends a small packet to each address, and a large one where a size is given. None where this
-/// process may not.
+/// Sends a small ping to each address, and a large one if `size` is given. Returns `None` if the
+/// process cannot open the sockets.
 async fn ping(from: &Namespace, to: &[IpAddr], size: Option<u32>, pace: Pace) -> Option<Vec<Ping>> {
     let source = source(from, to)?;
     let small = to.iter().map(|ip| Probe::small(*ip));
@@ -227,9 +227,9 @@ async fn ping(from: &Namespace, to: &[IpAddr], size: Option<u32>, pace: Pace) ->
     Some(to.iter().enumerate().map(ping).collect())
 }
 
-/// Sends many pings once each, and tells how many were lost. One may be by chance, and who answers
-/// none answers no pings.
-async fn lose(from: &Namespace, to: IpAddr, wait: Duration) -> Option<usize> {
+/// Sends a burst of pings and returns the number lost. Returns `None` for fewer than two, which may
+/// be coincidence, and for all, which means that the target ignores pings.
+async fn count_lost(from: &Namespace, to: IpAddr, wait: Duration) -> Option<usize> {
     let once = Pace { every: wait, give_up: wait };
     let answers = source(from, &[to])?.round(&[Probe::small(to); Loss::OF], once).await;
     Some(answers.iter().filter(|answer| answer.is_none()).count())
@@ -238,8 +238,8 @@ async fn lose(from: &Namespace, to: IpAddr, wait: Duration) -> Option<usize> {
 
 fn source(from: &Namespace, to: &[IpAddr]) -> Option<Source> {
     let identifier = crate::identity::random().map(u16::from_be_bytes).ok()?;
-    // A host without IPv6 has no socket for it.
+    // A host without IPv6 cannot open an IPv6 socket.
     let families = if to.iter().any(IpAddr::is_ipv6) { Families::Both } else { Families::V4 };
     let source = Source::open(from, families, identifier);
-    source.inspect_err(|error| tracing::debug!(%error, "no packet is sent")).ok()
+    source.inspect_err(|error| tracing::debug!(%error, "cannot open the ping sockets")).ok()
 }
