@@ -1,4 +1,4 @@
-//! An address and its prefix length in one text, read as strictly as libnetwork reads it.
+//! Parses CIDR notation as strictly as libnetwork does.
 
 use std::net::IpAddr;
 
@@ -6,9 +6,9 @@ use ipnetwork::IpNetwork;
 
 use crate::error::Error;
 
-/// Reads `ADDRESS/LENGTH` and keeps the address's host bits (libnetwork's `types.ParseCIDR`).
+/// Parses `ADDRESS/LENGTH` and keeps the address's host bits (libnetwork's `types.ParseCIDR`).
 ///
-/// Stricter than `IpNetwork`'s own reading, which takes a bare address or a dotted netmask too.
+/// Stricter than `IpNetwork`'s parser, which also accepts a bare address or a dotted netmask.
 ///
 /// # Errors
 /// [`Kind::InvalidParameter`](crate::error::Kind::InvalidParameter) for any other text.
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_address_with_a_length_is_a_cidr() {
+    fn malformed_cidr_is_rejected() {
         for text in [
             "",
             "/",

@@ -1,12 +1,12 @@
-//! The control API: what travels over the agent's unix socket, as HTTP and JSON.
+//! Request and response types of the control API: HTTP and JSON on the agent's Unix socket.
 //!
-//! The resources are libnetwork's (`/networks`, `/networks/{id}/endpoints`,
-//! `/networks/{id}/endpoints/{eid}/sandboxes`) and carry more than its fields; the rest
-//! (`/cluster`, `/members`, `/status`, `/doctor`, `/ipam`, tables) is Weft's own. Requests refuse
-//! fields they do not know; answers may grow new ones.
+//! `/networks`, `/networks/{id}/endpoints` and `/networks/{id}/endpoints/{eid}/sandboxes` are
+//! libnetwork's resources, with additional fields. The others (`/cluster`, `/members`, `/status`,
+//! `/doctor`, `/ipam`, tables) are specific to Weft. Unknown fields in requests are rejected.
+//! Responses may gain fields in later releases.
 //!
-//! Where a path or a field names a network or an endpoint, it takes a full id, a prefix of one id,
-//! or a name; an endpoint's name is unique in its network only, so `NETWORK/NAME` works too.
+//! A path or field that identifies a network or endpoint accepts a full id, a unique id prefix or a
+//! name. Endpoint names are unique only within a network, so `NETWORK/NAME` is also accepted.
 
 mod attachment;
 mod cluster;

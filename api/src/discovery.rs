@@ -1,58 +1,58 @@
-//! News about the cluster that drivers ask for (libnetwork's `discoverapi`).
+//! Cluster events that drivers subscribe to (libnetwork's `discoverapi`).
 
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 
 use crate::driver::DriverError;
 
-/// Hears of nodes that come and go, and of keys for the data path.
+/// Receives events about nodes joining and leaving, and about data path keys.
 #[async_trait]
 pub trait Discover: Send + Sync {
-    /// Is told of something new, for example a node that joined.
+    /// Handles an addition, for example a node that joined.
     ///
     /// # Errors
-    /// What the driver says; the news is not repeated.
-    async fn discover_new(&self, news: &Discovery) -> Result<(), DriverError>;
+    /// Driver-specific. The event is not redelivered.
+    async fn discover_new(&self, event: &Discovery) -> Result<(), DriverError>;
 
-    /// Is told that something went, for example a node that left.
+    /// Handles a removal, for example a node that left.
     ///
     /// # Errors
-    /// What the driver says; the news is not repeated.
-    async fn discover_delete(&self, news: &Discovery) -> Result<(), DriverError>;
+    /// Driver-specific. The event is not redelivered.
+    async fn discover_delete(&self, event: &Discovery) -> Result<(), DriverError>;
 }
 
-/// Tells the sorts of news apart. The numbers are on the plugin protocol's wire and start at 1.
+/// The type of a discovery event. The numbers are the plugin protocol's, and start at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum DiscoveryType {
     /// A node joined or left.
     NodeDiscovery = 1,
-    /// The first keys of the data path.
+    /// The initial data path keys.
     EncryptionKeysConfig = 2,
-    /// A change of the data path's keys.
+    /// An update of the data path keys.
     EncryptionKeysUpdate = 3,
 }
 
 impl DiscoveryType {
-    /// Returns the number on the wire.
+    /// Returns the number used in the plugin protocol.
     pub const fn number(self) -> u8 {
         self as u8
     }
 }
 
-/// One piece of news with its data.
+/// A discovery event with its data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Discovery {
     /// A node joined or left.
     Node(NodeDiscoveryData),
-    /// The first keys of the data path.
+    /// The initial data path keys.
     EncryptionKeysConfig(EncryptionKeys),
-    /// A change of the data path's keys.
+    /// An update of the data path keys.
     EncryptionKeysUpdate(EncryptionKeysUpdate),
 }
 
 impl Discovery {
-    /// Returns what sort of news this is.
+    /// Returns the event's type.
     pub const fn discovery_type(&self) -> DiscoveryType {
         match self {
             Self::Node(_) => DiscoveryType::NodeDiscovery,
@@ -62,15 +62,15 @@ impl Discovery {
     }
 }
 
-/// A node, as the plugin protocol's JSON names it.
+/// A node, in the plugin protocol's JSON format.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NodeDiscoveryData {
-    /// Where other nodes reach it.
+    /// The node's advertised address.
     pub address: String,
-    /// Where it listens.
+    /// The node's listen address.
     pub bind_address: String,
-    /// Whether it is the node that is told.
+    /// Whether this is the node that receives the event.
     #[serde(rename = "Self")]
     pub is_self: bool,
 }
@@ -80,7 +80,7 @@ pub struct NodeDiscoveryData {
 pub struct EncryptionKeys {
     /// The keys, the primary one first.
     pub keys: Vec<Vec<u8>>,
-    /// One tag a key, in the same order.
+    /// One tag per key, in the same order.
     pub tags: Vec<u64>,
 }
 
@@ -95,7 +95,7 @@ pub struct EncryptionKeysUpdate {
     pub prune: Option<(Vec<u8>, u64)>,
 }
 
-// Keys never reach a log: Debug shows tags alone.
+// `Debug` prints only the tags, so that keys are never logged.
 impl std::fmt::Debug for EncryptionKeys {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("EncryptionKeys").field("tags", &self.tags).finish_non_exhaustive()
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_reads_as_the_plugin_protocol_writes_it() {
+    fn node_json_matches_the_plugin_protocol() {
         let json = r#"{"Address":"192.0.2.1","BindAddress":"192.0.2.2","Self":true}"#;
         let node: NodeDiscoveryData = serde_json::from_str(json).unwrap();
         assert!(node.is_self);
@@ -126,18 +126,18 @@ mod tests {
     }
 
     #[test]
-    fn news_know_their_number() {
+    fn events_have_protocol_numbers() {
         let numbers = [
             Discovery::Node(NodeDiscoveryData::default()),
             Discovery::EncryptionKeysConfig(EncryptionKeys::default()),
             Discovery::EncryptionKeysUpdate(EncryptionKeysUpdate::default()),
         ]
-        .map(|news| news.discovery_type().number());
+        .map(|event| event.discovery_type().number());
         assert_eq!(numbers, [1, 2, 3]);
     }
 
     #[test]
-    fn a_key_is_not_shown() {
+    fn keys_are_redacted_in_debug() {
         let keys = EncryptionKeys { keys: vec![vec![200; 4]], tags: vec![7] };
         assert!(!format!("{keys:?}").contains("200"));
         let update = EncryptionKeysUpdate { key: Some((vec![200; 4], 7)), ..Default::default() };

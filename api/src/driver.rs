@@ -1,10 +1,10 @@
-//! What a network driver is (libnetwork's `driverapi`).
+//! The network driver interface (libnetwork's `driverapi`).
 //!
-//! An endpoint's life is apart from a container's. It is made with `create_endpoint`, which
-//! settles its addresses; `join` puts it into a sandbox, `leave` takes it out and keeps the
-//! addresses, the next `join` gets the same ones, and `delete_endpoint` ends it. Addresses given
-//! at `create_endpoint` are honoured or refused, never replaced; where none are given, the driver
-//! or IPAM allocates. Addresses already allocated on another host are a notification.
+//! An endpoint's lifecycle is independent of its container's. `create_endpoint` assigns the
+//! addresses, `join` puts the endpoint into a sandbox, `leave` removes it but keeps the addresses
+//! for the next `join`, and `delete_endpoint` deletes it. Addresses passed to `create_endpoint` are
+//! used or rejected, never replaced. If none are passed, the driver or IPAM allocates them. For
+//! addresses already allocated on another host, the call is only a notification.
 
 mod callback;
 mod error;
@@ -35,19 +35,19 @@ use crate::id::{EndpointId, NetworkId};
 /// The plugin system's name for a network driver.
 pub const NETWORK_PLUGIN_ENDPOINT_TYPE: &str = "NetworkDriver";
 
-/// Options of any shape, by name.
+/// Arbitrary JSON options, by name.
 pub type Options = BTreeMap<String, serde_json::Value>;
 
-/// What every network driver does.
+/// The interface that every network driver implements.
 ///
-/// A remote driver is a call over a socket, so the calls are async. Whoever calls must expect a
-/// call to be repeated after a crash: a driver treats a second identical call as done.
+/// The methods are async because remote drivers are called over a socket. A call may be repeated
+/// after a crash, so drivers must be idempotent.
 #[async_trait]
 pub trait Driver: Discover {
-    /// Allocates what the network needs cluster-wide, and returns it by name.
+    /// Allocates the network's cluster-wide resources, and returns them by name.
     ///
     /// # Errors
-    /// As the driver decides; nothing is allocated then.
+    /// Driver-specific. Nothing is allocated on failure.
     async fn network_allocate(
         &self,
         nid: NetworkId,
@@ -56,17 +56,17 @@ pub trait Driver: Discover {
         ipv6_data: &[IpamData],
     ) -> Result<BTreeMap<String, String>, DriverError>;
 
-    /// Frees what [`Driver::network_allocate`] allocated.
+    /// Frees the resources that [`Driver::network_allocate`] allocated.
     ///
     /// # Errors
     /// [`DriverError::NoNetwork`] when nothing is allocated for `nid`.
     async fn network_free(&self, nid: NetworkId) -> Result<(), DriverError>;
 
-    /// Makes the network known to the driver on this node. Through `info` the driver registers
-    /// the tables whose events it wants; those of a local-scope driver are ignored.
+    /// Creates the network on this node. The driver uses `info` to register the tables whose events
+    /// it needs. Registrations by a local-scope driver are ignored.
     ///
     /// # Errors
-    /// As the driver decides; the network is not known to it then.
+    /// Driver-specific. The network is not created on failure.
     async fn create_network(
         &self,
         nid: NetworkId,
@@ -76,18 +76,18 @@ pub trait Driver: Discover {
         ipv6_data: &[IpamData],
     ) -> Result<(), DriverError>;
 
-    /// Forgets the network.
+    /// Deletes the network on this node.
     ///
     /// # Errors
     /// [`DriverError::NoNetwork`]; [`DriverError::ActiveEndpoints`] while it has endpoints.
     async fn delete_network(&self, nid: NetworkId) -> Result<(), DriverError>;
 
-    /// Makes an endpoint. What `interface` holds is honoured or refused; what it lacks the
-    /// driver may fill in.
+    /// Creates an endpoint. The driver must use or reject the values set in `interface`, and may
+    /// fill in the missing ones.
     ///
     /// # Errors
-    /// [`DriverError::NoNetwork`], [`DriverError::EndpointExists`], or a refusal of what was
-    /// given. The endpoint does not exist then.
+    /// [`DriverError::NoNetwork`], [`DriverError::EndpointExists`], or a rejection of the given
+    /// values. The endpoint is not created on failure.
     async fn create_endpoint(
         &self,
         nid: NetworkId,
@@ -96,13 +96,13 @@ pub trait Driver: Discover {
         options: &Options,
     ) -> Result<(), DriverError>;
 
-    /// Ends an endpoint and gives its addresses back.
+    /// Deletes an endpoint and releases its addresses.
     ///
     /// # Errors
     /// [`DriverError::NoNetwork`], [`DriverError::NoEndpoint`].
     async fn delete_endpoint(&self, nid: NetworkId, eid: EndpointId) -> Result<(), DriverError>;
 
-    /// Returns what the driver has to tell about an endpoint.
+    /// Returns the driver's operational data for an endpoint.
     ///
     /// # Errors
     /// [`DriverError::NoNetwork`], [`DriverError::NoEndpoint`].
@@ -112,12 +112,12 @@ pub trait Driver: Discover {
         eid: EndpointId,
     ) -> Result<Options, DriverError>;
 
-    /// Prepares the endpoint's interface for the sandbox at `sandbox_key` (the path of its
-    /// network namespace) and says through `info` how it is to be set up.
+    /// Prepares the endpoint's interface for the sandbox at `sandbox_key` (the path of its network
+    /// namespace), and writes the interface's configuration to `info`.
     ///
     /// # Errors
-    /// [`DriverError::NoNetwork`], [`DriverError::NoEndpoint`], or as the driver decides; the
-    /// endpoint is in no sandbox then.
+    /// [`DriverError::NoNetwork`], [`DriverError::NoEndpoint`], or a driver-specific error. The
+    /// endpoint is not in a sandbox after a failure.
     async fn join(
         &self,
         nid: NetworkId,
@@ -127,16 +127,16 @@ pub trait Driver: Discover {
         options: &Options,
     ) -> Result<(), DriverError>;
 
-    /// Takes the endpoint out of its sandbox; its addresses stay.
+    /// Removes the endpoint from its sandbox, but keeps its addresses.
     ///
     /// # Errors
     /// [`DriverError::NoNetwork`], [`DriverError::NoEndpoint`].
     async fn leave(&self, nid: NetworkId, eid: EndpointId) -> Result<(), DriverError>;
 
-    /// Programs the way to and from the outside that `options` dictate.
+    /// Sets up the external connectivity that `options` specify.
     ///
     /// # Errors
-    /// [`DriverError::NotImplemented`] where the driver has none, which callers accept.
+    /// [`DriverError::NotImplemented`] if the driver does not support this. Callers tolerate that.
     async fn program_external_connectivity(
         &self,
         nid: NetworkId,
@@ -144,18 +144,18 @@ pub trait Driver: Discover {
         options: &Options,
     ) -> Result<(), DriverError>;
 
-    /// Takes back what [`Driver::program_external_connectivity`] programmed.
+    /// Reverts [`Driver::program_external_connectivity`].
     ///
     /// # Errors
-    /// [`DriverError::NotImplemented`] where the driver has none, which callers accept.
+    /// [`DriverError::NotImplemented`] if the driver does not support this. Callers tolerate that.
     async fn revoke_external_connectivity(
         &self,
         nid: NetworkId,
         eid: EndpointId,
     ) -> Result<(), DriverError>;
 
-    /// Is told of a change in a table the driver registered, as soon as this node knows of it.
-    /// Called for global-scope drivers only. For a delete, `value` is the value deleted.
+    /// Handles a change in a table that the driver registered, as soon as this node learns of it.
+    /// Called only for global-scope drivers. For a delete, `value` is the deleted value.
     async fn event_notify(
         &self,
         event: EventType,
@@ -165,8 +165,8 @@ pub trait Driver: Discover {
         value: &[u8],
     );
 
-    /// Says for people what an entry of a table of this driver means: the id of its object and
-    /// properties by name. The overlay driver shows the VTEP of the endpoint's host.
+    /// Decodes an entry of one of this driver's tables for display, into the id of its object and
+    /// named properties. The overlay driver returns the VTEP of the endpoint's host.
     fn decode_table_entry(
         &self,
         table: &str,
@@ -174,9 +174,9 @@ pub trait Driver: Discover {
         value: &[u8],
     ) -> (String, BTreeMap<String, String>);
 
-    /// Returns the type of the networks this driver makes.
+    /// Returns the type of the networks that this driver creates.
     fn network_type(&self) -> &str;
 
-    /// Tells whether the driver is part of Weft, as against a remote one.
+    /// Returns whether the driver is part of Weft rather than a remote plugin.
     fn is_built_in(&self) -> bool;
 }

@@ -1,25 +1,25 @@
-//! Errors by kind: what went wrong in words, and who has to act in one of six kinds.
+//! A general error type: a message and one of six kinds.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What sort of failure an error is (libnetwork's `types` error interfaces). The way in that
-/// answers a caller picks its status by this and by nothing else.
+/// The class of an error (libnetwork's `types` error interfaces). Servers derive the response
+/// status from this alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
-    /// The caller asked for something malformed or contradictory.
+    /// The request is malformed or contradictory.
     InvalidParameter,
-    /// What the caller named does not exist.
+    /// The requested object does not exist.
     NotFound,
-    /// Well formed, but the present state does not allow it.
+    /// The request is well formed, but the current state does not allow it.
     Forbidden,
-    /// It may succeed later, or elsewhere.
+    /// The request may succeed later or on another node.
     Unavailable,
-    /// Nobody here can do it.
+    /// The operation is not supported.
     NotImplemented,
-    /// Our own fault.
+    /// An internal error.
     Internal,
 }
 
@@ -34,7 +34,7 @@ impl Kind {
         Self::Internal,
     ];
 
-    /// Returns the kind in words.
+    /// Returns the kind's name.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::InvalidParameter => "invalid parameter",
@@ -53,49 +53,49 @@ impl fmt::Display for Kind {
     }
 }
 
-/// A text with a kind, for what has no variant of its own: a remote driver's answer, a failure
-/// below the contract.
+/// A message with a kind, for errors without a dedicated variant, such as a remote driver's error
+/// or a lower-level failure.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[error("{text}")]
 pub struct Error {
-    /// What sort of failure.
+    /// The error's class.
     pub kind: Kind,
-    /// For people.
+    /// The human-readable message.
     pub text: String,
 }
 
 impl Error {
-    /// Makes an error of `kind`.
+    /// Creates an error of `kind`.
     pub fn new(kind: Kind, text: impl fmt::Display) -> Self {
         Self { kind, text: text.to_string() }
     }
 
-    /// Makes an error the caller caused by what it asked.
+    /// Creates an error for a malformed or contradictory request.
     pub fn invalid_parameter(text: impl fmt::Display) -> Self {
         Self::new(Kind::InvalidParameter, text)
     }
 
-    /// Makes an error about something that does not exist.
+    /// Creates an error for an object that does not exist.
     pub fn not_found(text: impl fmt::Display) -> Self {
         Self::new(Kind::NotFound, text)
     }
 
-    /// Makes an error about something the present state does not allow.
+    /// Creates an error for a request that the current state does not allow.
     pub fn forbidden(text: impl fmt::Display) -> Self {
         Self::new(Kind::Forbidden, text)
     }
 
-    /// Makes an error that may go away by itself.
+    /// Creates an error for a temporary failure.
     pub fn unavailable(text: impl fmt::Display) -> Self {
         Self::new(Kind::Unavailable, text)
     }
 
-    /// Makes an error about something nobody here can do.
+    /// Creates an error for an unsupported operation.
     pub fn not_implemented(text: impl fmt::Display) -> Self {
         Self::new(Kind::NotImplemented, text)
     }
 
-    /// Makes an error that is our own fault.
+    /// Creates an internal error.
     pub fn internal(text: impl fmt::Display) -> Self {
         Self::new(Kind::Internal, text)
     }

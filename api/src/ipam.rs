@@ -1,4 +1,4 @@
-//! What gives addresses (libnetwork's `ipamapi`).
+//! The IPAM driver interface (libnetwork's `ipamapi`).
 
 mod error;
 
@@ -15,41 +15,41 @@ use crate::cidr::parse_cidr;
 
 /// The plugin system's name for an IPAM driver.
 pub const PLUGIN_ENDPOINT_TYPE: &str = "IpamDriver";
-/// The option that says what an address is requested for.
+/// The option that specifies the purpose of a requested address.
 pub const REQUEST_ADDRESS_TYPE: &str = "RequestAddressType";
-/// Labels that begin like this are libnetwork's.
+/// The prefix of libnetwork's labels.
 pub const PREFIX: &str = "com.docker.network";
-/// The option that asks for addresses in order (the next after the last) rather than the first
-/// available one.
+/// The option that requests sequential allocation (the address after the last one allocated)
+/// instead of the first free address.
 pub const ALLOC_SERIAL_PREFIX: &str = "com.docker.network.ipam.serial";
-/// [`REQUEST_ADDRESS_TYPE`]'s value for a gateway; also the member of a pool's meta that names
-/// one (libnetwork's `netlabel.Gateway`).
+/// The value of [`REQUEST_ADDRESS_TYPE`] for a gateway, and the gateway's key in a pool's metadata
+/// (libnetwork's `netlabel.Gateway`).
 pub const GATEWAY: &str = "com.docker.network.gateway";
 
-/// What an IPAM driver, built in or remote, does.
+/// The interface of built-in and remote IPAM drivers.
 #[async_trait]
 pub trait Ipam: Send + Sync {
     /// Returns the names of the default local and the default global address space.
     ///
     /// # Errors
-    /// As the driver decides.
+    /// Driver-specific.
     async fn get_default_address_spaces(&self) -> Result<(String, String), IpamError>;
 
-    /// Allocates a pool: the one asked for, or one of the driver's choice.
+    /// Allocates the requested pool, or one that the driver chooses.
     ///
     /// # Errors
     /// [`IpamError::InvalidAddressSpace`], [`IpamError::InvalidPool`],
     /// [`IpamError::InvalidSubPool`], [`IpamError::PoolOverlap`].
     async fn request_pool(&self, request: PoolRequest) -> Result<AllocatedPool, IpamError>;
 
-    /// Gives a pool back.
+    /// Releases a pool.
     ///
     /// # Errors
     /// [`IpamError::BadPool`].
     async fn release_pool(&self, pool_id: &str) -> Result<(), IpamError>;
 
-    /// Allocates an address of the pool, `address` or any, and returns it with the pool's prefix
-    /// length and what else the driver tells.
+    /// Allocates `address`, or any free address of the pool. Returns it with the pool's prefix
+    /// length, and the driver's metadata.
     ///
     /// # Errors
     /// [`IpamError::BadPool`], [`IpamError::NoAvailableIps`], [`IpamError::IpAlreadyAllocated`],
@@ -61,33 +61,33 @@ pub trait Ipam: Send + Sync {
         options: &BTreeMap<String, String>,
     ) -> Result<(IpNetwork, BTreeMap<String, String>), IpamError>;
 
-    /// Gives an address back.
+    /// Releases an address.
     ///
     /// # Errors
     /// [`IpamError::BadPool`], [`IpamError::IpOutOfRange`].
     async fn release_address(&self, pool_id: &str, address: IpAddr) -> Result<(), IpamError>;
 
-    /// Tells whether the driver is part of Weft, as against a remote one.
+    /// Returns whether the driver is part of Weft rather than a remote plugin.
     fn is_built_in(&self) -> bool;
 }
 
-/// Asks for a pool.
+/// A request for a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PoolRequest {
-    /// Which block of pools to take from. Opaque to all but the driver. Mandatory.
+    /// The address space to allocate from. Required, and opaque to everything but the driver.
     pub address_space: String,
-    /// The pool wanted; `None` lets the driver choose.
+    /// The requested pool; `None` lets the driver choose.
     pub pool: Option<IpNetwork>,
-    /// Where in `pool` dynamic addresses come from; `None` means all of it.
+    /// The range of `pool` for dynamic allocation; `None` means the whole pool.
     pub sub_pool: Option<IpNetwork>,
-    /// For the driver alone, which may ignore them.
+    /// Driver-specific options, which the driver may ignore.
     pub options: BTreeMap<String, String>,
-    /// The family of the pool, where `pool` does not say it.
+    /// Whether to allocate an IPv6 pool, if `pool` is not set.
     pub v6: bool,
 }
 
 impl PoolRequest {
-    /// Reads the texts of a request, in which an empty one means none.
+    /// Parses a request from its string fields. An empty string means unset.
     ///
     /// # Errors
     /// [`IpamError::InvalidAddressSpace`] for an empty space, [`IpamError::InvalidPool`] for a
@@ -121,38 +121,38 @@ impl PoolRequest {
     }
 }
 
-/// A pool that was allocated.
+/// An allocated pool.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AllocatedPool {
-    /// The driver's name for it, opaque to everybody else.
+    /// The driver's opaque id for the pool.
     pub pool_id: String,
     /// The pool.
     pub pool: IpNetwork,
-    /// Further addresses the driver reserved, by well-known name ([`GATEWAY`]).
+    /// Additional addresses that the driver reserved, by well-known name ([`GATEWAY`]).
     pub meta: BTreeMap<String, String>,
 }
 
-/// What an IPAM driver needs from its caller.
+/// An IPAM driver's requirements of its caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Capability {
-    /// Address requests must name the endpoint's MAC address.
+    /// Address requests must include the endpoint's MAC address.
     pub requires_mac_address: bool,
-    /// At start, requests for the pools and addresses of present networks must be repeated.
+    /// At startup, the pool and address requests of existing networks must be replayed.
     pub requires_request_replay: bool,
 }
 
-/// Makes IPAM drivers known.
+/// Registers IPAM drivers.
 pub trait Registerer: Send + Sync {
-    /// Registers `driver` as `name`, without any requirement.
+    /// Registers `driver` as `name`, with no requirements.
     ///
     /// # Errors
-    /// Forbidden when `name` has a driver; that one stays.
+    /// Forbidden if `name` already has a driver, which stays registered.
     fn register_ipam_driver(&self, name: &str, driver: Arc<dyn Ipam>) -> Result<(), IpamError>;
 
-    /// Registers `driver` as `name` with what it requires.
+    /// Registers `driver` as `name`, with its requirements.
     ///
     /// # Errors
-    /// Forbidden when `name` has a driver; that one stays.
+    /// Forbidden if `name` already has a driver, which stays registered.
     fn register_ipam_driver_with_capabilities(
         &self,
         name: &str,
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_read_from_texts() {
+    fn request_is_parsed_from_strings() {
         let request = PoolRequest::parse("s", "10.0.0.0/16", "10.0.3.0/24").unwrap();
         assert_eq!(request.sub_pool, Some("10.0.3.0/24".parse().unwrap()));
         assert!(!request.v6);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_cannot_be_met_names_the_member_at_fault() {
+    fn error_identifies_the_invalid_field() {
         let table = [
             ("", "", "", IpamError::InvalidAddressSpace),
             ("s", "10.0.0.0", "", IpamError::InvalidPool),

@@ -1,15 +1,17 @@
-//! The contracts of Weft: ids, drivers, IPAM, discovery, control messages, errors.
+//! Weft's shared types and traits: ids, drivers, IPAM, discovery, control messages and errors.
 //!
-//! Nothing here acts. The crates that do (`networkdb`, `ipam`, `overlay`, `agent`) speak to each
-//! other in these types, and in no others:
+//! This crate performs no I/O. The crates `networkdb`, `ipam`, `overlay` and `agent` communicate
+//! only through these types:
 //!
-//! - [`id`] and [`definition`]: what things are called, and what a network is;
-//! - [`driver`] and [`ipam`]: libnetwork's contracts for network and IPAM drivers;
-//! - [`control`]: what goes over the agent's control socket; [`plugin`]: Docker's plugin protocol;
-//! - [`store`]: a durable write as data; [`error`]: kinds of errors that all contracts share.
+//! - [`id`] and [`definition`]: identifiers and network definitions;
+//! - [`driver`] and [`ipam`]: libnetwork's interfaces for network and IPAM drivers;
+//! - [`control`]: the messages on the agent's control socket;
+//! - [`plugin`]: Docker's plugin protocol;
+//! - [`store`]: durable writes, represented as data;
+//! - [`error`]: the error kinds that all interfaces share.
 //!
-//! A driver that wants to hear of a table registers it while it creates a network. Only drivers
-//! whose data scope is global do:
+//! To receive a table's events, a driver registers the table while it creates a network. This works
+//! only for drivers with global data scope:
 //!
 //! ```
 //! use weft_api::NetworkId;

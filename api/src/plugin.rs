@@ -1,10 +1,9 @@
-//! The messages of Docker's plugin protocol: JSON over HTTP, one POST a call.
+//! The messages of Docker's plugin protocol: JSON over HTTP, with one POST per call.
 //!
-//! Both ends are here: the agent answers an engine in these, and calls third parties' plugins in
-//! these. Members are named as libnetwork's `drivers/remote/api` and `ipams/remote/api` name them;
-//! a member that is absent or `null` is the empty value, as it is in Go, and unknown ones are
-//! ignored. Ids are texts: an engine's are of 64 hexadecimal digits, a Swarm's of 25 letters and
-//! digits.
+//! The agent uses these types both to serve Docker Engine and to call third-party plugins. Field
+//! names follow libnetwork's `drivers/remote/api` and `ipams/remote/api`. As in Go, a missing or
+//! `null` field gets its zero value, and unknown fields are ignored. Ids are strings: 64
+//! hexadecimal digits from an engine, or 25 letters and digits from a Swarm.
 //!
 //! ```
 //! use weft_api::plugin::network::{JoinRequest, PATH};
@@ -20,12 +19,12 @@ pub mod network;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// The media type of requests and answers.
+/// The media type of requests and responses.
 pub const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
-/// The call that asks what a plugin implements; its body is empty.
+/// The path of the call that returns a plugin's manifest. The request body is empty.
 pub const ACTIVATE: &str = "/Plugin.Activate";
 
-/// What a plugin implements.
+/// The interfaces that a plugin implements.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Manifest {
@@ -35,11 +34,11 @@ pub struct Manifest {
     pub implements: Vec<String>,
 }
 
-/// An answer without members.
+/// An empty response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Empty {}
 
-/// Reads `null` as the empty value: Go writes it for a map or list that was never made.
+/// Deserialises `null` as the default value. Go writes `null` for a nil map or slice.
 fn nullable<'de, T, D>(deserializer: D) -> Result<T, D::Error>
 where
     T: Deserialize<'de> + Default,

@@ -1,24 +1,24 @@
-//! Durable state as the pure crates see it: writes that somebody else carries out.
+//! Durable writes as data. State machines emit them, and their caller performs the I/O.
 
-/// Whose records a key belongs to. The number is on disk: never change one, never reuse one.
+/// The keyspace of a record. The numbers are stored on disk: never change or reuse one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Space {
-    /// The node itself: id, boot, cluster, keys. The agent's.
+    /// The node's id, boot, cluster and keys. Owned by the agent.
     Node = 1,
-    /// Networks, endpoints and sandboxes of this node. The agent's controller's.
+    /// This node's networks, endpoints and sandboxes. Owned by the agent's controller.
     Controller = 2,
-    /// Known members. networkdb's.
+    /// Known members. Owned by `networkdb`.
     Members = 3,
-    /// Facts. networkdb's.
+    /// Facts. Owned by `networkdb`.
     Facts = 4,
-    /// This node's own logs, and everyone's attachments. networkdb's.
+    /// This node's own logs, and all nodes' attachments. Owned by `networkdb`.
     Logs = 5,
-    /// Claims made and accepted. networkdb's.
+    /// Claims that this node made or accepted. Owned by `networkdb`.
     Claims = 6,
-    /// Addresses allocated out of this node's ranges, and donations under way. ipam's.
+    /// Addresses allocated from this node's ranges, and donations in progress. Owned by `ipam`.
     Ipam = 7,
-    /// The cluster's keys, once they were rotated. networkdb's.
+    /// The cluster's keys after a rotation. Owned by `networkdb`.
     Keys = 8,
 }
 
@@ -38,14 +38,14 @@ impl Space {
 
 /// One durable change: a key set to a value, or removed.
 ///
-/// A state machine puts it out before the outputs that rest on it; whoever drains the machine
-/// commits all writes of one drain together, and carries out the rest only after.
+/// A state machine emits a write before the outputs that depend on it. The caller commits all
+/// writes of one drain in a single transaction, and only then acts on the other outputs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub struct Write {
-    /// Whose record.
+    /// The record's keyspace.
     pub space: Space,
-    /// Unique in its space.
+    /// The key, unique in its space.
     pub key: Vec<u8>,
     /// The new value; `None` removes the key.
     pub value: Option<Vec<u8>>,

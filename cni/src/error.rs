@@ -1,4 +1,4 @@
-//! The one error type of the crate.
+//! The crate's error type.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,13 +8,13 @@ use std::time::Duration;
 use crate::types::{Code, PluginError};
 use crate::version::ErrorIncompatible;
 
-/// The tail of the message CHECK gives for configurations older than 0.4.0, as libcni's
-/// `ErrorCheckNotSupp`: a type of its own, because callers look for it.
+/// The end of the CHECK error for configurations older than 0.4.0 (libcni's `ErrorCheckNotSupp`).
+/// It is a separate type because callers match on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("does not support the CHECK command")]
 pub struct ErrorCheckNotSupp;
 
-/// A directory holds no network configuration at all (libcni's `NoConfigsFoundError`).
+/// A directory contains no network configuration (libcni's `NoConfigsFoundError`).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no net configurations found in {dir}")]
 pub struct NoConfigsFound {
@@ -22,30 +22,30 @@ pub struct NoConfigsFound {
     pub dir: PathBuf,
 }
 
-/// A directory holds configurations, but none of this name (libcni's `NotFoundError`).
+/// A directory contains configurations, but none with this name (libcni's `NotFoundError`).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no net configuration with name {name:?} in {dir}")]
 pub struct NotFound {
     /// The directory that was read.
     pub dir: PathBuf,
-    /// The network name that was looked for.
+    /// The requested network name.
     pub name: String,
 }
 
 /// Why an operation of this crate failed.
 ///
-/// Texts follow libcni 1.2.3 where its users are known to compare them; what comes from a JSON
-/// parser is worded by ours. A text holds the texts of its causes, so there is no `source`
-/// to print after it: [`Error::plugin_error`] and [`Error::code`] look through the layers.
+/// Messages match libcni 1.2.3 where callers are known to compare them, except for JSON parser
+/// errors. Each message includes its causes' messages, so there is no `source`. Use
+/// [`Error::plugin_error`] and [`Error::code`] to inspect nested errors.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A configuration file cannot be read. The caller's path or the host is at fault.
+    /// A configuration file cannot be read, because of a wrong path or a problem on the host.
     #[error("error reading {path}: {cause}")]
     ReadFile {
         /// The file.
         path: PathBuf,
-        /// What the operating system said.
+        /// The underlying I/O error.
         cause: io::Error,
     },
     /// A configuration directory cannot be listed.
@@ -53,13 +53,13 @@ pub enum Error {
     ReadDir {
         /// The directory.
         path: PathBuf,
-        /// What the operating system said.
+        /// The underlying I/O error.
         cause: io::Error,
     },
-    /// A plugin configuration is not JSON, or a known member has the wrong type.
+    /// A plugin configuration is not JSON, or a known field has the wrong type.
     #[error("error parsing configuration: {0}")]
     ParseConf(serde_json::Error),
-    /// A plugin configuration names no plugin.
+    /// A plugin configuration has no `type`.
     #[error("error parsing configuration: missing 'type'")]
     MissingType,
     /// A configuration list is not JSON.
@@ -71,9 +71,9 @@ pub enum Error {
     /// One plugin of a list is malformed.
     #[error("error parsing configuration list: failed to parse plugin config {index}: {cause}")]
     ParsePluginConf {
-        /// The plugin's place in the list, from 0.
+        /// The plugin's zero-based index in the list.
         index: usize,
-        /// What is wrong with it.
+        /// The underlying error.
         cause: Box<Error>,
     },
     /// See [`NoConfigsFound`].
@@ -82,71 +82,71 @@ pub enum Error {
     /// See [`NotFound`].
     #[error(transparent)]
     NotFound(NotFound),
-    /// [`inject_conf`](crate::libcni::inject_conf) was given bytes that are no JSON object.
+    /// [`inject_conf`](crate::libcni::inject_conf) was given bytes that are not a JSON object.
     #[error("unmarshal existing network bytes: {0}")]
     InjectBytes(serde_json::Error),
-    /// A member to inject has an empty name.
+    /// A key to inject is empty.
     #[error("keys cannot be empty")]
     InjectEmptyKey,
-    /// A member to inject has no value.
+    /// A value to inject is null.
     #[error("key '{0}' value must not be nil")]
     InjectNull(String),
 
-    /// A version is not up to three numbers.
+    /// A version does not consist of one to three numbers.
     #[error("invalid version {version:?}: {reason}")]
     InvalidVersion {
-        /// The text that was to be a version.
+        /// The invalid version string.
         version: String,
-        /// What is wrong with it.
+        /// Why it is invalid.
         reason: &'static str,
     },
     /// The version of a configuration cannot be read.
     #[error("decoding version from network config: {0}")]
     DecodeConfVersion(serde_json::Error),
-    /// A plugin's answer to VERSION is not JSON of the right shape.
+    /// A plugin's VERSION response is malformed.
     #[error("decoding version info: {0}")]
     DecodeVersionInfo(serde_json::Error),
-    /// A plugin's answer to VERSION lacks a member.
+    /// A plugin's VERSION response lacks a field.
     #[error("decoding version info: missing field {0}")]
     VersionInfoField(&'static str),
     /// See [`ErrorIncompatible`].
     #[error(transparent)]
     Incompatible(ErrorIncompatible),
-    /// Validation found a plugin that does not speak the configuration's version.
+    /// Validation found a plugin that does not support the configuration's version.
     #[error("plugin {plugin} does not support config version {version:?}")]
     UnsupportedConfVersion {
         /// The plugin's type.
         plugin: String,
-        /// The version asked of it.
+        /// The configuration's version.
         version: String,
     },
 
-    /// A result is of a version this library does not know.
+    /// A result has a version that this library does not support.
     #[error("unsupported CNI result version {0:?}")]
     UnsupportedResultVersion(String),
-    /// There is no way from one result version to the other.
+    /// There is no conversion between the two result versions.
     #[error("no converter for CNI result version {from} to {to}")]
     NoConverter {
-        /// The version of the result at hand.
+        /// The result's version.
         from: String,
-        /// The version asked for.
+        /// The requested version.
         to: String,
     },
-    /// A result was decoded as one family of versions and says it is of another.
+    /// A result's `cniVersion` is not in the version family that it was decoded as.
     #[error("result type supports {supported:?} but unmarshalled CNIVersion is {version:?}")]
     ResultFamily {
         /// The versions of the family.
         supported: &'static [&'static str],
-        /// What the result says.
+        /// The version that the result declares.
         version: String,
     },
     /// Results before 0.3.0 need an address, and this one has none.
     #[error("cannot convert: no valid IP addresses")]
     NoIpAddresses,
-    /// A result is not JSON of the right shape.
+    /// A result is malformed.
     #[error("failed to unmarshal raw result: {0}")]
     ParseResult(serde_json::Error),
-    /// `prevResult` of a configuration is no result of the configuration's version.
+    /// A configuration's `prevResult` is not a valid result of the configuration's version.
     #[error("could not parse prevResult: {0}")]
     PrevResult(Box<Error>),
     /// A result cannot be written.
@@ -156,13 +156,13 @@ pub enum Error {
     /// No plugin name was given.
     #[error("no plugin name provided")]
     NoPluginName,
-    /// A plugin name with a directory separator.
+    /// A plugin name contains a directory separator.
     #[error("invalid plugin name: {0}")]
     InvalidPluginName(String),
     /// No directory to search for plugins was given.
     #[error("no paths provided")]
     NoPaths,
-    /// No directory of the path has the plugin.
+    /// The plugin is not in any directory of the search path.
     #[error("failed to find plugin {plugin:?} in path [{}]", paths.join(" "))]
     PluginNotFound {
         /// The plugin's type.
@@ -170,71 +170,71 @@ pub enum Error {
         /// The directories that were searched, in order.
         paths: Vec<String>,
     },
-    /// The plugin ran and answered with an error object.
+    /// The plugin ran and returned an error object.
     #[error(transparent)]
     Plugin(PluginError),
-    /// The plugin failed and said nothing at all.
+    /// The plugin failed without an error message.
     #[error("netplugin failed with no error message: {0}")]
     Silent(ExitStatus),
     /// The plugin failed and wrote to its standard error only.
     #[error("netplugin failed: {stderr:?}")]
     Stderr {
-        /// What it wrote.
+        /// The plugin's standard error.
         stderr: String,
-        /// How it ended.
+        /// The plugin's exit status.
         status: ExitStatus,
     },
-    /// The plugin failed and its standard output is no error object.
+    /// The plugin failed, and its standard output is not an error object.
     #[error("netplugin failed but error parsing its diagnostic message {stdout:?}: {cause}")]
     Diagnostic {
-        /// What it wrote.
+        /// The plugin's standard output.
         stdout: String,
-        /// Why that is no error object.
+        /// The parse error.
         cause: serde_json::Error,
     },
-    /// The plugin was killed because it did not end in time; what it did so far stands.
+    /// The plugin timed out and was killed. Its changes so far are not undone.
     #[error("netplugin failed with no error message: {path} killed after {after:?}")]
     TimedOut {
-        /// The plugin's file.
+        /// The plugin's path.
         path: PathBuf,
-        /// The limit it exceeded.
+        /// The timeout.
         after: Duration,
     },
     /// The plugin could not be started, or its pipes broke.
     #[error("cannot execute {path}: {cause}")]
     Execute {
-        /// The plugin's file.
+        /// The plugin's path.
         path: PathBuf,
-        /// What the operating system said.
+        /// The underlying I/O error.
         cause: io::Error,
     },
-    /// CNI_ARGS is no list of `key=value` pairs.
+    /// CNI_ARGS is not a list of `key=value` pairs.
     #[error("ARGS: invalid pair {0:?}")]
     ArgsPair(String),
-    /// CNI_ARGS has keys nobody knows, and `IgnoreUnknown` is not set.
+    /// CNI_ARGS has unknown keys, and `IgnoreUnknown` is not set.
     #[error("ARGS: unknown args {0:?}")]
     UnknownArgs(Vec<String>),
-    /// A value of CNI_ARGS does not fit its key.
+    /// A value in CNI_ARGS is invalid for its key.
     #[error("ARGS: error parsing value of pair {pair:?}: {reason}")]
     ArgsValue {
         /// The pair.
         pair: String,
-        /// What is wrong with its value.
+        /// Why the value is invalid.
         reason: String,
     },
 
     /// The container id, network name or interface name breaks the specification's rules.
     #[error(transparent)]
     Invalid(PluginError),
-    /// CHECK was asked for a configuration older than 0.4.0. Nothing ran.
+    /// CHECK was called for a configuration older than 0.4.0. No plugin ran.
     #[error("configuration version {version:?} {cause}")]
     CheckNotSupported {
         /// The configuration's version.
         version: String,
-        /// The text callers look for.
+        /// The error that callers match on.
         cause: ErrorCheckNotSupp,
     },
-    /// The cache needs all three names to tell attachments apart.
+    /// The network name, container id or interface name is empty. The cache key needs all three.
     #[error(
         "cache file path requires network name ({network:?}), container ID ({container_id:?}), \
          and interface name ({if_name:?})"
@@ -247,7 +247,7 @@ pub enum Error {
         /// The interface name as given.
         if_name: String,
     },
-    /// A name would lead out of the cache directory.
+    /// A name would escape the cache directory.
     #[error("cache file path cannot hold {0:?}")]
     CacheKeyCharacters(String),
     /// The cache could not be written or listed.
@@ -255,19 +255,19 @@ pub enum Error {
     CacheIo {
         /// The file or directory.
         path: PathBuf,
-        /// What the operating system said.
+        /// The underlying I/O error.
         cause: io::Error,
     },
     /// A cache entry could not be encoded.
     #[error("encoding cache entry: {0}")]
     CacheEncode(serde_json::Error),
-    /// The plugins succeeded but the cache was not written: the attachment exists and is not
-    /// remembered.
+    /// The plugins succeeded, but writing the cache failed. The attachment exists but is not
+    /// cached.
     #[error("failed to set network {network:?} cached result: {cause}")]
     SetCachedResult {
         /// The network's name.
         network: String,
-        /// Why.
+        /// The underlying error.
         cause: Box<Error>,
     },
     /// The cached result cannot be used. No plugin ran.
@@ -275,7 +275,7 @@ pub enum Error {
     GetCachedResult {
         /// The network's name.
         network: String,
-        /// Why.
+        /// The underlying error.
         cause: Box<Error>,
     },
     /// The cached result does not convert to the configuration's version.
@@ -283,40 +283,40 @@ pub enum Error {
     ConvertCached {
         /// The configuration's version.
         version: String,
-        /// Why.
+        /// The underlying error.
         cause: Box<Error>,
     },
-    /// The cache entry is not JSON of the right shape.
+    /// The cache entry is malformed.
     #[error("failed to unmarshal cached network {network:?} config: {cause}")]
     UnmarshalCached {
         /// The network's name.
         network: String,
-        /// Why.
+        /// The parse error.
         cause: serde_json::Error,
     },
-    /// The cache entry is of a kind this library does not know.
+    /// The cache entry has an unknown kind.
     #[error("read cached network {network:?} config has wrong kind: {kind}")]
     CacheKind {
         /// The network's name.
         network: String,
-        /// The kind it claims.
+        /// The entry's kind.
         kind: String,
     },
-    /// A configuration list without plugins was to be run.
+    /// The configuration list has no plugins.
     #[error("no plugins in list")]
     NoPlugins,
     /// One plugin of a chain failed; plugins after it did not run.
     #[error("plugin {plugin} failed ({verb}): {cause}")]
     InChain {
-        /// The plugin, described.
+        /// A description of the plugin.
         plugin: String,
         /// `add` or `delete`.
         verb: &'static str,
-        /// Why.
+        /// The underlying error.
         cause: Box<Error>,
     },
-    /// ADD failed and so did the DEL that was to undo it: something may be left behind.
-    #[error("{cause}; undoing it failed too: {undo}")]
+    /// ADD failed, and so did the DEL that rolls it back. Resources may have leaked.
+    #[error("{cause}; rollback also failed: {undo}")]
     Rollback {
         /// Why ADD failed.
         cause: Box<Error>,
@@ -326,7 +326,7 @@ pub enum Error {
     /// Validation failed for some plugins.
     #[error("[{}]", joined(.0, " "))]
     Validation(Vec<Error>),
-    /// Garbage collection went through everything and failed for some of it.
+    /// Garbage collection ran to completion, but some steps failed.
     #[error("{}", joined(.0, "\n"))]
     Gc(Vec<Error>),
     /// Garbage collection could not delete one attachment.
@@ -336,7 +336,7 @@ pub enum Error {
         container_id: String,
         /// The interface of the attachment.
         if_name: String,
-        /// Why.
+        /// The underlying error.
         cause: Box<Error>,
     },
     /// Garbage collection failed in one plugin.
@@ -344,30 +344,30 @@ pub enum Error {
     GcPlugin {
         /// The plugin's type.
         plugin: String,
-        /// Why.
+        /// The underlying error.
         cause: Box<Error>,
     },
 
-    /// The pod layer has no network to put a pod on. The provider's, who has not written a
-    /// configuration yet, or one that cannot be used.
+    /// The pod layer has no default network: the network provider has not yet written a usable
+    /// configuration.
     #[error(
         "no CNI configuration file in {dir}. Has your network provider started?{}",
         listed(skipped)
     )]
     NoDefaultNetwork {
-        /// The directory of configurations.
+        /// The configuration directory.
         dir: PathBuf,
-        /// The files in it that cannot be used, each with the reason.
+        /// The unusable files in the directory, each with the reason.
         skipped: Vec<String>,
     },
-    /// A pod asks for a network nobody configured. Nothing ran.
+    /// A pod requests a network that is not configured. No plugin ran.
     #[error("network {0:?} is not configured")]
     UnknownNetwork(String),
-    /// A pod asks for one interface name twice. Nothing ran.
-    #[error("interface {0:?} is asked for twice")]
+    /// A pod requests the same interface name twice. No plugin ran.
+    #[error("interface {0:?} is requested twice")]
     DuplicateInterface(String),
-    /// The pod has an interface of that name already. Nothing ran.
-    #[error("interface {if_name:?} exists already in {netns}")]
+    /// The pod already has an interface of that name. No plugin ran.
+    #[error("interface {if_name:?} already exists in {netns}")]
     InterfaceExists {
         /// The interface.
         if_name: String,
@@ -382,7 +382,7 @@ pub enum Error {
         /// The pod's network namespace.
         netns: PathBuf,
     },
-    /// The interface is there and has no address others could reach.
+    /// The interface exists, but has no address that is reachable from outside.
     #[error("interface {if_name:?} in {netns} has no address")]
     NoAddress {
         /// The interface.
@@ -390,38 +390,38 @@ pub enum Error {
         /// The pod's network namespace.
         netns: PathBuf,
     },
-    /// The pod's loopback interface is not as it was left.
+    /// The pod's loopback interface is not in the expected state.
     #[error("loopback interface in {netns}: {reason}")]
     Loopback {
         /// The pod's network namespace.
         netns: PathBuf,
-        /// What is wrong.
+        /// A description of the problem.
         reason: String,
     },
-    /// The pod's network namespace cannot be entered or looked at.
+    /// The pod's network namespace cannot be entered or inspected.
     #[error("network namespace {netns}: {cause}")]
     Namespace {
         /// The pod's network namespace.
         netns: PathBuf,
-        /// What the operating system said.
+        /// The underlying I/O error.
         cause: io::Error,
     },
-    /// What is asked for a pod cannot be passed to plugins. Nothing ran.
+    /// A pod's setting cannot be passed to plugins. No plugin ran.
     #[error("{what} {value:?} cannot be used")]
     PodArgument {
-        /// What it is.
+        /// The setting's name.
         what: &'static str,
-        /// As it was given.
+        /// The rejected value.
         value: String,
     },
-    /// A network of a pod could not be attached, and the networks before it were detached again.
+    /// Attaching one of a pod's networks failed, and the earlier networks were detached again.
     #[error("failed to set up pod network {network:?}: {cause}{}", undone(undo))]
     SetUpPod {
         /// The network.
         network: String,
-        /// Why.
+        /// The underlying error.
         cause: Box<Error>,
-        /// What could not be undone; of these something may be left.
+        /// Errors from the rollback. The affected networks may have leaked resources.
         undo: Vec<Error>,
     },
     /// Some networks of a pod could not be detached; the others were.
@@ -436,8 +436,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// The error object at the bottom of this error, if a plugin (or a rule of the
-    /// specification that has a code) is the cause.
+    /// Returns the underlying CNI error object, if the cause is a plugin or a violated rule of the
+    /// specification that has an error code.
     #[must_use]
     pub fn plugin_error(&self) -> Option<&PluginError> {
         #[expect(clippy::wildcard_enum_match_arm, reason = "only these variants wrap another")]
@@ -460,15 +460,15 @@ impl Error {
         }
     }
 
-    /// Whether ADD was refused before any plugin ran, so that there is nothing to undo.
-    pub(crate) fn is_before_plugins(&self) -> bool {
+    /// Returns whether ADD was rejected before any plugin ran, so that there is nothing to undo.
+    pub(crate) fn failed_before_plugins(&self) -> bool {
         if let Error::InChain { cause, .. } = self {
-            return cause.is_before_plugins();
+            return cause.failed_before_plugins();
         }
         matches!(self, Error::Invalid(_) | Error::NoPlugins)
     }
 
-    /// The specification's code of [`Error::plugin_error`].
+    /// Returns the CNI error code of [`Error::plugin_error`].
     #[must_use]
     pub fn code(&self) -> Option<Code> {
         self.plugin_error().map(|error| error.code)
@@ -483,7 +483,7 @@ fn undone(undo: &[Error]) -> String {
     if undo.is_empty() {
         String::new()
     } else {
-        format!("; undoing it failed too: {}", joined(undo, "; "))
+        format!("; rollback also failed: {}", joined(undo, "; "))
     }
 }
 

@@ -1,8 +1,8 @@
-//! Running plugins: the [`Exec`] that does it, the environment they get, finding them, and
-//! delegation from one plugin to another.
+//! Plugin execution: the [`Exec`] trait, the plugin's environment, plugin lookup, and delegation
+//! from one plugin to another.
 //!
-//! Everything is written once, asynchronous over [`Exec`]. Over a [`blocking::Exec`] the same
-//! code runs without a runtime, for then every future is ready at the first poll.
+//! The logic is written once, as async code over [`Exec`]. With a [`blocking::Exec`] the same code
+//! needs no runtime, because every future is ready at the first poll.
 
 mod args;
 pub mod blocking;

@@ -1,17 +1,16 @@
 //! libcni in Rust: both sides of the [Container Network Interface].
 //!
-//! For runtimes, [`libcni`] reads configurations, runs chains of plugins and remembers what
-//! they did, in a cache that containerd, CRI-O and podman can read and whose entries it reads.
-//! Above it, `ocicni` (feature of that name) attaches pods to whatever networks a directory
-//! configures. For plugins, [`skel`] is the frame and [`invoke`] calls other plugins. [`types`]
-//! has the results of every version of the specification, 0.1.0 to 1.1.0, and converts between
-//! them.
+//! For runtimes, [`libcni`] loads configurations, runs plugin chains and caches their results in a
+//! format compatible with containerd, CRI-O and podman. On top of it, `ocicni` (behind the feature
+//! of that name) attaches pods to the networks configured in a directory. For plugins, [`skel`] is
+//! the skeleton and [`invoke`] calls other plugins. [`types`] defines the results of every
+//! specification version from 0.1.0 to 1.1.0, and converts between them.
 //!
-//! Behaviour follows the Go library v1.2.3; where that is known to lose data, this one does
-//! not (each place says so). Everything that runs a plugin comes in two forms: asynchronous,
-//! and under `blocking` without any runtime.
+//! Behaviour follows the Go library v1.2.3, except where that is known to lose data. Each such
+//! difference is documented. Every function that runs a plugin has an async version, and a version
+//! under `blocking` that needs no runtime.
 //!
-//! The crate knows nothing of the rest of this repository.
+//! The crate does not depend on the rest of this repository.
 //!
 //! [Container Network Interface]: https://www.cni.dev/docs/spec/
 

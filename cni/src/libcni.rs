@@ -1,4 +1,4 @@
-//! The runtime's side: configurations, chains of plugins, and the cache of what they did.
+//! The API for container runtimes: configurations, plugin chains and the result cache.
 //!
 //! ```no_run
 //! use cni::libcni::{Cni, CniConfig, RuntimeConf, load_conf_list};
@@ -22,19 +22,19 @@
 //! # }
 //! ```
 //!
-//! [`blocking`] is the same without a runtime.
+//! [`blocking`] offers the same API without an async runtime.
 //!
 //! # The cache
-//! After an ADD `<cache>/results/<network>-<container>-<interface>` holds the configuration,
-//! the arguments and the result, in the form Go's libcni writes and reads. It is written to a
-//! file beside it, fsynced and renamed: after a power loss there is the old entry or the new
-//! one, never an empty one. Names that would lead out of the directory are refused.
-//! Reading and writing it blocks the thread, shortly.
+//! After an ADD, `<cache>/results/<network>-<container>-<interface>` contains the configuration,
+//! the arguments and the result, in the format of Go's libcni. The entry is written to a temporary
+//! file, fsynced and renamed, so a power loss leaves either the old or the new entry, never an
+//! empty one. Names that would escape the directory are rejected. Cache I/O blocks the thread
+//! briefly.
 //!
-//! # What the caller owes
-//! Calls for one container do not overlap, and none overlaps
-//! [`gc_network_list`](Cni::gc_network_list). A failed ADD leaves what the plugins before the
-//! failing one made: call DEL, or use [`CniConfig::add_or_rollback`].
+//! # Caller requirements
+//! Calls for the same container must not run concurrently, and no call may run concurrently with
+//! [`gc_network_list`](Cni::gc_network_list). A failed ADD does not undo the plugins that ran
+//! before the failure: call DEL, or use [`CniConfig::add_or_rollback`].
 
 mod base64;
 pub mod blocking;
@@ -59,7 +59,7 @@ pub use runtime::{GcArgs, NetworkAttachment, RuntimeConf};
 
 pub use crate::error::{Error, ErrorCheckNotSupp, NoConfigsFound, NotFound};
 
-/// Where the cache is unless said otherwise.
+/// The default cache directory.
 pub const CACHE_DIR: &str = "/var/lib/cni";
 
 /// The kind of cache entry this library writes and reads.

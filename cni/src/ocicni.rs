@@ -1,48 +1,48 @@
-//! The pod layer: attaches pods to the networks that a directory configures.
+//! The pod layer: attaches pods to the networks configured in a directory.
 //!
-//! This is ocicni, the layer between a runtime of pods and [`libcni`](crate::libcni). It follows
-//! a directory of configurations, elects the default network, names interfaces, and does one
-//! thing at a time for each pod.
+//! This is ocicni, the layer between a pod runtime and [`libcni`](crate::libcni). It watches a
+//! configuration directory, selects the default network, names interfaces, and serialises the
+//! operations on each pod.
 //!
 //! ```no_run
 //! use cni::ocicni::{CniPlugin, NetAttachment, PodNetwork, init_cni};
 //!
 //! # async fn example() -> Result<(), cni::Error> {
-//! // The directory may be empty, or not there at all: a provider that comes later is noticed.
+//! // The directory may be empty or missing. Configurations added later are detected.
 //! let plugin = init_cni("/etc/cni/net.d", vec!["/opt/cni/bin".into()]).await?;
 //! plugin.status().await?;
 //!
-//! // A pod on the default network, by `eth0`.
+//! // A pod on the default network, with the interface `eth0`.
 //! plugin.set_up_pod("/run/netns/6f1c2a", "default", "web-0", "6f1c2a").await?;
 //! let status =
 //!     plugin.get_container_network_status("/run/netns/6f1c2a", "default", "web-0", "6f1c2a");
 //! println!("{}", status.await?.ip);
 //! plugin.tear_down_pod("/run/netns/6f1c2a", "default", "web-0", "6f1c2a").await?;
 //!
-//! // A pod on two networks, one of them by a name of its own.
+//! // A pod on two networks, one of them with an explicit interface name.
 //! let mut pod = PodNetwork::new("/run/netns/8d20bb", "default", "db-0", "8d20bb");
 //! let storage = NetAttachment { name: "storage".into(), if_name: "san0".into() };
 //! pod.networks = vec![NetAttachment::to("blue"), storage];
-//! for made in plugin.set_up_pod_networks(&pod).await? {
-//!     println!("{}: {:?}", made.attachment.if_name, made.result.to_current()?.ips);
+//! for attached in plugin.set_up_pod_networks(&pod).await? {
+//!     println!("{}: {:?}", attached.attachment.if_name, attached.result.to_current()?.ips);
 //! }
 //! plugin.gc(&[pod]).await?;
 //! plugin.shutdown().await
 //! # }
 //! ```
 //!
-//! [`blocking`] is the same without a runtime.
+//! [`blocking`] offers the same API without an async runtime.
 //!
-//! # What holds
-//! - A pod is attached to all its networks or to none: after a failure, and also where the call
-//!   is dropped half-way, what was done is undone in reverse order.
-//! - Teardown goes by the cache: it works by the configuration a pod was set up with, be that
-//!   changed or gone, and does not need the network namespace. One network that fails does not
-//!   keep the others.
-//! - Garbage collection runs alone. It spares what valid pods say and what the cache remembers
-//!   of them.
-//! - Addresses are read, and the loopback interface is brought up, by netlink inside the pod's
-//!   namespace. No program but the plugins is run.
+//! # Guarantees
+//! - A pod is attached to all of its networks or to none. If setup fails or its future is dropped,
+//!   the completed steps are undone in reverse order.
+//! - Teardown uses the cached configuration that the pod was set up with, even if the file has been
+//!   changed or deleted, and does not need the network namespace. A failure on one network does not
+//!   prevent the others from being detached.
+//! - Garbage collection runs exclusively. It keeps the attachments that valid pods list, and their
+//!   cached attachments.
+//! - Addresses are read, and the loopback interface is brought up, over netlink inside the pod's
+//!   namespace. The plugins are the only programs that are run.
 
 mod arguments;
 mod block_on;
@@ -76,25 +76,25 @@ pub use pod::{
 use crate::error::Error;
 use crate::invoke::{BoxFuture, Exec, RawExec};
 use engine::Engine;
-use watch::{DirectoryWatch, Woken};
+use watch::{DirectoryWatch, WaitOutcome};
 
-/// The first interface in a pod.
+/// The name of a pod's first interface.
 pub const DEFAULT_INTERFACE_NAME: &str = "eth0";
 
-/// The name of the plugin towards its runtime.
+/// The plugin name that is reported to the runtime.
 pub const CNI_PLUGIN_NAME: &str = "cni";
 
-/// Where configurations are unless said otherwise.
+/// The default configuration directory.
 pub const DEFAULT_NET_DIR: &str = "/etc/cni/net.d";
 
-/// Where plugins are unless said otherwise.
+/// The default plugin directory.
 pub const DEFAULT_CNI_DIR: &str = "/opt/cni/bin";
 
-/// Where a vendor's plugins may be, beside the directories that are searched: a root and the
-/// plugin's type in place of the two `%s`. [`vendor_cni_dir`] fills it in.
+/// The template for a vendor's plugin directory, which is searched in addition to the configured
+/// ones. [`vendor_cni_dir`] replaces the two `%s` with a root and the plugin's type.
 pub const VENDOR_CNI_DIR_TEMPLATE: &str = "%s/opt/%s/bin";
 
-/// The directory [`VENDOR_CNI_DIR_TEMPLATE`] means.
+/// Expands [`VENDOR_CNI_DIR_TEMPLATE`].
 ///
 /// ```
 /// use cni::ocicni::vendor_cni_dir;
@@ -108,13 +108,13 @@ pub fn vendor_cni_dir(prefix: &Path, plugin: &str) -> PathBuf {
     PathBuf::from(filled.replacen("%s", plugin, 1))
 }
 
-/// What [`CniPlugin`] calls return.
-type Answer<'a, T> = BoxFuture<'a, Result<T, Error>>;
+/// The return type of async [`CniPlugin`] methods.
+type ResultFuture<'a, T> = BoxFuture<'a, Result<T, Error>>;
 
-/// What a runtime of pods calls. The five calls of ocicni as it was in 2017 take a pod on the
-/// default network in four words; the others take all that can be said of one.
+/// The operations of a pod runtime. The five methods of ocicni's 2017 API use the default network
+/// and identify a pod by four strings. The others take a full pod description.
 pub trait CniPlugin: Send + Sync {
-    /// The plugin's name, [`CNI_PLUGIN_NAME`].
+    /// Returns the plugin's name, [`CNI_PLUGIN_NAME`].
     fn name(&self) -> &'static str {
         CNI_PLUGIN_NAME
     }
@@ -122,31 +122,31 @@ pub trait CniPlugin: Send + Sync {
     /// Attaches a pod to the default network: see [`CniPlugin::set_up_pod_networks`].
     ///
     /// # Errors
-    /// As there.
+    /// Same as `set_up_pod_networks`.
     fn set_up_pod<'a>(
         &'a self,
         netns_path: &'a str,
         namespace: &'a str,
         name: &'a str,
         container_id: &'a str,
-    ) -> Answer<'a, ()> {
+    ) -> ResultFuture<'a, ()> {
         Box::pin(async move {
             let pod = PodNetwork::new(netns_path, namespace, name, container_id);
             self.set_up_pod_networks(&pod).await.map(drop)
         })
     }
 
-    /// Detaches a pod from all it is attached to: see [`CniPlugin::tear_down_pod_networks`].
+    /// Detaches a pod from all of its networks: see [`CniPlugin::tear_down_pod_networks`].
     ///
     /// # Errors
-    /// As there.
+    /// Same as `tear_down_pod_networks`.
     fn tear_down_pod<'a>(
         &'a self,
         netns_path: &'a str,
         namespace: &'a str,
         name: &'a str,
         container_id: &'a str,
-    ) -> Answer<'a, ()> {
+    ) -> ResultFuture<'a, ()> {
         Box::pin(async move {
             let pod = PodNetwork::new(netns_path, namespace, name, container_id);
             self.tear_down_pod_networks(&pod).await
@@ -163,73 +163,74 @@ pub trait CniPlugin: Send + Sync {
         namespace: &'a str,
         name: &'a str,
         container_id: &'a str,
-    ) -> Answer<'a, ContainerNetworkStatus>;
+    ) -> ResultFuture<'a, ContainerNetworkStatus>;
 
-    /// Tells whether pods can be attached to the default network: there is one, and its plugins
-    /// are ready. Takes no lock, and runs nothing before version 1.1.0.
+    /// Checks that the default network exists and that its plugins are ready. Takes no lock, and
+    /// runs no plugin for versions before 1.1.0.
     ///
     /// # Errors
-    /// [`Error::NoDefaultNetwork`], or what a plugin says, with code 50 or 51.
-    fn status(&self) -> Answer<'_, ()>;
+    /// [`Error::NoDefaultNetwork`], or a plugin's error with code 50 or 51.
+    fn status(&self) -> ResultFuture<'_, ()>;
 
-    /// The default network: the one chosen, be it configured or not, or the one elected.
+    /// Returns the default network's name: the one set in the options, even if it is not
+    /// configured, or else the automatically selected one.
     fn get_default_network_name(&self) -> Option<String>;
 
-    /// Attaches a pod to its networks in order, or to the default one, and gives what the
-    /// plugins answered. All or nothing is done, also where the call is dropped.
+    /// Attaches a pod to its networks in order, or to the default network, and returns the plugins'
+    /// results. The operation is all or nothing, even if the future is dropped.
     ///
     /// # Errors
     /// [`Error::NoDefaultNetwork`], [`Error::UnknownNetwork`], [`Error::DuplicateInterface`],
-    /// [`Error::PodArgument`], [`Error::Namespace`] and [`Error::InterfaceExists`] before
-    /// anything is done; [`Error::SetUpPod`] when it was undone.
-    fn set_up_pod_networks<'a>(&'a self, pod: &'a PodNetwork) -> Answer<'a, Vec<NetResult>>;
+    /// [`Error::PodArgument`], [`Error::Namespace`] and [`Error::InterfaceExists`] before any
+    /// network is attached; [`Error::SetUpPod`] after a rollback.
+    fn set_up_pod_networks<'a>(&'a self, pod: &'a PodNetwork) -> ResultFuture<'a, Vec<NetResult>>;
 
-    /// Detaches a pod, in reverse order, from the networks it names, or else from those the
-    /// cache remembers, or else from the default one.
+    /// Detaches a pod from the networks that it lists, in reverse order. If it lists none, the
+    /// cached attachments are used, or else the default network.
     ///
     /// # Errors
-    /// [`Error::TearDownPod`] with all that failed; the others are detached. Without networks
-    /// and cache also [`Error::NoDefaultNetwork`].
-    fn tear_down_pod_networks<'a>(&'a self, pod: &'a PodNetwork) -> Answer<'a, ()>;
+    /// [`Error::TearDownPod`] with every failure; the other networks are still detached.
+    /// [`Error::NoDefaultNetwork`] is possible if the pod has no listed or cached networks.
+    fn tear_down_pod_networks<'a>(&'a self, pod: &'a PodNetwork) -> ResultFuture<'a, ()>;
 
-    /// Has the plugins check every network of a pod, and gives what they answered when it was
-    /// set up. Where the cache has lost that, what the kernel has stands for it.
+    /// Runs CHECK on each of a pod's networks, and returns the results cached at setup. A result
+    /// that is missing from the cache is rebuilt from kernel state.
     ///
     /// # Errors
-    /// What a plugin says, [`Error::Loopback`], [`Error::Namespace`], [`Error::NoInterface`].
-    fn get_pod_network_status<'a>(&'a self, pod: &'a PodNetwork) -> Answer<'a, Vec<NetResult>>;
+    /// A plugin's error, [`Error::Loopback`], [`Error::Namespace`], [`Error::NoInterface`].
+    fn get_pod_network_status<'a>(&'a self, pod: &'a PodNetwork) -> ResultFuture<'a, Vec<NetResult>>;
 
-    /// Removes, on every configured network, what is attached of other pods than these.
-    /// Nothing else is done for pods meanwhile.
+    /// Removes the attachments of all pods except `valid_pods`, on every configured network. Other
+    /// pod operations wait until it finishes.
     ///
     /// # Errors
-    /// [`Error::Gc`] with all that failed; the rest was done.
-    fn gc<'a>(&'a self, valid_pods: &'a [PodNetwork]) -> Answer<'a, ()>;
+    /// [`Error::Gc`] with every failure. The other steps still ran.
+    fn gc<'a>(&'a self, valid_pods: &'a [PodNetwork]) -> ResultFuture<'a, ()>;
 
-    /// Reads the directory of configurations now.
+    /// Reloads the configuration directory immediately.
     ///
     /// # Errors
     /// [`Error::ReadDir`].
-    fn reload(&self) -> Answer<'_, ()>;
+    fn reload(&self) -> ResultFuture<'_, ()>;
 
-    /// Ends the watch, refuses new work and waits for the end of what is being done.
+    /// Stops watching, rejects new operations, and waits for running ones to finish.
     ///
     /// # Errors
     /// None at present.
-    fn shutdown(&self) -> Answer<'_, ()>;
+    fn shutdown(&self) -> ResultFuture<'_, ()>;
 }
 
-/// The thread that follows the directories; it ends when this is dropped.
-struct Follower {
+/// A handle to the thread that watches the directories. Dropping it stops the thread.
+struct WatchThread {
     _stop: UnixStream,
     _cancel: oneshot::Sender<()>,
     ended: oneshot::Receiver<()>,
 }
 
-/// [`CniPlugin`] over plugins in directories.
+/// Implements [`CniPlugin`] with plugins found in directories.
 pub struct Ocicni {
     engine: Arc<Engine>,
-    follower: Mutex<Option<Follower>>,
+    watch_thread: Mutex<Option<WatchThread>>,
 }
 
 impl fmt::Debug for Ocicni {
@@ -241,11 +242,11 @@ impl fmt::Debug for Ocicni {
     }
 }
 
-/// Follows the configurations in `conf_dir`, or [`DEFAULT_NET_DIR`] if that is empty, with
-/// plugins in `bin_dirs`, or [`DEFAULT_CNI_DIR`] if there are none.
+/// Loads and watches the configurations in `conf_dir` ([`DEFAULT_NET_DIR`] if empty), using the
+/// plugins in `bin_dirs` ([`DEFAULT_CNI_DIR`] if empty).
 ///
 /// # Errors
-/// As [`Ocicni::new`].
+/// Same as [`Ocicni::new`].
 pub async fn init_cni(
     conf_dir: impl Into<PathBuf>,
     bin_dirs: Vec<PathBuf>,
@@ -254,51 +255,51 @@ pub async fn init_cni(
 }
 
 impl Ocicni {
-    /// Reads the configurations, and follows them from then on. Plugins are run by `exec`, or
-    /// else by [`RawExec`], each for [`PLUGIN_TIME_MAX`] at most.
+    /// Loads the configurations and starts watching them. Plugins are run by `exec`, or else by
+    /// [`RawExec`] with a timeout of [`PLUGIN_TIME_MAX`].
     ///
     /// # Errors
-    /// [`Error::ReadDir`] and [`Error::Watch`]; an empty or missing directory is none.
+    /// [`Error::ReadDir`] and [`Error::Watch`]. An empty or missing directory is not an error.
     pub async fn new(options: Options, exec: Option<Arc<dyn Exec>>) -> Result<Self, Error> {
         let bounded = || -> Arc<dyn Exec> {
             Arc::new(RawExec { timeout: Some(PLUGIN_TIME_MAX), ..RawExec::default() })
         };
         let watch = options.watch;
         let engine = Arc::new(Engine::new(options, exec.unwrap_or_else(bounded)));
-        // What comes while the directory is first read is noticed, for the watch comes before.
-        let follower = match watch {
-            Watch::On => Some(follow(engine.clone()).map_err(Error::Watch)?),
+        // Start watching first, so that changes during the initial load are not missed.
+        let watch_thread = match watch {
+            Watch::On => Some(spawn_watch_thread(engine.clone()).map_err(Error::Watch)?),
             Watch::Off => None,
         };
         engine.reload().await?;
-        Ok(Self { engine, follower: Mutex::new(follower) })
+        Ok(Self { engine, watch_thread: Mutex::new(watch_thread) })
     }
 
     async fn close(&self) {
-        let follower = self.follower.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(Follower { _stop, _cancel, ended }) = follower {
+        let watch_thread = self.watch_thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(WatchThread { _stop, _cancel, ended }) = watch_thread {
             drop((_stop, _cancel));
-            // An error says that the thread is gone, which is what is waited for.
+            // An error means that the thread has exited, which is the awaited event.
             let _gone = ended.await;
         }
         self.engine.close().await;
     }
 }
 
-/// Starts the thread that reads the configurations whenever the directories change.
-fn follow(engine: Arc<Engine>) -> std::io::Result<Follower> {
+/// Starts the thread that reloads the configurations whenever the directories change.
+fn spawn_watch_thread(engine: Arc<Engine>) -> std::io::Result<WatchThread> {
     let (stop, stopped) = UnixStream::pair()?;
     let (cancel, mut cancelled) = oneshot::channel::<()>();
     let (ending, ended) = oneshot::channel::<()>();
     let mut watch = DirectoryWatch::new(engine.directories(), stopped)?;
-    // One of its own where there is one at all: the caller's may end earlier, or stand still.
+    // If the caller has a runtime, use a separate one: the caller's may shut down or stall.
     let runtime = match Handle::try_current() {
         Ok(_) => Some(Builder::new_current_thread().enable_all().build()?),
         Err(_) => None,
     };
     thread::Builder::new().name("cni-watch".to_owned()).spawn(move || {
         let _ending = ending;
-        while watch.wait() == Woken::Changed {
+        while watch.wait() == WaitOutcome::Changed {
             let reading = async {
                 tokio::select! {
                     biased;
@@ -313,11 +314,11 @@ fn follow(engine: Arc<Engine>) -> std::io::Result<Follower> {
             match read {
                 None => return,
                 Some(Ok(())) => {}
-                Some(Err(error)) => tracing::warn!(%error, "networks stay as they were"),
+                Some(Err(error)) => tracing::warn!(%error, "cannot reload CNI configurations; keeping the previous ones"),
             }
         }
     })?;
-    Ok(Follower { _stop: stop, _cancel: cancel, ended })
+    Ok(WatchThread { _stop: stop, _cancel: cancel, ended })
 }
 
 impl CniPlugin for Ocicni {
@@ -327,14 +328,14 @@ impl CniPlugin for Ocicni {
         namespace: &'a str,
         name: &'a str,
         container_id: &'a str,
-    ) -> Answer<'a, ContainerNetworkStatus> {
+    ) -> ResultFuture<'a, ContainerNetworkStatus> {
         Box::pin(async move {
             let pod = PodNetwork::new(netns_path, namespace, name, container_id);
             self.engine.addresses(&pod).await
         })
     }
 
-    fn status(&self) -> Answer<'_, ()> {
+    fn status(&self) -> ResultFuture<'_, ()> {
         Box::pin(self.engine.status())
     }
 
@@ -342,27 +343,27 @@ impl CniPlugin for Ocicni {
         self.engine.default_name()
     }
 
-    fn set_up_pod_networks<'a>(&'a self, pod: &'a PodNetwork) -> Answer<'a, Vec<NetResult>> {
+    fn set_up_pod_networks<'a>(&'a self, pod: &'a PodNetwork) -> ResultFuture<'a, Vec<NetResult>> {
         Box::pin(self.engine.set_up(pod))
     }
 
-    fn tear_down_pod_networks<'a>(&'a self, pod: &'a PodNetwork) -> Answer<'a, ()> {
+    fn tear_down_pod_networks<'a>(&'a self, pod: &'a PodNetwork) -> ResultFuture<'a, ()> {
         Box::pin(self.engine.tear_down(pod))
     }
 
-    fn get_pod_network_status<'a>(&'a self, pod: &'a PodNetwork) -> Answer<'a, Vec<NetResult>> {
+    fn get_pod_network_status<'a>(&'a self, pod: &'a PodNetwork) -> ResultFuture<'a, Vec<NetResult>> {
         Box::pin(self.engine.pod_status(pod))
     }
 
-    fn gc<'a>(&'a self, valid_pods: &'a [PodNetwork]) -> Answer<'a, ()> {
+    fn gc<'a>(&'a self, valid_pods: &'a [PodNetwork]) -> ResultFuture<'a, ()> {
         Box::pin(self.engine.collect(valid_pods))
     }
 
-    fn reload(&self) -> Answer<'_, ()> {
+    fn reload(&self) -> ResultFuture<'_, ()> {
         Box::pin(self.engine.reload())
     }
 
-    fn shutdown(&self) -> Answer<'_, ()> {
+    fn shutdown(&self) -> ResultFuture<'_, ()> {
         Box::pin(async move {
             self.close().await;
             Ok(())

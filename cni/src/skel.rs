@@ -1,5 +1,5 @@
-//! The frame of a plugin: reads the environment and standard input, checks both, agrees on a
-//! version, calls the plugin, prints its answer.
+//! The plugin skeleton: reads and validates the environment and standard input, checks the version,
+//! calls the plugin, and prints its response.
 //!
 //! ```no_run
 //! use cni::skel::{CmdArgs, Plugin, Reply, plugin_main};
@@ -44,12 +44,12 @@ pub use request::Command;
 use crate::types::{CniResult, PluginError};
 use crate::version::PluginInfo;
 
-/// What a plugin is called with.
+/// The arguments of a plugin call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CmdArgs {
     /// CNI_CONTAINERID.
     pub container_id: String,
-    /// CNI_NETNS; on DEL it may be empty or gone.
+    /// CNI_NETNS. For DEL, it may be empty or no longer exist.
     pub netns: String,
     /// CNI_IFNAME.
     pub if_name: String,
@@ -59,29 +59,30 @@ pub struct CmdArgs {
     pub path: String,
     /// CNI_NETNS_OVERRIDE.
     pub netns_override: String,
-    /// The configuration, as it came.
+    /// The raw configuration.
     pub stdin: Vec<u8>,
-    /// The configuration's version; what a result should be of.
+    /// The configuration's version, which the result should also use.
     pub version: String,
 }
 
-/// What ADD prints.
+/// The output of ADD.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "a process makes one")]
+#[expect(clippy::large_enum_variant, reason = "only one is created per process")]
 pub enum Reply {
     /// A result, printed in its own version.
     Result(CniResult),
-    /// Bytes that are a result already, as of a plugin that delegates everything.
+    /// An already serialised result, for example from a delegate plugin.
     Raw(Vec<u8>),
 }
 
-/// A plugin. Errors of any kind become an error object; `Code::INTERNAL` is for those that
-/// have no code of their own.
+/// A CNI plugin. Every error is reported as an error object. Use `Code::INTERNAL` if no specific
+/// code applies.
 pub trait Plugin {
-    /// The versions it supports; what is of another does not reach it.
+    /// Returns the supported versions. Calls with other versions are rejected before they reach the
+    /// plugin.
     fn versions(&self) -> PluginInfo;
 
-    /// A line for people who run it by hand; may be empty.
+    /// Returns a description that is printed when the plugin is run manually; may be empty.
     fn about(&self) -> String {
         String::new()
     }
@@ -92,19 +93,20 @@ pub trait Plugin {
     /// The error object to print.
     fn add(&self, args: &CmdArgs) -> Result<Reply, PluginError>;
 
-    /// Checks an attachment; from 0.4.0 on.
+    /// Checks an attachment. Available from version 0.4.0.
     ///
     /// # Errors
     /// The error object to print.
     fn check(&self, args: &CmdArgs) -> Result<(), PluginError>;
 
-    /// Removes an attachment, or what is left of it.
+    /// Removes an attachment, which may already be partly gone.
     ///
     /// # Errors
     /// The error object to print.
     fn del(&self, args: &CmdArgs) -> Result<(), PluginError>;
 
-    /// Removes what no valid attachment uses; from 1.1.0 on. Does nothing unless overridden.
+    /// Removes resources that no valid attachment uses. Available from version 1.1.0. The default
+    /// implementation does nothing.
     ///
     /// # Errors
     /// The error object to print.
@@ -112,7 +114,8 @@ pub trait Plugin {
         Ok(())
     }
 
-    /// Tells whether ADD can be served; from 1.1.0 on. It can, unless overridden.
+    /// Checks that the plugin can serve ADD. Available from version 1.1.0. The default
+    /// implementation succeeds.
     ///
     /// # Errors
     /// The error object to print, with code 50 or 51.
@@ -121,23 +124,23 @@ pub trait Plugin {
     }
 }
 
-/// The process a plugin runs in, as far as the protocol goes. Tests make their own.
+/// A plugin's environment and standard streams. Tests can supply their own.
 pub struct Process<'a> {
-    /// Looks a variable up; empty is the same as unset.
+    /// Looks up an environment variable. An empty value means unset.
     pub variable: &'a dyn Fn(&str) -> String,
-    /// Where the configuration comes from; VERSION leaves it unread.
+    /// The source of the configuration. VERSION does not read it.
     pub stdin: &'a mut dyn Read,
-    /// Where answers go.
+    /// The destination for responses.
     pub stdout: &'a mut dyn Write,
-    /// Where talk for people goes.
+    /// The destination for human-readable messages.
     pub stderr: &'a mut dyn Write,
 }
 
-/// The whole `main` of a plugin: answers one call on this process' standard streams and gives
-/// the exit code, 0 or 1.
+/// A plugin's complete `main`: handles one call on this process's standard streams and returns the
+/// exit code, 0 or 1.
 #[must_use]
 pub fn plugin_main(plugin: &dyn Plugin) -> ExitCode {
-    // A variable that is not Unicode turns into one no rule lets pass.
+    // A value that is not Unicode gets replacement characters, which fail validation.
     let variable = |name: &str| {
         std::env::var_os(name).map(|value| value.to_string_lossy().into_owned()).unwrap_or_default()
     };
@@ -153,21 +156,21 @@ pub fn plugin_main(plugin: &dyn Plugin) -> ExitCode {
             if let Err(error) =
                 failure.error.print_to(failure.version.as_deref(), &mut io::stdout())
             {
-                // The exit code still tells; who reads stderr learns why stdout is empty.
-                let _lost = writeln!(io::stderr(), "cannot write the error object: {error}");
+                // The exit code still reports the failure; stderr explains why stdout is empty.
+                let _ignored = writeln!(io::stderr(), "cannot write the error object: {error}");
             }
             ExitCode::FAILURE
         }
     }
 }
 
-/// A failed call: what a plugin has to print.
+/// A failed call, with the error that the plugin must print.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{error}")]
 pub struct Failure {
     /// The error object.
     pub error: PluginError,
-    /// The version of the configuration, when it came to be known.
+    /// The configuration's version, if it was decoded before the failure.
     pub version: Option<String>,
 }
 

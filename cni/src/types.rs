@@ -1,7 +1,7 @@
-//! The data of the specification: configurations, results of every version, error objects.
+//! The specification's data types: configurations, results of every version, and error objects.
 //!
-//! A result comes in three shapes over the versions ([`v020`], [`v040`], [`v100`]);
-//! [`CniResult`] holds any of them and converts.
+//! Results have three formats across the versions ([`v020`], [`v040`], [`v100`]). [`CniResult`]
+//! holds any of them and converts between them.
 //!
 //! ```
 //! use cni::types::CniResult;

@@ -1,14 +1,14 @@
-//! The rules for names (libcni's `utils.Validate*`).
+//! Validation of names (libcni's `utils.Validate*`).
 
 use crate::types::{Code, PluginError};
 
-/// The most bytes a name of an interface has, as the kernel counts without the final zero.
+/// The kernel's maximum length of an interface name in bytes, excluding the terminating NUL.
 pub const IF_NAME_MAX: usize = 15;
 
 /// Checks a container id: a letter or digit, then letters, digits, `_`, `.` and `-`.
 ///
 /// # Errors
-/// Code 3 if it is empty, code 4 if it holds another character.
+/// Code 3 if it is empty, code 4 if it contains an invalid character.
 pub fn container_id(id: &str) -> Result<(), PluginError> {
     if id.is_empty() {
         return Err(PluginError::new(Code::UNKNOWN_CONTAINER, "missing containerID"));
@@ -20,10 +20,10 @@ pub fn container_id(id: &str) -> Result<(), PluginError> {
     Ok(())
 }
 
-/// Checks the name of a network, by the rule of [`container_id`].
+/// Checks a network name, with the same rule as [`container_id`].
 ///
 /// # Errors
-/// Code 7 if it is empty or holds another character.
+/// Code 7 if it is empty or contains an invalid character.
 pub fn network_name(name: &str) -> Result<(), PluginError> {
     if name.is_empty() {
         return Err(PluginError::new(Code::INVALID_NETWORK_CONFIG, "missing network name:"));
@@ -35,11 +35,11 @@ pub fn network_name(name: &str) -> Result<(), PluginError> {
     Ok(())
 }
 
-/// Checks the name of an interface by the kernel's rules.
+/// Checks an interface name against the kernel's rules.
 ///
 /// # Errors
-/// Code 4 if it is empty, longer than [`IF_NAME_MAX`], `.` or `..`, or holds `/`, `:` or a
-/// whitespace character.
+/// Code 4 if it is empty, longer than [`IF_NAME_MAX`], `.` or `..`, or contains `/`, `:` or
+/// whitespace.
 pub fn interface_name(name: &str) -> Result<(), PluginError> {
     let invalid = |msg| Err(PluginError::new(Code::INVALID_ENVIRONMENT, msg));
     if name.is_empty() {
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn container_ids_are_letters_digits_and_three_signs() {
+    fn container_ids_allow_only_valid_characters() {
         for id in ["abc", "a-b_c.1", "1234567", "A"] {
             assert_eq!(container_id(id), Ok(()), "{id}");
         }

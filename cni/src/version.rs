@@ -1,10 +1,10 @@
-//! Versions of the specification: parsing, comparing, and agreeing on one.
+//! Parses, compares and negotiates specification versions.
 //!
 //! ```
 //! use cni::version;
 //!
 //! assert!(version::greater_than_or_equal_to("1.0.0", "0.4.0")?);
-//! // A missing version means the first one.
+//! // An empty version means 0.1.0.
 //! assert_eq!(version::Version::parse("")?, version::Version::parse("0.1.0")?);
 //! # Ok::<(), cni::Error>(())
 //! ```
@@ -26,36 +26,36 @@ pub const CURRENT: &str = "1.1.0";
 /// Every version this library implements, oldest first.
 pub const ALL: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
-/// The versions a runtime of the 0.1.0 days can work with.
+/// The versions that a runtime written for 0.1.0 can use.
 pub const LEGACY: [&str; 2] = ["0.1.0", "0.2.0"];
 
-/// What a missing version means.
-pub(crate) const UNSTATED: &str = "0.1.0";
+/// The version that is assumed if none is declared.
+pub(crate) const DEFAULT_VERSION: &str = "0.1.0";
 
-/// The newest version of the specification this library implements.
+/// Returns the newest version of the specification that this library implements.
 #[must_use]
 pub fn current() -> &'static str {
     CURRENT
 }
 
-/// A parsed version; versions compare number by number.
+/// A parsed version. Versions are compared by major, minor, then micro number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
-    /// The first number.
+    /// The major number.
     pub major: i64,
-    /// The second number, 0 when left out.
+    /// The minor number; 0 if omitted.
     pub minor: i64,
-    /// The third number, 0 when left out.
+    /// The micro (patch) number; 0 if omitted.
     pub micro: i64,
 }
 
 impl Version {
-    /// Parses one to three numbers with dots between; the empty text is 0.1.0.
+    /// Parses one to three dot-separated numbers. An empty string means 0.1.0.
     ///
-    /// Signs are accepted, as libcni accepts them.
+    /// Signs are accepted, as in libcni.
     ///
     /// # Errors
-    /// [`Error::InvalidVersion`] for more than three parts or a part that is no number.
+    /// [`Error::InvalidVersion`] for more than three parts or a non-numeric part.
     pub fn parse(text: &str) -> Result<Self, Error> {
         let invalid = |reason| Error::InvalidVersion { version: text.to_owned(), reason };
         if text.is_empty() {
@@ -71,7 +71,7 @@ impl Version {
     }
 }
 
-/// Whether `version` is `other` or newer.
+/// Returns whether `version` is `other` or newer.
 ///
 /// # Errors
 /// [`Error::InvalidVersion`] if either is malformed.
@@ -79,7 +79,7 @@ pub fn greater_than_or_equal_to(version: &str, other: &str) -> Result<bool, Erro
     compare(version, other).map(Ordering::is_ge)
 }
 
-/// Whether `version` is newer than `other`.
+/// Returns whether `version` is newer than `other`.
 ///
 /// # Errors
 /// [`Error::InvalidVersion`] if either is malformed.
@@ -91,12 +91,12 @@ fn compare(version: &str, other: &str) -> Result<Ordering, Error> {
     Ok(Version::parse(version)?.cmp(&Version::parse(other)?))
 }
 
-/// Reads the version a configuration asks for; 0.1.0 when it says none.
+/// Returns a configuration's `cniVersion`, or 0.1.0 if it has none.
 ///
 /// # Errors
-/// [`Error::DecodeConfVersion`] if the bytes are no JSON object or the version no string.
+/// [`Error::DecodeConfVersion`] if the bytes are not a JSON object or the version is not a string.
 pub fn decode_conf_version(bytes: &[u8]) -> Result<String, Error> {
-    /// The one member looked at.
+    /// The only field that is needed.
     #[derive(serde::Deserialize)]
     struct Conf {
         #[serde(default, rename = "cniVersion")]
@@ -106,13 +106,13 @@ pub fn decode_conf_version(bytes: &[u8]) -> Result<String, Error> {
         serde_json::from_slice(bytes).map_err(Error::DecodeConfVersion)?;
     let conf: Conf = serde_json::from_value(fold_keys(members, &["cniVersion"]))
         .map_err(Error::DecodeConfVersion)?;
-    Ok(if conf.version.is_empty() { UNSTATED.to_owned() } else { conf.version })
+    Ok(if conf.version.is_empty() { DEFAULT_VERSION.to_owned() } else { conf.version })
 }
 
-/// Decodes a configuration's `prevResult` for a plugin, leaving the decoded form in
-/// [`NetConf::prev_result`]; does nothing when there is none.
+/// Decodes a configuration's `prevResult` into [`NetConf::prev_result`]. Does nothing if there is
+/// no previous result.
 ///
-/// A previous result that says no version is taken to be of the configuration's.
+/// A previous result without a version is assumed to have the configuration's version.
 ///
 /// # Errors
 /// [`Error::PrevResult`] if it is malformed, of an unknown version, or of another version than

@@ -1,15 +1,15 @@
-//! A plugin for the tests, in several characters by the name it is run under.
+//! A test plugin whose behaviour depends on the name that it is run under.
 //!
-//! - `noop` does what a debug file says and writes down what it was called with. The file is
-//!   named by `DEBUG=` in CNI_ARGS or `debugFile` in the configuration; `commandLog` in the
-//!   configuration names a file to which every call is appended.
-//! - `sleep` sleeps for a minute, whatever it is asked.
-//! - `delegator` hands every call on to the plugin `ipam.type` of the configuration names.
-//! - `ancient` is a plugin from before VERSION, and speaks 0.1.0.
-//! - `churn` is no plugin but a runtime: it attaches and detaches for ever, with the cache in the
-//!   directory of its first argument, and plugins that do nothing.
+//! - `noop` behaves as a debug file specifies and records its arguments there. `DEBUG=` in CNI_ARGS
+//!   or `debugFile` in the configuration names the file. `commandLog` in the configuration names a
+//!   file to which every call is appended.
+//! - `sleep` sleeps for a minute, for any command.
+//! - `delegator` delegates every call to the plugin in the configuration's `ipam.type`.
+//! - `ancient` predates VERSION and supports only 0.1.0.
+//! - `churn` acts as a runtime. It attaches and detaches in an endless loop with no-op plugins, and
+//!   its first argument is the cache directory.
 
-#![expect(clippy::print_stdout, reason = "a plugin answers on its standard output")]
+#![expect(clippy::print_stdout, reason = "a plugin responds on its standard output")]
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -42,10 +42,10 @@ fn main() -> ExitCode {
     }
 }
 
-/// Answers for plugins that do nothing.
-struct Idle;
+/// An executor that returns a fixed result without running a plugin.
+struct StubExec;
 
-impl Exec for Idle {
+impl Exec for StubExec {
     fn exec_plugin(&self, _: cni::invoke::Call<'_>) -> Result<Vec<u8>, cni::Error> {
         Ok(br#"{"cniVersion":"1.0.0","ips":[{"address":"10.1.2.3/24"}]}"#.to_vec())
     }
@@ -58,13 +58,13 @@ impl Exec for Idle {
 fn churn(cache: &str) -> ExitCode {
     let list = br#"{"cniVersion":"1.0.0","name":"churn","plugins":[{"type":"idle"}]}"#;
     let Ok(list) = conf_list_from_bytes(list) else { return ExitCode::FAILURE };
-    let runtime = CniConfig::with_cache_dir(Vec::new(), cache, Some(Arc::new(Idle)));
+    let runtime = CniConfig::with_cache_dir(Vec::new(), cache, Some(Arc::new(StubExec)));
     for round in 0_u32.. {
         let rt = RuntimeConf::new(format!("id-{}", round % 7), "/some/netns", "eth0");
         let added = runtime.add_network_list(&list, &rt);
         let deleted = if round % 3 == 0 { runtime.del_network_list(&list, &rt) } else { Ok(()) };
         if let Err(error) = added.map(drop).and(deleted) {
-            let _unread = writeln!(io::stderr(), "{error}");
+            let _ignored = writeln!(io::stderr(), "{error}");
             return ExitCode::FAILURE;
         }
     }
@@ -100,7 +100,7 @@ fn noop() -> ExitCode {
         stderr: &mut io::stderr(),
     };
     match dispatch(&noop, process) {
-        // The exit code a test asked for comes after everything else has been done.
+        // Apply the exit code that the test requested only after handling the call.
         Ok(()) => ExitCode::from(noop.exit_code()),
         Err(Failure { error, version }) => {
             let _closed = error.print_to(version.as_deref(), &mut io::stdout());
@@ -109,7 +109,7 @@ fn noop() -> ExitCode {
     }
 }
 
-/// The debug file and what stands in it.
+/// The `noop` plugin, with its debug file's path and contents.
 struct Noop {
     file: Option<String>,
     debug: Value,
@@ -137,7 +137,7 @@ impl Noop {
         Self { file, debug, prev, command_log: member("commandLog") }
     }
 
-    fn told(&self, key: &str) -> &str {
+    fn debug_field(&self, key: &str) -> &str {
         self.debug.get(key).and_then(Value::as_str).unwrap_or_default()
     }
 
@@ -150,21 +150,21 @@ impl Noop {
         let internal = |msg: String| PluginError::new(Code::INTERNAL, msg);
         let prev = self.prev.clone().map_err(internal)?;
         let Some(file) = &self.file else {
-            let _unread = writeln!(io::stderr(), "CNI_ARGS or config empty, no debug behavior");
+            let _ignored = writeln!(io::stderr(), "CNI_ARGS or config empty, no debug behavior");
             return Ok(Reply::Raw(b"{}".to_vec()));
         };
         if self.debug.is_null() {
             return Err(internal(format!("no debug file {file}")));
         }
-        self.write_down(file, command, args).map_err(|error| internal(error.to_string()))?;
-        let _unread = io::stderr().write_all(self.told("ReportStderr").as_bytes());
-        if !self.told("ReportError").is_empty() {
+        self.record_call(file, command, args).map_err(|error| internal(error.to_string()))?;
+        let _ignored = io::stderr().write_all(self.debug_field("ReportStderr").as_bytes());
+        if !self.debug_field("ReportError").is_empty() {
             let code = self.debug.get("ReportErrorCode").and_then(Value::as_u64);
             let code = code.and_then(|code| u32::try_from(code).ok()).map_or(Code::INTERNAL, Code);
-            return Err(PluginError::new(code, self.told("ReportError")));
+            return Err(PluginError::new(code, self.debug_field("ReportError")));
         }
         let prev = || prev.clone().ok_or_else(|| internal("no prevResult".to_owned()));
-        match self.told("ReportResult") {
+        match self.debug_field("ReportResult") {
             "PASSTHROUGH" => Ok(Reply::Result(prev()?)),
             "INJECT-DNS" => {
                 let mut current =
@@ -177,7 +177,7 @@ impl Noop {
         }
     }
 
-    fn write_down(&self, file: &str, command: &str, args: &CmdArgs) -> io::Result<()> {
+    fn record_call(&self, file: &str, command: &str, args: &CmdArgs) -> io::Result<()> {
         let call = json!({
             "Command": command,
             "ContainerID": args.container_id,
@@ -200,13 +200,13 @@ impl Noop {
 
 impl Plugin for Noop {
     fn versions(&self) -> PluginInfo {
-        let told = self.debug.get("ReportVersionSupport").and_then(Value::as_array);
-        let told: Vec<&str> = told.into_iter().flatten().filter_map(Value::as_str).collect();
-        if told.is_empty() {
-            // One no library knows, to see that it is not looked at too closely.
+        let versions = self.debug.get("ReportVersionSupport").and_then(Value::as_array);
+        let versions: Vec<&str> = versions.into_iter().flatten().filter_map(Value::as_str).collect();
+        if versions.is_empty() {
+            // Include an unknown version, to check that callers tolerate it.
             return PluginInfo::supports(std::iter::once("0.-42.0").chain(cni::version::ALL));
         }
-        PluginInfo::supports(told)
+        PluginInfo::supports(versions)
     }
 
     fn about(&self) -> String {
@@ -237,11 +237,11 @@ impl Plugin for Noop {
 /// Delegates everything.
 struct Delegator;
 
-/// What answers for a plugin it calls.
+/// A `delegate_*` function that returns no result.
 type Delegate = fn(&str, &[u8], &dyn Exec) -> Result<(), cni::Error>;
 
 impl Delegator {
-    fn hand_on(args: &CmdArgs, delegate: Delegate) -> Result<(), PluginError> {
+    fn forward(args: &CmdArgs, delegate: Delegate) -> Result<(), PluginError> {
         delegate(&Self::target(args)?, &args.stdin, &RawExec::default()).map_err(as_object)
     }
 
@@ -269,18 +269,18 @@ impl Plugin for Delegator {
     }
 
     fn check(&self, args: &CmdArgs) -> Result<(), PluginError> {
-        Self::hand_on(args, delegate_check)
+        Self::forward(args, delegate_check)
     }
 
     fn del(&self, args: &CmdArgs) -> Result<(), PluginError> {
-        Self::hand_on(args, delegate_del)
+        Self::forward(args, delegate_del)
     }
 
     fn gc(&self, args: &CmdArgs) -> Result<(), PluginError> {
-        Self::hand_on(args, delegate_gc)
+        Self::forward(args, delegate_gc)
     }
 
     fn status(&self, args: &CmdArgs) -> Result<(), PluginError> {
-        Self::hand_on(args, delegate_status)
+        Self::forward(args, delegate_status)
     }
 }

@@ -1,8 +1,8 @@
 //! `/attachments`: the endpoints of CNI containers, found by container id and interface name.
 //!
-//! A runtime knows an attachment by its configuration, its container and its interface, and by
-//! nothing else: it may ask for the end of one whose making it never heard of. So the agent keeps
-//! these three beside the endpoint, and every request names them.
+//! A runtime identifies an attachment only by configuration, container and interface, and may
+//! delete one whose ADD result it never received. The agent therefore stores these three values
+//! with the endpoint, and every request includes them.
 
 use std::net::IpAddr;
 
@@ -12,35 +12,35 @@ use serde::{Deserialize, Serialize};
 use crate::control::{EndpointResource, NetworkCreate};
 use crate::id::Mac;
 
-/// Which attachment of a network: CNI's `CNI_CONTAINERID` and `CNI_IFNAME`.
+/// Identifies an attachment within a network: CNI's `CNI_CONTAINERID` and `CNI_IFNAME`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AttachmentKey {
-    /// The container's id: letters, digits, `_`, `.` and `-`, a letter or digit first.
+    /// The container's id: letters, digits, `_`, `.` and `-`, starting with a letter or digit.
     pub container_id: String,
     /// The interface in the container's namespace, at most 15 bytes.
     pub ifname: String,
 }
 
-/// An attachment as its runtime names it.
+/// A container runtime's reference to an attachment.
 ///
-/// CNI tells attachments apart by the name of the configuration, so that name counts where there
-/// is one: the configuration may have had another network when the attachment was made. One
-/// without a name, of the request or of the attachment, goes by its network.
+/// CNI distinguishes attachments by configuration name, so that name takes precedence: the
+/// configuration may have used another network when the attachment was created. If either the
+/// request or the attachment has no configuration name, the network is compared instead.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AttachmentRef {
-    /// The network, by name, as the configuration has it now.
+    /// The name of the network that the configuration currently uses.
     pub network: String,
-    /// The name of the CNI configuration; empty is none.
+    /// The name of the CNI configuration; empty if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub configuration: String,
-    /// Which of its attachments.
+    /// The container id and interface name.
     pub key: AttachmentKey,
 }
 
 impl AttachmentRef {
-    /// Tells whether this names the attachment with a key that a configuration made to a network.
+    /// Returns whether this refers to the attachment with the given network, configuration and key.
     #[must_use]
     pub fn names(&self, network: &str, configuration: &str, key: &AttachmentKey) -> bool {
         let by_network = self.configuration.is_empty() || configuration.is_empty();
@@ -50,59 +50,59 @@ impl AttachmentRef {
     }
 }
 
-/// `POST /attachments`: makes an endpoint and joins it, or does neither.
+/// `POST /attachments`: atomically creates an endpoint and joins it to a sandbox.
 ///
-/// One that is there already under this key is a conflict, unless its namespace is gone or another
-/// one, or its interface is gone: then it is ended first and made anew.
+/// An existing attachment with the same key is a conflict, unless its namespace was deleted or
+/// replaced or its interface is missing. In those cases it is deleted and recreated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AttachmentAdd {
-    /// The network; it is made when there is none of that name, and must agree when there is.
+    /// The network. It is created if missing; an existing network of that name must match.
     pub network: NetworkCreate,
-    /// Which attachment this is.
+    /// The container id and interface name.
     pub key: AttachmentKey,
-    /// The name of the CNI configuration it is made by: several may use one network.
+    /// The name of the CNI configuration. Several configurations may share a network.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub configuration: String,
     /// Absolute path of the container's network namespace.
     pub netns: String,
-    /// Where its addresses come from.
+    /// The source of the attachment's addresses.
     #[serde(default)]
     pub addresses: AttachmentAddresses,
-    /// MAC address; none derives it from the address.
+    /// MAC address; derived from the IP address if omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<Mac>,
-    /// Limits of the traffic; none is no limit.
+    /// Bandwidth limits; unlimited if omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bandwidth: Option<Bandwidth>,
 }
 
-/// `POST /attachments/named`: the same for a container that others find by name.
+/// `POST /attachments/named`: like `POST /attachments`, and also registers DNS names.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NamedAttachmentAdd {
-    /// What is to be made.
+    /// The attachment to create.
     pub attachment: AttachmentAdd,
-    /// What its container is called. What cannot be looked up is left out.
+    /// The container's DNS names. Names that cannot be queried in DNS are ignored.
     pub names: Vec<String>,
 }
 
-/// Where the addresses of an attachment come from.
+/// The source of an attachment's addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "from")]
 pub enum AttachmentAddresses {
-    /// The network's own IPAM: one of each family the network has.
+    /// The network's IPAM driver allocates one address for each of the network's address families.
     Network {
-        /// Addresses asked for, at most one of each family; given exactly or refused.
+        /// Requested addresses, at most one per family. The request fails if one is unavailable.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         wanted: Vec<IpAddr>,
-        /// Where those not asked for come from, at most one range of each family; none takes the
-        /// network's.
+        /// Ranges to allocate the other addresses from, at most one per family. Defaults to the
+        /// network's ranges.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         ranges: Vec<IpNetwork>,
     },
-    /// Another IPAM plugin gave them. They are claimed in the whole cluster, and a taken one is
-    /// refused. They must lie in the network's subnets.
+    /// Another IPAM plugin allocated the addresses. They must be in the network's subnets. They are
+    /// claimed cluster-wide, and an address that is in use is rejected.
     Given {
         /// At most one address of each family, with the prefix length of its subnet.
         addresses: Vec<IpNetwork>,
@@ -115,72 +115,73 @@ impl Default for AttachmentAddresses {
     }
 }
 
-/// Limits of one endpoint's traffic, as CNI's capability `bandwidth` words them. A rate of 0 is no
-/// limit; a burst of 0 takes a default.
+/// An endpoint's bandwidth limits, as in CNI's `bandwidth` capability. A rate of 0 is unlimited; a
+/// burst of 0 selects a default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Bandwidth {
-    /// Towards the container, in bits a second.
+    /// Rate to the container, in bits per second.
     #[serde(default)]
     pub ingress_rate: u64,
-    /// Towards the container at once, in bits.
+    /// Burst size to the container, in bits.
     #[serde(default)]
     pub ingress_burst: u64,
-    /// From the container, in bits a second.
+    /// Rate from the container, in bits per second.
     #[serde(default)]
     pub egress_rate: u64,
-    /// From the container at once, in bits.
+    /// Burst size from the container, in bits.
     #[serde(default)]
     pub egress_burst: u64,
 }
 
-/// An attachment of this node.
+/// An attachment on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachmentResource {
-    /// Which one it is.
+    /// The container id and interface name.
     pub key: AttachmentKey,
     /// Its endpoint, with addresses, MAC, gateways and MTU.
     pub endpoint: EndpointResource,
-    /// What in the kernel is not as it was made; empty when all is. Only where it was asked for
-    /// (`GET /attachments/{network}/{container}/{ifname}?configuration=NAME`). A smaller MTU and a
-    /// default route in another table are no faults: plugins that are chained behind do that.
+    /// Differences between the kernel's state and the expected state; empty if there are none. Only
+    /// set by `GET /attachments/{network}/{container}/{ifname}?configuration=NAME`. A smaller MTU
+    /// or a default route in another table is not a fault, because chained plugins make such
+    /// changes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub faults: Vec<String>,
 }
 
-/// `POST /attachments/gc`: ends every attachment of this node and this configuration that is not
-/// named.
+/// `POST /attachments/gc`: deletes this node's attachments of a configuration, except those listed
+/// in `valid`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AttachmentGc {
-    /// The network, by name. It counts where no configuration is named: one that has another
-    /// network by now still owns what it made on the former.
+    /// The network's name. Used only if there is no configuration name, because a configuration
+    /// that has switched networks still owns its attachments on the previous one.
     pub network: String,
-    /// Only what was made by the CNI configuration of this name is looked at.
+    /// Restricts garbage collection to attachments created by this CNI configuration.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub configuration: String,
-    /// What is in use. An empty list says that nothing is.
+    /// The attachments still in use. An empty list means that none are.
     pub valid: Vec<AttachmentKey>,
 }
 
-/// What `POST /attachments/gc` ended.
+/// The response to `POST /attachments/gc`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AttachmentsGone {
-    /// The attachments that are gone now.
+    /// The deleted attachments.
     pub removed: Vec<AttachmentKey>,
-    /// Those that should be and are not, each with the reason.
+    /// The attachments that could not be deleted, each with the reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed: Vec<String>,
 }
 
-/// `GET /attachments/status`: whether an ADD can be served now. It looks at memory only.
+/// `GET /attachments/status`: whether the agent can serve an ADD now. Reads only in-memory state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachmentStatus {
-    /// This node is in a cluster and has taken up what it kept.
+    /// Whether this node is in a cluster and has restored its saved state.
     pub ready: bool,
-    /// Containers that are attached may be cut off as well: CNI's code 51, not 50.
+    /// Whether attached containers may have lost connectivity too: CNI error code 51 instead of 50.
     pub limited_connectivity: bool,
-    /// Why not, in one sentence; empty when ready.
+    /// Why the agent is not ready, in one sentence; empty if it is ready.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::control::{EncryptedTunnel, Secret};
 use crate::id::{ClusterId, NetworkId, NodeId};
 
-/// `POST /cluster/init`: makes a cluster of this one node. What is left out comes from the agent's
+/// `POST /cluster/init`: creates a single-node cluster. Omitted fields default to the agent's
 /// configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -17,19 +17,19 @@ pub struct InitRequest {
     /// Pool of the default IPv4 subnets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default4: Option<IpNetwork>,
-    /// Prefix length each default IPv4 subnet is cut to.
+    /// Prefix length of each default IPv4 subnet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default4_prefix: Option<u8>,
-    /// Pool of the default IPv6 subnets; a random ULA /48 when nothing names one.
+    /// Pool of the default IPv6 subnets; a random ULA /48 if not configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default6: Option<IpNetwork>,
-    /// Prefix length each default IPv6 subnet is cut to.
+    /// Prefix length of each default IPv6 subnet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default6_prefix: Option<u8>,
     /// First VNI of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vni_first: Option<u32>,
-    /// Last VNI of the cluster, itself included.
+    /// Last VNI of the cluster, inclusive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vni_last: Option<u32>,
 }
@@ -38,78 +38,78 @@ pub struct InitRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinRequest {
-    /// What `weft token` printed on a member.
+    /// The join token, as printed by `weft token` on a member.
     pub token: Secret,
-    /// Members to ask, any of them; at least one.
+    /// Addresses of members to contact; at least one. Any of them can admit the node.
     pub seeds: Vec<SocketAddr>,
 }
 
-/// `POST /cluster/leave`: hands this node's addresses to live members, then leaves for good.
+/// `POST /cluster/leave`: transfers this node's addresses to live members, then leaves permanently.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LeaveRequest {
-    /// Removes this node's endpoints first instead of refusing while there are any, and leaves
-    /// although members are away and none answers.
+    /// Deletes this node's endpoints instead of failing if there are any, and leaves even if
+    /// members are unreachable and none responds.
     #[serde(default)]
     pub force: bool,
 }
 
-/// `POST /cluster/forget`: asserts that nodes are stopped for good. Their addresses go to the node
-/// that is asked.
+/// `POST /cluster/forget`: declares nodes permanently stopped. The node that receives the request
+/// takes over their addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ForgetRequest {
-    /// Who: names, ids, or prefixes of ids; at least one.
+    /// The nodes' names, ids or id prefixes; at least one.
     pub nodes: Vec<String>,
-    /// Goes on without members that are away, and also where half of the members are named.
+    /// Proceeds without unreachable members, and even if `nodes` lists half of the members.
     #[serde(default)]
     pub force: bool,
 }
 
-/// `POST /cluster/keys`: makes a new key and lets every member seal with it.
+/// `POST /cluster/keys`: generates a new cluster key and makes it every member's primary key.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RotateRequest {
-    /// Goes on without members that are away.
+    /// Proceeds without unreachable members.
     #[serde(default)]
     pub force: bool,
 }
 
-/// `DELETE /cluster/keys/{key}`: retires a key at once, on every member.
+/// `DELETE /cluster/keys/{key}`: immediately retires a key on every member.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeyQuery {
-    /// Also where members are not known to have a newer one, and are cut off.
+    /// Proceeds even if some members are not known to have a newer key and would be disconnected.
     #[serde(default)]
     pub force: bool,
 }
 
-/// What a key of the cluster is for.
+/// The role of a cluster key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KeyRole {
-    /// It seals, and tokens carry it.
+    /// Used for encryption, and included in join tokens.
     Primary,
-    /// It sealed before, and still opens.
+    /// A former primary key, still used for decryption.
     Accepted,
-    /// Members are asked to take it.
+    /// A new key that is being distributed to the members.
     Pending,
 }
 
-/// A row of `GET /cluster/keys`. The key itself is in no answer but a token.
+/// A row of `GET /cluster/keys`. Key material is returned only as part of a join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyResource {
-    /// Its fingerprint: 16 hexadecimal digits that tell nothing of it.
+    /// The key's fingerprint: 16 hexadecimal digits that reveal nothing about the key.
     pub id: String,
-    /// What it is for.
+    /// The key's role.
     pub role: KeyRole,
-    /// The rotation that brought it; 0 is the key that the cluster was founded with.
+    /// The number of the rotation that introduced the key; 0 for the cluster's initial key.
     pub rotation: u64,
-    /// Of a pending key: the name of the member that asks the others to take it.
+    /// For a pending key, the name of the member that is distributing it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claimant: Option<String>,
-    /// Names of members. Of a pending key, at its claimant: who has not taken it. Else: who has not
-    /// said yet that it seals with the primary.
+    /// Member names. For a pending key on its claimant, the members that have not accepted the key.
+    /// Otherwise, the members that have not yet confirmed that they encrypt with the primary key.
     pub missing: Vec<String>,
 }
 
@@ -118,36 +118,36 @@ pub struct KeyResource {
 pub struct TokenResponse {
     /// The join token.
     pub token: Secret,
-    /// Addresses a joiner may name, this node's first.
+    /// Addresses that a joining node can use as seeds, this node's first.
     pub seeds: Vec<SocketAddr>,
 }
 
-/// Answer of init and join.
+/// The response to `POST /cluster/init` and `POST /cluster/join`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterResource {
-    /// The cluster.
+    /// The cluster's id.
     pub id: ClusterId,
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
     /// This node's name.
     pub name: String,
-    /// Where other members reach this node.
+    /// The address that this node advertises to other members.
     pub advertise: SocketAddr,
 }
 
-/// How far this node is in its cluster.
+/// The state of this node's cluster membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClusterState {
-    /// In no cluster: `init` or `join` comes next.
+    /// Not in a cluster; run `init` or `join`.
     None,
-    /// Asking to be let in.
+    /// Waiting to be admitted to a cluster.
     Joining,
-    /// A member that has not yet synced facts with every live member since its start.
+    /// A member that has not yet synced facts with every live member since it started.
     Syncing,
     /// A member that may allocate.
     Ready,
-    /// On its way out.
+    /// Leaving the cluster.
     Leaving,
 }
 
@@ -156,62 +156,62 @@ pub enum ClusterState {
 pub struct StatusResource {
     /// Version of the agent.
     pub version: String,
-    /// This node; none before the first init or join.
+    /// This node's id; `None` before the first init or join.
     pub node: Option<NodeId>,
     /// This node's name.
     pub name: String,
-    /// Its cluster.
+    /// The id of this node's cluster.
     pub cluster: Option<ClusterId>,
-    /// How far it is there.
+    /// This node's membership state.
     pub state: ClusterState,
-    /// Where other members reach this node.
+    /// The address that this node advertises to other members.
     pub advertise: SocketAddr,
     /// Time since the agent's start, in milliseconds.
     pub uptime_ms: u64,
-    /// Members by state.
+    /// Member counts by state.
     pub members: MemberCounts,
-    /// Networks known.
+    /// Number of known networks.
     pub networks: u64,
-    /// Endpoints of this node.
+    /// Number of endpoints on this node.
     pub endpoints: u64,
-    /// Every overflow, refusal, drop and repair, by cause, since the agent's start.
+    /// Counts of overflows, rejections, drops and repairs since the agent started, by cause.
     pub counters: BTreeMap<String, u64>,
 }
 
-/// Members by state.
+/// Member counts by state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct MemberCounts {
-    /// Answering.
+    /// Members that respond.
     pub alive: u64,
-    /// Not answering for a moment.
+    /// Members that recently stopped responding.
     pub suspect: u64,
-    /// Declared failed.
+    /// Members that were declared failed.
     pub failed: u64,
 }
 
-/// What this node holds of a member.
+/// A member's state, as seen by this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberState {
-    /// It answers.
+    /// The member responds.
     Alive,
-    /// It does not answer for a moment.
+    /// The member recently stopped responding.
     Suspect,
-    /// It does not answer; its networks stay as they are.
+    /// The member was declared failed. Its networks are left unchanged.
     Failed,
-    /// It left in good order.
+    /// The member left gracefully.
     Left,
-    /// The operator said that it will not be back.
+    /// An operator declared the member permanently stopped.
     Forgotten,
 }
 
 impl MemberState {
-    /// Tells whether it takes part as far as anybody knows.
+    /// Returns whether the member is alive or suspect.
     pub const fn is_live(self) -> bool {
         matches!(self, Self::Alive | Self::Suspect)
     }
 
-    /// Tells whether it will never be back.
+    /// Returns whether the member has left or was forgotten. Both states are permanent.
     pub const fn is_gone(self) -> bool {
         matches!(self, Self::Left | Self::Forgotten)
     }
@@ -220,53 +220,53 @@ impl MemberState {
 /// A row of `GET /members`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberResource {
-    /// The node.
+    /// The member's node id.
     pub id: NodeId,
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Where it is reached.
+    /// The member's advertised address.
     pub address: SocketAddr,
-    /// What this node holds of it.
+    /// The member's state, as seen by this node.
     pub state: MemberState,
-    /// How often it was started.
+    /// The number of times the member has started.
     pub boot: u64,
-    /// It is the node that answers.
+    /// Whether the member is the responding node.
     pub this: bool,
-    /// The encrypted tunnel to it, while an encrypted network is in use on the node that answers.
+    /// The encrypted tunnel to the member, while the responding node uses an encrypted network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encrypted: Option<EncryptedTunnel>,
 }
 
-/// A row of `GET /ipam`: one pool and who holds how much of it. Counts stop at `u64::MAX`.
+/// A row of `GET /ipam`: a pool, its usage and its owners. Counts saturate at `u64::MAX`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpamPool {
     /// Address space: `weft-global`, `weft-local`, or `vni`.
     pub space: String,
-    /// The network it serves; none for what networks are cut from.
+    /// The pool's network; `None` for a pool from which networks get their subnets or VNIs.
     pub network: Option<NetworkId>,
-    /// That network's name.
+    /// The network's name.
     pub network_name: Option<String>,
     /// The pool: a CIDR, or the first and last VNI.
     pub pool: String,
-    /// Addresses in the pool that can be handed out.
+    /// Number of allocatable addresses in the pool.
     pub size: u64,
     /// Addresses in use on this node.
     pub used: u64,
-    /// Addresses released on this node that rest before reuse.
+    /// Addresses released on this node that are still in their reuse delay.
     pub resting: u64,
-    /// Addresses this node can hand out without asking.
+    /// Addresses that this node can allocate without requesting more from a peer.
     pub free: u64,
-    /// Who owns how much.
+    /// Each node's share of the pool.
     pub shares: Vec<IpamShare>,
 }
 
 /// One node's share of a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpamShare {
-    /// The node.
+    /// The node's id.
     pub node: NodeId,
-    /// Its name, where it is known.
+    /// The node's name, if known.
     pub name: Option<String>,
-    /// How many addresses it owns.
+    /// Number of addresses that the node owns.
     pub addresses: u64,
 }

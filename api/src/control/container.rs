@@ -1,4 +1,4 @@
-//! `/containers`: who is in the networks, on all hosts.
+//! `/containers`: the containers attached to networks, on all hosts.
 
 use std::net::IpAddr;
 
@@ -6,30 +6,30 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{EndpointId, NetworkId, NodeId};
 
-/// A container in a network, wherever it runs.
+/// A container attached to a network, on any host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerResource {
-    /// What people call it: the first of `names`, or the beginning of its endpoint's id where its
-    /// host tells none.
+    /// The display name: the first of `names`, or a prefix of the endpoint id if the container's
+    /// host publishes no name.
     pub name: String,
-    /// All that it is found by, each alone and with the network's name behind a dot.
+    /// The container's DNS names. Each resolves both as `NAME` and as `NAME.NETWORK`.
     pub names: Vec<String>,
     /// Name of the network.
     pub network: String,
     /// Id of the network.
     pub network_id: NetworkId,
-    /// Its endpoint there.
+    /// The container's endpoint in the network.
     pub endpoint: EndpointId,
-    /// Name of the member whose host it runs on.
+    /// Name of the member whose host runs the container.
     pub host: String,
     /// Id of that member.
     pub node: NodeId,
-    /// Its addresses in the network, the IPv4 one first.
+    /// The container's addresses in the network, IPv4 first.
     pub addresses: Vec<IpAddr>,
-    /// Since when it is there, in seconds since 1970.
+    /// When the container was attached, in seconds since the Unix epoch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since_s: Option<u64>,
-    /// Addresses of services whose connections it gets.
+    /// Addresses of the services for which the container is a backend.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub serves: Vec<IpAddr>,
 }
@@ -38,10 +38,10 @@ pub struct ContainerResource {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ContainerQuery {
-    /// Only those of this network; else of all that this node takes part in.
+    /// Filters by network. The default is all networks that this node is attached to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// Only those that are found by this name.
+    /// Filters by DNS name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
 }

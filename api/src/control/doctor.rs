@@ -1,40 +1,40 @@
-//! `/doctor`: what an operator should know before asking for help.
+//! `/doctor`: diagnostic checks for operators.
 
 use serde::{Deserialize, Serialize};
 
-/// How a check came out, from good to bad.
+/// The outcome of a check, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CheckStatus {
-    /// As it should be.
+    /// No problem was found.
     Ok,
-    /// Works, but look at it.
+    /// Not a failure, but needs attention.
     Warn,
     /// Something will not work.
     Fail,
 }
 
-/// One thing looked at.
+/// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
-    /// What was looked at, such as `kernel vxlan`.
+    /// The check's name, such as `kernel vxlan`.
     pub check: String,
-    /// How it came out.
+    /// The check's outcome.
     pub status: CheckStatus,
-    /// What was found.
+    /// A description of the finding.
     pub detail: String,
-    /// What to do about it; none where all is well.
+    /// The suggested fix; `None` if the check passed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
 
 impl Check {
-    /// Says that all is well.
+    /// Creates a passed check.
     pub fn ok(check: impl Into<String>, detail: impl Into<String>) -> Self {
         Self { check: check.into(), status: CheckStatus::Ok, detail: detail.into(), hint: None }
     }
 
-    /// Says that it works, but should be looked at.
+    /// Creates a warning.
     pub fn warn(
         check: impl Into<String>,
         detail: impl Into<String>,
@@ -48,7 +48,7 @@ impl Check {
         }
     }
 
-    /// Says that something will not work.
+    /// Creates a failed check.
     pub fn fail(
         check: impl Into<String>,
         detail: impl Into<String>,
@@ -66,12 +66,12 @@ impl Check {
 /// `GET /doctor`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DoctorReport {
-    /// All checks, in the order they were made.
+    /// All checks, in the order they ran.
     pub checks: Vec<Check>,
 }
 
 impl DoctorReport {
-    /// Returns the worst status; of no checks, [`CheckStatus::Ok`].
+    /// Returns the worst status, or [`CheckStatus::Ok`] if there are no checks.
     pub fn worst(&self) -> CheckStatus {
         self.checks.iter().map(|check| check.status).max().unwrap_or(CheckStatus::Ok)
     }

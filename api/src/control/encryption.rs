@@ -1,4 +1,4 @@
-//! Encrypted tunnels, as one end of them sees the other.
+//! The status of encrypted tunnels, as seen from the local end.
 
 use std::net::SocketAddr;
 
@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 /// The encrypted tunnel to another member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncryptedTunnel {
-    /// Where its packets come from, or go to until some came.
+    /// The source address of the peer's packets, or the configured destination until one arrives.
     pub endpoint: Option<SocketAddr>,
-    /// When keys were last agreed on, in seconds since 1970; none before the first packet.
+    /// Time of the last handshake, in seconds since the Unix epoch; `None` before the first packet.
     pub last_handshake_s: Option<u64>,
-    /// Bytes that came from it.
+    /// Bytes received from the peer.
     pub received_bytes: u64,
-    /// Bytes that went to it.
+    /// Bytes sent to the peer.
     pub sent_bytes: u64,
 }

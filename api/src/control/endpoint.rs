@@ -10,18 +10,18 @@ use serde::{Deserialize, Serialize};
 use crate::control::AttachmentKey;
 use crate::id::{EndpointId, Mac, NetworkId};
 
-/// The id of a sandbox: what the controller calls one network namespace.
+/// The id of a sandbox, which is the controller's term for a network namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SandboxId(String);
 
 impl SandboxId {
-    /// Takes the text as it is.
+    /// Wraps `text` without validating it.
     pub const fn new(text: String) -> Self {
         Self(text)
     }
 
-    /// Returns the text.
+    /// Returns the id as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -33,17 +33,17 @@ impl fmt::Display for SandboxId {
     }
 }
 
-/// `POST /networks/{id}/endpoints`: addresses given here are honoured or refused, never replaced.
+/// `POST /networks/{id}/endpoints`. Requested addresses are used or rejected, never replaced.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EndpointCreate {
-    /// Unique in the network; none takes a name made from the id.
+    /// The endpoint's name, unique in the network; derived from the id if omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// At most one address of each family; a family without one gets its own.
+    /// At most one address per family. Addresses of the other families are allocated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
-    /// MAC address; none derives it from the address.
+    /// MAC address; derived from the IP address if omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<Mac>,
     /// Driver options.
@@ -57,12 +57,12 @@ pub struct EndpointCreate {
 pub struct EndpointJoin {
     /// Absolute path of the network namespace, such as `/run/netns/web` or `/proc/42/ns/net`.
     pub netns: String,
-    /// Name of the interface inside; none takes the first free `ethN`.
+    /// Name of the interface in the namespace; defaults to the first free `ethN`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ifname: Option<String>,
 }
 
-/// `POST /attach`: create and join in one step; nothing stays when either fails.
+/// `POST /attach`: creates and joins an endpoint in one step, and rolls back if either fails.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AttachRequest {
@@ -74,12 +74,12 @@ pub struct AttachRequest {
     /// At most one address of each family.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
-    /// MAC address; none derives it from the address.
+    /// MAC address; derived from the IP address if omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<Mac>,
     /// Absolute path of the network namespace.
     pub netns: String,
-    /// Name of the interface inside; none takes the first free `ethN`.
+    /// Name of the interface in the namespace; defaults to the first free `ethN`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ifname: Option<String>,
     /// Driver options.
@@ -88,7 +88,7 @@ pub struct AttachRequest {
 }
 
 impl AttachRequest {
-    /// Splits into the two steps it stands for.
+    /// Splits the request into its create and join steps.
     pub fn into_steps(self) -> (EndpointCreate, EndpointJoin) {
         (
             EndpointCreate {
@@ -102,7 +102,7 @@ impl AttachRequest {
     }
 }
 
-/// `POST /detach`: leave and delete in one step.
+/// `POST /detach`: removes an endpoint from its sandbox and deletes it in one step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DetachRequest {
@@ -110,30 +110,30 @@ pub struct DetachRequest {
     pub endpoint: String,
 }
 
-/// Where an endpoint is in its life.
+/// An endpoint's lifecycle state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EndpointState {
-    /// It holds its addresses and is in no sandbox.
+    /// The endpoint has its addresses but is not in a sandbox.
     Created,
-    /// It is in its sandbox.
+    /// The endpoint is in a sandbox.
     Joined,
-    /// Its sandbox vanished; its addresses stay until it is deleted.
+    /// The sandbox no longer exists. The addresses stay allocated until the endpoint is deleted.
     Stale,
 }
 
-/// An endpoint of this node: libnetwork's `{name, id, network}` and more.
+/// An endpoint on this node: libnetwork's `{name, id, network}` with additional fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointResource {
-    /// Its name.
+    /// The endpoint's name.
     pub name: String,
-    /// Its id.
+    /// The endpoint's id.
     pub id: EndpointId,
     /// The name of its network.
     pub network: String,
     /// The id of its network.
     pub network_id: NetworkId,
-    /// Where it is in its life.
+    /// The endpoint's lifecycle state.
     pub state: EndpointState,
     /// IPv4 address with the prefix length of its subnet.
     pub address: Option<IpNetwork>,
@@ -141,57 +141,57 @@ pub struct EndpointResource {
     pub address_ipv6: Option<IpNetwork>,
     /// MAC address.
     pub mac: Option<Mac>,
-    /// Its sandbox while it is joined.
+    /// The endpoint's sandbox, while it is joined.
     pub sandbox: Option<SandboxResource>,
-    /// The container it was made for, as a CNI runtime named it. Of a Docker Engine's endpoint the
-    /// container that it is in, where that can be known; its interface has no name then.
+    /// The endpoint's container, as identified by the CNI runtime. For a Docker Engine endpoint,
+    /// the container that it is in, if known; the interface name is then empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<AttachmentKey>,
-    /// What others find it by; the first one is for people.
+    /// The endpoint's DNS names. The first is the display name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hostnames: Vec<String>,
-    /// What somebody added inside of its container. It is looked for where one endpoint is asked
-    /// for.
+    /// Addresses that were added inside the container. Only collected when a single endpoint is
+    /// requested.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub added: Vec<AddedAddress>,
 }
 
-/// An address of the network that somebody added inside of a container, as keepalived does.
+/// An address of the network that was added inside a container, for example by keepalived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddedAddress {
     /// The address.
     pub address: IpAddr,
-    /// Who reaches the container at it.
+    /// The endpoints that can reach the container at this address.
     pub reach: Reach,
 }
 
-/// Who reaches a container at an address that somebody added.
+/// The reachability of an address that was added inside a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reach {
-    /// Endpoints of all hosts: the network lets addresses move.
+    /// Reachable from endpoints on all hosts, because the network allows floating addresses.
     AllHosts,
-    /// Endpoints of its own host.
+    /// Reachable only from endpoints on the same host.
     ThisHost,
-    /// Nobody who can help it: the address was given to another endpoint, or is the gateway's.
+    /// Not normally reachable: the address belongs to another endpoint or to the gateway.
     Nobody,
 }
 
 impl EndpointResource {
-    /// Returns what people know it by: its container's name, or its own.
+    /// Returns the display name: the container's name, or else the endpoint's.
     pub fn called(&self) -> &str {
         self.hostnames.first().unwrap_or(&self.name)
     }
 }
 
-/// A sandbox as one of its endpoints sees it.
+/// A sandbox, with the settings of one of its endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxResource {
-    /// Its id.
+    /// The sandbox's id.
     pub id: SandboxId,
     /// Path of the network namespace (libnetwork's sandbox key).
     pub key: String,
-    /// Name of the interface inside.
+    /// Name of the interface in the namespace.
     pub ifname: String,
     /// IPv4 default gateway.
     pub gateway: Option<IpAddr>,
@@ -199,7 +199,7 @@ pub struct SandboxResource {
     pub gateway_ipv6: Option<IpAddr>,
     /// MTU of the interface, in bytes.
     pub mtu: Option<u32>,
-    /// Routes beside the default ones.
+    /// Routes other than the default routes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<StaticRoute>,
 }
@@ -207,8 +207,8 @@ pub struct SandboxResource {
 /// A route in a sandbox.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StaticRoute {
-    /// Where it leads.
+    /// The destination prefix.
     pub destination: IpNetwork,
-    /// Through which neighbour; none means on the link.
+    /// The next hop; `None` for an on-link route.
     pub next_hop: Option<IpAddr>,
 }

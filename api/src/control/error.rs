@@ -1,28 +1,29 @@
-//! What the control API answers when it cannot do what was asked.
+//! Error responses of the control API.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Why an operation failed; libnetwork's error classes, and the HTTP status of each.
+/// The class of an error. These are libnetwork's error classes, each with an HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorKind {
-    /// The request is malformed or asks what cannot be (400).
+    /// The request is malformed or cannot be satisfied (400).
     InvalidParameter,
-    /// The state forbids it: a network with endpoints, an address already in use (403).
+    /// The current state forbids the request: a network has endpoints, or an address is in use
+    /// (403).
     Forbidden,
-    /// What the request names does not exist (404).
+    /// The requested object does not exist (404).
     NotFound,
-    /// It exists already, or several things go by that name (409).
+    /// The object already exists, or the name is ambiguous (409).
     Conflict,
-    /// Weft does not do this (501).
+    /// Weft does not support the operation (501).
     NotImplemented,
-    /// Not now: a full pool, a node that is not ready, peers that do not answer (503).
+    /// A temporary failure: a pool is full, the node is not ready, or peers do not respond (503).
     Unavailable,
-    /// It took longer than the operation may take; it may still complete (504).
+    /// The operation timed out, but may still complete (504).
     Timeout,
-    /// A fault of the agent's own; its log says more (500).
+    /// An internal error; the agent's log has details (500).
     Internal,
 }
 
@@ -39,7 +40,7 @@ impl ErrorKind {
         Self::Internal,
     ];
 
-    /// Returns the HTTP status code an error of this kind is answered with.
+    /// Returns the HTTP status code for this kind of error.
     pub const fn status(self) -> u16 {
         match self {
             Self::InvalidParameter => 400,
@@ -54,60 +55,59 @@ impl ErrorKind {
     }
 }
 
-/// The body of every answer that is not a success, and the error of every control operation.
+/// The body of every error response, and the error type of every control operation.
 ///
-/// Whoever caused it reads `error`, one sentence that names its subject in `backticks`, then
-/// `hint`, what to do about it.
+/// Users see `error`, one sentence with its subject in `backticks`, followed by `hint`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlError {
-    /// What went wrong, in one sentence without a full stop.
+    /// The error message: one sentence without a full stop.
     pub error: String,
-    /// What to do about it.
+    /// The suggested fix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
-    /// Its class.
+    /// The error's class.
     pub kind: ErrorKind,
 }
 
 impl ControlError {
-    /// Makes an error of `kind` without a hint.
+    /// Creates an error of `kind` without a hint.
     pub fn new(kind: ErrorKind, error: impl Into<String>) -> Self {
         Self { error: error.into(), hint: None, kind }
     }
 
-    /// Adds what to do about it.
+    /// Adds a suggested fix.
     #[must_use]
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
     }
 
-    /// Makes an [`ErrorKind::InvalidParameter`].
+    /// Creates an [`ErrorKind::InvalidParameter`] error.
     pub fn invalid(error: impl Into<String>) -> Self {
         Self::new(ErrorKind::InvalidParameter, error)
     }
 
-    /// Makes an [`ErrorKind::NotFound`].
+    /// Creates an [`ErrorKind::NotFound`] error.
     pub fn not_found(error: impl Into<String>) -> Self {
         Self::new(ErrorKind::NotFound, error)
     }
 
-    /// Makes an [`ErrorKind::Forbidden`].
+    /// Creates an [`ErrorKind::Forbidden`] error.
     pub fn forbidden(error: impl Into<String>) -> Self {
         Self::new(ErrorKind::Forbidden, error)
     }
 
-    /// Makes an [`ErrorKind::Conflict`].
+    /// Creates an [`ErrorKind::Conflict`] error.
     pub fn conflict(error: impl Into<String>) -> Self {
         Self::new(ErrorKind::Conflict, error)
     }
 
-    /// Makes an [`ErrorKind::Unavailable`].
+    /// Creates an [`ErrorKind::Unavailable`] error.
     pub fn unavailable(error: impl Into<String>) -> Self {
         Self::new(ErrorKind::Unavailable, error)
     }
 
-    /// Makes an [`ErrorKind::Internal`].
+    /// Creates an [`ErrorKind::Internal`] error.
     pub fn internal(error: impl Into<String>) -> Self {
         Self::new(ErrorKind::Internal, error)
     }

@@ -1,44 +1,44 @@
-//! What happened in the cluster.
+//! `/events`: the cluster's event log.
 
 use serde::{Deserialize, Serialize};
 
-/// One thing that happened at a host.
+/// An event recorded on one host.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EventResource {
-    /// When, by that host's clock: milliseconds since 1970, UTC.
+    /// The time by that host's clock, in milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// The member at whose host it happened, or who noticed it.
+    /// The member on whose host the event occurred, or that observed it.
     pub host: String,
-    /// What it is about.
+    /// The event's category.
     pub kind: EventKind,
-    /// The name of the network, where it is about one.
+    /// The name of the affected network, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// The name of what it happened to.
+    /// The name of the affected object.
     pub subject: String,
-    /// What happened, as the rest of a sentence that begins with the subject.
+    /// The description, which continues a sentence that begins with `subject`.
     pub text: String,
 }
 
-/// What an event is about.
+/// The category of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EventKind {
     /// The agent of a host.
     Agent,
-    /// A member, as another one sees it.
+    /// A member, as observed by another member.
     Member,
     /// A network.
     Network,
-    /// An endpoint, and so a container.
+    /// An endpoint, and thus its container.
     Endpoint,
-    /// Something of the kernel's that somebody had changed, and the agent has put right.
+    /// Kernel state that was changed externally and that the agent repaired.
     Repair,
     /// An address or a MAC that several endpoints claim.
     Conflict,
-    /// Not an event: those of this host up to this time are missing from the list.
+    /// A marker, not an event: this host's events up to this time are missing from the list.
     Gap,
-    /// One that a later release tells of.
+    /// A category introduced by a later release.
     #[serde(other)]
     Other,
 }
@@ -47,19 +47,20 @@ pub enum EventKind {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EventQuery {
-    /// Only what happened from then on: milliseconds since 1970, UTC.
+    /// Selects events at or after this time, in milliseconds since the Unix epoch.
     #[serde(default)]
     pub since_ms: u64,
-    /// Only what happened up to then.
+    /// Selects events at or before this time, in milliseconds since the Unix epoch.
     #[serde(default)]
     pub until_ms: Option<u64>,
-    /// Only what is about this network, by name, and repairs and conflicts, which may be.
+    /// Selects events of the network with this name, plus repairs and conflicts, which may affect
+    /// it.
     #[serde(default)]
     pub network: Option<String>,
 }
 
 impl EventQuery {
-    /// Tells whether an event is asked for.
+    /// Returns whether `event` matches the query.
     pub fn wants(&self, event: &EventResource) -> bool {
         let is_of_all = matches!(event.kind, EventKind::Repair | EventKind::Conflict);
         (self.since_ms..=self.until_ms.unwrap_or(u64::MAX)).contains(&event.at_ms)

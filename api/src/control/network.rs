@@ -1,4 +1,4 @@
-//! `/networks`: the networks of the cluster, as this node knows them.
+//! `/networks`: the cluster's networks, as known to this node.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,28 +18,28 @@ fn weft() -> String {
     "weft".to_owned()
 }
 
-/// Query of the list resources: libnetwork's `?name=` and `?partial-id=`. Both given, both must
-/// hold; neither given, everything is listed.
+/// The query of list requests: libnetwork's `?name=` and `?partial-id=`. If both are given, both
+/// must match. If neither is given, everything is listed.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ListFilter {
-    /// Lists only what has exactly this name.
+    /// Selects objects with exactly this name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Lists only what has an id that begins so.
+    /// Selects objects whose id has this prefix.
     #[serde(default, rename = "partial-id", skip_serializing_if = "Option::is_none")]
     pub partial_id: Option<String>,
 }
 
 impl ListFilter {
-    /// Tells whether something with this id and name is to be listed.
+    /// Returns whether an object with this id and name matches the filter.
     pub fn matches(&self, id: &str, name: &str) -> bool {
         self.name.as_deref().is_none_or(|wanted| wanted == name)
             && self.partial_id.as_deref().is_none_or(|prefix| id.starts_with(prefix))
     }
 }
 
-/// `POST /networks`: makes a network, or joins the one of that name when all it asks for agrees.
+/// `POST /networks`: creates a network, or joins the existing one if name and settings match.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkCreate {
@@ -51,16 +51,16 @@ pub struct NetworkCreate {
     /// IPAM driver; `weft` by default.
     #[serde(default = "weft")]
     pub ipam: String,
-    /// Explicit subnets; none takes one IPv4 subnet of the default pool.
+    /// Explicit subnets. If empty, one IPv4 subnet is allocated from the default pool.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub subnets: Vec<SubnetRequest>,
     /// Adds an IPv6 subnet of the default pool unless `subnets` has one.
     #[serde(default)]
     pub ipv6: bool,
-    /// Gives the network no way out.
+    /// Disables egress from the network.
     #[serde(default)]
     pub internal: bool,
-    /// MTU of its endpoints, in bytes; none takes each host's uplink less the encapsulation.
+    /// Endpoint MTU in bytes; defaults to each host's uplink MTU minus the encapsulation overhead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
     /// Driver options.
@@ -72,7 +72,7 @@ pub struct NetworkCreate {
 }
 
 impl NetworkCreate {
-    /// Asks for a network of this name with the defaults in all else.
+    /// Creates a request for a network with this name and default settings.
     pub fn named(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -92,44 +92,44 @@ impl NetworkCreate {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkCreateQuery {
-    /// Also where a subnet overlaps what is on a member's own links.
+    /// Creates the network even if a subnet overlaps a member's directly connected network.
     #[serde(default)]
     pub force: bool,
 }
 
-/// `GET /networks/{network}/overlaps`: a place where a host's own routes and a network's subnet
-/// meet. The route wins there: that host reaches no endpoint in it.
+/// `GET /networks/{network}/overlaps`: an overlap between a host's route and a network's subnet.
+/// The route takes precedence, so that host cannot reach endpoints in the overlapping range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkOverlap {
     /// The subnet.
     pub subnet: IpNetwork,
     /// The member's name.
     pub member: String,
-    /// What the member reaches without the network.
+    /// The destination of the member's overlapping route.
     pub route: IpNetwork,
-    /// It is on a link of the member's own, or a name server; otherwise the member is routed to it.
+    /// Whether the destination is directly connected or a name server, rather than routed.
     pub on_link: bool,
 }
 
-/// A subnet asked for.
+/// A requested subnet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SubnetRequest {
     /// The pool.
     pub pool: IpNetwork,
-    /// The gateway; none takes the first address.
+    /// The gateway; defaults to the first address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway: Option<IpAddr>,
-    /// Where dynamic addresses come from; none takes all of the pool.
+    /// The range for dynamic allocation; defaults to the whole pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub range: Option<IpNetwork>,
-    /// Addresses set aside by name.
+    /// Reserved addresses, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub auxiliary: BTreeMap<String, IpAddr>,
 }
 
 impl SubnetRequest {
-    /// Asks for `pool` with the defaults in all else.
+    /// Creates a request for `pool` with default settings.
     pub const fn of(pool: IpNetwork) -> Self {
         Self { pool, gateway: None, range: None, auxiliary: BTreeMap::new() }
     }
@@ -138,68 +138,69 @@ impl SubnetRequest {
 /// A network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkResource {
-    /// Its name.
+    /// The network's name.
     pub name: String,
-    /// Its id.
+    /// The network's id.
     pub id: NetworkId,
-    /// Its network driver.
+    /// The network driver.
     #[serde(rename = "type")]
     pub driver: String,
-    /// Its IPAM driver.
+    /// The IPAM driver.
     pub ipam: String,
-    /// Its subnets.
+    /// The network's subnets.
     pub subnets: Vec<Subnet>,
-    /// Driver options, as the creator gave them.
+    /// Driver options, as given at creation.
     pub options: BTreeMap<String, String>,
-    /// MTU asked for, in bytes.
+    /// The requested MTU, in bytes.
     pub mtu: Option<u32>,
-    /// It has no way out.
+    /// Whether the network has no egress.
     pub internal: bool,
-    /// The node that made it.
+    /// The node that created the network.
     pub creator: NodeId,
-    /// It lost its name or pool when two halves of the cluster met: no new endpoints.
+    /// Whether the network lost a name or pool conflict when a partition healed. A frozen network
+    /// accepts no new endpoints.
     pub frozen: bool,
-    /// The endpoints of this node.
+    /// The network's endpoints on this node.
     pub endpoints: Vec<EndpointResource>,
-    /// Who takes part; only where `?verbose=true` asked.
+    /// Attached nodes and their endpoints; only set with `?verbose=true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<NetworkDetail>,
 }
 
-/// What `inspect --verbose` adds.
+/// The additional output of `inspect --verbose`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NetworkDetail {
     /// The nodes attached to the network.
     pub nodes: Vec<AttachedNode>,
-    /// The endpoints of all nodes, as the peer table shows them.
+    /// The endpoints on all nodes, from the peer table.
     pub peers: Vec<NetworkPeer>,
 }
 
-/// A node that takes part in a network.
+/// A node attached to a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachedNode {
-    /// The node.
+    /// The node's id.
     pub id: NodeId,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Its address on the underlay, where it is known.
+    /// The node's underlay address, if known.
     pub address: Option<IpAddr>,
-    /// The encrypted tunnel to it, where the network has such.
+    /// The encrypted tunnel to the node, if the network is encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encrypted: Option<EncryptedTunnel>,
 }
 
-/// An endpoint of any node.
+/// An endpoint on any node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkPeer {
-    /// The endpoint.
+    /// The endpoint's id.
     pub endpoint: EndpointId,
-    /// Its addresses.
+    /// The endpoint's addresses.
     pub addresses: Vec<IpNetwork>,
-    /// Its MAC address.
+    /// The endpoint's MAC address.
     pub mac: Option<Mac>,
-    /// The VTEP of its host.
+    /// The VTEP of the endpoint's host.
     pub vtep: Option<IpAddr>,
-    /// The node that owns it.
+    /// The node that owns the endpoint.
     pub node: NodeId,
 }

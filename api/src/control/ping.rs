@@ -1,4 +1,4 @@
-//! `/members/{member}/ping`: one packet through the tunnel to a member and back.
+//! `/members/{member}/ping`: sends one packet through the tunnel to a member and back.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,31 +8,31 @@ use crate::id::NodeId;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PingRequest {
-    /// Octets of the packet as a container would send it; left out, as large as they may be.
+    /// Packet size in bytes, as a container would send it; defaults to the maximum.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<u32>,
-    /// Finds out why there is no answer, which takes some seconds, instead of asking once.
+    /// Diagnoses a missing reply instead of sending a single probe. This takes a few seconds.
     #[serde(default)]
     pub explain: bool,
 }
 
-/// What came of it.
+/// The result of a ping.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PingResource {
-    /// The member.
+    /// The member's node id.
     pub node: NodeId,
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Where its tunnels end: its address, and the UDP port that this node sends to.
+    /// The member's tunnel endpoint: its address, and the UDP port that this node sends to.
     pub address: std::net::SocketAddr,
-    /// Octets of the packet.
+    /// Packet size in bytes.
     pub size: u32,
-    /// Time until the answer, in microseconds; none without one.
+    /// Round-trip time in microseconds; `None` if there was no reply.
     pub time_us: Option<u64>,
-    /// Why there is none, where that was asked for.
+    /// Why there was no reply, if `explain` was set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// What to do about it.
+    /// The suggested fix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }

@@ -1,10 +1,10 @@
-//! Text that never shows in a log.
+//! A string that is redacted in logs.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A secret on its way through the control socket: travels as plain text, prints as `Secret(..)`.
+/// A secret sent over the control socket. It serialises as plain text and prints as `Secret(..)`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Secret(String);
@@ -15,7 +15,7 @@ impl Secret {
         Self(text)
     }
 
-    /// Returns the text, for the one place that needs it.
+    /// Returns the secret in plain text.
     pub fn reveal(&self) -> &str {
         &self.0
     }

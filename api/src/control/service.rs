@@ -1,4 +1,4 @@
-//! `/services`: addresses that lead to all containers of a name.
+//! `/services`: virtual addresses that balance load across the containers that share a name.
 
 use std::net::IpAddr;
 
@@ -7,16 +7,15 @@ use serde::{Deserialize, Serialize};
 use crate::control::ContainerResource;
 use crate::id::NetworkId;
 
-/// `POST /services`: makes a service, or finds the one that is just so.
+/// `POST /services`: creates a service, or returns an identical existing one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceCreate {
-    /// The name that its containers have in the network.
+    /// The DNS name that the backend containers share in the network.
     pub name: String,
-    /// The network: name, id, or a prefix of it.
+    /// The network, by name, id or id prefix.
     pub network: String,
-    /// The TCP port at which a container takes connections while it is well; without one all
-    /// containers get connections.
+    /// TCP port for health checks. Without it, all containers receive connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
 }
@@ -25,25 +24,25 @@ pub struct ServiceCreate {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceQuery {
-    /// Only those of this network; else of all.
+    /// Filters by network. The default is all networks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
 }
 
-/// A service, one of a Swarm as well.
+/// A service, which may be a Swarm service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceResource {
-    /// Its name.
+    /// The service's name.
     pub name: String,
     /// Name of its network.
     pub network: String,
     /// Id of its network.
     pub network_id: NetworkId,
-    /// Its addresses, the IPv4 one first.
+    /// The service's addresses, IPv4 first.
     pub addresses: Vec<IpAddr>,
-    /// The port by which it is told whether a container is well.
+    /// TCP port for health checks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// The containers that get its connections; known where this node takes part in the network.
+    /// The backends that receive connections. Known only if this node is attached to the network.
     pub containers: Vec<ContainerResource>,
 }

@@ -8,23 +8,23 @@ use serde::{Deserialize, Serialize};
 use crate::control::ControlError;
 use crate::id::{NetworkId, NodeId};
 
-/// Bytes of an entry in JSON: as text where they are UTF-8, in hexadecimal digits otherwise.
+/// An entry's value in JSON: text if the bytes are valid UTF-8, otherwise hexadecimal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TableValue {
-    /// The bytes are this UTF-8 text.
+    /// The bytes as UTF-8 text.
     Text(String),
-    /// The bytes, two digits each.
+    /// The bytes as two hexadecimal digits each.
     Hex(String),
 }
 
-/// Says why a text is not bytes in hexadecimal digits.
+/// The error for an invalid hexadecimal value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a value of hexadecimal digits, two for each byte")]
 pub struct ParseValueError(pub String);
 
 impl TableValue {
-    /// Takes bytes, as text where they are.
+    /// Encodes `bytes` as text if they are valid UTF-8, otherwise as hexadecimal.
     pub fn from_bytes(bytes: &[u8]) -> Self {
         match std::str::from_utf8(bytes) {
             Ok(text) => Self::Text(text.to_owned()),
@@ -59,11 +59,11 @@ fn parse_hex(digits: &[u8]) -> Option<Vec<u8>> {
 /// A row of `GET /networks/{id}/tables`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableResource {
-    /// The table.
+    /// The table's name.
     pub name: String,
-    /// Entries that reads show.
+    /// Number of entries visible to reads.
     pub entries: u64,
-    /// The driver that registered it; entries of such a table cannot be written by hand.
+    /// The driver that registered the table. Entries of such a table cannot be written manually.
     pub driver: Option<String>,
 }
 
@@ -71,7 +71,7 @@ pub struct TableResource {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EntryCreate {
-    /// The key; no live entry may have it.
+    /// The key, which must not belong to a live entry.
     pub key: String,
     /// The value.
     pub value: TableValue,
@@ -88,17 +88,17 @@ pub struct EntryUpdate {
 /// An entry of a table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryResource {
-    /// The table.
+    /// The table's name.
     pub table: String,
     /// The key.
     pub key: String,
-    /// The value as it stands.
+    /// The current value.
     pub value: TableValue,
-    /// The node that owns it.
+    /// The node that owns the entry.
     pub owner: NodeId,
-    /// That node's name, where it is known.
+    /// The owner's name, if known.
     pub owner_name: Option<String>,
-    /// What the driver's `decode_table_entry` makes of it; empty where no driver reads the table.
+    /// The output of the driver's `decode_table_entry`; empty if no driver uses the table.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub decoded: BTreeMap<String, String>,
 }
@@ -107,45 +107,45 @@ pub struct EntryResource {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WatchQuery {
-    /// Only this table.
+    /// Watches only this table.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub table: Option<String>,
 }
 
-/// What happened to an entry.
+/// The kind of change to an entry.
 pub use crate::driver::EventType as TableEventKind;
 
-/// A change of an entry.
+/// A change to an entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableEvent {
-    /// What happened.
+    /// The kind of change.
     pub event: TableEventKind,
-    /// The network.
+    /// The network's id.
     pub network: NetworkId,
-    /// The table.
+    /// The table's name.
     pub table: String,
     /// The key.
     pub key: String,
-    /// The value now; none after a delete.
+    /// The new value; `None` for a delete.
     pub value: Option<TableValue>,
-    /// The value before; none at a create.
+    /// The previous value; `None` for a create.
     pub prev: Option<TableValue>,
     /// The node that owns the entry.
     pub owner: NodeId,
-    /// What the driver's `decode_table_entry` makes of the value, or of the one deleted.
+    /// The output of the driver's `decode_table_entry` for the new or the deleted value.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub decoded: BTreeMap<String, String>,
 }
 
 /// A line of the watch stream (newline-delimited JSON).
 ///
-/// The stream starts with a create for each entry there is, so that a watcher needs no second
-/// read. An error is the last line.
+/// The stream starts with a create event for each existing entry, so a watcher needs no separate
+/// read. An error is always the last line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum WatchLine<T = TableEvent> {
     /// A change.
     Event(T),
-    /// Why the stream ends.
+    /// The error that ends the stream.
     Error(ControlError),
 }

@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn a_value_that_is_text_travels_as_text_and_any_other_as_hex() {
+fn values_serialise_as_text_or_hex() {
     for bytes in [&b"10.0.0.1"[..], b"", &[0xff, 0x00, 0x7f]] {
         let value = TableValue::from_bytes(bytes);
         let json = serde_json::to_string(&value).unwrap();
@@ -12,14 +12,14 @@ fn a_value_that_is_text_travels_as_text_and_any_other_as_hex() {
 }
 
 #[test]
-fn half_bytes_and_strange_digits_are_refused() {
+fn invalid_hex_is_rejected() {
     for hex in ["f", "fg", "+1", "éé", "0x00"] {
         assert!(TableValue::Hex(hex.to_owned()).to_bytes().is_err(), "{hex}");
     }
 }
 
 #[test]
-fn a_secret_travels_but_does_not_print() {
+fn secret_is_serialised_but_redacted_in_debug() {
     let request = JoinRequest {
         token: Secret::new("weft1-abc".to_owned()),
         seeds: vec!["192.0.2.1:7950".parse().unwrap()],
@@ -41,7 +41,7 @@ fn a_network_needs_no_more_than_a_name() {
 }
 
 #[test]
-fn each_error_kind_has_a_status_of_its_own() {
+fn error_kinds_have_distinct_statuses() {
     let mut codes: Vec<u16> = ErrorKind::ALL.iter().map(|kind| kind.status()).collect();
     codes.sort_unstable();
     codes.dedup();
@@ -50,7 +50,7 @@ fn each_error_kind_has_a_status_of_its_own() {
 }
 
 #[test]
-fn a_filter_asks_for_name_and_prefix_together() {
+fn filter_requires_both_name_and_prefix() {
     let both = ListFilter { name: Some("web".to_owned()), partial_id: Some("ab".to_owned()) };
     assert!(both.matches("abcd", "web"));
     assert!(!both.matches("abcd", "db"));
@@ -59,7 +59,7 @@ fn a_filter_asks_for_name_and_prefix_together() {
 }
 
 #[test]
-fn a_watch_line_tells_events_and_errors_apart() {
+fn watch_line_distinguishes_events_from_errors() {
     let error = WatchLine::Error(ControlError::unavailable("the watcher fell behind"));
     let json = serde_json::to_string(&error).unwrap();
     assert_eq!(serde_json::from_str::<WatchLine>(&json).unwrap(), error);

@@ -1,4 +1,4 @@
-//! `/trace`: the way a packet takes from one container to another, hop by hop.
+//! `/trace`: the path of a packet from one container to another, hop by hop.
 
 use std::net::IpAddr;
 
@@ -10,75 +10,75 @@ use crate::id::EndpointId;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TraceRequest {
-    /// Where packets come from: a container's name or address, or an endpoint's id or a prefix.
+    /// The source: a container's name or address, or an endpoint's id or id prefix.
     pub from: String,
-    /// Where they go: the same, or an address outside.
+    /// The destination: any form that `from` accepts, or an external address.
     pub to: String,
 }
 
-/// One end of the way.
+/// The source or destination of a trace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TraceEnd {
-    /// What it is called; an address outside has no other name.
+    /// The display name. For an external address, the address itself.
     pub name: String,
-    /// The addresses that packets go to.
+    /// The addresses that packets are sent to.
     pub addresses: Vec<IpAddr>,
-    /// Name of the host it is on; none of an address outside.
+    /// The host's name; `None` for an external address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    /// Name of the network it is reached by.
+    /// Name of the network through which it is reached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// Its endpoint.
+    /// The endpoint's id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<EndpointId>,
 }
 
-/// How a hop came out.
+/// The outcome of checking a hop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HopState {
-    /// As it should be.
+    /// No problem was found.
     Ok,
-    /// Packets end here, or something is not as it should be.
+    /// Packets are dropped here, or the hop is misconfigured.
     Fault,
-    /// It could not be looked at.
+    /// The hop could not be checked.
     Unknown,
 }
 
-/// One thing on the way.
+/// One hop on the path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TraceHop {
-    /// Name of the host it is on.
+    /// Name of the hop's host.
     pub host: String,
-    /// What was looked at, such as `interface` or `tunnel`.
+    /// The checked component, such as `interface` or `tunnel`.
     pub hop: String,
-    /// How it came out.
+    /// The outcome of the check.
     pub state: HopState,
-    /// What was seen.
+    /// A description of the finding.
     pub detail: String,
-    /// What to do about it.
+    /// The suggested fix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
 
-/// What came of it.
+/// The result of a trace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TraceReport {
-    /// Where packets came from.
+    /// The source.
     pub from: TraceEnd,
-    /// Where they went.
+    /// The destination.
     pub to: TraceEnd,
-    /// All that was looked at, in the order in which a packet meets it, and then its answer.
+    /// The checked hops, in the order that a packet and then its reply traverse them.
     pub hops: Vec<TraceHop>,
-    /// Whether packets were answered; none where none could be sent.
+    /// Whether the probes got a reply; `None` if none could be sent.
     pub passes: Option<bool>,
-    /// How long an answer took, in microseconds.
+    /// Round-trip time in microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round_trip_us: Option<u64>,
-    /// The hop to look at first; none where all is well.
+    /// The hop to investigate first; `None` if no problem was found.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<TraceHop>,
-    /// All of it in one sentence.
+    /// A one-sentence summary.
     pub verdict: String,
 }

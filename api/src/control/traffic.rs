@@ -1,23 +1,23 @@
-//! Who talks to whom.
+//! Container traffic between hosts.
 
 use serde::{Deserialize, Serialize};
 
-/// What containers send from host to host, in the second after the question.
+/// Container traffic between hosts, measured during the second after the request.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TrafficReport {
-    /// By pairs of hosts, the busiest first.
+    /// One flow per pair of hosts, the busiest first.
     pub flows: Vec<TrafficFlow>,
-    /// Members whose agents do not tell what their hosts receive.
+    /// Members whose agents did not report their hosts' received traffic.
     pub untold: Vec<String>,
 }
 
-/// What containers of one host send to those of another one.
+/// The traffic from one host's containers to another host's containers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrafficFlow {
     /// The member whose containers send.
     pub from: String,
     /// The member whose containers receive.
     pub to: String,
-    /// Bytes in a second.
+    /// The rate in bytes per second.
     pub bytes_per_second: u64,
 }

@@ -1,4 +1,4 @@
-//! How drivers become known, what they can do, and how remote plugins are reached.
+//! Driver registration, driver capabilities and access to remote plugins.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::driver::{Driver, DriverError};
 use crate::error::Error;
 
-/// How far something reaches.
+/// The scope of a driver's data or connectivity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Scope {
@@ -21,7 +21,7 @@ pub enum Scope {
 }
 
 impl Scope {
-    /// Returns the scope as the plugin protocol writes it.
+    /// Returns the scope's name in the plugin protocol.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Local => "local",
@@ -36,7 +36,7 @@ impl fmt::Display for Scope {
     }
 }
 
-/// Says why a text is not a scope.
+/// The error for an invalid scope name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a scope: local or global")]
 pub struct ParseScopeError(String);
@@ -53,32 +53,32 @@ impl FromStr for Scope {
     }
 }
 
-/// What libnetwork asks of a network driver at registration.
+/// The capabilities that a network driver declares to libnetwork at registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Capability {
-    /// Where its networks are known: with [`Scope::Local`] on one node, and its table
-    /// registrations are ignored.
+    /// The scope of the networks' data. With [`Scope::Local`], a network exists on one node only
+    /// and the driver's table registrations are ignored.
     pub data_scope: Scope,
-    /// How far its networks connect.
+    /// The scope of the networks' connectivity.
     pub connectivity_scope: Scope,
 }
 
 impl Capability {
-    /// The same scope for both.
+    /// Uses `scope` for both data and connectivity.
     pub const fn of(scope: Scope) -> Self {
         Self { data_scope: scope, connectivity_scope: scope }
     }
 }
 
-/// What a driver reaches of its host.
+/// The interface that the hosting program provides to drivers.
 pub trait DriverCallback: Send + Sync {
-    /// Returns the way to remote plugins, `None` where the host has none.
+    /// Returns the lookup for remote plugins, or `None` if the hosting program has none.
     fn plugin_getter(&self) -> Option<&dyn PluginGetter>;
 
-    /// Makes `driver` the one for networks of type `name`.
+    /// Registers `driver` for networks of type `name`.
     ///
     /// # Errors
-    /// [`DriverError::ActiveRegistration`] when `name` has a driver; that one stays.
+    /// [`DriverError::ActiveRegistration`] if `name` already has a driver, which stays registered.
     fn register_driver(
         &self,
         name: &str,
@@ -87,10 +87,10 @@ pub trait DriverCallback: Send + Sync {
     ) -> Result<(), DriverError>;
 }
 
-/// Is called for each plugin that appears.
+/// A callback for each newly discovered plugin.
 pub type PluginHandler = Box<dyn Fn(&str, Arc<dyn Plugin>) + Send + Sync>;
 
-/// Finds remote plugins by what they implement (moby's `plugingetter.PluginGetter`).
+/// Finds remote plugins by the interface they implement (moby's `plugingetter.PluginGetter`).
 #[async_trait]
 pub trait PluginGetter: Send + Sync {
     /// Returns the plugin `name`, provided that it implements `endpoint_type`
@@ -98,29 +98,29 @@ pub trait PluginGetter: Send + Sync {
     /// [`PLUGIN_ENDPOINT_TYPE`](crate::ipam::PLUGIN_ENDPOINT_TYPE)).
     ///
     /// # Errors
-    /// Not found when there is none; unavailable when it does not answer.
+    /// Not found if there is no such plugin; unavailable if it does not respond.
     async fn get(&self, name: &str, endpoint_type: &str) -> Result<Arc<dyn Plugin>, Error>;
 
     /// Returns all plugins that implement `endpoint_type`.
     ///
     /// # Errors
-    /// Unavailable when the places to look in cannot be read.
+    /// Unavailable if the plugin directories cannot be read.
     async fn all(&self, endpoint_type: &str) -> Result<Vec<Arc<dyn Plugin>>, Error>;
 
     /// Calls `handler` for each plugin that implements `endpoint_type` and appears later.
     fn handle(&self, endpoint_type: &str, handler: PluginHandler);
 }
 
-/// A plugin behind a socket.
+/// A remote plugin, reached over a socket.
 #[async_trait]
 pub trait Plugin: Send + Sync {
-    /// Returns the name it is registered by.
+    /// Returns the plugin's registered name.
     fn name(&self) -> &str;
 
     /// Calls `method`, for example `NetworkDriver.Join`.
     ///
     /// # Errors
-    /// What the plugin answered, or unavailable when it did not.
+    /// The plugin's error, or unavailable if it did not respond.
     async fn call(
         &self,
         method: &str,
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scope_survives_its_text_and_json() {
+    fn scope_round_trips_through_text_and_json() {
         for scope in [Scope::Local, Scope::Global] {
             assert_eq!(scope.as_str().parse(), Ok(scope));
             assert_eq!(serde_json::to_value(scope).unwrap(), scope.to_string());

@@ -1,4 +1,4 @@
-//! What network drivers refuse, in libnetwork's words.
+//! Network driver errors, with libnetwork's messages.
 
 use crate::error::{Error, Kind};
 use crate::ipam::IpamError;
@@ -9,7 +9,7 @@ pub enum DriverError {
     /// `ErrActiveRegistration`: the network type has a driver already.
     #[error("Driver already registered for type {0:?}")]
     ActiveRegistration(String),
-    /// `ErrEndpointExists`: the endpoint was made before, in another form.
+    /// `ErrEndpointExists`: the endpoint already exists with different settings.
     #[error("Endpoint ({0}) already exists (Only one endpoint allowed)")]
     EndpointExists(String),
     /// `ErrNoEndpoint`: no endpoint has this id.
@@ -18,27 +18,27 @@ pub enum DriverError {
     /// `ErrNoNetwork`: no network has this id.
     #[error("No network ({0}) exists")]
     NoNetwork(String),
-    /// `ErrNotImplemented`: the driver lacks this call.
+    /// `ErrNotImplemented`: the driver does not implement this call.
     #[error("The API is not implemented yet")]
     NotImplemented,
     /// `ActiveEndpointsError`: the network still has endpoints.
     #[error("network {name} id {id} has active endpoints")]
     ActiveEndpoints {
-        /// The network's name, or its id where only that is known.
+        /// The network's name, or its id if the name is unknown.
         name: String,
         /// The network's id.
         id: String,
     },
-    /// IPAM refused.
+    /// An IPAM error.
     #[error(transparent)]
     Ipam(#[from] IpamError),
-    /// Anything else, with its kind.
+    /// Any other error, with its kind.
     #[error(transparent)]
     Other(#[from] Error),
 }
 
 impl DriverError {
-    /// Returns what sort of failure this is.
+    /// Returns the error's kind.
     pub const fn kind(&self) -> Kind {
         match self {
             Self::ActiveRegistration(_)

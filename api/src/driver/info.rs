@@ -1,4 +1,4 @@
-//! An endpoint's interface as a driver sees it at `create_endpoint`.
+//! An endpoint's interface, as passed to a driver's `create_endpoint`.
 
 use std::fmt;
 
@@ -8,20 +8,21 @@ use serde::{Deserialize, Serialize};
 use crate::error::Error;
 use crate::id::Mac;
 
-/// Tells a driver what is settled about an endpoint's interface, and lets it settle the rest.
+/// Lets a driver read an interface's assigned addresses and set the missing ones.
 pub trait InterfaceInfo: Send {
-    /// Sets the MAC address, provided that none is set.
+    /// Sets the MAC address, unless it is already set.
     ///
     /// # Errors
-    /// Forbidden when one is set, even the same; invalid parameter when `mac` is not one
-    /// interface's. The interface is unchanged then.
+    /// Forbidden if it is already set, even to the same value; invalid parameter if `mac` is not a
+    /// unicast address. The interface is unchanged on failure.
     fn set_mac_address(&mut self, mac: Mac) -> Result<(), Error>;
 
-    /// Sets the IPv4 or the IPv6 address, whichever `address` is, provided that none is set.
+    /// Sets the IPv4 or IPv6 address, depending on the family of `address`, unless it is already
+    /// set.
     ///
     /// # Errors
-    /// Forbidden when one is set, even the same; invalid parameter when `address` is the
-    /// unspecified one. The interface is unchanged then.
+    /// Forbidden if it is already set, even to the same value; invalid parameter if `address` is
+    /// the unspecified address. The interface is unchanged on failure.
     fn set_ip_address(&mut self, address: IpNetwork) -> Result<(), Error>;
 
     /// Returns the MAC address.
@@ -34,17 +35,17 @@ pub trait InterfaceInfo: Send {
     fn address_ipv6(&self) -> Option<IpNetwork>;
 }
 
-/// Lets a driver name the interface it made for a sandbox.
+/// Lets a driver name the interface that it created for a sandbox.
 pub trait InterfaceNameInfo: Send {
-    /// Says which interface to move (`src_name`) and how names in the sandbox begin
-    /// (`dst_prefix`); a number is added to make it unique there.
+    /// Sets the interface to move (`src_name`) and the prefix of its name in the sandbox
+    /// (`dst_prefix`). A number is appended to make that name unique.
     ///
     /// # Errors
-    /// Forbidden when names are set; invalid parameter when `src_name` is empty.
+    /// Forbidden if the names are already set; invalid parameter if `src_name` is empty.
     fn set_names(&mut self, src_name: &str, dst_prefix: &str) -> Result<(), Error>;
 }
 
-/// An endpoint's addresses, plain.
+/// An endpoint's addresses, as a plain struct.
 ///
 /// ```
 /// use weft_api::driver::{Interface, InterfaceInfo};
@@ -134,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_given_is_never_replaced() {
+    fn assigned_addresses_are_never_replaced() {
         let mac: Mac = "02:42:0a:00:00:02".parse().unwrap();
         let given = Interface {
             mac: Some(mac),
@@ -165,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn each_absent_address_is_settled_once() {
+    fn missing_addresses_can_be_set_once() {
         let mut interface = Interface::default();
         interface.set_mac_address("02:42:0a:00:00:02".parse().unwrap()).unwrap();
         interface.set_ip_address(cidr("fd00::2/64")).unwrap();
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_of_nothing_is_refused() {
+    fn unspecified_and_group_addresses_are_rejected() {
         let mut interface = Interface::default();
         for mac in [[0; 6], [0xff; 6], [1, 0, 0x5e, 0, 0, 1]] {
             let error = interface.set_mac_address(Mac::from_bytes(mac)).unwrap_err();

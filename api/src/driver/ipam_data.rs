@@ -1,4 +1,4 @@
-//! The addresses of a network as a driver is told them, in libnetwork's JSON form.
+//! A network's address pools as passed to a driver, in libnetwork's JSON format.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use crate::cidr::parse_cidr;
 use crate::error::Error;
 
-/// One pool of a network with what is set aside in it.
+/// One pool of a network, with its reserved addresses.
 ///
 /// ```
 /// use weft_api::driver::IpamData;
@@ -22,7 +22,7 @@ use crate::error::Error;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct IpamData {
-    /// The address space the pool is from; empty where the caller does not say.
+    /// The pool's address space; empty if the caller did not specify one.
     #[serde(deserialize_with = "read_text")]
     pub address_space: String,
     /// The pool.
@@ -39,7 +39,7 @@ pub struct IpamData {
         deserialize_with = "read_cidr"
     )]
     pub gateway: Option<IpNetwork>,
-    /// Addresses set aside, by name.
+    /// Reserved addresses, by name.
     #[serde(
         skip_serializing_if = "BTreeMap::is_empty",
         serialize_with = "write_cidrs",
@@ -49,15 +49,15 @@ pub struct IpamData {
 }
 
 impl IpamData {
-    /// Tells whether the pool is of IPv6; without a pool it is not.
+    /// Returns whether the pool is IPv6; `false` if there is no pool.
     pub fn is_v6(&self) -> bool {
         self.pool.is_some_and(|pool| pool.is_ipv6())
     }
 
-    /// Checks that pool, gateway and the addresses set aside fit together.
+    /// Checks that the gateway and the reserved addresses belong to the pool.
     ///
     /// # Errors
-    /// Invalid parameter, in libnetwork's words.
+    /// Invalid parameter, with libnetwork's message.
     pub fn validate(&self) -> Result<(), Error> {
         let pool = self.pool.ok_or_else(|| Error::invalid_parameter("invalid pool"))?;
         let gateway =
@@ -72,8 +72,8 @@ impl IpamData {
                 )));
             }
         }
-        // Go prints a net.IPNet with its host bits; so do we. libnetwork names the gateway where
-        // the last text names the address, which helps nobody, so the address stands there.
+        // Addresses are printed with their host bits, as Go prints a `net.IPNet`. In the last
+        // message libnetwork prints the gateway; the offending address is more useful.
         if !pool.contains(gateway.ip()) {
             return Err(Error::invalid_parameter(format!(
                 "invalid gateway address ({gateway}) does not belong to the pool ({pool})"
@@ -109,7 +109,7 @@ fn read_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Er
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
-#[expect(clippy::ref_option, reason = "the shape serde asks for")]
+#[expect(clippy::ref_option, reason = "serde requires this signature")]
 fn write_cidr<S: Serializer>(cidr: &Option<IpNetwork>, to: S) -> Result<S::Ok, S::Error> {
     match cidr {
         Some(cidr) => to.collect_str(cidr),

@@ -1,4 +1,4 @@
-//! What a driver says at `join`: names, gateways, routes and table entries.
+//! The output of a driver's `join`: interface names, gateways, routes and table entries.
 
 use std::net::IpAddr;
 
@@ -8,24 +8,24 @@ use serde::{Deserialize, Serialize};
 use crate::driver::InterfaceNameInfo;
 use crate::error::Error;
 
-/// Takes from a driver what a sandbox needs to be set up.
+/// Collects a sandbox's network configuration from a driver.
 pub trait JoinInfo: Send {
-    /// Returns where the driver names its interface.
+    /// Returns the object on which the driver sets its interface's names.
     fn interface_name(&mut self) -> &mut dyn InterfaceNameInfo;
 
     /// Sets the IPv4 default gateway.
     ///
     /// # Errors
-    /// Invalid parameter when it is not an IPv4 address, forbidden when one is set.
+    /// Invalid parameter if it is not an IPv4 address; forbidden if it is already set.
     fn set_gateway(&mut self, gateway: IpAddr) -> Result<(), Error>;
 
     /// Sets the IPv6 default gateway.
     ///
     /// # Errors
-    /// Invalid parameter when it is not an IPv6 address, forbidden when one is set.
+    /// Invalid parameter if it is not an IPv6 address; forbidden if it is already set.
     fn set_gateway_ipv6(&mut self, gateway: IpAddr) -> Result<(), Error>;
 
-    /// Adds a route, besides a default gateway or in its place.
+    /// Adds a route, in addition to or instead of a default gateway.
     ///
     /// # Errors
     /// Invalid parameter when `next_hop` is missing, superfluous or of another family.
@@ -36,7 +36,7 @@ pub trait JoinInfo: Send {
         next_hop: Option<IpAddr>,
     ) -> Result<(), Error>;
 
-    /// Says that the sandbox needs no default gateway from elsewhere.
+    /// Declares that the sandbox needs no default gateway from another network.
     fn disable_gateway_service(&mut self);
 
     /// Adds an entry to a table of the network, owned by this node until `leave`.
@@ -46,14 +46,14 @@ pub trait JoinInfo: Send {
     fn add_table_entry(&mut self, table: &str, key: &str, value: &[u8]) -> Result<(), Error>;
 }
 
-/// How a route leaves. The numbers are on the plugin protocol's wire.
+/// The type of a static route. The numbers are the plugin protocol's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "i64", into = "u8")]
 #[repr(u8)]
 pub enum RouteType {
-    /// Through another address.
+    /// Via a next hop.
     NextHop = 0,
-    /// Straight through the interface.
+    /// Directly connected to the interface.
     Connected = 1,
 }
 
@@ -79,33 +79,32 @@ impl From<RouteType> for u8 {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct StaticRoute {
-    /// Where to.
+    /// The destination prefix.
     pub destination: IpNetwork,
-    /// How.
+    /// The route's type.
     pub route_type: RouteType,
-    /// Through whom; `None` exactly for [`RouteType::Connected`].
+    /// The next hop; `None` if and only if the type is [`RouteType::Connected`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_hop: Option<IpAddr>,
 }
 
-/// An entry a driver wants in a table.
+/// An entry that a driver adds to a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TableEntry {
-    /// The table.
+    /// The table's name.
     pub table: String,
-    /// Unique in the table.
+    /// The key, unique in the table.
     pub key: String,
-    /// Whatever the driver's `decode_table_entry` reads.
+    /// The value, in the format that the driver's `decode_table_entry` parses.
     pub value: Vec<u8>,
 }
 
-/// Records what a driver said at `join`.
+/// Records the output of a driver's `join`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct JoinResult {
-    /// The interface to move into the sandbox; empty when the driver named none (it put the
-    /// interface there itself).
+    /// The interface to move into the sandbox; empty if the driver moved the interface itself.
     pub src_name: String,
-    /// How its name in the sandbox begins.
+    /// The prefix of the interface's name in the sandbox.
     pub dst_prefix: String,
     /// IPv4 default gateway.
     pub gateway: Option<IpAddr>,
@@ -113,7 +112,7 @@ pub struct JoinResult {
     pub gateway_ipv6: Option<IpAddr>,
     /// Routes in the order given.
     pub static_routes: Vec<StaticRoute>,
-    /// Whether the sandbox needs no default gateway from elsewhere.
+    /// Whether the sandbox needs no default gateway from another network.
     pub gateway_service_disabled: bool,
     /// Table entries in the order given.
     pub table_entries: Vec<TableEntry>,
@@ -261,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_reads_as_the_plugin_protocol_writes_it() {
+    fn route_json_matches_the_plugin_protocol() {
         let json = r#"{"Destination":"10.1.0.0/16","RouteType":0,"NextHop":"10.0.0.1"}"#;
         let route: StaticRoute = serde_json::from_str(json).unwrap();
         assert_eq!(serde_json::to_string(&route).unwrap(), json);

@@ -1,9 +1,9 @@
-//! The driver contract of 2015, as an adapter over the current one.
+//! libnetwork's driver API of 2015, with an adapter to the current API.
 //!
-//! There an endpoint has a list of interfaces, each with an id of its own, and a driver also sets
-//! paths of a container's files. [`LegacyAdapter`] makes such a driver a [`Driver`](super::Driver):
-//! the first interface is the one the current form knows, and nothing of the others is lost (see
-//! [`LegacyAdapter::interfaces`], [`LegacyAdapter::joined`]).
+//! In the legacy API an endpoint has a list of interfaces, each with an id, and a driver also sets
+//! the paths of container files. [`LegacyAdapter`] turns such a driver into a
+//! [`Driver`](super::Driver). The current API sees only the first interface; the others are
+//! available from [`LegacyAdapter::interfaces`] and [`LegacyAdapter::joined`].
 
 mod adapter;
 mod endpoint;
@@ -20,32 +20,33 @@ use crate::driver::{DriverError, Options};
 use crate::error::Error;
 use crate::id::{EndpointId, Mac, NetworkId};
 
-/// What a network driver did in 2015.
+/// A network driver that implements libnetwork's API of 2015.
 #[async_trait]
 pub trait LegacyDriver: Send + Sync {
     /// Pushes configuration to the driver.
     ///
     /// # Errors
-    /// As the driver decides.
+    /// Driver-specific.
     async fn config(&self, options: &Options) -> Result<(), DriverError>;
 
-    /// Makes the network known to the driver.
+    /// Creates the network.
     ///
     /// # Errors
-    /// As the driver decides.
+    /// Driver-specific.
     async fn create_network(&self, nid: NetworkId, options: &Options) -> Result<(), DriverError>;
 
-    /// Forgets the network.
+    /// Deletes the network.
     ///
     /// # Errors
     /// [`DriverError::NoNetwork`].
     async fn delete_network(&self, nid: NetworkId) -> Result<(), DriverError>;
 
-    /// Makes an endpoint. Interfaces that `info` holds are honoured or refused; if it holds none
-    /// the driver adds as many as it likes.
+    /// Creates an endpoint. The driver must use or reject the interfaces in `info`. If there are
+    /// none, it may add any number.
     ///
     /// # Errors
-    /// [`DriverError::NoNetwork`], [`DriverError::EndpointExists`], or a refusal.
+    /// [`DriverError::NoNetwork`], [`DriverError::EndpointExists`], or a rejection of the
+    /// interfaces.
     async fn create_endpoint(
         &self,
         nid: NetworkId,
@@ -54,13 +55,13 @@ pub trait LegacyDriver: Send + Sync {
         options: &Options,
     ) -> Result<(), DriverError>;
 
-    /// Ends an endpoint.
+    /// Deletes an endpoint.
     ///
     /// # Errors
     /// [`DriverError::NoNetwork`], [`DriverError::NoEndpoint`].
     async fn delete_endpoint(&self, nid: NetworkId, eid: EndpointId) -> Result<(), DriverError>;
 
-    /// Returns what the driver has to tell about an endpoint.
+    /// Returns the driver's operational data for an endpoint.
     ///
     /// # Errors
     /// [`DriverError::NoNetwork`], [`DriverError::NoEndpoint`].
@@ -73,7 +74,7 @@ pub trait LegacyDriver: Send + Sync {
     /// Prepares the endpoint's interfaces for a sandbox.
     ///
     /// # Errors
-    /// As the driver decides.
+    /// Driver-specific.
     async fn join(
         &self,
         nid: NetworkId,
@@ -83,26 +84,26 @@ pub trait LegacyDriver: Send + Sync {
         options: &Options,
     ) -> Result<(), DriverError>;
 
-    /// Takes the endpoint out of its sandbox.
+    /// Removes the endpoint from its sandbox.
     ///
     /// # Errors
     /// [`DriverError::NoNetwork`], [`DriverError::NoEndpoint`].
     async fn leave(&self, nid: NetworkId, eid: EndpointId) -> Result<(), DriverError>;
 
-    /// Returns the type of the networks this driver makes.
+    /// Returns the type of the networks that this driver creates.
     fn network_type(&self) -> &str;
 }
 
-/// An endpoint's interfaces, to read or to fill in.
+/// Lets a driver read or populate an endpoint's interface list.
 pub trait EndpointInfo: Send {
-    /// Returns the interfaces. If there are any at the start of a call, the driver only reads.
+    /// Returns the interfaces. A list that is not empty at the start of a call is read-only.
     fn interfaces(&self) -> Vec<&dyn LegacyInterfaceInfo>;
 
-    /// Adds an interface; `id` has a meaning within the endpoint only.
+    /// Adds an interface. `id` is local to the endpoint.
     ///
     /// # Errors
-    /// Forbidden when the endpoint came with interfaces, or has one of this id already; invalid
-    /// parameter when an address is of the wrong family. The list is unchanged then.
+    /// Forbidden if the caller supplied interfaces or `id` is in use; invalid parameter if an
+    /// address has the wrong family. The list is unchanged on failure.
     fn add_interface(
         &mut self,
         id: i32,
@@ -112,9 +113,9 @@ pub trait EndpointInfo: Send {
     ) -> Result<(), Error>;
 }
 
-/// One interface of several, to read.
+/// Read access to one of an endpoint's interfaces.
 pub trait LegacyInterfaceInfo: Send + Sync {
-    /// Returns its id within the endpoint.
+    /// Returns the interface's id within the endpoint.
     fn id(&self) -> i32;
 
     /// Returns the MAC address.
@@ -127,45 +128,45 @@ pub trait LegacyInterfaceInfo: Send + Sync {
     fn address_ipv6(&self) -> Option<IpNetwork>;
 }
 
-/// One interface of several, to name.
+/// Lets a driver name one of an endpoint's interfaces.
 pub trait LegacyInterfaceNameInfo: Send {
-    /// Returns the id the driver gave it at `create_endpoint`.
+    /// Returns the id that the driver assigned in `create_endpoint`.
     fn id(&self) -> i32;
 
-    /// Says which interface to move, and its name in the sandbox.
+    /// Sets the interface to move and its name in the sandbox.
     ///
     /// # Errors
-    /// Forbidden when names are set; invalid parameter when `src_name` is empty.
+    /// Forbidden if the names are already set; invalid parameter if `src_name` is empty.
     fn set_names(&mut self, src_name: &str, dst_name: &str) -> Result<(), Error>;
 }
 
-/// Takes from a driver what a container needs to be set up.
+/// Collects a container's network configuration from a driver.
 pub trait LegacyJoinInfo: Send {
-    /// Returns where the driver names its interfaces, one each.
+    /// Returns one object per interface, on which the driver sets its names.
     fn interface_names(&mut self) -> Vec<&mut dyn LegacyInterfaceNameInfo>;
 
     /// Sets the IPv4 default gateway.
     ///
     /// # Errors
-    /// Invalid parameter when it is not an IPv4 address, forbidden when one is set.
+    /// Invalid parameter if it is not an IPv4 address; forbidden if it is already set.
     fn set_gateway(&mut self, gateway: std::net::IpAddr) -> Result<(), Error>;
 
     /// Sets the IPv6 default gateway.
     ///
     /// # Errors
-    /// Invalid parameter when it is not an IPv6 address, forbidden when one is set.
+    /// Invalid parameter if it is not an IPv6 address; forbidden if it is already set.
     fn set_gateway_ipv6(&mut self, gateway: std::net::IpAddr) -> Result<(), Error>;
 
     /// Sets the file to use as the container's /etc/hosts.
     ///
     /// # Errors
-    /// Forbidden when one is set.
+    /// Forbidden if it is already set.
     fn set_hosts_path(&mut self, path: &str) -> Result<(), Error>;
 
     /// Sets the file to use as the container's /etc/resolv.conf.
     ///
     /// # Errors
-    /// Forbidden when one is set.
+    /// Forbidden if it is already set.
     fn set_resolv_conf_path(&mut self, path: &str) -> Result<(), Error>;
 }
 

@@ -1,26 +1,26 @@
-//! What a driver says at `create_network`.
+//! The output of a driver's `create_network`.
 
 use std::collections::BTreeMap;
 
 use crate::driver::{IpamData, ObjectType, Scope};
 use crate::error::Error;
 
-/// Takes from a driver what it wants to hear of, and what it changed about addresses.
+/// Collects a driver's table registrations and IPAM changes.
 pub trait NetworkInfo: Send {
-    /// Asks for the events of `table`, whose entries are about `object` things.
+    /// Subscribes to the events of `table`, whose entries describe objects of type `object`.
     ///
     /// # Errors
-    /// Invalid parameter when `table` is empty; forbidden when it is registered for another
-    /// sort of object.
+    /// Invalid parameter if `table` is empty; forbidden if it is already registered for another
+    /// object type.
     fn table_event_register(&mut self, table: &str, object: ObjectType) -> Result<(), Error>;
 
-    /// Replaces the network's IPv4 configuration by what the driver (or what is below it) chose.
+    /// Replaces the network's IPv4 configuration with the one that the driver or its backend chose.
     fn update_ipam_config(&mut self, ipv4_data: &[IpamData]);
 }
 
-/// Records what a driver said at `create_network`.
+/// Records the output of a driver's `create_network`.
 ///
-/// Registrations of a local-scope driver are ignored: its networks take part in no tables.
+/// Registrations by a local-scope driver are ignored, because its networks have no tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkRegistration {
     scope: Scope,
@@ -29,17 +29,17 @@ pub struct NetworkRegistration {
 }
 
 impl NetworkRegistration {
-    /// Starts an empty record for a driver whose data scope is `scope`.
+    /// Creates an empty record for a driver whose data scope is `scope`.
     pub const fn new(scope: Scope) -> Self {
         Self { scope, tables: BTreeMap::new(), ipv4_data: None }
     }
 
-    /// Returns the tables whose events the driver wants.
+    /// Returns the tables that the driver subscribed to.
     pub const fn tables(&self) -> &BTreeMap<String, ObjectType> {
         &self.tables
     }
 
-    /// Returns the IPv4 configuration the driver chose, if it did.
+    /// Returns the IPv4 configuration that the driver chose, if any.
     pub fn ipv4_data(&self) -> Option<&[IpamData]> {
         self.ipv4_data.as_deref()
     }
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_global_driver_hears_of_the_tables_it_registers() {
+    fn registrations_of_a_global_driver_are_recorded() {
         let mut info = NetworkRegistration::new(Scope::Global);
         info.table_event_register("peers", ObjectType::Endpoint).unwrap();
         info.table_event_register("peers", ObjectType::Endpoint).unwrap();

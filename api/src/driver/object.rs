@@ -1,4 +1,4 @@
-//! What table events are about.
+//! Event and object types of driver tables.
 
 use std::fmt;
 
@@ -6,21 +6,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 
-/// What happened to a table entry. Values start at 1.
+/// The kind of change to a table entry. Values start at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[repr(u8)]
 pub enum EventType {
-    /// It was created.
+    /// The entry was created.
     Create = 1,
-    /// It was updated.
+    /// The entry was updated.
     Update = 2,
-    /// It was deleted.
+    /// The entry was deleted.
     Delete = 3,
 }
 
 impl EventType {
-    /// Returns the event as a word.
+    /// Returns the event type's name.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Create => "create",
@@ -49,7 +49,7 @@ impl TryFrom<u8> for EventType {
     }
 }
 
-/// What sort of object a driver's table is about. Values start at 1.
+/// The type of object that a driver's table describes. Values start at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[repr(u8)]
@@ -58,11 +58,11 @@ pub enum ObjectType {
     Endpoint = 1,
     /// Networks.
     Network = 2,
-    /// Something of the driver's own.
+    /// Driver-specific data.
     Opaque = 3,
 }
 
-/// Tells whether `number` is the number of an [`ObjectType`].
+/// Returns whether `number` is a valid [`ObjectType`].
 pub const fn is_valid_type(number: i64) -> bool {
     matches!(number, 1..=3)
 }
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_object_types_are_exactly_those_there_are() {
+    fn is_valid_type_agrees_with_try_from() {
         for number in [i64::MIN, -1, 0, 1, 2, 3, 4, i64::MAX] {
             let object = ObjectType::try_from(number);
             assert_eq!(is_valid_type(number), object.is_ok());

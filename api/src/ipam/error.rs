@@ -1,8 +1,9 @@
-//! What IPAM refuses, in libnetwork's words.
+//! IPAM errors, with libnetwork's messages.
 
 use crate::error::{Error, Kind};
 
-/// Why an IPAM call failed. The first nine are `ipamapi`'s well-known errors, text and kind.
+/// Why an IPAM call failed. The first nine variants match `ipamapi`'s well-known errors in text and
+/// kind.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IpamError {
     /// `ErrInvalidAddressSpace`.
@@ -32,16 +33,17 @@ pub enum IpamError {
     /// `ErrBadPool`.
     #[error("address space does not contain specified address pool")]
     BadPool,
-    /// `ErrNoMoreSubnets`, which later versions of libnetwork keep beside the well-known ones.
+    /// `ErrNoMoreSubnets`, which later versions of libnetwork define separately from the well-known
+    /// errors.
     #[error("all predefined address pools have been fully subnetted")]
     NoMoreSubnets,
-    /// Anything else, with its kind.
+    /// Any other error, with its kind.
     #[error(transparent)]
     Other(#[from] Error),
 }
 
 impl IpamError {
-    /// Returns what sort of failure this is.
+    /// Returns the error's kind.
     pub const fn kind(&self) -> Kind {
         match self {
             Self::InvalidAddressSpace

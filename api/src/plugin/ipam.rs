@@ -6,36 +6,36 @@ use serde::{Deserialize, Serialize};
 
 use super::nullable;
 
-/// How paths of these calls begin.
+/// The path prefix of these calls.
 pub const PATH: &str = "/IpamDriver.";
 
-/// An answer that failed. The member is `Error`, not `Err` as for network drivers.
+/// An error response. The field is named `Error`, whereas network drivers use `Err`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Failure {
-    /// Empty means that it succeeded.
+    /// The error message; empty on success.
     pub error: String,
 }
 
-/// Answers `GetCapabilities`.
+/// The response to `GetCapabilities`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Capabilities {
     /// Address requests for endpoints carry the MAC address.
     #[serde(rename = "RequiresMACAddress")]
     pub requires_mac_address: bool,
-    /// Pools and addresses in use are asked for again when the engine starts.
+    /// The engine requests the pools and addresses in use again when it starts.
     #[serde(rename = "RequiresRequestReplay")]
     pub requires_request_replay: bool,
 }
 
-/// Answers `GetDefaultAddressSpaces`.
+/// The response to `GetDefaultAddressSpaces`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AddressSpaces {
-    /// For networks of one node.
+    /// The address space for local-scope networks.
     pub local_default_address_space: String,
-    /// For networks of the cluster.
+    /// The address space for global-scope networks.
     pub global_default_address_space: String,
 }
 
@@ -43,30 +43,30 @@ pub struct AddressSpaces {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RequestPoolRequest {
-    /// One of the spaces above.
+    /// The address space to allocate from.
     pub address_space: String,
     /// The pool; empty lets the driver choose.
     pub pool: String,
-    /// Where dynamic addresses come from; empty means all of the pool.
+    /// The range for dynamic allocation; empty means the whole pool.
     pub sub_pool: String,
-    /// What the user gave with `--ipam-opt`, and libnetwork's labels.
+    /// The user's `--ipam-opt` options, and libnetwork's labels.
     #[serde(deserialize_with = "nullable")]
     pub options: BTreeMap<String, String>,
-    /// The family, where `pool` does not say it.
+    /// Whether to allocate an IPv6 pool, if `pool` is empty.
     pub v6: bool,
 }
 
-/// Answers `RequestPool`.
+/// The response to `RequestPool`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RequestPoolResponse {
-    /// Names it in all further calls.
+    /// The pool's id, used in all later calls.
     #[serde(rename = "PoolID")]
     pub pool_id: String,
     /// The pool.
     #[serde(rename = "Pool")]
     pub pool: String,
-    /// Addresses reserved with it, by label.
+    /// Addresses reserved with the pool, by label.
     #[serde(rename = "Data", deserialize_with = "nullable")]
     pub data: BTreeMap<String, String>,
 }
@@ -75,7 +75,7 @@ pub struct RequestPoolResponse {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReleasePoolRequest {
-    /// The pool.
+    /// The pool's id.
     #[serde(rename = "PoolID")]
     pub pool_id: String,
 }
@@ -84,24 +84,24 @@ pub struct ReleasePoolRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RequestAddressRequest {
-    /// The pool.
+    /// The pool's id.
     #[serde(rename = "PoolID")]
     pub pool_id: String,
     /// The address, without a prefix length; empty lets the driver choose.
     #[serde(rename = "Address")]
     pub address: String,
-    /// What it is for.
+    /// Options, such as the address's purpose.
     #[serde(rename = "Options", deserialize_with = "nullable")]
     pub options: BTreeMap<String, String>,
 }
 
-/// Answers `RequestAddress`.
+/// The response to `RequestAddress`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RequestAddressResponse {
     /// The address, with the pool's prefix length.
     pub address: String,
-    /// What else there is to tell, by label.
+    /// Additional metadata, by label.
     #[serde(deserialize_with = "nullable")]
     pub data: BTreeMap<String, String>,
 }
@@ -110,7 +110,7 @@ pub struct RequestAddressResponse {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReleaseAddressRequest {
-    /// The pool.
+    /// The pool's id.
     #[serde(rename = "PoolID")]
     pub pool_id: String,
     /// The address, without a prefix length.

@@ -8,24 +8,24 @@ use super::nullable;
 use crate::discovery::NodeDiscoveryData;
 use crate::driver::{IpamData, Options};
 
-/// How paths of these calls begin.
+/// The path prefix of these calls.
 pub const PATH: &str = "/NetworkDriver.";
 
-/// An answer that failed: `Err` says why, in words for the engine's user.
+/// An error response. The engine shows `Err` to its user.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Failure {
-    /// Empty means that it succeeded.
+    /// The error message; empty on success.
     pub err: String,
 }
 
-/// Answers `GetCapabilities`.
+/// The response to `GetCapabilities`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Capabilities {
-    /// `local` or `global`: where networks are known.
+    /// The data scope: `local` or `global`.
     pub scope: String,
-    /// How far they connect; empty means as `scope`.
+    /// The connectivity scope; empty means the same as `scope`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub connectivity_scope: String,
     /// Whether `GwAllocCheck` may be called (engine 28 and later).
@@ -33,16 +33,16 @@ pub struct Capabilities {
     pub gw_alloc_checker: bool,
 }
 
-/// `GwAllocCheck`: will the network need a gateway address?
+/// `GwAllocCheck`: checks whether the network will need a gateway address.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct GwAllocCheckRequest {
-    /// As for `CreateNetwork`.
+    /// The same options as in `CreateNetwork`.
     #[serde(deserialize_with = "nullable")]
     pub options: Options,
 }
 
-/// Answers `GwAllocCheck`.
+/// The response to `GwAllocCheck`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GwAllocCheckResponse {
@@ -54,14 +54,14 @@ pub struct GwAllocCheckResponse {
     pub skip_ipv6: bool,
 }
 
-/// `AllocateNetwork`, asked of a Swarm's leader alone.
+/// `AllocateNetwork`, which is called only on a Swarm's leader.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AllocateNetworkRequest {
-    /// The same on all nodes.
+    /// The network's id, which is the same on all nodes.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
-    /// Driver options (`-o`), and what the last answer added.
+    /// Driver options (`-o`), plus those that the previous response added.
     #[serde(rename = "Options", deserialize_with = "nullable")]
     pub options: BTreeMap<String, String>,
     /// IPv4 pools.
@@ -72,11 +72,11 @@ pub struct AllocateNetworkRequest {
     pub ipv6_data: Vec<IpamData>,
 }
 
-/// Answers `AllocateNetwork`.
+/// The response to `AllocateNetwork`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AllocateNetworkResponse {
-    /// Comes back as options of each node's `CreateNetwork`.
+    /// Options that are passed to `CreateNetwork` on each node.
     #[serde(deserialize_with = "nullable")]
     pub options: BTreeMap<String, String>,
 }
@@ -85,7 +85,7 @@ pub struct AllocateNetworkResponse {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetworkRequest {
-    /// The network.
+    /// The network's id.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
 }
@@ -94,10 +94,10 @@ pub struct NetworkRequest {
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CreateNetworkRequest {
-    /// The network.
+    /// The network's id.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
-    /// Labels of libnetwork, the driver options under `com.docker.network.generic` among them.
+    /// libnetwork's labels, including the driver options under `com.docker.network.generic`.
     #[serde(rename = "Options", deserialize_with = "nullable")]
     pub options: Options,
     /// IPv4 pools.
@@ -112,15 +112,15 @@ pub struct CreateNetworkRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EndpointRequest {
-    /// The network.
+    /// The network's id.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
-    /// The endpoint.
+    /// The endpoint's id.
     #[serde(rename = "EndpointID")]
     pub endpoint_id: String,
 }
 
-/// An endpoint's interface; an empty member is not settled.
+/// An endpoint's interface. An empty field is unassigned.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EndpointInterface {
@@ -130,7 +130,7 @@ pub struct EndpointInterface {
     /// IPv6 address with the pool's prefix length.
     #[serde(rename = "AddressIPv6", skip_serializing_if = "String::is_empty")]
     pub address_ipv6: String,
-    /// Six octets with colons.
+    /// MAC address, as six colon-separated octets.
     #[serde(rename = "MacAddress", skip_serializing_if = "String::is_empty")]
     pub mac_address: String,
 }
@@ -139,46 +139,46 @@ pub struct EndpointInterface {
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CreateEndpointRequest {
-    /// The network.
+    /// The network's id.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
-    /// The endpoint.
+    /// The endpoint's id.
     #[serde(rename = "EndpointID")]
     pub endpoint_id: String,
-    /// What is settled.
+    /// The addresses that are already assigned.
     #[serde(rename = "Interface", deserialize_with = "nullable")]
     pub interface: EndpointInterface,
-    /// Labels of libnetwork and the endpoint's driver options.
+    /// libnetwork's labels and the endpoint's driver options.
     #[serde(rename = "Options", deserialize_with = "nullable")]
     pub options: Options,
 }
 
-/// Answers `CreateEndpoint`: only what the request left open.
+/// The response to `CreateEndpoint`. It sets only the fields that the request left empty.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct CreateEndpointResponse {
-    /// What the driver settled.
+    /// The addresses that the driver assigned.
     #[serde(deserialize_with = "nullable")]
     pub interface: EndpointInterface,
 }
 
-/// Answers `EndpointOperInfo`.
+/// The response to `EndpointOperInfo`.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EndpointOperInfoResponse {
-    /// What there is to tell, by label.
+    /// Operational data, by label.
     #[serde(deserialize_with = "nullable")]
     pub value: Options,
 }
 
-/// `Join`, `ProgramExternalConnectivity` (which names no sandbox).
+/// `Join`, and `ProgramExternalConnectivity`, which has no sandbox key.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JoinRequest {
-    /// The network.
+    /// The network's id.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
-    /// The endpoint.
+    /// The endpoint's id.
     #[serde(rename = "EndpointID")]
     pub endpoint_id: String,
     /// Path of the sandbox's namespace, which may not exist yet.
@@ -193,9 +193,9 @@ pub struct JoinRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct InterfaceName {
-    /// Its name in the host.
+    /// The interface's name on the host.
     pub src_name: String,
-    /// How its name in the sandbox begins; the engine adds a number.
+    /// The prefix of its name in the sandbox; the engine appends a number.
     pub dst_prefix: String,
 }
 
@@ -203,23 +203,23 @@ pub struct InterfaceName {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct StaticRoute {
-    /// Where to.
+    /// The destination prefix.
     pub destination: String,
-    /// 0: through `next_hop`; 1: straight through the interface.
+    /// 0 for a route via `next_hop`, 1 for a directly connected route.
     pub route_type: i64,
-    /// Through whom.
+    /// The next hop's address.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub next_hop: String,
 }
 
-/// Answers `Join`.
+/// The response to `Join`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct JoinResponse {
     /// The interface to move.
     #[serde(deserialize_with = "nullable")]
     pub interface_name: Option<InterfaceName>,
-    /// IPv4 default gateway; without one the engine sees to a way out itself.
+    /// IPv4 default gateway. If empty, the engine provides egress itself.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub gateway: String,
     /// IPv6 default gateway.
@@ -228,7 +228,7 @@ pub struct JoinResponse {
     /// Routes.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub static_routes: Vec<StaticRoute>,
-    /// The sandbox needs no way out from the engine.
+    /// Whether the engine should not provide egress for the sandbox.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub disable_gateway_service: bool,
 }
@@ -237,7 +237,7 @@ pub struct JoinResponse {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DiscoveryNotification {
-    /// 1: a node; others are not told to remote drivers.
+    /// 1 for node discovery. Other types are not sent to remote drivers.
     pub discovery_type: i64,
     /// The node.
     #[serde(deserialize_with = "nullable")]

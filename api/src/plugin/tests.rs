@@ -3,7 +3,7 @@ use super::network::*;
 use super::*;
 
 #[test]
-fn requests_read_as_an_engine_writes_them() {
+fn engine_requests_are_parsed() {
     let create: CreateNetworkRequest = serde_json::from_str(
         r#"{"NetworkID":"n","Options":{"com.docker.network.enable_ipv6":false},
             "IPv4Data":[{"AddressSpace":"weft-local","AuxAddresses":{"r1":"10.77.5.9/16"},
@@ -15,15 +15,15 @@ fn requests_read_as_an_engine_writes_them() {
     let address: RequestAddressRequest =
         serde_json::from_str(r#"{"PoolID":"p","Address":"10.77.5.9","Options":null}"#).unwrap();
     assert_eq!((address.pool_id.as_str(), address.options.len()), ("p", 0));
-    let news: DiscoveryNotification = serde_json::from_str(
+    let notification: DiscoveryNotification = serde_json::from_str(
         r#"{"DiscoveryType":1,"DiscoveryData":{"Address":"10.99.0.1","Self":true}}"#,
     )
     .unwrap();
-    assert!(news.discovery_data.is_self);
+    assert!(notification.discovery_data.is_self);
 }
 
 #[test]
-fn answers_are_written_as_an_engine_reads_them() {
+fn responses_match_the_engine_format() {
     let join = JoinResponse {
         interface_name: Some(InterfaceName { src_name: "a".into(), dst_prefix: "eth".into() }),
         ..JoinResponse::default()

@@ -2,34 +2,34 @@
 
 use std::ffi::OsString;
 
-/// Variables in order; of two with the same name the later counts.
+/// Environment variables, in order. If a name is repeated, the last value wins.
 pub type Environment = Vec<(OsString, OsString)>;
 
 const COMMAND: &str = "CNI_COMMAND";
 
-/// What a plugin is told through its environment.
+/// The arguments that a plugin receives through its environment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CniArgs {
     /// A runtime's call.
     Call(Args),
-    /// A plugin's call of another: its own environment with only the command replaced.
+    /// A delegated call: the calling plugin's environment, with only the command replaced.
     Delegate {
         /// The command.
         command: String,
     },
-    /// The environment of this process, untouched.
+    /// This process's environment, unchanged.
     Inherited,
 }
 
 impl CniArgs {
-    /// The environment for a child of this process.
+    /// Returns the environment for a child of this process.
     #[must_use]
     pub fn as_env(&self) -> Environment {
         self.over(std::env::vars_os().collect())
     }
 
-    /// The environment for a child of a process that has `parent`. Variables set here replace
-    /// those of the parent.
+    /// Returns the `parent` environment with these arguments applied. They override variables of
+    /// the same name.
     #[must_use]
     pub fn over(&self, parent: Environment) -> Environment {
         let own = match self {
@@ -44,7 +44,7 @@ impl CniArgs {
     }
 }
 
-/// The arguments of a runtime's call. All six variables are set, be they empty.
+/// The arguments of a runtime's call. All six variables are set, even if empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Args {
     /// CNI_COMMAND.
@@ -57,7 +57,7 @@ pub struct Args {
     pub plugin_args: Vec<(String, String)>,
     /// CNI_IFNAME.
     pub if_name: String,
-    /// CNI_PATH: directories with colons between.
+    /// CNI_PATH: a colon-separated list of directories.
     pub path: String,
 }
 
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_values_of_a_call_are_set_all_the_same() {
+    fn empty_values_are_still_set() {
         let parent = environment(&[("CNI_CONTAINERID", "left-over"), ("CNI_ARGS", "A=b")]);
         let made = CniArgs::Call(Args { command: "GC".into(), ..Args::default() }).over(parent);
         assert_eq!(made.len(), 6);

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::outcome::{BUSY_TRIES, StderrSink, judge, kill_group};
+use super::outcome::{BUSY_TRIES, StderrSink, into_result, kill_group};
 use super::{BoxFuture, Call, CniArgs};
 use crate::error::Error;
 use crate::types::CniResult;
@@ -18,24 +18,24 @@ use crate::version::PluginInfo;
 
 /// Runs plugins, blocking the thread; the counterpart of [`super::Exec`].
 pub trait Exec: Send + Sync {
-    /// Runs a plugin and gives its standard output.
+    /// Runs a plugin and returns its standard output.
     ///
     /// # Errors
-    /// The plugin's own error, or why it could not run.
+    /// The plugin's error, or the reason it could not be run.
     fn exec_plugin(&self, call: Call<'_>) -> Result<Vec<u8>, Error>;
 
-    /// Finds a plugin's file.
+    /// Finds a plugin's executable.
     ///
     /// # Errors
-    /// As [`find_in_path`](super::find_in_path), which it is unless overridden.
+    /// Same as [`find_in_path`](super::find_in_path), which the default implementation calls.
     fn find_in_path(&self, plugin: &str, paths: &[PathBuf]) -> Result<PathBuf, Error> {
         super::find_in_path(plugin, paths)
     }
 
-    /// Decodes an answer to VERSION.
+    /// Decodes a VERSION response.
     ///
     /// # Errors
-    /// As [`PluginInfo::decode`], which it is unless overridden.
+    /// Same as [`PluginInfo::decode`], which the default implementation calls.
     fn decode(&self, bytes: &[u8]) -> Result<PluginInfo, Error> {
         PluginInfo::decode(bytes)
     }
@@ -55,8 +55,8 @@ impl<E: Exec + ?Sized> Exec for std::sync::Arc<E> {
     }
 }
 
-/// Lets a blocking exec stand where an asynchronous one is wanted. Its futures are ready at the
-/// first poll, having blocked the thread that made them.
+/// Adapts a blocking `Exec` to the async trait. Each call blocks the calling thread, then returns a
+/// future that is already ready.
 #[derive(Clone, Debug, Default)]
 pub struct Adapter<E>(pub E);
 
@@ -74,7 +74,7 @@ impl<E: Exec> super::Exec for Adapter<E> {
     }
 }
 
-/// Runs a future that rests on nothing but an [`Adapter`].
+/// Runs a future that awaits only an [`Adapter`], and is therefore ready at the first poll.
 pub(crate) fn now<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => Some(value),
@@ -83,10 +83,10 @@ pub(crate) fn now<T>(future: impl Future<Output = T>) -> T {
     .expect("a future over a blocking exec is ready at the first poll")
 }
 
-/// [`super::exec_plugin_with_result`], blocking.
+/// The blocking version of [`super::exec_plugin_with_result`].
 ///
 /// # Errors
-/// As there.
+/// Same as the async version.
 pub fn exec_plugin_with_result(
     path: &Path,
     net_conf: &[u8],
@@ -96,10 +96,10 @@ pub fn exec_plugin_with_result(
     now(super::exec_plugin_with_result(path, net_conf, args, &Adapter(Borrowed(exec))))
 }
 
-/// [`super::exec_plugin_without_result`], blocking.
+/// The blocking version of [`super::exec_plugin_without_result`].
 ///
 /// # Errors
-/// As there.
+/// Same as the async version.
 pub fn exec_plugin_without_result(
     path: &Path,
     net_conf: &[u8],
@@ -109,55 +109,55 @@ pub fn exec_plugin_without_result(
     now(super::exec_plugin_without_result(path, net_conf, args, &Adapter(Borrowed(exec))))
 }
 
-/// [`super::get_version_info`], blocking.
+/// The blocking version of [`super::get_version_info`].
 ///
 /// # Errors
-/// As there.
+/// Same as the async version.
 pub fn get_version_info(path: &Path, exec: &dyn Exec) -> Result<PluginInfo, Error> {
     now(super::get_version_info(path, &Adapter(Borrowed(exec))))
 }
 
-/// [`super::delegate_add`], blocking: what a plugin written with [`crate::skel`] calls.
+/// The blocking version of [`super::delegate_add`], for plugins written with [`crate::skel`].
 ///
 /// # Errors
-/// As there.
+/// Same as the async version.
 pub fn delegate_add(plugin: &str, net_conf: &[u8], exec: &dyn Exec) -> Result<CniResult, Error> {
     now(super::delegate_add(plugin, net_conf, &Adapter(Borrowed(exec))))
 }
 
-/// [`super::delegate_check`], blocking.
+/// The blocking version of [`super::delegate_check`].
 ///
 /// # Errors
-/// As there.
+/// Same as the async version.
 pub fn delegate_check(plugin: &str, net_conf: &[u8], exec: &dyn Exec) -> Result<(), Error> {
     now(super::delegate_check(plugin, net_conf, &Adapter(Borrowed(exec))))
 }
 
-/// [`super::delegate_del`], blocking.
+/// The blocking version of [`super::delegate_del`].
 ///
 /// # Errors
-/// As there.
+/// Same as the async version.
 pub fn delegate_del(plugin: &str, net_conf: &[u8], exec: &dyn Exec) -> Result<(), Error> {
     now(super::delegate_del(plugin, net_conf, &Adapter(Borrowed(exec))))
 }
 
-/// [`super::delegate_gc`], blocking.
+/// The blocking version of [`super::delegate_gc`].
 ///
 /// # Errors
-/// As there.
+/// Same as the async version.
 pub fn delegate_gc(plugin: &str, net_conf: &[u8], exec: &dyn Exec) -> Result<(), Error> {
     now(super::delegate_gc(plugin, net_conf, &Adapter(Borrowed(exec))))
 }
 
-/// [`super::delegate_status`], blocking.
+/// The blocking version of [`super::delegate_status`].
 ///
 /// # Errors
-/// As there.
+/// Same as the async version.
 pub fn delegate_status(plugin: &str, net_conf: &[u8], exec: &dyn Exec) -> Result<(), Error> {
     now(super::delegate_status(plugin, net_conf, &Adapter(Borrowed(exec))))
 }
 
-/// A reference that is an exec, for the free functions.
+/// Implements `Exec` for a reference, for use by the free functions.
 struct Borrowed<'a>(&'a dyn Exec);
 
 impl Exec for Borrowed<'_> {
@@ -177,9 +177,9 @@ impl Exec for Borrowed<'_> {
 /// Runs plugins as processes, with a thread for each pipe.
 #[derive(Clone, Debug, Default)]
 pub struct RawExec {
-    /// Where the standard error of plugins that succeed goes.
+    /// The destination for the standard error of successful plugins.
     pub stderr: StderrSink,
-    /// How long one plugin may take before it is killed; no limit by default.
+    /// The time after which a plugin is killed; unlimited by default.
     pub timeout: Option<Duration>,
 }
 
@@ -190,9 +190,9 @@ impl Exec for RawExec {
         let mut child = spawn(call).map_err(execute)?;
         let output = collect(&mut child, call.stdin, deadline);
         if let Ok(Some(output)) = output {
-            return judge(output, &self.stderr);
+            return into_result(output, &self.stderr);
         }
-        // Too late, or a broken pipe: the plugin must not go on.
+        // After a timeout or a pipe error, the plugin must not keep running.
         kill_group(child.id());
         child.wait().map_err(execute)?;
         match (output, self.timeout) {
@@ -228,7 +228,7 @@ fn spawn(call: Call<'_>) -> io::Result<Child> {
     }
 }
 
-/// Feeds a plugin and waits for its end; `None` when the deadline passed first.
+/// Writes a plugin's input and waits for it to exit. Returns `None` if the deadline passes first.
 fn collect(
     child: &mut Child,
     stdin: &[u8],
@@ -236,8 +236,8 @@ fn collect(
 ) -> io::Result<Option<Output>> {
     if let Some(mut pipe) = child.stdin.take() {
         let stdin = stdin.to_vec();
-        // A thread, for a plugin that does not read would block us; one that closes the pipe
-        // is no failure of ours.
+        // Write from a thread, because a plugin that does not read would block this one. A closed
+        // pipe is not an error.
         thread::spawn(move || drop(pipe.write_all(&stdin)));
     }
     let (stdout, stderr) = (child.stdout.take().map(drain), child.stderr.take().map(drain));
@@ -254,20 +254,19 @@ fn collect(
         if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             return Ok(None);
         }
-        // Its pipes are closed, so it is about to end: this loop turns once or twice.
+        // The plugin has closed its pipes and is about to exit, so this loops once or twice.
         thread::sleep(Duration::from_micros(200));
     }
 }
 
-/// Reads a pipe to its end on a thread of its own, which ends with the last process that has
-/// the pipe.
+/// Reads a pipe to EOF on a new thread, which exits when the last process closes the pipe.
 fn drain(mut pipe: impl Read + Send + 'static) -> Receiver<io::Result<Vec<u8>>> {
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
         let mut bytes = Vec::new();
         let read = pipe.read_to_end(&mut bytes).map(|_| bytes);
-        // Nobody listens any more when the plugin was killed.
-        let _unheard = sender.send(read);
+        // The receiver is gone if the plugin was killed.
+        let _ignored = sender.send(read);
     });
     receiver
 }

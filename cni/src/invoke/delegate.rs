@@ -1,4 +1,4 @@
-//! One plugin calling another, as main plugins call those that hand out addresses.
+//! Delegation from one plugin to another, such as from a main plugin to an IPAM plugin.
 
 use std::path::PathBuf;
 
@@ -6,11 +6,11 @@ use super::{CniArgs, Exec, exec_plugin_with_result, exec_plugin_without_result};
 use crate::error::Error;
 use crate::types::CniResult;
 
-/// Calls ADD of a plugin found in this process' CNI_PATH, with this process' environment but
-/// for the command.
+/// Calls ADD on a plugin found in this process's CNI_PATH. The plugin inherits this process's
+/// environment, except for the command.
 ///
 /// # Errors
-/// [`Error::NoPaths`] and [`Error::PluginNotFound`], or what the plugin answers.
+/// [`Error::NoPaths`], [`Error::PluginNotFound`], or the plugin's error.
 pub async fn delegate_add(
     plugin: &str,
     net_conf: &[u8],
@@ -20,34 +20,34 @@ pub async fn delegate_add(
     exec_plugin_with_result(&path, net_conf, &command("ADD"), exec).await
 }
 
-/// Calls CHECK of a plugin, as [`delegate_add`].
+/// Calls CHECK on a plugin, like [`delegate_add`].
 ///
 /// # Errors
-/// As [`delegate_add`].
+/// Same as [`delegate_add`].
 pub async fn delegate_check(plugin: &str, net_conf: &[u8], exec: &dyn Exec) -> Result<(), Error> {
     without_result(plugin, net_conf, exec, "CHECK").await
 }
 
-/// Calls DEL of a plugin, as [`delegate_add`]; also from within an ADD that must be undone.
+/// Calls DEL on a plugin, like [`delegate_add`]. It can also be used to roll back during an ADD.
 ///
 /// # Errors
-/// As [`delegate_add`].
+/// Same as [`delegate_add`].
 pub async fn delegate_del(plugin: &str, net_conf: &[u8], exec: &dyn Exec) -> Result<(), Error> {
     without_result(plugin, net_conf, exec, "DEL").await
 }
 
-/// Calls GC of a plugin, as [`delegate_add`].
+/// Calls GC on a plugin, like [`delegate_add`].
 ///
 /// # Errors
-/// As [`delegate_add`].
+/// Same as [`delegate_add`].
 pub async fn delegate_gc(plugin: &str, net_conf: &[u8], exec: &dyn Exec) -> Result<(), Error> {
     without_result(plugin, net_conf, exec, "GC").await
 }
 
-/// Calls STATUS of a plugin, as [`delegate_add`].
+/// Calls STATUS on a plugin, like [`delegate_add`].
 ///
 /// # Errors
-/// As [`delegate_add`].
+/// Same as [`delegate_add`].
 pub async fn delegate_status(plugin: &str, net_conf: &[u8], exec: &dyn Exec) -> Result<(), Error> {
     without_result(plugin, net_conf, exec, "STATUS").await
 }

@@ -1,4 +1,4 @@
-//! The seam between this library and the processes it starts.
+//! The interface through which this library runs plugin processes.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -10,47 +10,47 @@ use crate::error::Error;
 use crate::types::CniResult;
 use crate::version::{CURRENT, PluginInfo, decode_conf_version};
 
-/// A future on the heap, so that [`Exec`] and [`Cni`](crate::libcni::Cni) can be `dyn`.
+/// A boxed future, so that [`Exec`] and [`Cni`](crate::libcni::Cni) can be trait objects.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// One run of a plugin.
+/// One invocation of a plugin.
 #[derive(Clone, Copy, Debug)]
 pub struct Call<'a> {
-    /// The plugin's file.
+    /// The path of the plugin's executable.
     pub path: &'a Path,
-    /// What it reads: the configuration.
+    /// The plugin's standard input: the configuration.
     pub stdin: &'a [u8],
-    /// Its whole environment.
+    /// The plugin's complete environment.
     pub env: &'a [(OsString, OsString)],
 }
 
-/// Runs plugins. Tests and runtimes with their own way of starting processes bring theirs;
-/// `RawExec` (feature `tokio`) is the usual one.
+/// Runs plugins. `RawExec` (feature `tokio`) is the usual implementation. Tests, and runtimes that
+/// start processes differently, can provide their own.
 pub trait Exec: Send + Sync {
-    /// Runs a plugin and gives its standard output. Dropping the future ends the plugin.
+    /// Runs a plugin and returns its standard output. Dropping the future kills the plugin.
     ///
     /// # Errors
-    /// The plugin's own error, or why it could not run.
+    /// The plugin's error, or the reason it could not be run.
     fn exec_plugin<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, Result<Vec<u8>, Error>>;
 
-    /// Finds a plugin's file.
+    /// Finds a plugin's executable.
     ///
     /// # Errors
-    /// As [`find_in_path`](super::find_in_path), which it is unless overridden.
+    /// Same as [`find_in_path`](super::find_in_path), which the default implementation calls.
     fn find_in_path(&self, plugin: &str, paths: &[PathBuf]) -> Result<PathBuf, Error> {
         super::find_in_path(plugin, paths)
     }
 
-    /// Decodes an answer to VERSION.
+    /// Decodes a VERSION response.
     ///
     /// # Errors
-    /// As [`PluginInfo::decode`], which it is unless overridden.
+    /// Same as [`PluginInfo::decode`], which the default implementation calls.
     fn decode(&self, bytes: &[u8]) -> Result<PluginInfo, Error> {
         PluginInfo::decode(bytes)
     }
 }
 
-/// The usual exec: `RawExec`, or without the feature `tokio` one that blocks its thread.
+/// Returns the default executor: `RawExec`, or a blocking one without the `tokio` feature.
 #[must_use]
 pub fn default_exec() -> Arc<dyn Exec> {
     #[cfg(feature = "tokio")]
@@ -59,12 +59,12 @@ pub fn default_exec() -> Arc<dyn Exec> {
     Arc::new(super::blocking::Adapter(super::blocking::RawExec::default()))
 }
 
-/// Runs a plugin that answers with a result.
+/// Runs a plugin and parses its result.
 ///
-/// A result that states no version is of the configuration's.
+/// A result without a version is assumed to have the configuration's version.
 ///
 /// # Errors
-/// What [`Exec::exec_plugin`] says, or [`CniResult::from_plugin`].
+/// Any error from [`Exec::exec_plugin`] or [`CniResult::from_plugin`].
 pub async fn exec_plugin_with_result(
     path: &Path,
     net_conf: &[u8],
@@ -76,10 +76,10 @@ pub async fn exec_plugin_with_result(
     CniResult::from_plugin(&decode_conf_version(net_conf)?, &stdout)
 }
 
-/// Runs a plugin whose output does not matter.
+/// Runs a plugin and discards its output.
 ///
 /// # Errors
-/// What [`Exec::exec_plugin`] says.
+/// Any error from [`Exec::exec_plugin`].
 pub async fn exec_plugin_without_result(
     path: &Path,
     net_conf: &[u8],
@@ -90,12 +90,12 @@ pub async fn exec_plugin_without_result(
     exec.exec_plugin(Call { path, stdin: net_conf, env: &env }).await.map(|_| ())
 }
 
-/// Asks a plugin which versions it supports. One too old to know the question speaks 0.1.0.
+/// Queries a plugin's supported versions. A plugin that predates VERSION is reported as 0.1.0.
 ///
 /// # Errors
-/// What [`Exec::exec_plugin`] or [`Exec::decode`] says.
+/// Any error from [`Exec::exec_plugin`] or [`Exec::decode`].
 pub async fn get_version_info(path: &Path, exec: &dyn Exec) -> Result<PluginInfo, Error> {
-    // Very old plugins demand these three before they look at the command.
+    // Very old plugins require these three variables before they check the command.
     let args = CniArgs::Call(Args {
         command: "VERSION".to_owned(),
         netns: "dummy".to_owned(),

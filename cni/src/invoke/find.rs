@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use crate::error::Error;
 
-/// Finds the file of a plugin: the first regular file of that name in the directories, in
-/// order, symbolic links followed. Whether it can be executed is seen when it is.
+/// Returns the first regular file named `plugin` in `paths`, following symbolic links. It does not
+/// check that the file is executable.
 ///
 /// # Errors
 /// [`Error::NoPluginName`], [`Error::InvalidPluginName`] if the name has a `/`,
@@ -20,7 +20,7 @@ pub fn find_in_path(plugin: &str, paths: &[PathBuf]) -> Result<PathBuf, Error> {
     if paths.is_empty() {
         return Err(Error::NoPaths);
     }
-    // An empty element would mean the working directory, which is nobody's intention.
+    // Skip empty elements, which would unintentionally search the working directory.
     let directories = paths.iter().filter(|path| !path.as_os_str().is_empty());
     directories.map(|directory| directory.join(plugin)).find(|file| file.is_file()).ok_or_else(
         || Error::PluginNotFound {

@@ -1,4 +1,4 @@
-//! What a finished plugin means.
+//! Converts a finished plugin's exit status and output into a result.
 
 use std::fmt;
 use std::io::Write;
@@ -11,19 +11,19 @@ use nix::unistd::Pid;
 use crate::error::Error;
 use crate::types::{PluginError, fold_keys};
 
-/// How often a plugin is tried whose file is being written, a second apart: a package manager
-/// may be at work.
+/// The number of attempts, one second apart, to start a plugin whose executable is being written,
+/// for example by a package manager.
 pub(super) const BUSY_TRIES: u32 = 6;
 
-/// Where the standard error of plugins that succeed goes.
+/// The destination for the standard error of successful plugins.
 #[derive(Clone, Default)]
 pub enum StderrSink {
-    /// To the standard error of this process.
+    /// This process's standard error.
     #[default]
     Inherit,
-    /// Nowhere.
+    /// The output is discarded.
     Discard,
-    /// To a writer, whole, when the plugin has ended.
+    /// A writer, which receives the whole output after the plugin exits.
     Writer(Arc<Mutex<dyn Write + Send>>),
 }
 
@@ -38,9 +38,9 @@ impl fmt::Debug for StderrSink {
 }
 
 impl StderrSink {
-    /// Passes on what a plugin wrote; a sink that refuses it is no reason to fail.
+    /// Forwards a plugin's standard error. Write errors are ignored.
     fn forward(&self, bytes: &[u8]) {
-        let _refused = match self {
+        let _ignored = match self {
             Self::Discard => Ok(()),
             Self::Inherit => std::io::stderr().write_all(bytes),
             Self::Writer(writer) => {
@@ -50,17 +50,17 @@ impl StderrSink {
     }
 }
 
-/// Ends a plugin and all it started, as the plugin it takes addresses from: what went on behind
-/// our back would undo the DEL that comes next. A plugin is the first of its process group, and
-/// `id` is not anybody else's while it has not been waited for.
+/// Kills a plugin and its children, such as its IPAM plugin. A surviving child could reverse the
+/// effect of the following DEL. The plugin leads its process group, and `id` cannot be reused until
+/// the plugin has been reaped.
 pub(super) fn kill_group(id: u32) {
     let Ok(id) = i32::try_from(id) else { return };
-    // One that has ended by itself is ended.
-    let _ended = killpg(Pid::from_raw(id), Signal::SIGKILL);
+    // Ignore the error: the group may already have exited.
+    let _ignored = killpg(Pid::from_raw(id), Signal::SIGKILL);
 }
 
-/// The output of a plugin that succeeded, or the error of one that did not.
-pub(super) fn judge(output: Output, sink: &StderrSink) -> Result<Vec<u8>, Error> {
+/// Returns a successful plugin's output, or a failed plugin's error.
+pub(super) fn into_result(output: Output, sink: &StderrSink) -> Result<Vec<u8>, Error> {
     if output.status.success() {
         sink.forward(&output.stderr);
         return Ok(output.stdout);
@@ -81,7 +81,7 @@ fn failure(status: ExitStatus, stdout: &[u8], stderr: &[u8]) -> Error {
         serde_json::from_value::<PluginError>(fold_keys(members, &["code", "msg", "details"]))
     });
     match decoded {
-        // An object with neither is no error object: the plugin printed something else.
+        // An object with none of these fields is other output, not an error object.
         Ok(error) if error == PluginError::default() => Error::Silent(status),
         Ok(error) => Error::Plugin(error),
         Err(cause) => {
@@ -97,10 +97,10 @@ mod tests {
     use super::*;
     use crate::types::Code;
 
-    fn judged(code: i32, stdout: &str, stderr: &str) -> Result<Vec<u8>, Error> {
+    fn result_of(code: i32, stdout: &str, stderr: &str) -> Result<Vec<u8>, Error> {
         let status = ExitStatus::from_raw(code << 8);
         let output = Output { status, stdout: stdout.into(), stderr: stderr.into() };
-        judge(output, &StderrSink::Discard)
+        into_result(output, &StderrSink::Discard)
     }
 
     #[test]
@@ -109,33 +109,33 @@ mod tests {
         let sink = StderrSink::Writer(seen.clone());
         let status = ExitStatus::from_raw(0);
         let output = Output { status, stdout: b"out".to_vec(), stderr: b"err".to_vec() };
-        assert_eq!(judge(output, &sink).unwrap(), b"out");
+        assert_eq!(into_result(output, &sink).unwrap(), b"out");
         assert_eq!(*seen.lock().unwrap(), b"err");
     }
 
     #[test]
     fn error_object_becomes_the_error() {
-        let error = judged(1, r#"{"code":103,"msg":"banana","details":"d"}"#, "noise").unwrap_err();
+        let error = result_of(1, r#"{"code":103,"msg":"banana","details":"d"}"#, "noise").unwrap_err();
         assert_eq!(error.to_string(), "banana; d");
         assert_eq!(error.code(), Some(Code(103)));
     }
 
     #[test]
     fn stderr_alone_becomes_the_error() {
-        let error = judged(1, "", "no such bridge\n").unwrap_err();
+        let error = result_of(1, "", "no such bridge\n").unwrap_err();
         assert_eq!(error.to_string(), r#"netplugin failed: "no such bridge\n""#);
     }
 
     #[test]
-    fn silence_names_the_exit_status() {
-        let error = judged(1, "", "").unwrap_err().to_string();
+    fn empty_output_reports_the_exit_status() {
+        let error = result_of(1, "", "").unwrap_err().to_string();
         assert_eq!(error, "netplugin failed with no error message: exit status: 1");
-        assert!(matches!(judged(1, "{}", ""), Err(Error::Silent(_))));
+        assert!(matches!(result_of(1, "{}", ""), Err(Error::Silent(_))));
     }
 
     #[test]
-    fn output_that_is_no_error_object_is_shown() {
-        let error = judged(1, "not json", "").unwrap_err().to_string();
+    fn unparsable_output_is_included_in_the_error() {
+        let error = result_of(1, "not json", "").unwrap_err().to_string();
         let start = r#"netplugin failed but error parsing its diagnostic message "not json": "#;
         assert!(error.starts_with(start), "{error}");
     }

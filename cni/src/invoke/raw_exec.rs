@@ -7,16 +7,16 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, Command};
 
-use super::outcome::{BUSY_TRIES, StderrSink, judge, kill_group};
+use super::outcome::{BUSY_TRIES, StderrSink, into_result, kill_group};
 use super::{BoxFuture, Call, Exec};
 use crate::error::Error;
 
 /// Runs plugins as processes on tokio. Needs a runtime with I/O and time enabled.
 #[derive(Clone, Debug, Default)]
 pub struct RawExec {
-    /// Where the standard error of plugins that succeed goes.
+    /// The destination for the standard error of successful plugins.
     pub stderr: StderrSink,
-    /// How long one plugin may take before it is killed; no limit by default.
+    /// The time after which a plugin is killed; unlimited by default.
     pub timeout: Option<Duration>,
 }
 
@@ -32,13 +32,12 @@ impl Exec for RawExec {
             };
             let output =
                 output.map_err(|cause| Error::Execute { path: call.path.to_owned(), cause })?;
-            judge(output, &self.stderr)
+            into_result(output, &self.stderr)
         })
     }
 }
 
-/// A plugin that runs, and ends with all it started when this is dropped before it was waited
-/// for.
+/// A running plugin. Dropping it before the plugin has been reaped kills the whole process group.
 struct Running(Child);
 
 impl Drop for Running {
@@ -57,7 +56,7 @@ async fn run(call: Call<'_>) -> io::Result<Output> {
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let feed = async {
         if let Some(mut stdin) = stdin {
-            // A plugin that does not read, as on VERSION, closes the pipe: no failure of ours.
+            // A plugin may close the pipe without reading, as for VERSION. That is not an error.
             let _closed = stdin.write_all(call.stdin).await;
         }
     };

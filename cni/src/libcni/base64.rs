@@ -1,14 +1,14 @@
-//! The base64 of Go's JSON: standard alphabet, padded.
+//! Base64 as used by Go's JSON encoder: the standard alphabet, with padding.
 
 use base64::Engine;
 use base64::alphabet::STANDARD;
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
 
-/// Go accepts set bits after the last byte.
+/// Go accepts non-zero trailing bits.
 const GO: GeneralPurpose =
     GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
-/// Serde for bytes as base64 text.
+/// A serde adapter that represents bytes as a base64 string.
 pub(super) mod text {
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn vectors_of_rfc_4648_hold_both_ways() {
+    fn rfc_4648_vectors_round_trip() {
         for (plain, text) in [
             ("", ""),
             ("f", "Zg=="),
@@ -57,13 +57,13 @@ mod tests {
     }
 
     #[test]
-    fn every_byte_survives() {
+    fn all_bytes_round_trip() {
         let bytes: Vec<u8> = (0..=255).collect();
         assert_eq!(decode(&encode(&bytes)).unwrap(), bytes);
     }
 
     #[test]
-    fn what_is_no_base64_is_refused() {
+    fn invalid_base64_is_rejected() {
         for text in ["Z", "Zg=", "Zg==Zg==", "====", "Z===", "Zm 9", "Zm9-", "=m9v", "Z=9v"] {
             assert_eq!(decode(text), None, "{text}");
         }

@@ -1,4 +1,4 @@
-//! The runtime's side without an asynchronous runtime.
+//! The API for container runtimes, without an async runtime.
 //!
 //! ```no_run
 //! use cni::libcni::blocking::{Cni, CniConfig};
@@ -20,7 +20,7 @@ use crate::invoke::blocking::{Adapter, Exec, RawExec, now};
 use crate::types::CniResult;
 use crate::version::PluginInfo;
 
-/// The calls a runtime makes; each as in [`super::Cni`], errors included.
+/// The blocking version of [`super::Cni`], with the same behaviour and errors.
 pub trait Cni: Send + Sync {
     /// See [`super::Cni::add_network_list`].
     fn add_network_list(
@@ -95,21 +95,21 @@ pub trait Cni: Send + Sync {
     fn get_version_info(&self, plugin_type: &str) -> Result<PluginInfo, Error>;
 }
 
-/// [`Cni`] over plugins in directories and a cache on disk.
+/// Implements [`Cni`] with plugin directories and an on-disk cache.
 #[derive(Clone, Debug)]
 pub struct CniConfig {
-    // Its exec is an `Adapter`, so that all its futures are ready at once.
+    // Its executor is an `Adapter`, so all its futures are ready at the first poll.
     inner: super::CniConfig,
 }
 
 impl CniConfig {
-    /// As [`super::CniConfig::new`]; the default exec is [`RawExec`].
+    /// Like [`super::CniConfig::new`]. The default executor is [`RawExec`].
     #[must_use]
     pub fn new(path: Vec<PathBuf>, exec: Option<Arc<dyn Exec>>) -> Self {
         Self { inner: super::CniConfig::new(path, Some(adapted(exec))) }
     }
 
-    /// As [`super::CniConfig::with_cache_dir`].
+    /// Like [`super::CniConfig::with_cache_dir`].
     #[must_use]
     pub fn with_cache_dir(
         path: Vec<PathBuf>,
@@ -119,13 +119,13 @@ impl CniConfig {
         Self { inner: super::CniConfig::with_cache_dir(path, cache_dir, Some(adapted(exec))) }
     }
 
-    /// Sets what DEL of a single configuration does with a bad cache entry.
+    /// Sets how DEL of a single configuration handles an unusable cache entry.
     #[must_use]
     pub fn on_bad_cache(self, bad_cache: super::BadCache) -> Self {
         Self { inner: self.inner.on_bad_cache(bad_cache) }
     }
 
-    /// Sets which configuration deletes stale attachments.
+    /// Sets which configuration garbage collection uses to delete stale attachments.
     #[must_use]
     pub fn collect_with(self, stale_config: super::StaleConfig) -> Self {
         Self { inner: self.inner.collect_with(stale_config) }
@@ -134,7 +134,7 @@ impl CniConfig {
     /// See [`super::CniConfig::add_or_rollback`].
     ///
     /// # Errors
-    /// As there.
+    /// Same as the async version.
     pub fn add_or_rollback(
         &self,
         list: &NetworkConfigList,

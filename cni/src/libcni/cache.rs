@@ -1,4 +1,4 @@
-//! The cache of attachments, interchangeable with Go's libcni.
+//! The attachment cache, compatible with Go's libcni.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -16,7 +16,7 @@ use super::{base64, go_json};
 use crate::error::Error;
 use crate::types::{CniResult, fold_keys};
 
-/// An entry; the order of the members is that of Go's.
+/// A cache entry. The field order matches Go's.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 #[derive(Default)]
@@ -67,7 +67,7 @@ impl Entry {
     }
 }
 
-/// Numbers the files being written, so that threads do not share one.
+/// A counter that gives each write its own temporary file.
 static WRITES: AtomicU64 = AtomicU64::new(0);
 
 /// The cache in one directory.
@@ -81,7 +81,7 @@ impl Cache {
         Self { results: dir.join("results") }
     }
 
-    /// The file of an attachment.
+    /// Returns the path of an attachment's entry.
     fn file(&self, network: &str, rt: &RuntimeConf) -> Result<PathBuf, Error> {
         let names = [network, rt.container_id.as_str(), rt.if_name.as_str()];
         if names.iter().any(|name| name.is_empty()) {
@@ -97,7 +97,7 @@ impl Cache {
         Ok(self.results.join(names.join("-")))
     }
 
-    /// Remembers an attachment.
+    /// Writes an attachment's entry.
     pub(super) fn add(
         &self,
         network: &str,
@@ -123,23 +123,23 @@ impl Cache {
         self.write(&file, &bytes).map_err(|cause| Error::CacheIo { path: file, cause })
     }
 
-    /// Writes a file as a whole or not at all, power loss included.
+    /// Writes a file atomically, even across a power loss.
     fn write(&self, file: &Path, bytes: &[u8]) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.results)?;
         let number = WRITES.fetch_add(1, Ordering::Relaxed);
-        let name = format!("{UNFINISHED}{}.{number}", std::process::id());
+        let name = format!("{TEMP_PREFIX}{}.{number}", std::process::id());
         let temporary = self.results.join(name);
         let written = write_synced(&temporary, bytes)
             .and_then(|()| fs::rename(&temporary, file))
             .and_then(|()| File::open(&self.results)?.sync_all());
         if written.is_err() {
-            // It is there only if the rename did not happen; what it held is of no use.
-            let _absent = fs::remove_file(&temporary);
+            // The temporary file exists only if the rename did not happen.
+            let _ignored = fs::remove_file(&temporary);
         }
         written
     }
 
-    /// Forgets an attachment.
+    /// Removes an attachment's entry.
     pub(super) fn del(&self, network: &str, rt: &RuntimeConf) -> Result<(), Error> {
         let file = self.file(network, rt)?;
         match fs::remove_file(&file) {
@@ -150,20 +150,19 @@ impl Cache {
         }
     }
 
-    /// Removes what writers left that were killed. They hold nothing that counts, so what
-    /// cannot be removed is no failure.
+    /// Removes temporary files left by killed writers. They are harmless, so errors are ignored.
     pub(super) fn sweep(&self) {
         for entry in fs::read_dir(&self.results).into_iter().flatten().flatten() {
-            let is_unfinished = entry.file_name().to_string_lossy().starts_with(UNFINISHED);
+            let is_unfinished = entry.file_name().to_string_lossy().starts_with(TEMP_PREFIX);
             let written = entry.metadata().and_then(|metadata| metadata.modified());
             let age = written.ok().and_then(|written| written.elapsed().ok());
             if is_unfinished && age.is_some_and(|age| age > ABANDONED_AFTER) {
-                let _kept = fs::remove_file(entry.path());
+                let _ignored = fs::remove_file(entry.path());
             }
         }
     }
 
-    /// The result of an attachment as `version`, if one can be read.
+    /// Returns an attachment's cached result converted to `version`, if the entry is readable.
     pub(super) fn result(
         &self,
         network: &str,
@@ -178,7 +177,7 @@ impl Cache {
                 }
                 CniResult::from_slice(Value::Object(entry.result).to_string().as_bytes())?
             }
-            // Before entries had a kind, a file held the result alone.
+            // Legacy entries have no kind and contain only the result.
             Ok(_) | Err(_) => CniResult::from_slice(&bytes)?,
         };
         let converted = cached.to_version(version).map_err(|cause| Error::ConvertCached {
@@ -188,7 +187,7 @@ impl Cache {
         Ok(Some(converted))
     }
 
-    /// The configuration of an attachment and its arguments, if an entry can be read.
+    /// Returns an attachment's cached configuration and arguments, if the entry is readable.
     pub(super) fn config(
         &self,
         network: &str,
@@ -208,7 +207,7 @@ impl Cache {
         Ok(Some((entry.config, filled)))
     }
 
-    /// All attachments, or those of one container, in the order of their files' names.
+    /// Returns all attachments, or those of one container, sorted by file name.
     pub(super) fn attachments(
         &self,
         container_id: Option<&str>,
@@ -222,7 +221,7 @@ impl Cache {
         let mut names = Vec::new();
         for entry in entries {
             let name = entry.map_err(failed)?.file_name();
-            let unfinished = name.to_string_lossy().starts_with(UNFINISHED);
+            let unfinished = name.to_string_lossy().starts_with(TEMP_PREFIX);
             if !unfinished && may_hold(&name.to_string_lossy(), container_id) {
                 names.push(name);
             }
@@ -239,14 +238,14 @@ impl Cache {
     }
 }
 
-/// How files are called that are being written. Without a hyphen, for Go finds the entries of a
-/// container by `-<container>-`.
-const UNFINISHED: &str = ".new.";
+/// The name prefix of temporary files. It has no hyphen, because Go finds a container's entries by
+/// searching for `-<container>-`.
+const TEMP_PREFIX: &str = ".new.";
 
-/// How old a file must be to be none that is still being written.
+/// The age after which a temporary file is considered abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
-/// Whether a file of this name may be an entry of the container.
+/// Returns whether a file with this name could be an entry of the container.
 fn may_hold(name: &str, container_id: Option<&str>) -> bool {
     let Some(id) = container_id else { return true };
     let part = format!("-{id}-");

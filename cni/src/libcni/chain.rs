@@ -1,4 +1,4 @@
-//! Running the plugins of a configuration.
+//! Runs the plugins of a configuration.
 
 use std::collections::BTreeSet;
 
@@ -18,13 +18,13 @@ use crate::version::{PluginInfo, greater_than_or_equal_to};
 
 /// A plugin's configuration within a network.
 #[derive(Clone, Copy)]
-struct Link<'a> {
+struct ChainedPlugin<'a> {
     network: &'a str,
     version: &'a str,
     conf: &'a NetworkConfig,
 }
 
-impl<'a> Link<'a> {
+impl<'a> ChainedPlugin<'a> {
     fn of_list(list: &'a NetworkConfigList, conf: &'a NetworkConfig) -> Self {
         Self { network: &list.name, version: &list.cni_version, conf }
     }
@@ -33,7 +33,7 @@ impl<'a> Link<'a> {
         Self { network: &conf.network.name, version: &conf.network.cni_version, conf }
     }
 
-    /// The configuration the plugin gets.
+    /// Builds the configuration that is passed to the plugin.
     fn request(&self, prev: Option<&CniResult>, rt: &RuntimeConf) -> Result<NetworkConfig, Error> {
         let mut members =
             vec![("name", Value::from(self.network)), ("cniVersion", Value::from(self.version))];
@@ -54,7 +54,7 @@ impl<'a> Link<'a> {
 impl CniConfig {
     async fn add(
         &self,
-        link: Link<'_>,
+        link: ChainedPlugin<'_>,
         prev: Option<&CniResult>,
         rt: &RuntimeConf,
     ) -> Result<CniResult, Error> {
@@ -70,7 +70,7 @@ impl CniConfig {
     async fn run(
         &self,
         command: &str,
-        link: Link<'_>,
+        link: ChainedPlugin<'_>,
         prev: Option<&CniResult>,
         rt: &RuntimeConf,
     ) -> Result<(), Error> {
@@ -80,7 +80,7 @@ impl CniConfig {
         exec_plugin_without_result(&plugin, &request.bytes, &args, self.exec()).await
     }
 
-    /// Runs a plugin for the network as a whole.
+    /// Runs a plugin with a network-wide command, which has no attachment.
     pub(super) async fn run_for_network<'a>(
         &self,
         command: &str,
@@ -113,11 +113,11 @@ impl CniConfig {
     ) -> Result<CniResult, Error> {
         let mut result = None;
         for conf in &list.plugins {
-            let added = self.add(Link::of_list(list, conf), result.as_ref(), rt).await;
+            let added = self.add(ChainedPlugin::of_list(list, conf), result.as_ref(), rt).await;
             result = Some(added.map_err(|cause| in_chain(conf, "add", cause))?);
         }
         let result = result.ok_or(Error::NoPlugins)?;
-        self.remember(&list.name, &list.bytes, &result, rt)?;
+        self.cache_result(&list.name, &list.bytes, &result, rt)?;
         Ok(result)
     }
 
@@ -126,12 +126,12 @@ impl CniConfig {
         conf: &NetworkConfig,
         rt: &RuntimeConf,
     ) -> Result<CniResult, Error> {
-        let result = self.add(Link::alone(conf), None, rt).await?;
-        self.remember(&conf.network.name, &conf.bytes, &result, rt)?;
+        let result = self.add(ChainedPlugin::alone(conf), None, rt).await?;
+        self.cache_result(&conf.network.name, &conf.bytes, &result, rt)?;
         Ok(result)
     }
 
-    fn remember(
+    fn cache_result(
         &self,
         network: &str,
         config: &[u8],
@@ -160,13 +160,13 @@ impl CniConfig {
         list: &NetworkConfigList,
         rt: &RuntimeConf,
     ) -> Result<(), Error> {
-        demand_check(&list.cni_version)?;
+        require_check_support(&list.cni_version)?;
         if list.disable_check {
             return Ok(());
         }
         let prev = self.cached(&list.name, &list.cni_version, rt)?;
         for conf in &list.plugins {
-            self.run("CHECK", Link::of_list(list, conf), prev.as_ref(), rt).await?;
+            self.run("CHECK", ChainedPlugin::of_list(list, conf), prev.as_ref(), rt).await?;
         }
         Ok(())
     }
@@ -177,9 +177,9 @@ impl CniConfig {
         rt: &RuntimeConf,
     ) -> Result<(), Error> {
         let NetConf { name, cni_version, .. } = &conf.network;
-        demand_check(cni_version)?;
+        require_check_support(cni_version)?;
         let prev = self.cached(name, cni_version, rt)?;
-        self.run("CHECK", Link::alone(conf), prev.as_ref(), rt).await
+        self.run("CHECK", ChainedPlugin::alone(conf), prev.as_ref(), rt).await
     }
 
     pub(super) async fn del_list(
@@ -189,10 +189,10 @@ impl CniConfig {
     ) -> Result<(), Error> {
         let prev = self.result_for_del(&list.name, &list.cni_version, rt, BadCache::Remove)?;
         for conf in list.plugins.iter().rev() {
-            let deleted = self.run("DEL", Link::of_list(list, conf), prev.as_ref(), rt).await;
+            let deleted = self.run("DEL", ChainedPlugin::of_list(list, conf), prev.as_ref(), rt).await;
             deleted.map_err(|cause| in_chain(conf, "delete", cause))?;
         }
-        self.forget(&list.name, rt);
+        self.remove_cached(&list.name, rt);
         Ok(())
     }
 
@@ -203,12 +203,12 @@ impl CniConfig {
     ) -> Result<(), Error> {
         let NetConf { name, cni_version, .. } = &conf.network;
         let prev = self.result_for_del(name, cni_version, rt, self.bad_cache())?;
-        self.run("DEL", Link::alone(conf), prev.as_ref(), rt).await?;
-        self.forget(name, rt);
+        self.run("DEL", ChainedPlugin::alone(conf), prev.as_ref(), rt).await?;
+        self.remove_cached(name, rt);
         Ok(())
     }
 
-    /// The result DEL passes on, which it does from 0.4.0 on.
+    /// Returns the `prevResult` for DEL, which exists from version 0.4.0.
     fn result_for_del(
         &self,
         network: &str,
@@ -221,17 +221,17 @@ impl CniConfig {
         }
         match (self.cached(network, version, rt), bad_cache) {
             (Err(_), BadCache::Remove) => {
-                self.forget(network, rt);
+                self.remove_cached(network, rt);
                 Ok(None)
             }
             (cached, BadCache::Remove | BadCache::Fail) => cached,
         }
     }
 
-    /// Removes a cache entry. The attachment is gone, so an entry that stays is only clutter,
-    /// and no reason to have DEL called again.
-    fn forget(&self, network: &str, rt: &RuntimeConf) {
-        let _clutter = self.cache(Some(rt)).del(network, rt);
+    /// Removes a cache entry. Errors are ignored: the attachment is already deleted, and a leftover
+    /// entry does not justify retrying DEL.
+    fn remove_cached(&self, network: &str, rt: &RuntimeConf) {
+        let _ignored = self.cache(Some(rt)).del(network, rt);
     }
 
     pub(super) async fn validate_list(
@@ -281,7 +281,7 @@ impl CniConfig {
     }
 }
 
-/// What plugins are told of the network as a whole.
+/// Returns the fields that are injected for network-wide commands.
 pub(super) fn network_members(list: &NetworkConfigList) -> Vec<(&'static str, Value)> {
     vec![
         ("name", Value::from(list.name.as_str())),
@@ -293,7 +293,7 @@ fn capabilities(conf: &NetworkConfig) -> impl Iterator<Item = String> {
     conf.network.capabilities.iter().filter(|(_, on)| **on).map(|(name, _)| name.clone())
 }
 
-fn demand_check(version: &str) -> Result<(), Error> {
+fn require_check_support(version: &str) -> Result<(), Error> {
     if greater_than_or_equal_to(version, "0.4.0")? {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! The calls a runtime makes.
+//! The `Cni` trait and its default implementation.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -14,45 +14,45 @@ use crate::invoke::{BoxFuture, Exec, default_exec};
 use crate::types::CniResult;
 use crate::version::PluginInfo;
 
-/// What [`Cni`] calls return.
-type Answer<'a, T> = BoxFuture<'a, Result<T, Error>>;
+/// The return type of async [`Cni`] methods.
+type ResultFuture<'a, T> = BoxFuture<'a, Result<T, Error>>;
 
-/// What to do with a cache entry that cannot be used, on DEL of a single configuration. DEL of
-/// a list removes it in any case.
+/// How DEL of a single configuration handles an unusable cache entry. DEL of a list always removes
+/// the entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BadCache {
-    /// Fail, as libcni 1.2.3.
+    /// Fail, as libcni 1.2.3 does.
     #[default]
     Fail,
-    /// Remove it and go on without a previous result, as libcni after 1.3.0.
+    /// Remove the entry and continue without a previous result, as libcni does after 1.3.0.
     Remove,
 }
 
-/// Which configuration deletes a stale attachment during garbage collection.
+/// The configuration that garbage collection uses to delete a stale attachment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StaleConfig {
-    /// The one given to the call, as libcni.
+    /// The configuration passed to the call, as in libcni.
     #[default]
     Given,
-    /// The one the attachment was made with, or the given one where the cache has none.
+    /// The cached configuration of the attachment, falling back to the one passed to the call.
     Cached,
 }
 
-/// The calls a runtime makes (libcni's interface `CNI`).
+/// The operations of a container runtime (libcni's `CNI` interface).
 pub trait Cni: Send + Sync {
-    /// Calls ADD of every plugin in order, each with the result of the one before, and caches
-    /// the last result.
+    /// Calls ADD on each plugin in order, passing the previous plugin's result, and caches the
+    /// final result.
     ///
     /// # Errors
-    /// The first failure; plugins before it have done their work, and only DEL undoes it.
+    /// The first failure. The changes of earlier plugins remain until DEL is called.
     fn add_network_list<'a>(
         &'a self,
         list: &'a NetworkConfigList,
         rt: &'a RuntimeConf,
-    ) -> Answer<'a, CniResult>;
+    ) -> ResultFuture<'a, CniResult>;
 
-    /// Calls CHECK of every plugin in order, with the cached result; not at all if the list
-    /// disables it.
+    /// Calls CHECK on each plugin in order, with the cached result. Does nothing if the list
+    /// disables CHECK.
     ///
     /// # Errors
     /// [`Error::CheckNotSupported`] before 0.4.0, [`Error::GetCachedResult`], or the first
@@ -61,130 +61,130 @@ pub trait Cni: Send + Sync {
         &'a self,
         list: &'a NetworkConfigList,
         rt: &'a RuntimeConf,
-    ) -> Answer<'a, ()>;
+    ) -> ResultFuture<'a, ()>;
 
-    /// Calls DEL of every plugin in reverse order, with the cached result, and forgets the
-    /// attachment. Without a usable cache entry the plugins are called without result.
+    /// Calls DEL on each plugin in reverse order, with the cached result, and removes the cache
+    /// entry. If there is no usable entry, the plugins are called without a result.
     ///
     /// # Errors
-    /// The first failure; plugins before it in the list were not called, and the entry stays
-    /// for the next try.
+    /// The first failure. Plugins earlier in the list are not called, and the cache entry is kept
+    /// for a retry.
     fn del_network_list<'a>(
         &'a self,
         list: &'a NetworkConfigList,
         rt: &'a RuntimeConf,
-    ) -> Answer<'a, ()>;
+    ) -> ResultFuture<'a, ()>;
 
-    /// The cached result, in the list's version.
+    /// Returns the cached result, converted to the list's version.
     ///
     /// # Errors
-    /// If an entry is there and cannot be used.
+    /// An entry exists but is unusable.
     fn get_network_list_cached_result(
         &self,
         list: &NetworkConfigList,
         rt: &RuntimeConf,
     ) -> Result<Option<CniResult>, Error>;
 
-    /// The cached configuration, and `rt` with the cached arguments.
+    /// Returns the cached configuration, and a copy of `rt` with the cached arguments.
     ///
     /// # Errors
-    /// If an entry is there and cannot be used.
+    /// An entry exists but is unusable.
     fn get_network_list_cached_config(
         &self,
         list: &NetworkConfigList,
         rt: &RuntimeConf,
     ) -> Result<Option<(Vec<u8>, RuntimeConf)>, Error>;
 
-    /// Calls ADD of one plugin and caches its result.
+    /// Calls ADD on one plugin and caches its result.
     ///
     /// # Errors
-    /// Its failure, or that of writing the cache.
+    /// The plugin fails, or the cache cannot be written.
     fn add_network<'a>(
         &'a self,
         conf: &'a NetworkConfig,
         rt: &'a RuntimeConf,
-    ) -> Answer<'a, CniResult>;
+    ) -> ResultFuture<'a, CniResult>;
 
-    /// Calls CHECK of one plugin with the cached result.
+    /// Calls CHECK on one plugin, with the cached result.
     ///
     /// # Errors
-    /// As [`Cni::check_network_list`].
-    fn check_network<'a>(&'a self, conf: &'a NetworkConfig, rt: &'a RuntimeConf) -> Answer<'a, ()>;
+    /// Same as [`Cni::check_network_list`].
+    fn check_network<'a>(&'a self, conf: &'a NetworkConfig, rt: &'a RuntimeConf) -> ResultFuture<'a, ()>;
 
-    /// Calls DEL of one plugin with the cached result, and forgets the attachment.
+    /// Calls DEL on one plugin, with the cached result, and removes the cache entry.
     ///
     /// # Errors
-    /// Its failure, or that of reading the cache unless [`BadCache::Remove`] is set.
-    fn del_network<'a>(&'a self, conf: &'a NetworkConfig, rt: &'a RuntimeConf) -> Answer<'a, ()>;
+    /// The plugin fails, or the cache entry is unusable and [`BadCache::Remove`] is not set.
+    fn del_network<'a>(&'a self, conf: &'a NetworkConfig, rt: &'a RuntimeConf) -> ResultFuture<'a, ()>;
 
-    /// As [`Cni::get_network_list_cached_result`].
+    /// Like [`Cni::get_network_list_cached_result`], for a single configuration.
     ///
     /// # Errors
-    /// As there.
+    /// An entry exists but is unusable.
     fn get_network_cached_result(
         &self,
         conf: &NetworkConfig,
         rt: &RuntimeConf,
     ) -> Result<Option<CniResult>, Error>;
 
-    /// As [`Cni::get_network_list_cached_config`].
+    /// Like [`Cni::get_network_list_cached_config`], for a single configuration.
     ///
     /// # Errors
-    /// As there.
+    /// An entry exists but is unusable.
     fn get_network_cached_config(
         &self,
         conf: &NetworkConfig,
         rt: &RuntimeConf,
     ) -> Result<Option<(Vec<u8>, RuntimeConf)>, Error>;
 
-    /// Checks that every plugin is there and speaks the list's version; gives the capabilities
-    /// that are enabled, sorted.
+    /// Checks that every plugin exists and supports the list's version. Returns the enabled
+    /// capabilities, sorted.
     ///
     /// # Errors
-    /// [`Error::Validation`] with all that is wrong.
-    fn validate_network_list<'a>(&'a self, list: &'a NetworkConfigList) -> Answer<'a, Vec<String>>;
+    /// [`Error::Validation`] with every problem found.
+    fn validate_network_list<'a>(&'a self, list: &'a NetworkConfigList) -> ResultFuture<'a, Vec<String>>;
 
-    /// As [`Cni::validate_network_list`], for one plugin.
+    /// Like [`Cni::validate_network_list`], for one plugin.
     ///
     /// # Errors
-    /// What is wrong.
-    fn validate_network<'a>(&'a self, conf: &'a NetworkConfig) -> Answer<'a, Vec<String>>;
+    /// The plugin is missing, fails, or does not support the version.
+    fn validate_network<'a>(&'a self, conf: &'a NetworkConfig) -> ResultFuture<'a, Vec<String>>;
 
-    /// Calls DEL for every cached attachment to the network that `args` does not list, and
-    /// from 1.1.0 on GC of every plugin. Without `args` nothing counts as stale: plugins are
-    /// called without a list.
+    /// Calls DEL for each of the network's cached attachments that `args` does not list, and from
+    /// version 1.1.0 calls GC on each plugin. Without `args`, no attachment is stale and the
+    /// plugins receive no list of valid attachments.
     ///
     /// # Errors
-    /// [`Error::Gc`] with all that failed; the rest was done.
+    /// [`Error::Gc`] with every failure. The other steps still ran.
     fn gc_network_list<'a>(
         &'a self,
         list: &'a NetworkConfigList,
         args: Option<&'a GcArgs>,
-    ) -> Answer<'a, ()>;
+    ) -> ResultFuture<'a, ()>;
 
-    /// Calls STATUS of every plugin in order; before 1.1.0 none.
+    /// Calls STATUS on each plugin in order. Does nothing before version 1.1.0.
     ///
     /// # Errors
-    /// The first failure, bare, so that code 50 or 51 is seen.
-    fn get_status_network_list<'a>(&'a self, list: &'a NetworkConfigList) -> Answer<'a, ()>;
+    /// The first failure, unwrapped so that the caller sees code 50 or 51.
+    fn get_status_network_list<'a>(&'a self, list: &'a NetworkConfigList) -> ResultFuture<'a, ()>;
 
-    /// The cached attachments of a container, or of all. What cannot be read is passed over.
+    /// Returns the cached attachments of one container, or of all. Unreadable entries are skipped.
     ///
     /// # Errors
-    /// [`Error::CacheIo`] if the cache is there and cannot be listed.
+    /// [`Error::CacheIo`] if the cache directory exists but cannot be listed.
     fn get_cached_attachments(
         &self,
         container_id: Option<&str>,
     ) -> Result<Vec<NetworkAttachment>, Error>;
 
-    /// The versions a plugin supports.
+    /// Returns the versions that a plugin supports.
     ///
     /// # Errors
-    /// If it is not found or does not answer.
-    fn get_version_info<'a>(&'a self, plugin_type: &'a str) -> Answer<'a, PluginInfo>;
+    /// The plugin is not found or does not respond.
+    fn get_version_info<'a>(&'a self, plugin_type: &'a str) -> ResultFuture<'a, PluginInfo>;
 }
 
-/// [`Cni`] over plugins in directories and a cache on disk.
+/// Implements [`Cni`] with plugin directories and an on-disk cache.
 #[derive(Clone)]
 pub struct CniConfig {
     path: Vec<PathBuf>,
@@ -206,9 +206,9 @@ impl fmt::Debug for CniConfig {
 }
 
 impl CniConfig {
-    /// Looks for plugins in `path`, in order, and runs them by `exec` or else by the
-    /// [default](default_exec). The cache is in [`CACHE_DIR`] unless the
-    /// [`RuntimeConf`] says otherwise.
+    /// Searches `path` for plugins, in order, and runs them with `exec` or the
+    /// [default](default_exec). The cache is in [`CACHE_DIR`] unless the [`RuntimeConf`] overrides
+    /// it.
     #[must_use]
     pub fn new(path: Vec<PathBuf>, exec: Option<Arc<dyn Exec>>) -> Self {
         Self {
@@ -220,7 +220,7 @@ impl CniConfig {
         }
     }
 
-    /// As [`CniConfig::new`], with the cache in `cache_dir` whatever the [`RuntimeConf`] says.
+    /// Like [`CniConfig::new`], with the cache in `cache_dir` regardless of the [`RuntimeConf`].
     #[must_use]
     pub fn with_cache_dir(
         path: Vec<PathBuf>,
@@ -230,29 +230,29 @@ impl CniConfig {
         Self { cache_dir: Some(cache_dir.into()), ..Self::new(path, exec) }
     }
 
-    /// Sets what DEL of a single configuration does with a bad cache entry.
+    /// Sets how DEL of a single configuration handles an unusable cache entry.
     #[must_use]
     pub fn on_bad_cache(self, bad_cache: BadCache) -> Self {
         Self { bad_cache, ..self }
     }
 
-    /// Sets which configuration deletes stale attachments.
+    /// Sets which configuration garbage collection uses to delete stale attachments.
     #[must_use]
     pub fn collect_with(self, stale_config: StaleConfig) -> Self {
         Self { stale_config, ..self }
     }
 
-    /// The directories searched for plugins.
+    /// Returns the directories that are searched for plugins.
     #[must_use]
     pub fn path(&self) -> &[PathBuf] {
         &self.path
     }
 
-    /// As [`Cni::add_network_list`], and on failure calls DEL of the whole list, so that
-    /// nothing is left of plugins that had succeeded.
+    /// Like [`Cni::add_network_list`], but on failure calls DEL on the whole list to undo the
+    /// plugins that succeeded.
     ///
     /// # Errors
-    /// What ADD said; [`Error::Rollback`] if DEL failed too and something may be left.
+    /// The ADD error, or [`Error::Rollback`] if DEL also failed and resources may have leaked.
     pub async fn add_or_rollback(
         &self,
         list: &NetworkConfigList,
@@ -260,8 +260,8 @@ impl CniConfig {
     ) -> Result<CniResult, Error> {
         let cause = match self.add_list(list, rt).await {
             Ok(result) => return Ok(result),
-            // Nothing ran, and DEL would only fail for the same reason.
-            Err(error) if error.is_before_plugins() => return Err(error),
+            // No plugin ran, and DEL would fail for the same reason.
+            Err(error) if error.failed_before_plugins() => return Err(error),
             Err(error) => error,
         };
         match self.del_list(list, rt).await {
@@ -298,7 +298,7 @@ impl Cni for CniConfig {
         &'a self,
         list: &'a NetworkConfigList,
         rt: &'a RuntimeConf,
-    ) -> Answer<'a, CniResult> {
+    ) -> ResultFuture<'a, CniResult> {
         Box::pin(self.add_list(list, rt))
     }
 
@@ -306,7 +306,7 @@ impl Cni for CniConfig {
         &'a self,
         list: &'a NetworkConfigList,
         rt: &'a RuntimeConf,
-    ) -> Answer<'a, ()> {
+    ) -> ResultFuture<'a, ()> {
         Box::pin(self.check_list(list, rt))
     }
 
@@ -314,7 +314,7 @@ impl Cni for CniConfig {
         &'a self,
         list: &'a NetworkConfigList,
         rt: &'a RuntimeConf,
-    ) -> Answer<'a, ()> {
+    ) -> ResultFuture<'a, ()> {
         Box::pin(self.del_list(list, rt))
     }
 
@@ -338,15 +338,15 @@ impl Cni for CniConfig {
         &'a self,
         conf: &'a NetworkConfig,
         rt: &'a RuntimeConf,
-    ) -> Answer<'a, CniResult> {
+    ) -> ResultFuture<'a, CniResult> {
         Box::pin(self.add_single(conf, rt))
     }
 
-    fn check_network<'a>(&'a self, conf: &'a NetworkConfig, rt: &'a RuntimeConf) -> Answer<'a, ()> {
+    fn check_network<'a>(&'a self, conf: &'a NetworkConfig, rt: &'a RuntimeConf) -> ResultFuture<'a, ()> {
         Box::pin(self.check_single(conf, rt))
     }
 
-    fn del_network<'a>(&'a self, conf: &'a NetworkConfig, rt: &'a RuntimeConf) -> Answer<'a, ()> {
+    fn del_network<'a>(&'a self, conf: &'a NetworkConfig, rt: &'a RuntimeConf) -> ResultFuture<'a, ()> {
         Box::pin(self.del_single(conf, rt))
     }
 
@@ -366,11 +366,11 @@ impl Cni for CniConfig {
         self.cache(Some(rt)).config(&conf.network.name, rt)
     }
 
-    fn validate_network_list<'a>(&'a self, list: &'a NetworkConfigList) -> Answer<'a, Vec<String>> {
+    fn validate_network_list<'a>(&'a self, list: &'a NetworkConfigList) -> ResultFuture<'a, Vec<String>> {
         Box::pin(self.validate_list(list))
     }
 
-    fn validate_network<'a>(&'a self, conf: &'a NetworkConfig) -> Answer<'a, Vec<String>> {
+    fn validate_network<'a>(&'a self, conf: &'a NetworkConfig) -> ResultFuture<'a, Vec<String>> {
         Box::pin(self.validate_single(conf))
     }
 
@@ -378,11 +378,11 @@ impl Cni for CniConfig {
         &'a self,
         list: &'a NetworkConfigList,
         args: Option<&'a GcArgs>,
-    ) -> Answer<'a, ()> {
+    ) -> ResultFuture<'a, ()> {
         Box::pin(self.gc_list(list, args))
     }
 
-    fn get_status_network_list<'a>(&'a self, list: &'a NetworkConfigList) -> Answer<'a, ()> {
+    fn get_status_network_list<'a>(&'a self, list: &'a NetworkConfigList) -> ResultFuture<'a, ()> {
         Box::pin(self.status_list(list))
     }
 
@@ -393,7 +393,7 @@ impl Cni for CniConfig {
         self.cache(None).attachments(container_id)
     }
 
-    fn get_version_info<'a>(&'a self, plugin_type: &'a str) -> Answer<'a, PluginInfo> {
+    fn get_version_info<'a>(&'a self, plugin_type: &'a str) -> ResultFuture<'a, PluginInfo> {
         Box::pin(self.version_info(plugin_type))
     }
 }

@@ -12,16 +12,16 @@ use crate::types::NetConf;
 /// One plugin's configuration.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NetworkConfig {
-    /// The members the specification names.
+    /// The fields that the specification defines.
     pub network: NetConf,
-    /// The whole configuration, as the plugin gets it.
+    /// The raw configuration, as passed to the plugin.
     pub bytes: Vec<u8>,
 }
 
 /// Decodes a plugin's configuration.
 ///
 /// # Errors
-/// [`Error::ParseConf`] if it is malformed, [`Error::MissingType`] if it names no plugin.
+/// [`Error::ParseConf`] if it is malformed, [`Error::MissingType`] if it has no `type`.
 pub fn conf_from_bytes(bytes: &[u8]) -> Result<NetworkConfig, Error> {
     let network = NetConf::decode(bytes).map_err(Error::ParseConf)?;
     if network.plugin_type.is_empty() {
@@ -33,7 +33,7 @@ pub fn conf_from_bytes(bytes: &[u8]) -> Result<NetworkConfig, Error> {
 /// Reads a plugin's configuration from a file.
 ///
 /// # Errors
-/// [`Error::ReadFile`], or as [`conf_from_bytes`].
+/// [`Error::ReadFile`], or any error from [`conf_from_bytes`].
 pub fn conf_from_file(path: &Path) -> Result<NetworkConfig, Error> {
     conf_from_bytes(&read(path)?)
 }
@@ -42,8 +42,8 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, Error> {
     fs::read(path).map_err(|cause| Error::ReadFile { path: path.to_owned(), cause })
 }
 
-/// Lists the files of a directory with one of the extensions (dot included), in the order of
-/// their names. Directories in it are passed over; a directory that does not exist is empty.
+/// Lists the files in `dir` that have one of the `extensions` (including the dot), sorted by name.
+/// Subdirectories are skipped, and a missing directory is treated as empty.
 ///
 /// # Errors
 /// [`Error::ReadDir`].
@@ -68,11 +68,11 @@ pub fn conf_files(dir: &Path, extensions: &[&str]) -> Result<Vec<PathBuf>, Error
     Ok(files)
 }
 
-/// Finds the configuration of the network `name` among the `.conf` and `.json` files of a
-/// directory. They are read in order, and one that is malformed ends the search.
+/// Finds the configuration of the network `name` among a directory's `.conf` and `.json` files. The
+/// files are read in order, and a malformed file aborts the search.
 ///
 /// # Errors
-/// [`Error::NoConfigsFound`], [`Error::NotFound`], or as [`conf_from_file`].
+/// [`Error::NoConfigsFound`], [`Error::NotFound`], or any error from [`conf_from_file`].
 pub fn load_conf(dir: &Path, name: &str) -> Result<NetworkConfig, Error> {
     let files = conf_files(dir, &[".conf", ".json"])?;
     if files.is_empty() {
@@ -87,11 +87,11 @@ pub fn load_conf(dir: &Path, name: &str) -> Result<NetworkConfig, Error> {
     Err(Error::NotFound(NotFound { dir: dir.to_owned(), name: name.to_owned() }))
 }
 
-/// Sets members of a configuration, replacing those of the same name.
+/// Returns a copy of a configuration with the given fields added or replaced.
 ///
 /// # Errors
-/// [`Error::InjectEmptyKey`], [`Error::InjectNull`], [`Error::InjectBytes`] if the
-/// configuration is no JSON object, or as [`conf_from_bytes`].
+/// [`Error::InjectEmptyKey`], [`Error::InjectNull`], [`Error::InjectBytes`] if the configuration is
+/// not a JSON object, or any error from [`conf_from_bytes`].
 pub fn inject_conf<'a>(
     original: &NetworkConfig,
     members: impl IntoIterator<Item = (&'a str, Value)>,

@@ -1,4 +1,4 @@
-//! Configurations of chains of plugins.
+//! Configuration lists, which define plugin chains.
 
 use std::path::Path;
 
@@ -8,45 +8,45 @@ use super::conf::{self, NetworkConfig, conf_files, conf_from_bytes, conf_from_fi
 use crate::error::{Error, NoConfigsFound, NotFound};
 use crate::version::{CURRENT, Version, greater_than};
 
-/// A network: its name and the plugins that make an attachment to it, in order.
+/// A network's configuration list: its name and the ordered plugins that create an attachment.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NetworkConfigList {
     /// The network's name.
     pub name: String,
-    /// The version of the specification to speak to the plugins.
+    /// The specification version to use with the plugins.
     pub cni_version: String,
-    /// Whether CHECK does nothing.
+    /// Whether CHECK is disabled.
     pub disable_check: bool,
-    /// Whether GC does nothing.
+    /// Whether GC is disabled.
     pub disable_gc: bool,
-    /// Whether plugins in the directory named after the network do not count; from libcni
-    /// 1.3.0, see [`PluginSources`].
+    /// Whether to ignore the plugins in the directory named after the network. Introduced in libcni
+    /// 1.3.0; see [`PluginSources`].
     pub load_only_inlined_plugins: bool,
     /// The plugins.
     pub plugins: Vec<NetworkConfig>,
-    /// The list as it was read; what the cache remembers.
+    /// The raw list, which is stored in the cache.
     pub bytes: Vec<u8>,
 }
 
-/// Where the plugins of a list file may stand.
+/// Where the plugin configurations of a list file are loaded from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PluginSources {
-    /// In the list only, which therefore has some: libcni 1.2.
+    /// Only from the list, which must therefore not be empty (libcni 1.2).
     #[default]
     Inlined,
-    /// Also in the `.conf` files of the directory beside the list that has the network's name,
-    /// unless the list says `loadOnlyInlinedPlugins`: libcni 1.3.
+    /// Also from the `.conf` files in the adjacent directory named after the network, unless the
+    /// list sets `loadOnlyInlinedPlugins` (libcni 1.3).
     InlinedAndDirectory,
 }
 
 /// Decodes a configuration list.
 ///
-/// Where it offers `cniVersions`, the newest this library speaks is chosen, `cniVersion` being
-/// one more offer. Without them `cniVersion` is taken as it is.
+/// If the list has `cniVersions`, the newest version that this library supports is selected from
+/// those and `cniVersion`. Otherwise `cniVersion` is used unchanged.
 ///
 /// # Errors
-/// [`Error::ParseConfList`] if it is no JSON object, [`Error::InvalidConfList`] if a member is
-/// missing or wrong, [`Error::ParsePluginConf`] for a malformed plugin.
+/// [`Error::ParseConfList`] if it is not a JSON object, [`Error::InvalidConfList`] if a field is
+/// missing or invalid, [`Error::ParsePluginConf`] for a malformed plugin.
 pub fn conf_list_from_bytes(bytes: &[u8]) -> Result<NetworkConfigList, Error> {
     decode(bytes, PluginSources::Inlined)
 }
@@ -60,9 +60,9 @@ fn decode(bytes: &[u8], sources: PluginSources) -> Result<NetworkConfigList, Err
         Some(other) => return Err(invalid(format!("invalid name type {}", kind(other)))),
     };
     let cni_version = cni_version(&members)?;
-    let disable_check = switch(&members, "disableCheck")?;
-    let disable_gc = switch(&members, "disableGC")?;
-    let load_only_inlined_plugins = switch(&members, "loadOnlyInlinedPlugins")?;
+    let disable_check = bool_field(&members, "disableCheck")?;
+    let disable_gc = bool_field(&members, "disableGC")?;
+    let load_only_inlined_plugins = bool_field(&members, "loadOnlyInlinedPlugins")?;
     let plugins = match (members.get("plugins"), sources) {
         (Some(Value::Array(plugins)), _) => plugins.as_slice(),
         (Some(other), _) => {
@@ -92,7 +92,7 @@ fn plugin((index, conf): (usize, &Value)) -> Result<NetworkConfig, Error> {
         .map_err(|cause| Error::ParsePluginConf { index, cause: Box::new(cause) })
 }
 
-/// Chooses the version to speak.
+/// Selects the specification version to use.
 fn cni_version(members: &Map<String, Value>) -> Result<String, Error> {
     let stated = match members.get("cniVersion") {
         None => "",
@@ -103,7 +103,7 @@ fn cni_version(members: &Map<String, Value>) -> Result<String, Error> {
     let Value::Array(offers) = offers else {
         return Err(invalid(format!("invalid type {} for cniVersions", kind(offers))));
     };
-    let mut speakable = Vec::new();
+    let mut supported = Vec::new();
     for offer in offers {
         let Value::String(offer) = offer else {
             return Err(invalid(format!("invalid type {} in cniVersions", kind(offer))));
@@ -111,22 +111,22 @@ fn cni_version(members: &Map<String, Value>) -> Result<String, Error> {
         let newer = greater_than(offer, CURRENT)
             .map_err(|error| invalid(format!("invalid cniVersions value {offer:?}: {error}")))?;
         if !newer {
-            speakable.push(offer.as_str());
+            supported.push(offer.as_str());
         }
     }
     if !stated.is_empty() {
         let newer = greater_than(stated, CURRENT)
             .map_err(|error| invalid(format!("invalid cniVersion value {stated:?}: {error}")))?;
         if !newer {
-            speakable.push(stated);
+            supported.push(stated);
         }
     }
-    let newest = speakable.into_iter().max_by_key(|version| Version::parse(version).ok());
+    let newest = supported.into_iter().max_by_key(|version| Version::parse(version).ok());
     Ok(newest.unwrap_or(stated).to_owned())
 }
 
-/// Reads a boolean, which people also write as text.
-fn switch(members: &Map<String, Value>, key: &str) -> Result<bool, Error> {
+/// Parses a boolean field, which may also be written as a string.
+fn bool_field(members: &Map<String, Value>, key: &str) -> Result<bool, Error> {
     match members.get(key) {
         None => Ok(false),
         Some(Value::Bool(value)) => Ok(*value),
@@ -152,10 +152,10 @@ fn kind(value: &Value) -> &'static str {
     }
 }
 
-/// Makes a list of a single plugin's configuration.
+/// Wraps a single plugin's configuration in a list.
 ///
 /// # Errors
-/// As [`conf_list_from_bytes`]; among others if the configuration has no name.
+/// Any error from [`conf_list_from_bytes`], for example if the configuration has no name.
 pub fn conf_list_from_conf(original: &NetworkConfig) -> Result<NetworkConfigList, Error> {
     let conf: Value = serde_json::from_slice(&original.bytes).map_err(Error::ParseConf)?;
     let list = json!({
@@ -166,25 +166,25 @@ pub fn conf_list_from_conf(original: &NetworkConfig) -> Result<NetworkConfigList
     conf_list_from_bytes(list.to_string().as_bytes())
 }
 
-/// Reads a configuration list from a file, plugins [inlined](PluginSources::Inlined).
+/// Reads a configuration list from a file, with [inlined](PluginSources::Inlined) plugins only.
 ///
 /// # Errors
-/// [`Error::ReadFile`], or as [`conf_list_from_bytes`].
+/// [`Error::ReadFile`], or any error from [`conf_list_from_bytes`].
 pub fn conf_list_from_file(path: &Path) -> Result<NetworkConfigList, Error> {
     conf_list_from_file_with(path, PluginSources::Inlined)
 }
 
-/// Reads a configuration list from a file, and perhaps plugins from a directory beside it.
+/// Reads a configuration list from a file, and its plugins from the given `sources`.
 ///
 /// # Errors
-/// As [`conf_list_from_file`], and [`Error::InvalidConfList`] if no plugin is found anywhere.
+/// Same as [`conf_list_from_file`], plus [`Error::InvalidConfList`] if no plugin is found.
 pub fn conf_list_from_file_with(
     path: &Path,
     sources: PluginSources,
 ) -> Result<NetworkConfigList, Error> {
     let mut list = decode(&conf::read(path)?, sources)?;
     let beside = sources == PluginSources::InlinedAndDirectory && !list.load_only_inlined_plugins;
-    // The name is a path here, so it must be a name.
+    // The name becomes a path component, so validate it first.
     if beside && crate::validate::network_name(&list.name).is_ok() {
         let directory = path.parent().unwrap_or(Path::new("")).join(&list.name);
         for file in conf_files(&directory, &[".conf"])? {
@@ -197,20 +197,20 @@ pub fn conf_list_from_file_with(
     Ok(list)
 }
 
-/// Finds the list of the network `name` among the `.conflist` files of a directory, or else
-/// its single configuration by [`load_conf`], plugins [inlined](PluginSources::Inlined).
+/// Finds the list of the network `name` among a directory's `.conflist` files, falling back to a
+/// single configuration from [`load_conf`]. Loads [inlined](PluginSources::Inlined) plugins only.
 ///
 /// # Errors
-/// [`Error::NoConfigsFound`], [`Error::NotFound`], or as [`conf_list_from_file`]: a malformed
-/// file ends the search.
+/// [`Error::NoConfigsFound`], [`Error::NotFound`], or any error from [`conf_list_from_file`]. A
+/// malformed file aborts the search.
 pub fn load_conf_list(dir: &Path, name: &str) -> Result<NetworkConfigList, Error> {
     load_conf_list_with(dir, name, PluginSources::Inlined)
 }
 
-/// As [`load_conf_list`], and perhaps plugins from a directory beside the list.
+/// Like [`load_conf_list`], but loads plugins from the given `sources`.
 ///
 /// # Errors
-/// As there.
+/// Same as `load_conf_list`.
 pub fn load_conf_list_with(
     dir: &Path,
     name: &str,
@@ -225,7 +225,7 @@ pub fn load_conf_list_with(
     }
     match load_conf(dir, name) {
         Ok(single) => conf_list_from_conf(&single),
-        // There are configurations, only no single ones.
+        // The directory has lists, although it has no single configurations.
         Err(Error::NoConfigsFound(NoConfigsFound { dir })) if !files.is_empty() => {
             Err(Error::NotFound(NotFound { dir, name: name.to_owned() }))
         }

@@ -26,7 +26,7 @@ impl CniConfig {
         if let Some(args) = args {
             match self.cache(None).attachments(None) {
                 Ok(cached) => errors.extend(self.delete_stale(list, args, &cached).await),
-                // The plugins know what they hold: they are told all the same.
+                // Still call GC on the plugins, which track their own resources.
                 Err(error) => errors.push(error),
             }
         }
@@ -36,7 +36,7 @@ impl CniConfig {
         if errors.is_empty() { Ok(()) } else { Err(Error::Gc(errors)) }
     }
 
-    /// Deletes the cached attachments to the network that are not in use.
+    /// Deletes the network's cached attachments that are no longer in use.
     async fn delete_stale(
         &self,
         list: &NetworkConfigList,
@@ -53,12 +53,12 @@ impl CniConfig {
             if valid.contains(&key) {
                 continue;
             }
-            let remembered = match self.stale_config() {
+            let cached_list = match self.stale_config() {
                 StaleConfig::Given => None,
-                StaleConfig::Cached => remembered(attachment),
+                StaleConfig::Cached => cached_list(attachment),
             };
             let rt = attachment.runtime_conf();
-            if let Err(cause) = self.del_list(remembered.as_ref().unwrap_or(list), &rt).await {
+            if let Err(cause) = self.del_list(cached_list.as_ref().unwrap_or(list), &rt).await {
                 errors.push(Error::GcDelete {
                     container_id: key.container_id,
                     if_name: key.if_name,
@@ -83,7 +83,7 @@ impl CniConfig {
                 })
             });
             let valid: Value = valid.collect();
-            // The second name is what the specification once said, and some plugins read.
+            // An earlier specification used the second key, and some plugins still read it.
             members.push(("cni.dev/valid-attachments", valid.clone()));
             members.push(("cni.dev/attachments", valid));
         }
@@ -98,8 +98,8 @@ impl CniConfig {
     }
 }
 
-/// The list an attachment was made with, if the cache has it.
-fn remembered(attachment: &NetworkAttachment) -> Option<NetworkConfigList> {
+/// Returns the list that an attachment was created with, if the cache has it.
+fn cached_list(attachment: &NetworkAttachment) -> Option<NetworkConfigList> {
     conf_list_from_bytes(&attachment.config)
         .or_else(|_| {
             super::conf::conf_from_bytes(&attachment.config)

@@ -1,12 +1,12 @@
-//! JSON in the spelling of Go's encoder.
+//! JSON output that matches Go's encoder.
 
 use std::io::{self, Write};
 
 use serde::Serialize;
 use serde_json::ser::{CharEscape, CompactFormatter, Formatter};
 
-/// Encodes without spaces, and with the characters escaped that Go escapes for the sake of HTML
-/// and JavaScript, so that a file is the same to the byte.
+/// Encodes compactly, and escapes the characters that Go escapes for HTML and JavaScript, so that
+/// the output is byte-identical.
 pub(super) fn to_vec(value: &impl Serialize) -> Result<Vec<u8>, serde_json::Error> {
     let mut bytes = Vec::new();
     value.serialize(&mut serde_json::Serializer::with_formatter(&mut bytes, Go))?;
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn characters_go_escapes_are_escaped_in_keys_and_values() {
+    fn keys_and_values_are_escaped_like_go() {
         let value = json!({"a<b": ["x&y>z", "é\u{2028}\u{2029}", "\t\"\\\n\u{1}\u{7f}"]});
         let expected = concat!(
             r#"{"a\u003cb":["x\u0026y\u003ez","é\u2028\u2029","\t\"\\\n\u0001"#,

@@ -1,4 +1,4 @@
-//! What a runtime says about one attachment.
+//! The runtime's arguments for an attachment.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,27 +7,26 @@ use serde_json::Value;
 
 use crate::types::GcAttachment;
 
-/// The arguments of one call, all but the configuration.
+/// The arguments of one call, except for the configuration.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RuntimeConf {
-    /// The container.
+    /// The container's id.
     pub container_id: String,
-    /// The path of its network namespace; for DEL it may be empty.
+    /// The path of the container's network namespace; may be empty for DEL.
     pub netns: String,
-    /// The interface to make in it.
+    /// The name of the interface to create in the namespace.
     pub if_name: String,
     /// CNI_ARGS, in order.
     pub args: Vec<(String, String)>,
-    /// Values by capability; a plugin gets those it has the capability for, in
-    /// `runtimeConfig`.
+    /// Values by capability. A plugin receives those that it declares, in `runtimeConfig`.
     pub capability_args: BTreeMap<String, Value>,
-    /// Where the cache is, unless the [`CniConfig`](super::CniConfig) says so.
+    /// The cache directory, unless the [`CniConfig`](super::CniConfig) sets one.
     #[deprecated = "set the cache directory of the `CniConfig`"]
     pub cache_dir: Option<PathBuf>,
 }
 
 impl RuntimeConf {
-    /// An attachment without arguments.
+    /// Creates a configuration with no CNI_ARGS or capability arguments.
     pub fn new(
         container_id: impl Into<String>,
         netns: impl Into<String>,
@@ -47,18 +46,18 @@ impl RuntimeConf {
     }
 }
 
-/// An attachment as the cache remembers it.
+/// A cached attachment.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NetworkAttachment {
-    /// The container.
+    /// The container's id.
     pub container_id: String,
     /// The network's name.
     pub network: String,
-    /// The interface.
+    /// The interface's name.
     pub if_name: String,
-    /// The configuration list (or single configuration) ADD ran with.
+    /// The configuration list (or single configuration) that ADD was called with.
     pub config: Vec<u8>,
-    /// The path of the network namespace; empty in entries of libcni before 1.2.0.
+    /// The path of the network namespace; empty in entries written by libcni before 1.2.0.
     pub netns: String,
     /// CNI_ARGS.
     pub cni_args: Vec<(String, String)>,
@@ -67,7 +66,7 @@ pub struct NetworkAttachment {
 }
 
 impl NetworkAttachment {
-    /// The arguments to call DEL with.
+    /// Returns the arguments for a DEL of this attachment.
     #[must_use]
     pub fn runtime_conf(&self) -> RuntimeConf {
         RuntimeConf {
@@ -78,9 +77,9 @@ impl NetworkAttachment {
     }
 }
 
-/// What garbage collection must spare.
+/// The attachments that garbage collection must keep.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GcArgs {
-    /// All attachments to the network that are in use. The empty list says that none is.
+    /// All of the network's attachments that are in use. An empty list means that none are.
     pub valid_attachments: Vec<GcAttachment>,
 }

@@ -1,4 +1,4 @@
-//! From a pod to what plugins are called with.
+//! Builds plugin arguments from a pod description.
 
 use std::collections::BTreeSet;
 
@@ -8,11 +8,11 @@ use super::pod::{NetAttachment, PodNetwork, RuntimeConfig};
 use crate::error::Error;
 use crate::libcni::RuntimeConf;
 
-/// How interfaces are called that nobody named, with a number from 0 behind.
+/// The prefix of generated interface names, which are numbered from 0.
 const PREFIX: &str = "eth";
 
-/// Pairs of CNI_ARGS, as this process may itself have been started with. What is no pair is
-/// passed over.
+/// Parses the `key=value` pairs of a CNI_ARGS string, such as this process's own. Malformed pairs
+/// are ignored.
 pub(super) fn parse_args(text: &str) -> Vec<(String, String)> {
     text.split(';')
         .filter_map(|pair| pair.split_once('='))
@@ -20,7 +20,7 @@ pub(super) fn parse_args(text: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Gives every attachment an interface name: its own, or the first `ethN` that is free.
+/// Gives each attachment without an interface name the first free `ethN`.
 pub(super) fn name_interfaces(wanted: &[NetAttachment]) -> Result<Vec<NetAttachment>, Error> {
     let mut taken = BTreeSet::new();
     for NetAttachment { if_name, .. } in wanted.iter().filter(|wanted| !wanted.if_name.is_empty()) {
@@ -39,8 +39,8 @@ pub(super) fn name_interfaces(wanted: &[NetAttachment]) -> Result<Vec<NetAttachm
     Ok(named)
 }
 
-/// What the plugins of one network are called with for a pod. `more` goes between what is said
-/// of the pod and what is asked for it.
+/// Builds the plugin arguments for one of a pod's networks. In CNI_ARGS, `more` comes after the
+/// pod's identity and before its requested addresses.
 pub(super) fn runtime_conf(
     pod: &PodNetwork,
     attachment: &NetAttachment,
@@ -58,7 +58,7 @@ pub(super) fn runtime_conf(
         ("K8S_POD_INFRA_CONTAINER_ID", "container id", &pod.id),
         ("K8S_POD_UID", "pod uid", &pod.uid),
     ] {
-        // A semicolon would begin a pair of its own, of the pod's making.
+        // A semicolon would let the pod inject its own arguments.
         if value.contains([';', '\0']) {
             return Err(Error::PodArgument { what, value: value.clone() });
         }
@@ -136,20 +136,20 @@ mod tests {
     }
 
     #[test]
-    fn interface_asked_for_twice_is_refused() {
+    fn duplicate_interface_is_rejected() {
         let error = name_interfaces(&wanted(&[("a", "net1"), ("b", "net1")])).unwrap_err();
         assert!(matches!(error, Error::DuplicateInterface(name) if name == "net1"));
     }
 
     #[test]
-    fn pairs_of_the_environment_may_have_further_equal_signs() {
+    fn values_may_contain_equals_signs() {
         let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
         assert_eq!(parse_args("A=1;junk;B=x=y;"), [pair("A", "1"), pair("B", "x=y")]);
         assert_eq!(parse_args(""), []);
     }
 
     #[test]
-    fn arguments_tell_of_the_pod_then_of_the_host_then_what_is_asked() {
+    fn arguments_are_ordered_pod_host_then_addresses() {
         let mut pod = PodNetwork::new("/run/netns/p", "ns", "web", "id1");
         pod.uid = "u".to_owned();
         let asked = RuntimeConfig {
@@ -177,13 +177,13 @@ mod tests {
         assert_eq!(args(&rt)[6..], [("IP", "10.0.0.9"), ("MAC", "c2:11:22:33:44:55")]);
         assert!(rt.capability_args.is_empty());
 
-        // What is asked for one network is nothing to another.
+        // One network's settings do not apply to another.
         let rt = runtime_conf(&pod, &NetAttachment::to("red"), &[]).unwrap();
         assert_eq!(args(&rt), of_the_pod[..5]);
     }
 
     #[test]
-    fn capabilities_have_the_names_and_members_plugins_read() {
+    fn capabilities_use_the_conventional_names() {
         let mut pod = PodNetwork::new("/run/netns/p", "ns", "web", "id1");
         pod.aliases.insert("blue".to_owned(), vec!["db".to_owned()]);
         let asked = RuntimeConfig {
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_forge_arguments_is_refused() {
+    fn argument_injection_is_rejected() {
         let attachment = NetAttachment::to("blue");
         let pod = PodNetwork::new("/run/netns/p", "ns", "web;IP=10.0.0.1", "id1");
         let error = runtime_conf(&pod, &attachment, &[]).unwrap_err();

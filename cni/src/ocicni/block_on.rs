@@ -1,4 +1,4 @@
-//! Waiting for a future without a runtime.
+//! Runs a future without an async runtime.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ impl Wake for Unpark {
     }
 }
 
-/// Runs a future on this thread, which sleeps while there is nothing to do. For futures that
-/// rest on locks, channels and blocking execs, and so need no runtime.
+/// Runs a future on this thread, parking while it is pending. Only for futures that await locks,
+/// channels and blocking executors, and so need no runtime.
 pub(super) fn block_on<T>(future: impl Future<Output = T>) -> T {
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut context = Context::from_waker(&waker);

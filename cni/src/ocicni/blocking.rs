@@ -18,7 +18,7 @@ use super::{
 use crate::error::Error;
 use crate::invoke::blocking::{Adapter, Exec, RawExec};
 
-/// What a runtime of pods calls; each as in [`super::CniPlugin`], errors included.
+/// The blocking version of [`super::CniPlugin`], with the same behaviour and errors.
 pub trait CniPlugin: Send + Sync {
     /// See [`super::CniPlugin::name`].
     fn name(&self) -> &'static str {
@@ -82,25 +82,25 @@ pub trait CniPlugin: Send + Sync {
     fn shutdown(&self) -> Result<(), Error>;
 }
 
-/// [`CniPlugin`] over plugins in directories.
+/// Implements [`CniPlugin`] with plugins found in directories.
 #[derive(Debug)]
 pub struct Ocicni {
     inner: super::Ocicni,
 }
 
-/// As [`super::init_cni`].
+/// The blocking version of [`super::init_cni`].
 ///
 /// # Errors
-/// As there.
+/// Same as the async version.
 pub fn init_cni(conf_dir: impl Into<PathBuf>, bin_dirs: Vec<PathBuf>) -> Result<Ocicni, Error> {
     Ocicni::new(Options::new(conf_dir, bin_dirs), None)
 }
 
 impl Ocicni {
-    /// As [`super::Ocicni::new`]; the default exec is [`RawExec`].
+    /// The blocking version of [`super::Ocicni::new`]. The default executor is [`RawExec`].
     ///
     /// # Errors
-    /// As there.
+    /// Same as the async version.
     pub fn new(options: Options, exec: Option<Arc<dyn Exec>>) -> Result<Self, Error> {
         let bounded = || -> Arc<dyn Exec> {
             Arc::new(RawExec { timeout: Some(PLUGIN_TIME_MAX), ..RawExec::default() })

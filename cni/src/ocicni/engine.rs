@@ -1,4 +1,4 @@
-//! What both forms of the pod layer share: the networks, the plugins, the locks.
+//! State shared by the async and blocking pod layers: networks, plugins and locks.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +25,7 @@ pub(super) struct Plugins {
 }
 
 impl Plugins {
-    /// The library for one network: its plugins may be in directories of their vendors.
+    /// Returns the `CniConfig` for one network, with its plugins' vendor directories in the path.
     pub(super) fn of(&self, list: &NetworkConfigList) -> CniConfig {
         let mut path = self.bin_dirs.clone();
         for conf in &list.plugins {
@@ -40,7 +40,7 @@ impl Plugins {
             .collect_with(StaleConfig::Cached)
     }
 
-    /// The library for what needs no plugin: the cache.
+    /// Returns a `CniConfig` for cache access only.
     pub(super) fn cache(&self) -> CniConfig {
         self.of(&NetworkConfigList::default())
     }
@@ -54,18 +54,17 @@ pub(super) struct Engine {
     pub(super) watch: Watch,
     default_network: Option<String>,
     networks: RwLock<Arc<Networks>>,
-    /// Held while the directory is read, so that an older reading never replaces a newer one.
-    reading: Mutex<()>,
-    /// Held for writing by garbage collection and shutdown, for reading by all that is done for
-    /// a pod.
+    /// Held during a reload, so that an older result never replaces a newer one.
+    reload_lock: Mutex<()>,
+    /// Write-locked by garbage collection and shutdown, and read-locked by every pod operation.
     pub(super) work: Arc<tokio::sync::RwLock<()>>,
     pods: PodLocks,
     is_shut_down: AtomicBool,
 }
 
-/// The right to work on a pod while nothing is collected, until dropped.
+/// Exclusive access to a pod. It also blocks garbage collection until it is dropped.
 #[derive(Debug)]
-pub(super) struct Turn {
+pub(super) struct PodPermit {
     _pod: PodGuard,
     _work: OwnedRwLockReadGuard<()>,
 }
@@ -84,28 +83,28 @@ impl Engine {
             watch: options.watch,
             default_network: options.default_network,
             networks: RwLock::default(),
-            reading: Mutex::default(),
+            reload_lock: Mutex::default(),
             work: Arc::default(),
             pods: PodLocks::default(),
             is_shut_down: AtomicBool::new(false),
         }
     }
 
-    /// The directories that say what networks there are.
+    /// Returns the configuration and plugin directories, which determine the available networks.
     pub(super) fn directories(&self) -> Vec<PathBuf> {
         let mut directories = self.plugins.bin_dirs.clone();
         directories.insert(0, self.conf_dir.clone());
         directories
     }
 
-    /// Reads the directory of configurations anew.
+    /// Reloads the configuration directory.
     pub(super) async fn reload(&self) -> Result<(), Error> {
-        let _reading = self.reading.lock().await;
+        let _reading = self.reload_lock.lock().await;
         let networks = load_networks(&self.conf_dir, &self.plugins).await?;
         let before = self.networks();
-        let (old, new) = (self.elect(&before), self.elect(&networks));
+        let (old, new) = (self.select_default(&before), self.select_default(&networks));
         if old != new {
-            tracing::info!(from = old, to = new, "default network");
+            tracing::info!(from = old, to = new, "default network changed");
         }
         *self.networks.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(networks);
         Ok(())
@@ -115,16 +114,16 @@ impl Engine {
         self.networks.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The network that is the default: the one that was chosen once there is one of its name,
-    /// or the first where none was.
-    fn elect<'a>(&'a self, networks: &'a Networks) -> Option<&'a str> {
+    /// Returns the default network: the explicitly chosen one if it is configured, or the first
+    /// network if none was chosen.
+    fn select_default<'a>(&'a self, networks: &'a Networks) -> Option<&'a str> {
         match &self.default_network {
             Some(name) => networks.get(name).map(|_| name.as_str()),
             None => networks.first(),
         }
     }
 
-    /// The name of the default network, be there one of that name or not.
+    /// Returns the default network's name, even if no such network is configured.
     pub(super) fn default_name(&self) -> Option<String> {
         let elected = || self.networks().first().map(str::to_owned);
         self.default_network.clone().or_else(elected)
@@ -132,15 +131,14 @@ impl Engine {
 
     pub(super) fn default_list(&self) -> Result<Arc<NetworkConfigList>, Error> {
         let networks = self.networks();
-        let list = self.elect(&networks).and_then(|name| networks.get(name)).cloned();
+        let list = self.select_default(&networks).and_then(|name| networks.get(name)).cloned();
         list.ok_or_else(|| Error::NoDefaultNetwork {
             dir: self.conf_dir.clone(),
             skipped: networks.skipped.clone(),
         })
     }
 
-    /// A network by name, looked for on disk where it is not known: it may have come this
-    /// moment.
+    /// Returns a network by name. An unknown name triggers a reload, because its file may be new.
     pub(super) async fn network(&self, name: &str) -> Result<Arc<NetworkConfigList>, Error> {
         if let Some(list) = self.networks().get(name) {
             return Ok(list.clone());
@@ -149,7 +147,7 @@ impl Engine {
         self.networks().get(name).cloned().ok_or_else(|| Error::UnknownNetwork(name.to_owned()))
     }
 
-    /// The networks a pod asks for, or the default one.
+    /// Returns the networks that a pod requests, or the default network.
     pub(super) async fn wanted(&self, pod: &PodNetwork) -> Result<Vec<NetAttachment>, Error> {
         if !pod.networks.is_empty() {
             return super::arguments::name_interfaces(&pod.networks);
@@ -161,19 +159,19 @@ impl Engine {
         super::arguments::name_interfaces(&[NetAttachment::to(&list.name)])
     }
 
-    /// Waits for the right to work on a pod.
-    pub(super) async fn turn(&self, pod: &PodNetwork) -> Result<Turn, Error> {
+    /// Waits for exclusive access to a pod.
+    pub(super) async fn lock_pod(&self, pod: &PodNetwork) -> Result<PodPermit, Error> {
         let work = self.work.clone().read_owned().await;
-        let turn = Turn { _pod: self.pods.lock(pod).await, _work: work };
-        self.demand_open()?;
-        Ok(turn)
+        let permit = PodPermit { _pod: self.pods.lock(pod).await, _work: work };
+        self.ensure_running()?;
+        Ok(permit)
     }
 
-    pub(super) fn demand_open(&self) -> Result<(), Error> {
+    pub(super) fn ensure_running(&self) -> Result<(), Error> {
         if self.is_shut_down.load(Ordering::Acquire) { Err(Error::ShutDown) } else { Ok(()) }
     }
 
-    /// Refuses new work from now on, and waits for the end of what is being done.
+    /// Rejects new operations and waits for running ones to finish.
     pub(super) async fn close(&self) {
         self.is_shut_down.store(true, Ordering::Release);
         drop(self.work.write().await);

@@ -1,4 +1,4 @@
-//! One operation at a time for each pod.
+//! Per-pod locks that serialise operations.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,39 +7,39 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::pod::PodNetwork;
 
-/// A pod, to locks: an old sandbox of it and a new one count as the same.
+/// A pod's namespace and name. Its old and new sandboxes therefore share a lock.
 type Key = (String, String);
 
-/// A lock, and how many hold it or wait for it.
+/// A lock, and the number of tasks that hold it or wait for it.
 #[derive(Debug, Default)]
 struct Lock {
     users: usize,
     lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The locks of the pods something is being done for; there are none of the others.
+/// The locks of pods with an operation in progress. Unused locks are removed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PodLocks {
     locks: Arc<Mutex<BTreeMap<Key, Lock>>>,
 }
 
-/// The right to work on a pod, until dropped.
+/// Exclusive access to a pod, until dropped.
 #[derive(Debug)]
 pub(super) struct PodGuard {
-    // Released before the place, so that who comes next finds the lock there or free.
+    // Dropped before the reference, so the lock is never removed from the map while it is held.
     _held: OwnedMutexGuard<()>,
-    _place: Place,
+    _lock_ref: LockRef,
 }
 
-/// A place among those who use a lock; given back also by one that stopped waiting.
+/// A counted reference to a lock. It is also released if the waiter is cancelled.
 #[derive(Debug)]
-struct Place {
+struct LockRef {
     key: Key,
     locks: PodLocks,
 }
 
 impl PodLocks {
-    /// Waits until nobody else works on the pod.
+    /// Waits for exclusive access to the pod.
     pub(super) async fn lock(&self, pod: &PodNetwork) -> PodGuard {
         let key = (pod.namespace.clone(), pod.name.clone());
         let lock = {
@@ -48,8 +48,8 @@ impl PodLocks {
             entry.users += 1;
             entry.lock.clone()
         };
-        let place = Place { key, locks: self.clone() };
-        PodGuard { _held: lock.lock_owned().await, _place: place }
+        let lock_ref = LockRef { key, locks: self.clone() };
+        PodGuard { _held: lock.lock_owned().await, _lock_ref: lock_ref }
     }
 
     fn map(&self) -> MutexGuard<'_, BTreeMap<Key, Lock>> {
@@ -57,7 +57,7 @@ impl PodLocks {
     }
 }
 
-impl Drop for Place {
+impl Drop for LockRef {
     fn drop(&mut self) {
         let mut locks = self.locks.map();
         if let Some(lock) = locks.get_mut(&self.key) {
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn one_pod_is_locked_once_and_others_are_free() {
+    fn lock_is_exclusive_per_pod() {
         let locks = PodLocks::default();
         let mut context = Context::from_waker(Waker::noop());
         let (one, other) = (pod("a_b", "c"), pod("a", "b_c"));
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_kept_of_pods_nobody_works_on() {
+    fn unused_locks_are_removed() {
         let locks = PodLocks::default();
         let mut context = Context::from_waker(Waker::noop());
         let one = pod("ns", "web");

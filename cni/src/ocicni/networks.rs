@@ -1,4 +1,4 @@
-//! The networks a directory configures, and which of them is the default.
+//! Loads the networks configured in a directory, and finds the default one.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,10 +12,10 @@ use crate::libcni::{
     Cni, NetworkConfigList, conf_files, conf_from_file, conf_list_from_conf, conf_list_from_file,
 };
 
-/// What counts as a configuration.
+/// The file extensions of configurations.
 const EXTENSIONS: [&str; 3] = [".conf", ".conflist", ".json"];
 
-/// The networks as they were when the directory was last read.
+/// The networks found by the last load.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Networks {
     known: BTreeMap<String, Arc<NetworkConfigList>>,
@@ -29,7 +29,7 @@ impl Networks {
         self.known.get(name)
     }
 
-    /// The network of the file that comes first by name.
+    /// Returns the network of the first file in name order.
     pub(super) fn first(&self) -> Option<&str> {
         self.first.as_deref()
     }
@@ -39,12 +39,12 @@ impl Networks {
     }
 }
 
-/// Reads the directory. A file that cannot be used is passed over and said so: one provider's
-/// mistake is not to stop the others. Of two networks with one name the first counts.
+/// Loads the directory. An unusable file is skipped and reported, so that one provider's mistake
+/// does not affect the others. If two networks have the same name, the first wins.
 pub(super) async fn load_networks(dir: &Path, plugins: &Plugins) -> Result<Networks, Error> {
     let mut networks = Networks::default();
     for file in conf_files(dir, &EXTENSIONS)? {
-        // Reading a pipe would never end.
+        // Reading a FIFO would block forever.
         if fs::metadata(&file).is_ok_and(|metadata| !metadata.is_file()) {
             networks.skipped.push(format!("{}: not a file", file.display()));
             continue;
@@ -53,13 +53,13 @@ pub(super) async fn load_networks(dir: &Path, plugins: &Plugins) -> Result<Netwo
             Ok(list) => list,
             Err(error) if is_gone(&error) => continue,
             Err(error) => {
-                tracing::warn!(file = %file.display(), %error, "configuration passed over");
+                tracing::warn!(file = %file.display(), %error, "skipping unusable CNI configuration");
                 networks.skipped.push(format!("{}: {error}", file.display()));
                 continue;
             }
         };
         if networks.known.contains_key(&list.name) {
-            tracing::warn!(file = %file.display(), network = list.name, "name is taken");
+            tracing::warn!(file = %file.display(), network = list.name, "skipping duplicate network name");
             networks.skipped.push(format!("{}: name {:?} is taken", file.display(), list.name));
             continue;
         }
@@ -69,7 +69,7 @@ pub(super) async fn load_networks(dir: &Path, plugins: &Plugins) -> Result<Netwo
     Ok(networks)
 }
 
-/// A file that was there when the directory was listed.
+/// Returns whether the file was deleted after the directory was listed.
 fn is_gone(error: &Error) -> bool {
     matches!(error, Error::ReadFile { cause, .. } if cause.kind() == io::ErrorKind::NotFound)
 }

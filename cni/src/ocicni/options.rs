@@ -1,4 +1,4 @@
-//! How the pod layer is set up.
+//! Options of the pod layer.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,22 +7,22 @@ use super::arguments::parse_args;
 use super::{DEFAULT_CNI_DIR, DEFAULT_NET_DIR};
 use crate::libcni::CACHE_DIR;
 
-/// How long one run of a plugin may take, unless the exec is the caller's: a plugin that hangs
-/// must not keep configurations from being noticed for ever.
+/// The timeout for one plugin run, unless the caller supplies the executor. Without it, a hung
+/// plugin would block configuration reloads forever.
 pub const PLUGIN_TIME_MAX: Duration = Duration::from_secs(120);
 
-/// Whether changes of the directories are noticed.
+/// Whether the directories are watched for changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Watch {
-    /// At once.
+    /// Changes are detected immediately.
     #[default]
     On,
-    /// Only when a network is asked for that is not known, or by
+    /// Changes are detected only when an unknown network is requested, or by
     /// [`reload`](super::CniPlugin::reload).
     Off,
 }
 
-/// How the pod layer is set up; every value has the default that its setter names.
+/// Options of the pod layer. Each setter documents its default.
 ///
 /// ```
 /// use cni::ocicni::{Options, Watch};
@@ -45,14 +45,14 @@ pub struct Options {
 }
 
 impl Options {
-    /// Configurations in `conf_dir`, or [`DEFAULT_NET_DIR`] if that is empty; plugins in
-    /// `bin_dirs`, or [`DEFAULT_CNI_DIR`] if there are none.
+    /// Uses the configurations in `conf_dir` ([`DEFAULT_NET_DIR`] if empty) and the plugins in
+    /// `bin_dirs` ([`DEFAULT_CNI_DIR`] if empty).
     #[must_use]
     pub fn new(conf_dir: impl Into<PathBuf>, bin_dirs: Vec<PathBuf>) -> Self {
         let conf_dir = conf_dir.into();
-        let is_unsaid = conf_dir.as_os_str().is_empty();
+        let is_unset = conf_dir.as_os_str().is_empty();
         Self {
-            conf_dir: if is_unsaid { DEFAULT_NET_DIR.into() } else { conf_dir },
+            conf_dir: if is_unset { DEFAULT_NET_DIR.into() } else { conf_dir },
             bin_dirs: if bin_dirs.is_empty() { vec![DEFAULT_CNI_DIR.into()] } else { bin_dirs },
             vendor_prefix: PathBuf::new(),
             cache_dir: CACHE_DIR.into(),
@@ -62,34 +62,34 @@ impl Options {
         }
     }
 
-    /// The network of pods that name none, whether or not it is configured yet. Without this it
-    /// is the first by the names of the files, elected anew whenever they change.
+    /// Sets the network for pods that list none. It need not be configured yet. The default is the
+    /// network of the first file in name order, selected again whenever the files change.
     #[must_use]
     pub fn default_network(self, name: impl Into<String>) -> Self {
         Self { default_network: Some(name.into()), ..self }
     }
 
-    /// Where attachments are remembered; [`CACHE_DIR`].
+    /// Sets the cache directory. The default is [`CACHE_DIR`].
     #[must_use]
     pub fn cache_dir(self, dir: impl Into<PathBuf>) -> Self {
         Self { cache_dir: dir.into(), ..self }
     }
 
-    /// The root below which vendors' directories of plugins are, see
-    /// [`vendor_cni_dir`](super::vendor_cni_dir); `/`.
+    /// Sets the root of the vendor plugin directories; see
+    /// [`vendor_cni_dir`](super::vendor_cni_dir). The default is `/`.
     #[must_use]
     pub fn vendor_prefix(self, dir: impl Into<PathBuf>) -> Self {
         Self { vendor_prefix: dir.into(), ..self }
     }
 
-    /// Arguments for plugins, after those that tell of the pod; the pairs in CNI_ARGS of this
-    /// process' environment.
+    /// Sets extra plugin arguments, which follow those that identify the pod. The default is the
+    /// pairs in this process's CNI_ARGS.
     #[must_use]
     pub fn args(self, args: Vec<(String, String)>) -> Self {
         Self { args, ..self }
     }
 
-    /// Whether changes are noticed; [`Watch::On`].
+    /// Sets whether the directories are watched. The default is [`Watch::On`].
     #[must_use]
     pub fn watch(self, watch: Watch) -> Self {
         Self { watch, ..self }

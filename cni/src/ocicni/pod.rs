@@ -1,4 +1,4 @@
-//! A pod, in the words of the one that runs it.
+//! The runtime's description of a pod.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,29 +9,30 @@ use serde::Serialize;
 
 use crate::types::CniResult;
 
-/// A pod, and what is asked for its networks.
+/// A pod and its requested network settings.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PodNetwork {
     /// The pod's name.
     pub name: String,
-    /// The pod's namespace, in the sense of Kubernetes.
+    /// The pod's Kubernetes namespace.
     pub namespace: String,
-    /// The container whose network namespace the pod shares: the container id of plugins.
+    /// The id of the container that owns the pod's network namespace. Plugins receive it as the
+    /// container id.
     pub id: String,
     /// The pod's unique id; may be empty.
     pub uid: String,
-    /// The path of its network namespace. To tear it down it may be empty or gone.
+    /// The path of the pod's network namespace. For teardown, it may be empty or no longer exist.
     pub netns: PathBuf,
-    /// The networks to attach it to, in order; the default network when empty.
+    /// The networks to attach the pod to, in order; the default network if empty.
     pub networks: Vec<NetAttachment>,
-    /// What is asked for, by network.
+    /// Requested settings, by network name.
     pub runtime_config: BTreeMap<String, RuntimeConfig>,
-    /// Names the pod is to be found under, by network.
+    /// The pod's aliases, by network name.
     pub aliases: BTreeMap<String, Vec<String>>,
 }
 
 impl PodNetwork {
-    /// A pod on the default network.
+    /// Creates a pod on the default network.
     pub fn new(
         netns: impl Into<PathBuf>,
         namespace: impl Into<String>,
@@ -48,35 +49,35 @@ impl PodNetwork {
     }
 }
 
-/// A network of a pod and the interface that leads to it.
+/// One of a pod's networks, and the pod's interface on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NetAttachment {
     /// The network's name.
     pub name: String,
-    /// The interface; when empty the first of `eth0`, `eth1`, ... that is free.
+    /// The interface's name. If empty, the first free one of `eth0`, `eth1`, ... is used.
     pub if_name: String,
 }
 
 impl NetAttachment {
-    /// An attachment by an interface of the next free name.
+    /// Creates an attachment to the network `name` that uses the next free interface name.
     pub fn to(name: impl Into<String>) -> Self {
         Self { name: name.into(), if_name: String::new() }
     }
 }
 
-/// What is asked for one network of a pod. Apart from the two addresses each reaches the plugins
-/// that declare the capability of that name.
+/// The requested settings for one of a pod's networks. Except for `ip` and `mac`, each is passed
+/// only to plugins that declare the corresponding capability.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RuntimeConfig {
-    /// The address, as `IP` in CNI_ARGS.
+    /// The IP address, passed as `IP` in CNI_ARGS.
     pub ip: Option<IpAddr>,
-    /// The hardware address, six octets with colons, as `MAC` in CNI_ARGS.
+    /// The MAC address as six colon-separated octets, passed as `MAC` in CNI_ARGS.
     pub mac: Option<String>,
-    /// Ports of the host that lead to the pod (`portMappings`).
+    /// Host ports that are forwarded to the pod (`portMappings`).
     pub port_mappings: Vec<PortMapping>,
-    /// Limits (`bandwidth`).
+    /// Bandwidth limits (`bandwidth`).
     pub bandwidth: Option<Bandwidth>,
-    /// Ranges to take addresses from: sets of alternatives (`ipRanges`).
+    /// Ranges to allocate addresses from (`ipRanges`). Each inner list is a set of alternatives.
     pub ip_ranges: Vec<Vec<IpRange>>,
     /// The pod's cgroup (`cgroupPath`).
     pub cgroup_path: Option<String>,
@@ -84,66 +85,66 @@ pub struct RuntimeConfig {
     pub pod_annotations: BTreeMap<String, String>,
 }
 
-/// A port of the host that leads to a port of the pod.
+/// A host port that is forwarded to a port of the pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PortMapping {
-    /// The port of the host, from 1.
+    /// The host's port, 1 or higher.
     pub host_port: u16,
-    /// The port of the pod, from 1.
+    /// The pod's port, 1 or higher.
     pub container_port: u16,
     /// `tcp`, `udp` or `sctp`.
     pub protocol: String,
-    /// The host's address it is for; every one when empty.
+    /// The host address to forward from; all addresses if empty.
     #[serde(rename = "hostIP")]
     pub host_ip: String,
 }
 
-/// Limits of a pod's traffic: rates in bits per second, bursts in bits. 0 is no limit.
+/// A pod's bandwidth limits: rates in bits per second, bursts in bits. 0 is unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Bandwidth {
-    /// Towards the pod.
+    /// Rate to the pod.
     pub ingress_rate: u64,
-    /// Towards the pod, at once.
+    /// Burst size to the pod.
     pub ingress_burst: u64,
-    /// From the pod.
+    /// Rate from the pod.
     pub egress_rate: u64,
-    /// From the pod, at once.
+    /// Burst size from the pod.
     pub egress_burst: u64,
 }
 
-/// Addresses an IPAM plugin may take from.
+/// A range that an IPAM plugin may allocate from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct IpRange {
     /// The subnet.
     pub subnet: IpNetwork,
-    /// The first address; the subnet's when unsaid.
+    /// The first address; defaults to the start of the subnet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub range_start: Option<IpAddr>,
-    /// The last address; the subnet's when unsaid.
+    /// The last address; defaults to the end of the subnet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub range_end: Option<IpAddr>,
-    /// The gateway; the plugin's choice when unsaid.
+    /// The gateway; chosen by the plugin if unset.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gateway: Option<IpAddr>,
 }
 
-/// One network of a pod as it is.
+/// The result for one of a pod's networks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetResult {
     /// The network and the interface.
     pub attachment: NetAttachment,
-    /// What the plugins answered, in the version of their configuration.
+    /// The plugins' result, in the version of their configuration.
     pub result: CniResult,
 }
 
 /// The addresses of a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContainerNetworkStatus {
-    /// The one to tell people: of IPv4 where there is one.
+    /// The primary address, which is IPv4 if the pod has one.
     pub ip: IpAddr,
-    /// The others.
+    /// The other addresses.
     pub additional_ips: Vec<IpAddr>,
 }

@@ -1,7 +1,7 @@
-//! A pod's network namespace, looked at and touched through netlink.
+//! Inspects and configures a pod's network namespace over netlink.
 //!
-//! Everything happens on a thread of its own that enters the namespace and ends: no thread of
-//! the caller changes its namespace, and no program has to be in the path.
+//! Each operation runs on a short-lived thread that enters the namespace. The caller's threads
+//! never change namespace, and no external program is needed.
 
 use std::fs::File;
 use std::io;
@@ -24,10 +24,10 @@ use tokio::sync::oneshot;
 
 use crate::error::Error;
 
-/// The interface every namespace has.
+/// The name of the loopback interface.
 pub(super) const LOOPBACK: &str = "lo";
 
-/// How often a dump is made anew that the kernel calls torn, as interfaces came and went.
+/// The maximum attempts at a dump that the kernel marks as interrupted by concurrent changes.
 const DUMPS_MAX: u32 = 5;
 
 /// An interface in a pod.
@@ -35,7 +35,7 @@ const DUMPS_MAX: u32 = 5;
 pub(super) struct Interface {
     index: u32,
     pub(super) name: String,
-    /// The hardware address, with colons; empty where there is none.
+    /// The colon-separated MAC address; empty if there is none.
     pub(super) mac: String,
     pub(super) is_up: bool,
     pub(super) addresses: Vec<Address>,
@@ -45,12 +45,12 @@ pub(super) struct Interface {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Address {
     pub(super) net: IpNetwork,
-    /// Whether it is for others: `scope global`.
+    /// Whether the address has `scope global`.
     pub(super) is_global: bool,
 }
 
 impl Interface {
-    /// The addresses others reach it by, those of IPv4 first.
+    /// Returns the global-scope addresses, IPv4 first.
     pub(super) fn global(&self) -> Vec<IpNetwork> {
         let global = self.addresses.iter().filter(|address| address.is_global);
         let mut nets: Vec<IpNetwork> = global.map(|address| address.net).collect();
@@ -59,29 +59,28 @@ impl Interface {
     }
 }
 
-/// All interfaces in a namespace, with their addresses: `ip addr show`.
-pub(super) async fn look(netns: &Path) -> Result<Vec<Interface>, Error> {
-    inside(netns, interfaces).await
+/// Lists a namespace's interfaces with their addresses, like `ip addr show`.
+pub(super) async fn list_interfaces(netns: &Path) -> Result<Vec<Interface>, Error> {
+    in_namespace(netns, interfaces).await
 }
 
-/// Brings the loopback interface up, and gives all interfaces as they are after that:
-/// `ip link set lo up`.
+/// Brings the loopback interface up, like `ip link set lo up`, and then lists all interfaces.
 pub(super) async fn raise_loopback(netns: &Path) -> Result<Vec<Interface>, Error> {
-    inside(netns, |socket| {
+    in_namespace(netns, |socket| {
         let loopback = interfaces(socket)?.into_iter().find(|seen| seen.name == LOOPBACK);
         let index = loopback.ok_or(io::ErrorKind::NotFound)?.index;
         let mut message = LinkMessage::default();
         message.header.index = index;
         message.header.flags = LinkFlags::Up;
         message.header.change_mask = LinkFlags::Up;
-        ask(socket, RouteNetlinkMessage::SetLink(message), NLM_F_ACK)?;
+        send_request(socket, RouteNetlinkMessage::SetLink(message), NLM_F_ACK)?;
         interfaces(socket)
     })
     .await
 }
 
-/// Works with a socket that was opened inside the namespace.
-async fn inside<T: Send + 'static>(
+/// Runs `work` with a netlink socket opened inside the namespace.
+async fn in_namespace<T: Send + 'static>(
     netns: &Path,
     work: impl FnOnce(&Socket) -> io::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
@@ -90,8 +89,8 @@ async fn inside<T: Send + 'static>(
     let path = netns.to_owned();
     let run = move || {
         let done = open_inside(&path).and_then(|socket| work(&socket));
-        // Nobody waits any more where the call was dropped.
-        let _unheard = sender.send(done);
+        // The receiver is gone if the future was dropped.
+        let _ignored = sender.send(done);
     };
     thread::Builder::new().name("netns".to_owned()).spawn(run).map_err(failed)?;
     let done = receiver.await.map_err(|_| failed(io::Error::other("the thread panicked")))?;
@@ -143,7 +142,7 @@ fn address(message: &RouteNetlinkMessage) -> Option<(u32, Address)> {
     let RouteNetlinkMessage::NewAddress(message) = message else { return None };
     let mut found: Option<IpAddr> = None;
     for attribute in &message.attributes {
-        // On a link with a peer the local address is ours and the other is the peer's.
+        // On a point-to-point link, `Local` is this end's address and `Address` is the peer's.
         if let AddressAttribute::Local(local) = attribute {
             found = Some(*local);
         } else if let AddressAttribute::Address(address) = attribute {
@@ -155,21 +154,21 @@ fn address(message: &RouteNetlinkMessage) -> Option<(u32, Address)> {
     Some((message.header.index, Address { net, is_global }))
 }
 
-/// Asks for all objects of a kind, again where they changed meanwhile.
+/// Dumps all objects of a kind, retrying if they change during the dump.
 fn dump(socket: &Socket, message: &RouteNetlinkMessage) -> io::Result<Vec<RouteNetlinkMessage>> {
     for _ in 1..DUMPS_MAX {
-        match ask(socket, message.clone(), NLM_F_DUMP) {
+        match send_request(socket, message.clone(), NLM_F_DUMP) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             done => return done,
         }
     }
-    ask(socket, message.clone(), NLM_F_DUMP)
+    send_request(socket, message.clone(), NLM_F_DUMP)
 }
 
-/// Sends a request and reads all of its answer.
+/// Sends a request and reads the complete response.
 ///
-/// A dump that the kernel marks as torn is an error of kind `Interrupted`.
-fn ask(
+/// A dump marked with `NLM_F_DUMP_INTR` fails with an error of kind `Interrupted`.
+fn send_request(
     socket: &Socket,
     message: RouteNetlinkMessage,
     flags: u16,
@@ -180,20 +179,20 @@ fn ask(
     let mut bytes = vec![0; packet.buffer_len()];
     packet.serialize(&mut bytes);
     socket.send(&bytes, 0)?;
-    let (mut answer, mut torn) = (Vec::new(), false);
+    let (mut answer, mut interrupted) = (Vec::new(), false);
     loop {
         let (datagram, _) = socket.recv_from_full()?;
         let mut rest = datagram.as_slice();
         while let Some(length) = message_length(rest) {
             let (message, after) = rest.split_at(length.min(rest.len()));
             rest = after;
-            // A kind of object this library cannot read is none that is looked for.
+            // Skip messages that the netlink library cannot parse; they are not needed here.
             let Ok(message) = NetlinkMessage::<RouteNetlinkMessage>::deserialize(message) else {
                 continue;
             };
-            torn |= message.header.flags & NLM_F_DUMP_INTR != 0;
+            interrupted |= message.header.flags & NLM_F_DUMP_INTR != 0;
             match message.payload {
-                NetlinkPayload::Done(_) if torn => return Err(io::ErrorKind::Interrupted.into()),
+                NetlinkPayload::Done(_) if interrupted => return Err(io::ErrorKind::Interrupted.into()),
                 NetlinkPayload::Done(_) => return Ok(answer),
                 NetlinkPayload::Error(error) if error.code.is_none() => return Ok(answer),
                 NetlinkPayload::Error(error) => return Err(error.to_io()),
@@ -205,7 +204,7 @@ fn ask(
     }
 }
 
-/// The length of the first message in a datagram, with its padding; `None` at the end.
+/// Returns the padded length of the first message in a datagram, or `None` at the end.
 fn message_length(bytes: &[u8]) -> Option<usize> {
     let length = u32::from_ne_bytes(bytes.get(..4)?.try_into().ok()?);
     let length = usize::try_from(length).ok()?.checked_next_multiple_of(4)?;

@@ -1,4 +1,4 @@
-//! Attaching a pod to its networks: to all, or to none.
+//! Attaches a pod to all of its networks, or to none.
 
 use std::sync::Arc;
 
@@ -6,53 +6,53 @@ use tokio::runtime::Handle;
 
 use super::arguments::runtime_conf;
 use super::block_on::block_on;
-use super::engine::{Engine, Turn};
+use super::engine::{Engine, PodPermit};
 use super::pod::{NetResult, PodNetwork};
 use super::sandbox;
 use crate::error::Error;
 use crate::libcni::{Cni, NetworkConfigList, RuntimeConf};
 
-/// An attachment that was begun.
-struct Begun {
+/// An attachment whose ADD has started.
+struct StartedAttachment {
     list: Arc<NetworkConfigList>,
     rt: RuntimeConf,
 }
 
-/// A pod some of whose networks are attached. Dropped before it is whole, it is undone: a
-/// caller that stops waiting is like a failure.
-struct HalfMade {
+/// A partially attached pod. Dropping it before setup completes rolls it back, so cancellation is
+/// handled like a failure.
+struct RollbackGuard {
     engine: Arc<Engine>,
-    begun: Vec<Begun>,
-    /// Where the call ran: it may be dropped elsewhere.
+    started: Vec<StartedAttachment>,
+    /// The runtime that the call ran on, because the future may be dropped outside it.
     runtime: Option<Handle>,
-    /// Kept until all is undone, for nobody else must work on the pod before.
-    turn: Option<Turn>,
+    /// Held until the rollback finishes, to keep other operations off the pod.
+    permit: Option<PodPermit>,
 }
 
-impl HalfMade {
-    /// Detaches what was begun; gives what failed.
+impl RollbackGuard {
+    /// Detaches the started attachments and returns the errors.
     async fn undo(&mut self) -> Vec<Error> {
-        undo(&self.engine, &mut self.begun).await
+        undo(&self.engine, &mut self.started).await
     }
 
-    fn keep(mut self) {
-        self.begun.clear();
+    fn commit(mut self) {
+        self.started.clear();
     }
 }
 
-impl Drop for HalfMade {
+impl Drop for RollbackGuard {
     fn drop(&mut self) {
-        if self.begun.is_empty() {
+        if self.started.is_empty() {
             return;
         }
-        let (engine, turn) = (self.engine.clone(), self.turn.take());
-        let mut begun = std::mem::take(&mut self.begun);
-        // Where the runtime itself ends this is dropped, and teardown goes by the cache.
+        let (engine, permit) = (self.engine.clone(), self.permit.take());
+        let mut started = std::mem::take(&mut self.started);
+        // If the runtime shuts down, this task is dropped, and a later teardown uses the cache.
         let undoing = async move {
-            for error in undo(&engine, &mut begun).await {
-                tracing::error!(%error, "abandoned pod is not undone");
+            for error in undo(&engine, &mut started).await {
+                tracing::error!(%error, "cannot roll back cancelled pod setup");
             }
-            drop(turn);
+            drop(permit);
         };
         match &self.runtime {
             Some(runtime) => drop(runtime.spawn(undoing)),
@@ -61,13 +61,13 @@ impl Drop for HalfMade {
     }
 }
 
-/// Detaches, the last first. Each stays in the list until it is detached, for this may be
-/// dropped half-way.
-async fn undo(engine: &Engine, begun: &mut Vec<Begun>) -> Vec<Error> {
+/// Detaches in reverse order. Each entry stays in the list until it is detached, because this
+/// future may be dropped partway.
+async fn undo(engine: &Engine, started: &mut Vec<StartedAttachment>) -> Vec<Error> {
     let mut failed = Vec::new();
-    while let Some(Begun { list, rt }) = begun.last() {
+    while let Some(StartedAttachment { list, rt }) = started.last() {
         failed.extend(engine.plugins.of(list).del_network_list(list, rt).await.err());
-        begun.pop();
+        started.pop();
     }
     failed
 }
@@ -77,45 +77,45 @@ impl Engine {
         self: &Arc<Self>,
         pod: &PodNetwork,
     ) -> Result<Vec<NetResult>, Error> {
-        let turn = self.turn(pod).await?;
-        // All that can be wrong is found before anything is done.
+        let permit = self.lock_pod(pod).await?;
+        // Validate everything before making any change.
         let wanted = self.wanted(pod).await?;
         let mut planned = Vec::new();
         for attachment in wanted {
             let list = self.network(&attachment.name).await?;
             let rt = runtime_conf(pod, &attachment, &self.more_args)?;
-            planned.push((attachment, Begun { list, rt }));
+            planned.push((attachment, StartedAttachment { list, rt }));
         }
         let present = sandbox::raise_loopback(&pod.netns).await?;
         for (attachment, _) in &planned {
-            // Undoing a failure would take this interface from who has it.
+            // Otherwise a rollback would delete an interface that belongs to something else.
             if present.iter().any(|seen| seen.name == attachment.if_name) {
                 let if_name = attachment.if_name.clone();
                 return Err(Error::InterfaceExists { if_name, netns: pod.netns.clone() });
             }
         }
-        let mut half = HalfMade {
+        let mut guard = RollbackGuard {
             engine: self.clone(),
-            begun: Vec::new(),
+            started: Vec::new(),
             runtime: Handle::try_current().ok(),
-            turn: Some(turn),
+            permit: Some(permit),
         };
         let mut results = Vec::new();
-        for (attachment, Begun { list, rt }) in planned {
-            half.begun.push(Begun { list: list.clone(), rt: rt.clone() });
+        for (attachment, StartedAttachment { list, rt }) in planned {
+            guard.started.push(StartedAttachment { list: list.clone(), rt: rt.clone() });
             match self.plugins.of(&list).add_network_list(&list, &rt).await {
                 Ok(result) => results.push(NetResult { attachment, result }),
                 Err(cause) => {
-                    if cause.is_before_plugins() {
-                        half.begun.pop();
+                    if cause.failed_before_plugins() {
+                        guard.started.pop();
                     }
-                    let undo = half.undo().await;
+                    let undo = guard.undo().await;
                     let (network, cause) = (list.name.clone(), Box::new(cause));
                     return Err(Error::SetUpPod { network, cause, undo });
                 }
             }
         }
-        half.keep();
+        guard.commit();
         Ok(results)
     }
 }

@@ -1,4 +1,4 @@
-//! How a pod's networks are, and whether pods can be attached.
+//! The status of a pod's networks, and the readiness of the default network.
 
 use ipnetwork::IpNetwork;
 
@@ -13,10 +13,11 @@ use crate::types::{CniResult, v100};
 use crate::version::greater_than_or_equal_to;
 
 impl Engine {
-    /// Whether pods can be attached to the default network.
+    /// Checks that pods can be attached to the default network.
     pub(super) async fn status(&self) -> Result<(), Error> {
-        self.demand_open()?;
-        // Who watches knows; and this is asked twice a second while there is none.
+        self.ensure_running()?;
+        // With a watch the state is already current. Runtimes poll this twice a second while there
+        // is no default network.
         if self.watch == Watch::Off && self.default_list().is_err() {
             self.reload().await?;
         }
@@ -24,14 +25,14 @@ impl Engine {
         self.plugins.of(&list).get_status_network_list(&list).await
     }
 
-    /// The addresses of the first interface, from the kernel.
+    /// Reads the addresses of the pod's first interface from the kernel.
     pub(super) async fn addresses(
         &self,
         pod: &PodNetwork,
     ) -> Result<ContainerNetworkStatus, Error> {
-        let _turn = self.turn(pod).await?;
+        let _permit = self.lock_pod(pod).await?;
         let if_name = DEFAULT_INTERFACE_NAME.to_owned();
-        let interface = find(sandbox::look(&pod.netns).await?, &if_name, pod)?;
+        let interface = find(sandbox::list_interfaces(&pod.netns).await?, &if_name, pod)?;
         let mut ips = interface.global().into_iter().map(|net| net.ip());
         match ips.next() {
             Some(ip) => Ok(ContainerNetworkStatus { ip, additional_ips: ips.collect() }),
@@ -39,10 +40,10 @@ impl Engine {
         }
     }
 
-    /// Checks every network of a pod and tells what it gave the pod.
+    /// Runs CHECK on each of a pod's networks and returns their results.
     pub(super) async fn pod_status(&self, pod: &PodNetwork) -> Result<Vec<NetResult>, Error> {
-        let _turn = self.turn(pod).await?;
-        let interfaces = sandbox::look(&pod.netns).await?;
+        let _permit = self.lock_pod(pod).await?;
+        let interfaces = sandbox::list_interfaces(&pod.netns).await?;
         check_loopback(&interfaces, pod)?;
         let mut results = Vec::new();
         for attachment in self.attachments_of(pod).await? {
@@ -55,7 +56,7 @@ impl Engine {
                 Some(result) => result,
                 None => {
                     let interface = find(interfaces.clone(), &attachment.if_name, pod)?;
-                    seen(&interface, &list, pod)?
+                    result_from_kernel(&interface, &list, pod)?
                 }
             };
             results.push(NetResult { attachment, result });
@@ -69,7 +70,7 @@ fn find(interfaces: Vec<Interface>, name: &str, pod: &PodNetwork) -> Result<Inte
     found.ok_or_else(|| Error::NoInterface { if_name: name.to_owned(), netns: pod.netns.clone() })
 }
 
-/// A pod's loopback interface is up and has addresses of its own only.
+/// Checks that a pod's loopback interface is up and has only loopback addresses.
 fn check_loopback(interfaces: &[Interface], pod: &PodNetwork) -> Result<(), Error> {
     let wrong = |reason: String| Error::Loopback { netns: pod.netns.clone(), reason };
     let loopback = interfaces.iter().find(|interface| interface.name == LOOPBACK);
@@ -84,8 +85,8 @@ fn check_loopback(interfaces: &[Interface], pod: &PodNetwork) -> Result<(), Erro
     }
 }
 
-/// The result plugins would have given, from what the kernel has.
-fn seen(
+/// Rebuilds a plugin result from kernel state.
+fn result_from_kernel(
     interface: &Interface,
     list: &NetworkConfigList,
     pod: &PodNetwork,

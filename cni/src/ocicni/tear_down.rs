@@ -1,4 +1,4 @@
-//! Detaching a pod from its networks, and collecting what pods left.
+//! Pod teardown and garbage collection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,11 +19,11 @@ const LOOPBACK_NETWORK: &str = "cni-loopback";
 
 impl Engine {
     pub(super) async fn tear_down(&self, pod: &PodNetwork) -> Result<(), Error> {
-        let _turn = self.turn(pod).await?;
+        let _permit = self.lock_pod(pod).await?;
         let mut attachments = self.attachments_of(pod).await?;
         let mut failed = Vec::new();
         while let Some(attachment) = attachments.pop() {
-            // The others are detached all the same: their addresses are of use to new pods.
+            // Detach the other networks anyway, to free their addresses for new pods.
             if let Err(error) = self.detach(pod, &attachment).await {
                 failed.push(error);
             }
@@ -31,7 +31,7 @@ impl Engine {
         if failed.is_empty() { Ok(()) } else { Err(Error::TearDownPod(failed)) }
     }
 
-    /// What a pod is attached to: what it says, what the cache remembers, or the default.
+    /// Returns a pod's attachments: the listed ones, or else the cached ones, or else the default.
     pub(super) async fn attachments_of(
         &self,
         pod: &PodNetwork,
@@ -43,7 +43,7 @@ impl Engine {
         let mut wanted = pod.networks.clone();
         cached.retain(|cached| !wanted.contains(cached));
         for wanted in wanted.iter_mut().filter(|wanted| wanted.if_name.is_empty()) {
-            // The name it got when the pod was set up, be the list another one now.
+            // Use the interface name assigned at setup, even if the pod's list has changed.
             if let Some(at) = cached.iter().position(|cached| cached.name == wanted.name) {
                 *wanted = cached.remove(at);
             }
@@ -52,7 +52,7 @@ impl Engine {
     }
 
     fn cached_attachments(&self, id: &str) -> Result<Vec<NetAttachment>, Error> {
-        // No id would mean everybody's.
+        // An empty id would match every container.
         if id.is_empty() {
             return Ok(Vec::new());
         }
@@ -69,26 +69,26 @@ impl Engine {
         self.plugins.of(&list).del_network_list(&list, &rt).await
     }
 
-    /// The configuration an attachment was made with, and the arguments; where the cache has
-    /// none, what is configured now.
+    /// Returns the configuration and arguments that an attachment was created with. Falls back to
+    /// the current configuration if none is cached.
     pub(super) async fn list_of(
         &self,
         pod: &PodNetwork,
         attachment: &NetAttachment,
     ) -> Result<(Arc<NetworkConfigList>, RuntimeConf), Error> {
         let rt = runtime_conf(pod, attachment, &self.more_args)?;
-        match self.remembered(attachment, &rt) {
+        match self.cached_config(attachment, &rt) {
             Ok(Some((list, rt))) => return Ok((Arc::new(list), rt)),
             Ok(None) => {}
             Err(error) => {
                 let network = attachment.name.as_str();
-                tracing::warn!(network, %error, "what is configured now stands in for the cache");
+                tracing::warn!(network, %error, "unusable cache entry; using the current configuration");
             }
         }
         Ok((self.network(&attachment.name).await?, rt))
     }
 
-    fn remembered(
+    fn cached_config(
         &self,
         attachment: &NetAttachment,
         rt: &RuntimeConf,
@@ -98,15 +98,15 @@ impl Engine {
         let Some((config, rt)) = cached else { return Ok(None) };
         let mut list = conf_list_from_bytes(&config)
             .or_else(|_| conf_from_bytes(&config).and_then(|conf| conf_list_from_conf(&conf)))?;
-        // One that was named after its file has no name in its text.
+        // A list that was named after its file has no name in its JSON.
         list.name.clone_from(&attachment.name);
         Ok(Some((list, rt)))
     }
 
-    /// Collects what is left of pods other than `valid`, on every network.
+    /// Removes the attachments of all pods except `valid`, on every network.
     pub(super) async fn collect(&self, valid: &[PodNetwork]) -> Result<(), Error> {
         let _all = self.work.write().await;
-        self.demand_open()?;
+        self.ensure_running()?;
         let by_network = self.valid_attachments(valid)?;
         let mut failed = Vec::new();
         for list in self.networks().all() {
@@ -118,8 +118,8 @@ impl Engine {
         if failed.is_empty() { Ok(()) } else { Err(Error::Gc(failed)) }
     }
 
-    /// What valid pods are attached to, by network: what they say, and what the cache remembers
-    /// of them, for a pod keeps the default network it was made with.
+    /// Returns the valid pods' attachments by network. Cached attachments are included, because a
+    /// pod stays on the default network that it was created with.
     fn valid_attachments(
         &self,
         pods: &[PodNetwork],

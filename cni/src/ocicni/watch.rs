@@ -1,7 +1,7 @@
-//! Waiting for directories to change.
+//! Watches directories for changes with inotify.
 //!
-//! Every component of a directory's path is watched, for the next one to come, go or be
-//! replaced. So a directory may be deleted and made again, or be made after the watch began.
+//! Every ancestor of a directory is watched for the creation, deletion or replacement of the next
+//! path component. A directory may therefore be recreated, or created after the watch starts.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -15,28 +15,28 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, InotifyEvent, WatchDescriptor};
 
-/// How long nothing must change before a change counts as complete.
-const QUIET: Duration = Duration::from_millis(20);
-/// How long a change is waited for to be complete.
-const PATIENCE: Duration = Duration::from_millis(300);
-/// How often directories are looked at that cannot be watched.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// A change is complete after this long without events.
+const DEBOUNCE_QUIET: Duration = Duration::from_millis(20);
+/// The maximum time to wait for a change to complete.
+const DEBOUNCE_MAX: Duration = Duration::from_millis(300);
+/// The polling interval for directories that cannot be watched.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Why the wait ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Woken {
+pub(super) enum WaitOutcome {
     /// Something changed, or may have.
     Changed,
-    /// The other end of the stop was dropped.
+    /// The other end of the `stop` socket was dropped.
     Stopped,
 }
 
-/// What a watched directory is watched for.
+/// The events that are relevant in a watched directory.
 #[derive(Clone, Debug, Default)]
 struct Interest {
-    /// It is one of the directories: everything in it counts.
+    /// Whether this is a target directory, in which every event is relevant.
     whole: bool,
-    /// It leads to one: only these names in it count.
+    /// For an ancestor of a target directory, the relevant child names.
     names: Vec<OsString>,
 }
 
@@ -46,8 +46,8 @@ pub(super) struct DirectoryWatch {
     directories: Vec<PathBuf>,
     inotify: Inotify,
     interests: BTreeMap<WatchDescriptor, Interest>,
-    /// Whether all there is to watch is watched.
-    is_whole: bool,
+    /// Whether every watch was installed. If not, the directories are polled.
+    is_fully_watched: bool,
     stop: UnixStream,
 }
 
@@ -59,24 +59,24 @@ impl DirectoryWatch {
             .map(std::path::absolute)
             .collect::<io::Result<Vec<PathBuf>>>()?;
         let interests = BTreeMap::new();
-        let mut watch = Self { directories, inotify, interests, is_whole: true, stop };
+        let mut watch = Self { directories, inotify, interests, is_fully_watched: true, stop };
         watch.arm();
         Ok(watch)
     }
 
-    /// Waits for a change. What changes until the next call is not missed.
-    pub(super) fn wait(&mut self) -> Woken {
+    /// Waits for a change. Changes between calls are not missed.
+    pub(super) fn wait(&mut self) -> WaitOutcome {
         loop {
-            let limit = if self.is_whole { None } else { Some(LOOK_EVERY) };
+            let limit = if self.is_fully_watched { None } else { Some(POLL_INTERVAL) };
             let began = Instant::now();
             match self.readable(limit) {
-                Ok(Readable::Stop) => return Woken::Stopped,
+                Ok(Readable::Stop) => return WaitOutcome::Stopped,
                 Ok(Readable::Nothing) => {
                     self.arm();
-                    return Woken::Changed;
+                    return WaitOutcome::Changed;
                 }
                 Ok(Readable::Events) => match self.take_events() {
-                    Ok(true) => return self.settle(),
+                    Ok(true) => return self.debounce(),
                     Ok(false) => {}
                     Err(error) => return self.recover(&error, began),
                 },
@@ -85,57 +85,58 @@ impl DirectoryWatch {
         }
     }
 
-    /// Goes on without events, but not at once: whatever is wrong may still be.
-    fn recover(&mut self, error: &io::Error, began: Instant) -> Woken {
-        tracing::warn!(%error, "directories are looked at from time to time");
-        std::thread::sleep(LOOK_EVERY.saturating_sub(began.elapsed()));
+    /// Falls back to polling after an error. Sleeps first, because the error may persist.
+    fn recover(&mut self, error: &io::Error, began: Instant) -> WaitOutcome {
+        tracing::warn!(%error, "cannot read inotify events; polling the directories instead");
+        std::thread::sleep(POLL_INTERVAL.saturating_sub(began.elapsed()));
         self.arm();
-        Woken::Changed
+        WaitOutcome::Changed
     }
 
-    /// Lets a change end, as that of a package manager takes its time, and watches what is new.
-    fn settle(&mut self) -> Woken {
+    /// Waits for a burst of changes, such as a package installation, to end. Then updates the
+    /// watches.
+    fn debounce(&mut self) -> WaitOutcome {
         let began = Instant::now();
-        while began.elapsed() < PATIENCE {
-            match self.readable(Some(QUIET)) {
-                Ok(Readable::Stop) => return Woken::Stopped,
+        while began.elapsed() < DEBOUNCE_MAX {
+            match self.readable(Some(DEBOUNCE_QUIET)) {
+                Ok(Readable::Stop) => return WaitOutcome::Stopped,
                 Ok(Readable::Events) if self.take_events().is_ok() => {}
                 Ok(Readable::Events | Readable::Nothing) | Err(_) => break,
             }
         }
         self.arm();
-        Woken::Changed
+        WaitOutcome::Changed
     }
 
-    /// Watches all directories, and what leads to them, as far as it is there.
+    /// Watches all directories and their ancestors, as far as they exist.
     fn arm(&mut self) {
         let mut interests = BTreeMap::new();
         let mut whole = true;
         for directory in &self.directories {
             if let Err(errno) = arm_one(&self.inotify, directory, &mut interests) {
                 whole = false;
-                // Once, and not every time.
-                if self.is_whole {
+                // Log only on the first failure.
+                if self.is_fully_watched {
                     let directory = directory.display();
-                    tracing::warn!(%directory, %errno, "directory is looked at from time to time");
+                    tracing::warn!(%directory, %errno, "cannot watch directory; polling it instead");
                 }
             }
         }
         for descriptor in self.interests.keys().filter(|known| !interests.contains_key(known)) {
-            // One that ended by itself, with its directory, is no failure.
-            let _ended = self.inotify.rm_watch(*descriptor);
+            // Ignore errors: the kernel removes a watch when its directory is deleted.
+            let _ignored = self.inotify.rm_watch(*descriptor);
         }
         self.interests = interests;
-        self.is_whole = whole;
+        self.is_fully_watched = whole;
     }
 
-    /// Reads what happened; tells whether some of it counts.
+    /// Drains the pending events and returns whether any is relevant.
     fn take_events(&mut self) -> io::Result<bool> {
         let mut counts = false;
         loop {
             match self.inotify.read_events() {
                 Ok(events) => {
-                    counts |= events.iter().any(|event| counts_for(&self.interests, event));
+                    counts |= events.iter().any(|event| is_relevant(&self.interests, event));
                 }
                 Err(Errno::EAGAIN) => return Ok(counts),
                 Err(Errno::EINTR) => {}
@@ -165,14 +166,14 @@ impl DirectoryWatch {
     }
 }
 
-/// What a poll found.
+/// The outcome of a poll.
 enum Readable {
     Stop,
     Events,
     Nothing,
 }
 
-/// Changes in a directory, and its own end.
+/// The event mask: changes in a directory, and the directory's own deletion or move.
 fn changes() -> AddWatchFlags {
     AddWatchFlags::IN_CREATE
         | AddWatchFlags::IN_DELETE
@@ -185,8 +186,8 @@ fn changes() -> AddWatchFlags {
         | AddWatchFlags::IN_ONLYDIR
 }
 
-/// Watches one directory and all that leads to it, from the root on: what is made between two
-/// steps is seen by the watch of the step before.
+/// Watches a directory and its ancestors, starting at the root, so that a component created between
+/// two steps is reported by its parent's watch.
 fn arm_one(
     inotify: &Inotify,
     directory: &Path,
@@ -201,7 +202,7 @@ fn arm_one(
     for depth in 0..=names.len() {
         let descriptor = match inotify.add_watch(&path, changes()) {
             Ok(descriptor) => descriptor,
-            // Not there, or no directory; its parent is watched.
+            // The path is missing or not a directory. Its parent is already watched.
             Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => return Ok(()),
             Err(errno) => return Err(errno),
         };
@@ -216,21 +217,21 @@ fn arm_one(
     Ok(())
 }
 
-fn counts_for(interests: &BTreeMap<WatchDescriptor, Interest>, event: &InotifyEvent) -> bool {
+fn is_relevant(interests: &BTreeMap<WatchDescriptor, Interest>, event: &InotifyEvent) -> bool {
     if event.mask.contains(AddWatchFlags::IN_Q_OVERFLOW) {
         return true;
     }
     let Some(interest) = interests.get(&event.wd) else { return false };
     match &event.name {
-        Some(name) => interest.whole || is_on_the_way(interest, name, event.mask),
-        // Of the directory itself: its end, or its attributes.
+        Some(name) => interest.whole || changes_path_component(interest, name, event.mask),
+        // An event on the directory itself: deletion, move or attribute change.
         None => true,
     }
 }
 
-/// Whether a name that leads to a directory came or went. That something in it was written, or
-/// its attributes set, is the next watch's affair.
-fn is_on_the_way(interest: &Interest, name: &OsString, mask: AddWatchFlags) -> bool {
+/// Returns whether the next path component was created, deleted or moved. Writes and attribute
+/// changes are reported by that component's own watch.
+fn changes_path_component(interest: &Interest, name: &OsString, mask: AddWatchFlags) -> bool {
     let moved = AddWatchFlags::IN_CREATE | AddWatchFlags::IN_DELETE | AddWatchFlags::IN_MOVE;
     mask.intersects(moved) && interest.names.contains(name)
 }
@@ -241,14 +242,14 @@ mod tests {
 
     use super::*;
 
-    /// A watch, and what stops it.
+    /// Returns a watch and the socket that stops it.
     fn watch(directories: Vec<PathBuf>) -> (DirectoryWatch, UnixStream) {
         let (stop, stopped) = UnixStream::pair().unwrap();
         (DirectoryWatch::new(directories, stopped).unwrap(), stop)
     }
 
     #[test]
-    fn what_happens_beside_a_directory_and_above_it_is_no_change() {
+    fn unrelated_changes_in_ancestors_are_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let watched = dir.path().join("a/b");
         fs::create_dir_all(&watched).unwrap();
@@ -271,11 +272,11 @@ mod tests {
         let (mut watch, _stop) = watch(vec![watched.clone()]);
         for _ in 0..3 {
             fs::create_dir_all(&watched).unwrap();
-            assert_eq!(watch.wait(), Woken::Changed);
+            assert_eq!(watch.wait(), WaitOutcome::Changed);
             fs::write(watched.join("x"), "").unwrap();
-            assert_eq!(watch.wait(), Woken::Changed);
+            assert_eq!(watch.wait(), WaitOutcome::Changed);
             fs::remove_dir_all(dir.path().join("a")).unwrap();
-            assert_eq!(watch.wait(), Woken::Changed);
+            assert_eq!(watch.wait(), WaitOutcome::Changed);
         }
     }
 
@@ -284,16 +285,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (mut watch, stop) = watch(vec![dir.path().to_owned()]);
         drop(stop);
-        assert_eq!(watch.wait(), Woken::Stopped);
+        assert_eq!(watch.wait(), WaitOutcome::Stopped);
     }
 
     #[test]
-    fn directory_that_cannot_be_watched_is_looked_at_from_time_to_time() {
-        // No directory has a name of this length, and none can be watched for it.
+    fn unwatchable_directory_is_polled() {
+        // The name exceeds the length limit, so adding the watch fails.
         let (mut watch, stop) = watch(vec![PathBuf::from("/").join("x".repeat(300))]);
-        assert!(!watch.is_whole);
-        assert_eq!(watch.wait(), Woken::Changed);
+        assert!(!watch.is_fully_watched);
+        assert_eq!(watch.wait(), WaitOutcome::Changed);
         drop(stop);
-        assert_eq!(watch.wait(), Woken::Stopped);
+        assert_eq!(watch.wait(), WaitOutcome::Stopped);
     }
 }

@@ -1,4 +1,4 @@
-//! From a call to the plugin's answer.
+//! Dispatches a call to the plugin and writes its response.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -7,9 +7,9 @@ use super::{CmdArgs, Failure, Plugin, Process, Reply};
 use crate::types::{Code, PluginError};
 use crate::version::{PluginInfo, decode_conf_version, greater_than_or_equal_to, reconcile};
 
-/// Answers one call.
+/// Handles one call.
 ///
-/// Without CNI_COMMAND, that is run by hand, a plugin with an about line tells what it is.
+/// Without CNI_COMMAND, as when run manually, a plugin with an `about` text prints that text.
 ///
 /// # Errors
 /// The error object to print on standard output, before exiting with 1.
@@ -17,11 +17,11 @@ pub fn dispatch(plugin: &dyn Plugin, mut process: Process<'_>) -> Result<(), Fai
     let versions = plugin.versions();
     let (command, mut args) = match request::read(&mut process) {
         Ok(call) => call,
-        Err(_) if by_hand(&process) && !plugin.about().is_empty() => {
+        Err(_) if is_manual_run(&process) && !plugin.about().is_empty() => {
             let supported = versions.supported_versions().join(", ");
             let about = plugin.about();
-            // People who closed their terminal miss nothing.
-            let _unread =
+            // Ignore write errors: the terminal may be closed.
+            let _ignored =
                 writeln!(process.stderr, "{about}\nCNI protocol versions supported: {supported}");
             return Ok(());
         }
@@ -35,11 +35,11 @@ pub fn dispatch(plugin: &dyn Plugin, mut process: Process<'_>) -> Result<(), Fai
         version: None,
     })?;
     args.version.clone_from(&version);
-    answer(plugin, command, &args, &versions, &mut process)
+    run_command(plugin, command, &args, &versions, &mut process)
         .map_err(|error| Failure { error, version: Some(version) })
 }
 
-fn by_hand(process: &Process<'_>) -> bool {
+fn is_manual_run(process: &Process<'_>) -> bool {
     (process.variable)("CNI_COMMAND").is_empty()
 }
 
@@ -55,14 +55,14 @@ fn write_failure(written: std::io::Result<()>) -> Result<(), PluginError> {
     written.map_err(|error| PluginError::new(Code::IO_FAILURE, error.to_string()))
 }
 
-fn answer(
+fn run_command(
     plugin: &dyn Plugin,
     command: Command,
     args: &CmdArgs,
     versions: &PluginInfo,
     process: &mut Process<'_>,
 ) -> Result<(), PluginError> {
-    agree(command, &args.version, versions)?;
+    check_version(command, &args.version, versions)?;
     match command {
         Command::Add => {
             refuse_own_netns(args)?;
@@ -83,8 +83,8 @@ fn answer(
     }
 }
 
-/// Checks that configuration and plugin have a version in common that knows the command.
-fn agree(command: Command, conf: &str, versions: &PluginInfo) -> Result<(), PluginError> {
+/// Checks that the configuration and the plugin share a version that supports the command.
+fn check_version(command: Command, conf: &str, versions: &PluginInfo) -> Result<(), PluginError> {
     let incompatible = |msg: String| PluginError::new(Code::INCOMPATIBLE_VERSION, msg);
     let undecodable =
         |error: crate::Error| PluginError::new(Code::DECODING_FAILURE, error.to_string());
@@ -114,9 +114,9 @@ fn agree(command: Command, conf: &str, versions: &PluginInfo) -> Result<(), Plug
     })
 }
 
-/// Refuses to work on the namespace the plugin itself runs in, before anything has happened,
-/// unless CNI_NETNS_OVERRIDE says so. A namespace that cannot be looked at is the plugin's
-/// affair: on DEL it may be gone.
+/// Rejects a call that targets the plugin's own network namespace, unless CNI_NETNS_OVERRIDE is
+/// set. A namespace that cannot be inspected is left to the plugin, because for DEL it may no
+/// longer exist.
 fn refuse_own_netns(args: &CmdArgs) -> Result<(), PluginError> {
     let overridden = args.netns_override == "1"
         || args.netns_override.eq_ignore_ascii_case("true")

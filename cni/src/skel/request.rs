@@ -1,28 +1,28 @@
-//! Reading and checking what a plugin is called with.
+//! Reads and validates a plugin's environment and configuration.
 
 use super::{CmdArgs, Process};
 use crate::types::{Code, NetConf, PluginError};
 use crate::validate;
 
-/// What a plugin is asked to do.
+/// A CNI command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Attach.
+    /// Attach a container.
     Add,
     /// Check an attachment.
     Check,
     /// Remove an attachment.
     Del,
-    /// Remove what is not in use.
+    /// Remove unused resources.
     Gc,
-    /// Tell whether ADD can be served.
+    /// Report whether ADD can be served.
     Status,
-    /// Tell the supported versions.
+    /// Report the supported versions.
     Version,
 }
 
 impl Command {
-    /// The command as CNI_COMMAND has it.
+    /// Returns the command's value in CNI_COMMAND.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -41,7 +41,7 @@ impl Command {
             .find(|command| command.as_str() == text)
     }
 
-    /// The variables it cannot do without, beside CNI_COMMAND.
+    /// Returns the variables that the command requires in addition to CNI_COMMAND.
     fn required(self) -> &'static [&'static str] {
         match self {
             Self::Add | Self::Check => &["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME", "CNI_PATH"],
@@ -52,10 +52,10 @@ impl Command {
     }
 }
 
-/// Reads the command and its arguments, and for all but VERSION the configuration.
+/// Reads the command, its arguments and, except for VERSION, the configuration.
 ///
-/// The order of the checks is that of the reference: formats of variables, missing variables,
-/// the configuration, and only then whether the command is one.
+/// The checks run in the reference implementation's order: variable formats, missing variables, the
+/// configuration, and finally whether the command is known.
 pub(super) fn read(process: &mut Process<'_>) -> Result<(Command, CmdArgs), PluginError> {
     let name = (process.variable)("CNI_COMMAND");
     let command = Command::parse(&name);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::types::Code;
 
-/// A plugin that remembers its calls and answers as told.
+/// A plugin that records its calls and returns a preset response.
 struct Fake {
     versions: Vec<&'static str>,
     about: &'static str,
@@ -58,7 +58,7 @@ impl Plugin for Fake {
     }
 }
 
-/// A standard input that must not, or cannot, be read.
+/// A standard input that fails on every read.
 struct Broken;
 
 impl Read for Broken {
@@ -72,7 +72,7 @@ struct Run {
     stdin: String,
 }
 
-struct Seen {
+struct RunOutput {
     outcome: Result<(), Failure>,
     stdout: String,
     stderr: String,
@@ -101,18 +101,18 @@ impl Run {
         self
     }
 
-    fn on(&self, plugin: &Fake) -> Seen {
+    fn on(&self, plugin: &Fake) -> RunOutput {
         self.on_with_stdin(plugin, &mut self.stdin.as_bytes())
     }
 
-    fn on_with_stdin(&self, plugin: &Fake, stdin: &mut dyn Read) -> Seen {
+    fn on_with_stdin(&self, plugin: &Fake, stdin: &mut dyn Read) -> RunOutput {
         let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
         let variable = |name: &str| self.environment.get(name).copied().unwrap_or("").to_owned();
         let process =
             Process { variable: &variable, stdin, stdout: &mut stdout, stderr: &mut stderr };
         let outcome = dispatch(plugin, process);
         let text = |bytes| String::from_utf8(bytes).expect("text");
-        Seen { outcome, stdout: text(stdout), stderr: text(stderr) }
+        RunOutput { outcome, stdout: text(stdout), stderr: text(stderr) }
     }
 
     fn error(&self) -> PluginError {
@@ -129,7 +129,7 @@ const ALL: [(&str, Command); 5] = [
 ];
 
 #[test]
-fn every_command_reaches_its_function_and_no_other_with_all_arguments() {
+fn commands_are_dispatched_with_all_arguments() {
     for (name, command) in ALL {
         let (plugin, run) = (Fake::default(), Run::of(name));
         run.on(&plugin).outcome.unwrap();
@@ -148,7 +148,7 @@ fn every_command_reaches_its_function_and_no_other_with_all_arguments() {
 }
 
 #[test]
-fn each_command_demands_its_variables_and_no_others() {
+fn each_command_requires_only_its_variables() {
     let id = ["CNI_CONTAINERID", "CNI_IFNAME", "CNI_PATH"];
     let all = ["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME", "CNI_PATH"];
     let table: [(&str, &[&str]); 6] = [
@@ -161,14 +161,14 @@ fn each_command_demands_its_variables_and_no_others() {
     ];
     for (command, required) in table {
         for variable in [all.as_slice(), &["CNI_ARGS"]].concat() {
-            let seen = Run::of(command).with(variable, "").on(&Fake::default());
+            let output = Run::of(command).with(variable, "").on(&Fake::default());
             if required.contains(&variable) {
-                let failure = seen.outcome.unwrap_err();
+                let failure = output.outcome.unwrap_err();
                 assert_eq!(failure.error.code, Code::INVALID_ENVIRONMENT);
                 let expected = format!("required env variables [{variable}] missing");
                 assert_eq!(failure.error.msg, expected, "{command}");
             } else {
-                assert_eq!(seen.outcome, Ok(()), "{command} without {variable}");
+                assert_eq!(output.outcome, Ok(()), "{command} without {variable}");
             }
         }
     }
@@ -197,7 +197,7 @@ fn malformed_names_in_the_environment_are_refused() {
 }
 
 #[test]
-fn configuration_without_version_is_of_the_first() {
+fn configuration_version_defaults_to_0_1_0() {
     let plugin = Fake { versions: vec!["0.1.0"], ..Fake::default() };
     let run = Run::of("ADD").stdin(r#"{"name":"skel-test","some":"config"}"#);
     run.on(&plugin).outcome.unwrap();
@@ -242,7 +242,7 @@ fn commands_of_newer_versions_are_refused_for_older_plugins() {
 }
 
 #[test]
-fn version_that_is_none_cannot_be_decoded_be_it_of_configuration_or_plugin() {
+fn malformed_version_is_a_decoding_failure() {
     for command in ["CHECK", "GC", "STATUS"] {
         let bad = Run::of(command).stdin(r#"{"name":"skel-test","cniVersion":"adsfsadf"}"#);
         assert_eq!(bad.error().code, Code::DECODING_FAILURE);
@@ -275,10 +275,10 @@ fn configuration_that_is_not_json_cannot_be_decoded() {
 #[test]
 fn version_prints_one_line_and_reads_nothing() {
     let plugin = Fake { versions: vec!["9.8.7", "10.0.0"], ..Fake::default() };
-    let seen = Run::of("VERSION").on_with_stdin(&plugin, &mut Broken);
-    seen.outcome.unwrap();
+    let output = Run::of("VERSION").on_with_stdin(&plugin, &mut Broken);
+    output.outcome.unwrap();
     let line = "{\"cniVersion\":\"1.1.0\",\"supportedVersions\":[\"9.8.7\",\"10.0.0\"]}\n";
-    assert_eq!(seen.stdout, line);
+    assert_eq!(output.stdout, line);
     assert_eq!(plugin.commands(), []);
 }
 
@@ -292,17 +292,17 @@ fn unknown_command_is_refused_and_nothing_is_called() {
 }
 
 #[test]
-fn plugin_run_by_hand_says_what_it_is() {
-    let seen = Run::of("").on(&Fake { versions: vec!["0.3.0", "0.4.0"], ..Fake::default() });
-    seen.outcome.unwrap();
+fn manual_run_prints_the_about_text() {
+    let output = Run::of("").on(&Fake { versions: vec!["0.3.0", "0.4.0"], ..Fake::default() });
+    output.outcome.unwrap();
     let text = "fake plugin\nCNI protocol versions supported: 0.3.0, 0.4.0\n";
-    assert_eq!((seen.stdout.as_str(), seen.stderr.as_str()), ("", text));
+    assert_eq!((output.stdout.as_str(), output.stderr.as_str()), ("", text));
 }
 
 #[test]
 fn plugin_without_about_line_fails_when_run_by_hand() {
-    let seen = Run::of("").on(&Fake { about: "", ..Fake::default() });
-    let error = seen.outcome.unwrap_err().error;
+    let output = Run::of("").on(&Fake { about: "", ..Fake::default() });
+    let error = output.outcome.unwrap_err().error;
     assert_eq!(error.code, Code::INVALID_ENVIRONMENT);
     assert_eq!(error.msg, "required env variables [CNI_COMMAND] missing");
 }
@@ -310,14 +310,14 @@ fn plugin_without_about_line_fails_when_run_by_hand() {
 #[test]
 fn standard_input_that_cannot_be_read_is_an_error() {
     let plugin = Fake::default();
-    let seen = Run::of("ADD").on_with_stdin(&plugin, &mut Broken);
+    let output = Run::of("ADD").on_with_stdin(&plugin, &mut Broken);
     let expected = PluginError::new(Code::IO_FAILURE, "error reading from stdin: banana");
-    assert_eq!(seen.outcome.unwrap_err().error, expected);
+    assert_eq!(output.outcome.unwrap_err().error, expected);
     assert_eq!(plugin.commands(), []);
 }
 
 #[test]
-fn error_of_the_plugin_is_passed_on_as_it_is_with_the_version() {
+fn plugin_error_is_returned_unchanged_with_the_version() {
     let error = PluginError::new(Code(1234), "insufficient something");
     for (name, _) in ALL {
         let plugin = Fake { answer: Err(error.clone()), ..Fake::default() };
@@ -330,8 +330,8 @@ fn error_of_the_plugin_is_passed_on_as_it_is_with_the_version() {
 fn result_of_add_is_printed() {
     let result = crate::types::v100::Result { cni_version: "1.1.0".into(), ..Default::default() };
     let answer = Ok(Reply::Result(CniResult::V100(result)));
-    let seen = Run::of("ADD").on(&Fake { answer, ..Fake::default() });
-    assert_eq!(seen.stdout, "{\n    \"cniVersion\": \"1.1.0\"\n}");
+    let output = Run::of("ADD").on(&Fake { answer, ..Fake::default() });
+    assert_eq!(output.stdout, "{\n    \"cniVersion\": \"1.1.0\"\n}");
 }
 
 #[test]

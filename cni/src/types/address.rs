@@ -1,12 +1,12 @@
-//! Addresses as the specification writes them.
+//! Addresses in the specification's text format.
 
 use std::net::{AddrParseError, IpAddr};
 
 use ipnetwork::{IpNetwork, IpNetworkError};
 
-/// Parses `address/prefix`, keeping the host's bits: `10.1.2.3/24` stays that.
+/// Parses `address/prefix` and keeps the host bits: `10.1.2.3/24` is unchanged.
 ///
-/// Stricter than [`IpNetwork`]'s own parser: the prefix must be there, as a number.
+/// Stricter than [`IpNetwork`]'s parser: a numeric prefix length is required.
 ///
 /// # Errors
 /// If either part is missing or malformed.
@@ -21,12 +21,12 @@ pub fn parse_cidr(text: &str) -> Result<IpNetwork, IpNetworkError> {
     IpNetwork::new(address, prefix)
 }
 
-/// Whether an address is one of IPv4, be it written in IPv6.
+/// Returns whether an address is IPv4 or IPv4-mapped IPv6.
 pub(crate) fn is_ipv4(address: IpAddr) -> bool {
     address.to_canonical().is_ipv4()
 }
 
-/// Serde for an `address/prefix`.
+/// A serde adapter for `address/prefix`.
 pub(crate) mod cidr {
     use ipnetwork::IpNetwork;
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
@@ -46,7 +46,7 @@ pub(crate) mod cidr {
     }
 }
 
-/// Serde for an address that may be absent or, as Go has it, the empty text.
+/// A serde adapter for an optional address. As in Go, an empty string means none.
 pub(crate) mod optional {
     use std::net::IpAddr;
 
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_keep_the_bits_of_the_host() {
+    fn host_bits_are_kept() {
         for text in ["1.2.3.4/24", "2001:db8::5/64"] {
             assert_eq!(parse_cidr(text).unwrap().to_string(), text);
         }

@@ -1,4 +1,4 @@
-//! CNI_ARGS: `key=value` pairs with semicolons between.
+//! CNI_ARGS: semicolon-separated `key=value` pairs.
 
 use crate::error::Error;
 
@@ -11,20 +11,20 @@ pub enum Recognised {
     No,
 }
 
-/// A plugin's own arguments: what [`load_args`] fills.
+/// A plugin's own arguments, which [`load_args`] populates.
 pub trait ArgFields {
     /// Stores the value of a key, if there is a field for it.
     ///
     /// # Errors
-    /// What is wrong with the value, in words.
+    /// A message that explains why the value is invalid.
     fn set(&mut self, key: &str, value: &str) -> Result<Recognised, String>;
 }
 
-/// The argument every plugin understands. `load_args` with this alone accepts no other key,
-/// unless told to ignore them.
+/// The argument that every plugin supports. With only this type, `load_args` rejects all other keys
+/// unless `IgnoreUnknown` is set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CommonArgs {
-    /// Whether keys nobody knows are passed over; Kubernetes runtimes always set it.
+    /// Whether unknown keys are ignored. Kubernetes runtimes always set this.
     pub ignore_unknown: bool,
 }
 
@@ -38,10 +38,10 @@ impl ArgFields for CommonArgs {
     }
 }
 
-/// Parses `1`, `0`, `true` and `false` in any case.
+/// Parses `1`, `0`, `true` and `false`, case-insensitively.
 ///
 /// # Errors
-/// What is wrong with any other text.
+/// An error message for any other text.
 pub fn parse_bool(text: &str) -> Result<bool, String> {
     match text.to_ascii_lowercase().as_str() {
         "1" | "true" => Ok(true),
@@ -50,7 +50,7 @@ pub fn parse_bool(text: &str) -> Result<bool, String> {
     }
 }
 
-/// Reads CNI_ARGS into a plugin's arguments.
+/// Parses CNI_ARGS into a plugin's arguments.
 ///
 /// ```
 /// use cni::types::{ArgFields, Recognised, load_args};
@@ -73,9 +73,9 @@ pub fn parse_bool(text: &str) -> Result<bool, String> {
 /// ```
 ///
 /// # Errors
-/// [`Error::ArgsPair`] where a part is not one key and one value, [`Error::ArgsValue`] where a
-/// field refuses its value, [`Error::UnknownArgs`] for keys nobody knows without
-/// `IgnoreUnknown`. Fields named before the error are set.
+/// [`Error::ArgsPair`] if an element is not a single `key=value` pair, [`Error::ArgsValue`] if a
+/// field rejects its value, [`Error::UnknownArgs`] for unknown keys without `IgnoreUnknown`. Fields
+/// parsed before the error remain set.
 pub fn load_args(args: &str, fields: &mut dyn ArgFields) -> Result<CommonArgs, Error> {
     let mut common = CommonArgs::default();
     let mut unknown = Vec::new();
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_arguments_are_ignored_when_told_so() {
+    fn ignore_unknown_allows_unknown_arguments() {
         let common = load_args("IgnoreUnknown=True;Unk=nown", &mut Fields::default()).unwrap();
         assert!(common.ignore_unknown);
         // The order does not matter.
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_arguments_are_refused_by_default_and_when_told_so() {
+    fn unknown_arguments_are_rejected_without_ignore_unknown() {
         for args in ["Unk=nown", "IgnoreUnknown=false;Unk=nown"] {
             let error = load_args(args, &mut Fields::default()).unwrap_err();
             assert_eq!(error.to_string(), r#"ARGS: unknown args ["Unk=nown"]"#);
@@ -161,13 +161,13 @@ mod tests {
     }
 
     #[test]
-    fn value_its_field_refuses_is_an_error() {
+    fn invalid_value_is_an_error() {
         let error = load_args("IP=nowhere", &mut Fields::default()).unwrap_err();
         assert!(matches!(error, Error::ArgsValue { .. }), "{error}");
     }
 
     #[test]
-    fn part_that_is_not_one_pair_is_an_error() {
+    fn malformed_pair_is_an_error() {
         for args in ["IP", "IP=1=2", "IP=10.0.0.1;", ";"] {
             let error = load_args(args, &mut Fields::default()).unwrap_err();
             assert!(matches!(error, Error::ArgsPair(_)), "{args}: {error}");

@@ -1,12 +1,12 @@
-//! Leniency of Go's JSON decoder that configurations in the field rely on.
+//! Emulates the leniency of Go's JSON decoder, which existing configurations rely on.
 
 use serde_json::{Map, Value};
 
-/// Gives the members of an object the spelling in `known` whatever their case, and drops those
-/// that are `null`, as Go takes both.
+/// Renames keys that match `known` case-insensitively to the known spelling, and drops `null`
+/// fields, because Go accepts both.
 ///
-/// Where a member stands twice in different case, the exact spelling wins. It takes members and
-/// not a value, for serde would read an array as a struct, field by field.
+/// If a key appears twice in different case, the exact spelling wins. The argument is a map rather
+/// than a value, because serde would deserialise an array into a struct by position.
 pub(crate) fn fold_keys(members: Map<String, Value>, known: &[&str]) -> Value {
     let mut exact = Map::new();
     let mut folded = Vec::new();
@@ -27,7 +27,7 @@ pub(crate) fn fold_keys(members: Map<String, Value>, known: &[&str]) -> Value {
     Value::Object(exact)
 }
 
-/// As [`fold_keys`], for an object and everything in it; for data without free-form parts.
+/// Applies [`fold_keys`] recursively. Use it only for data without free-form fields.
 pub(crate) fn fold_keys_deep(value: Value, known: &[&str]) -> Value {
     match value {
         Value::Object(members) => {

@@ -1,4 +1,4 @@
-//! What every plugin configuration has in common.
+//! The fields common to all plugin configurations.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,8 @@ use serde_json::{Map, Value};
 use super::fold::fold_keys;
 use super::result::CniResult;
 
-/// The members of a plugin configuration the specification names; the others stay in the bytes.
+/// The fields of a plugin configuration that the specification defines. Others are available only
+/// in the raw bytes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetConf {
@@ -18,27 +19,27 @@ pub struct NetConf {
     /// The network's name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// The plugin: the name of its file.
+    /// The plugin's type, which is the name of its executable.
     #[serde(rename = "type", skip_serializing_if = "String::is_empty")]
     pub plugin_type: String,
-    /// What the plugin takes in `runtimeConfig`; only those that are true count.
+    /// The capabilities that the plugin accepts in `runtimeConfig`. Only those set to true apply.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub capabilities: BTreeMap<String, bool>,
-    /// The plugin it delegates addresses to.
+    /// The IPAM plugin to delegate address allocation to.
     #[serde(skip_serializing_if = "Ipam::is_empty")]
     pub ipam: Ipam,
-    /// Name resolution.
+    /// DNS settings.
     #[serde(skip_serializing_if = "Dns::is_empty")]
     pub dns: Dns,
-    /// The result of the plugin before, as it came;
-    /// [`parse_prev_result`](crate::version::parse_prev_result) takes it.
+    /// The previous plugin's raw result, which
+    /// [`parse_prev_result`](crate::version::parse_prev_result) consumes.
     #[serde(rename = "prevResult", skip_serializing_if = "Option::is_none")]
     pub raw_prev_result: Option<Map<String, Value>>,
-    /// The result of the plugin before, decoded.
+    /// The previous plugin's decoded result.
     #[serde(skip)]
     pub prev_result: Option<CniResult>,
-    /// For GC: what is still in use. `None` when the runtime said nothing, which is not the
-    /// same as nothing being in use.
+    /// For GC, the attachments still in use. `None` means that the runtime sent no list, which
+    /// differs from an empty list.
     #[serde(rename = "cni.dev/valid-attachments", skip_serializing_if = "Option::is_none")]
     pub valid_attachments: Option<Vec<GcAttachment>>,
 }
@@ -54,17 +55,18 @@ const KEYS: [&str; 8] = [
     "cni.dev/valid-attachments",
 ];
 
-/// What libcni before 1.2.3 called the list of valid attachments.
+/// The key that libcni before 1.2.3 used for the list of valid attachments.
 const FORMER_VALID_ATTACHMENTS: &str = "cni.dev/attachments";
 
 impl NetConf {
     /// Decodes a plugin configuration.
     ///
-    /// Members are found in any case, as Go finds them. The list of valid attachments is taken
-    /// under its old name too, and `null` there is the empty list, for Go writes it so.
+    /// Keys are matched case-insensitively, as in Go. The list of valid attachments is also
+    /// accepted under its old key. There, `null` means an empty list, because Go encodes it that
+    /// way.
     ///
     /// # Errors
-    /// If the bytes are no JSON object or a member has the wrong type.
+    /// If the bytes are not a JSON object or a field has the wrong type.
     pub fn decode(bytes: &[u8]) -> Result<Self, serde_json::Error> {
         let mut members: Map<String, Value> = serde_json::from_slice(bytes)?;
         let name = *KEYS.last().unwrap_or(&"");
@@ -76,8 +78,8 @@ impl NetConf {
         serde_json::from_value(fold_keys(members, &KEYS))
     }
 
-    /// Whether the specification names this member, in any case; what it does not name is the
-    /// plugin's own.
+    /// Returns whether the specification defines this key, ignoring case. Other keys are
+    /// plugin-specific.
     #[must_use]
     pub fn names(member: &str) -> bool {
         member == FORMER_VALID_ATTACHMENTS
@@ -85,24 +87,24 @@ impl NetConf {
     }
 }
 
-/// The plugin that hands out addresses.
+/// The IPAM plugin's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Ipam {
-    /// The name of its file; empty for none.
+    /// The name of the plugin's executable; empty if there is none.
     #[serde(rename = "type", skip_serializing_if = "String::is_empty")]
     pub plugin_type: String,
 }
 
 impl Ipam {
-    /// Whether no plugin is named.
+    /// Returns whether no plugin is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.plugin_type.is_empty()
     }
 }
 
-/// Name resolution, as in resolv.conf.
+/// DNS settings, as in resolv.conf.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Dns {
@@ -115,26 +117,26 @@ pub struct Dns {
     /// Domains to search.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub search: Vec<String>,
-    /// Options of the resolver.
+    /// Resolver options.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub options: Vec<String>,
 }
 
 impl Dns {
-    /// Whether nothing is said.
+    /// Returns whether no field is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// An attachment that is in use, in the words of GC.
+/// An attachment in use, as listed in a GC request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct GcAttachment {
-    /// The container.
+    /// The container's id.
     #[serde(rename = "containerID")]
     pub container_id: String,
-    /// Its interface.
+    /// The interface's name.
     #[serde(rename = "ifname")]
     pub if_name: String,
 }
@@ -148,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_found_in_any_case() {
+    fn keys_are_case_insensitive() {
         let conf = NetConf::decode(br#"{"TYPE":"x","cniversion":"1.0.0","dns":null}"#).unwrap();
         assert_eq!((conf.plugin_type.as_str(), conf.cni_version.as_str()), ("x", "1.0.0"));
     }

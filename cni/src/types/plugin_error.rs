@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use serde::{Deserialize, Serialize};
 
-/// The number of an error object: below 100 the specification's, from 100 a plugin's own.
+/// A CNI error code. Codes below 100 belong to the specification; the others are plugin-specific.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub struct Code(pub u32);
 
 impl Code {
-    /// The plugin does not speak the configuration's version.
+    /// The plugin does not support the configuration's version.
     pub const INCOMPATIBLE_VERSION: Self = Self(1);
     /// A field of the configuration is not supported; `msg` names it.
     pub const UNSUPPORTED_FIELD: Self = Self(2);
@@ -27,17 +27,17 @@ impl Code {
     pub const DECODING_FAILURE: Self = Self(6);
     /// The configuration is invalid.
     pub const INVALID_NETWORK_CONFIG: Self = Self(7);
-    /// The network namespace is not one to work in. libcni's own, not the specification's.
+    /// The network namespace is invalid. Defined by libcni, not by the specification.
     pub const INVALID_NETNS: Self = Self(8);
-    /// A passing condition: the runtime may try again.
+    /// A transient failure: the runtime may retry.
     pub const TRY_AGAIN_LATER: Self = Self(11);
     /// STATUS: ADD cannot be served now.
     pub const PLUGIN_NOT_AVAILABLE: Self = Self(50);
     /// STATUS: ADD cannot be served, and existing containers may have limited connectivity.
     pub const LIMITED_CONNECTIVITY: Self = Self(51);
-    /// Anything else went wrong. libcni's own, not the specification's.
+    /// Any other failure. Defined by libcni, not by the specification.
     pub const INTERNAL: Self = Self(999);
-    /// The first of a plugin's own.
+    /// The first plugin-specific code.
     pub const PLUGIN_SPECIFIC: Self = Self(100);
 }
 
@@ -47,40 +47,40 @@ impl fmt::Display for Code {
     }
 }
 
-/// What a failing plugin answers with (libcni's `types.Error`).
+/// The error object that a failing plugin returns (libcni's `types.Error`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{msg}{}", if details.is_empty() { String::new() } else { format!("; {details}") })]
 pub struct PluginError {
-    /// What kind of failure.
+    /// The error code.
     #[serde(default)]
     pub code: Code,
-    /// A short sentence.
+    /// A short message.
     #[serde(default)]
     pub msg: String,
-    /// A longer one; may be empty.
+    /// A longer description; may be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub details: String,
 }
 
 impl PluginError {
-    /// An error object without details.
+    /// Creates an error object without details.
     pub fn new(code: Code, msg: impl Into<String>) -> Self {
         Self { code, msg: msg.into(), details: String::new() }
     }
 
-    /// The same with details.
+    /// Adds details.
     #[must_use]
     pub fn with_details(self, details: impl Into<String>) -> Self {
         Self { details: details.into(), ..self }
     }
 
-    /// Prints the object as a plugin must: on its standard output, with the version of the
-    /// configuration when that is known.
+    /// Writes the object in the format required on a plugin's standard output, including the
+    /// configuration's version if it is known.
     ///
     /// # Errors
-    /// If `out` refuses the bytes.
+    /// If writing to `out` fails.
     pub fn print_to(&self, conf_version: Option<&str>, out: &mut dyn Write) -> io::Result<()> {
-        /// The object as printed; the specification asks for the version.
+        /// The printed form, with the version that the specification requires.
         #[derive(Serialize)]
         struct Printed<'a> {
             #[serde(rename = "cniVersion", skip_serializing_if = "Option::is_none")]

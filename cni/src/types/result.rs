@@ -8,9 +8,9 @@ use serde_json::{Map, Value};
 use super::fold::fold_keys_deep;
 use super::{v020, v040, v100};
 use crate::error::Error;
-use crate::version::{CURRENT, UNSTATED};
+use crate::version::{CURRENT, DEFAULT_VERSION};
 
-/// What ADD answers with, in the shape of its version (libcni's `types.Result`).
+/// The result of ADD, in the format of its version (libcni's `types.Result`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 pub enum CniResult {
@@ -53,15 +53,15 @@ const KEYS: [&str; 28] = [
     "options",
 ];
 
-/// The shapes a result can have.
+/// The result formats, each shared by several versions.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Shape {
+enum ResultFormat {
     V020,
     V040,
     V100,
 }
 
-impl Shape {
+impl ResultFormat {
     fn of(version: &str) -> Option<Self> {
         [Self::V020, Self::V040, Self::V100]
             .into_iter()
@@ -78,7 +78,7 @@ impl Shape {
 }
 
 impl CniResult {
-    /// Decodes a result as the version it states; 0.1.0 when it states none.
+    /// Decodes a result as the version that it declares, or 0.1.0 if it declares none.
     ///
     /// # Errors
     /// [`Error::DecodeConfVersion`] and [`Error::ParseResult`] if it is malformed,
@@ -88,25 +88,25 @@ impl CniResult {
         Self::decode(&version, serde_json::from_slice(bytes).map_err(Error::ParseResult)?)
     }
 
-    /// Decodes a result in the shape of `version`; the empty text is 0.1.0.
+    /// Decodes a result in the format of `version`. An empty string means 0.1.0.
     ///
     /// # Errors
     /// [`Error::UnsupportedResultVersion`] if `version` is unknown, [`Error::ParseResult`] if the
-    /// value is malformed, [`Error::ResultFamily`] if it states a version of another shape.
+    /// value is malformed, [`Error::ResultFamily`] if it declares a version with another format.
     pub fn decode(version: &str, value: Value) -> Result<Self, Error> {
-        let version = if version.is_empty() { UNSTATED } else { version };
-        let shape = Shape::of(version)
+        let version = if version.is_empty() { DEFAULT_VERSION } else { version };
+        let shape = ResultFormat::of(version)
             .ok_or_else(|| Error::UnsupportedResultVersion(version.to_owned()))?;
         let members: Map<String, Value> =
             serde_json::from_value(value).map_err(Error::ParseResult)?;
         let mut value = fold_keys_deep(Value::Object(members), &KEYS);
-        if let (Shape::V020, Value::Object(members)) = (shape, &mut value) {
-            members.entry("cniVersion").or_insert_with(|| Value::from(UNSTATED));
+        if let (ResultFormat::V020, Value::Object(members)) = (shape, &mut value) {
+            members.entry("cniVersion").or_insert_with(|| Value::from(DEFAULT_VERSION));
         }
         let result = match shape {
-            Shape::V020 => serde_json::from_value(value).map(Self::V020),
-            Shape::V040 => serde_json::from_value(value).map(Self::V040),
-            Shape::V100 => serde_json::from_value(value).map(Self::V100),
+            ResultFormat::V020 => serde_json::from_value(value).map(Self::V020),
+            ResultFormat::V040 => serde_json::from_value(value).map(Self::V040),
+            ResultFormat::V100 => serde_json::from_value(value).map(Self::V100),
         }
         .map_err(Error::ParseResult)?;
         if shape.versions().contains(&result.version()) {
@@ -116,11 +116,11 @@ impl CniResult {
         Err(Error::ResultFamily { supported: shape.versions(), version })
     }
 
-    /// Decodes what a plugin printed: a result that states no version is of the
-    /// configuration's, and `null` is the empty result.
+    /// Decodes a plugin's output. A result without a version gets the configuration's version, and
+    /// `null` is an empty result.
     ///
     /// # Errors
-    /// As [`CniResult::decode`].
+    /// Same as [`CniResult::decode`].
     pub fn from_plugin(conf_version: &str, stdout: &[u8]) -> Result<Self, Error> {
         let printed: Option<Map<String, Value>> =
             serde_json::from_slice(stdout).map_err(Error::ParseResult)?;
@@ -132,7 +132,7 @@ impl CniResult {
             .filter(|version| !version.is_empty())
             .map(str::to_owned);
         let version = stated.unwrap_or_else(|| {
-            let assumed = if conf_version.is_empty() { UNSTATED } else { conf_version };
+            let assumed = if conf_version.is_empty() { DEFAULT_VERSION } else { conf_version };
             members.retain(|key, _| !key.eq_ignore_ascii_case("cniVersion"));
             members.insert("cniVersion".to_owned(), Value::from(assumed));
             assumed.to_owned()
@@ -140,7 +140,7 @@ impl CniResult {
         Self::decode(&version, Value::Object(members))
     }
 
-    /// The version the result states.
+    /// Returns the version that the result declares.
     #[must_use]
     pub fn version(&self) -> &str {
         match self {
@@ -150,45 +150,45 @@ impl CniResult {
         }
     }
 
-    /// The same result as another version; the empty text is 0.1.0.
+    /// Converts the result to another version. An empty string means 0.1.0.
     ///
-    /// Going down loses what the older version cannot say: before 1.0.0 what 1.1.0 added to
-    /// interfaces, before 0.3.0 interfaces and all but the first address of each family. A
-    /// result that states no version is of the newest its shape has.
+    /// Downgrading is lossy. Versions before 1.0.0 lose the interface fields added in 1.1.0.
+    /// Versions before 0.3.0 lose the interfaces, and all but the first address of each family. A
+    /// result without a version is treated as the newest version of its format.
     ///
     /// # Errors
     /// [`Error::NoConverter`] if either version is unknown, [`Error::NoIpAddresses`] if the
     /// result has no address and the version needs one.
     pub fn to_version(&self, version: &str) -> Result<Self, Error> {
-        let version = if version.is_empty() { UNSTATED } else { version };
+        let version = if version.is_empty() { DEFAULT_VERSION } else { version };
         let from = self.stated_or_newest();
         if from == version {
             return Ok(self.relabelled(version));
         }
         let none = || Error::NoConverter { from: from.to_owned(), to: version.to_owned() };
-        if Shape::of(from).is_none() {
+        if ResultFormat::of(from).is_none() {
             return Err(none());
         }
-        Ok(match (Shape::of(version).ok_or_else(none)?, self) {
-            (Shape::V020, Self::V020(_))
-            | (Shape::V040, Self::V040(_))
-            | (Shape::V100, Self::V100(_)) => self.relabelled(version),
-            (Shape::V040, Self::V020(old)) => Self::V040(old.to_v040(version)),
-            (Shape::V100, Self::V020(old)) => Self::V100(old.to_v040("0.4.0").to_v100(version)),
-            (Shape::V100, Self::V040(old)) => Self::V100(old.to_v100(version)),
-            (Shape::V040, Self::V100(new)) => Self::V040(v040::Result::from_v100(new, version)),
-            (Shape::V020, Self::V040(new)) => Self::V020(v020::Result::from_v040(new, version)?),
-            (Shape::V020, Self::V100(new)) => {
+        Ok(match (ResultFormat::of(version).ok_or_else(none)?, self) {
+            (ResultFormat::V020, Self::V020(_))
+            | (ResultFormat::V040, Self::V040(_))
+            | (ResultFormat::V100, Self::V100(_)) => self.relabelled(version),
+            (ResultFormat::V040, Self::V020(old)) => Self::V040(old.to_v040(version)),
+            (ResultFormat::V100, Self::V020(old)) => Self::V100(old.to_v040("0.4.0").to_v100(version)),
+            (ResultFormat::V100, Self::V040(old)) => Self::V100(old.to_v100(version)),
+            (ResultFormat::V040, Self::V100(new)) => Self::V040(v040::Result::from_v100(new, version)),
+            (ResultFormat::V020, Self::V040(new)) => Self::V020(v020::Result::from_v040(new, version)?),
+            (ResultFormat::V020, Self::V100(new)) => {
                 let between = v040::Result::from_v100(new, "0.4.0");
                 Self::V020(v020::Result::from_v040(&between, version)?)
             }
         })
     }
 
-    /// The result in the current shape and version, to work with.
+    /// Converts the result to the current format and version.
     ///
     /// # Errors
-    /// As [`CniResult::to_version`].
+    /// Same as [`CniResult::to_version`].
     pub fn to_current(&self) -> Result<v100::Result, Error> {
         match self.to_version(CURRENT)? {
             Self::V100(result) => Ok(result),
@@ -198,10 +198,10 @@ impl CniResult {
         }
     }
 
-    /// Prints the result as a plugin must: JSON, indented by four.
+    /// Writes the result as a plugin's output: JSON, indented by four spaces.
     ///
     /// # Errors
-    /// If `out` refuses the bytes.
+    /// If writing to `out` fails.
     pub fn print_to(&self, out: &mut dyn Write) -> io::Result<()> {
         print_indented(self, out)
     }
@@ -227,7 +227,7 @@ impl CniResult {
     }
 }
 
-/// Writes JSON indented by four, as the reference plugins do.
+/// Writes JSON indented by four spaces, as the reference plugins do.
 pub(crate) fn print_indented<T: Serialize>(value: &T, out: &mut dyn Write) -> io::Result<()> {
     let mut bytes = Vec::new();
     let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");

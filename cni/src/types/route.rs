@@ -8,32 +8,32 @@ use serde::{Deserialize, Serialize};
 
 use super::address;
 
-/// A route to set in the container. Fields after `gw` came with 1.1.0.
+/// A route to add in the container. The fields after `gw` were added in 1.1.0.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
     /// Destination, in CIDR notation.
     #[serde(with = "address::cidr")]
     pub dst: IpNetwork,
-    /// Next hop; without one the gateway of the address is meant.
+    /// Next hop; defaults to the address's gateway.
     #[serde(
         default,
         deserialize_with = "address::optional::deserialize",
         skip_serializing_if = "Option::is_none"
     )]
     pub gw: Option<IpAddr>,
-    /// Largest packet along the route, in bytes; 0 for unsaid.
+    /// Path MTU in bytes; 0 if unset.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub mtu: i64,
-    /// Largest TCP segment to advertise, in bytes; 0 for unsaid.
+    /// TCP MSS to advertise, in bytes; 0 if unset.
     #[serde(default, rename = "advmss", skip_serializing_if = "is_zero")]
     pub adv_mss: i64,
-    /// Priority, lower first; 0 for unsaid.
+    /// Priority, where lower is preferred; 0 if unset.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub priority: i64,
-    /// Routing table; main when unsaid.
+    /// Routing table; main if unset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub table: Option<i64>,
-    /// Scope as the kernel numbers it; global when unsaid.
+    /// The kernel's scope number; global if unset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<i64>,
 }
@@ -43,14 +43,14 @@ fn is_zero(number: &i64) -> bool {
 }
 
 impl Route {
-    /// A route with only a destination and perhaps a next hop.
+    /// Creates a route with only a destination and an optional next hop.
     #[must_use]
     pub fn new(dst: IpNetwork, gw: Option<IpAddr>) -> Self {
         Self { dst, gw, mtu: 0, adv_mss: 0, priority: 0, table: None, scope: None }
     }
 }
 
-/// `10.0.0.0/8 via 10.0.0.1 mtu 1400`, in the words of `ip route`.
+/// Formats the route like `ip route`: `10.0.0.0/8 via 10.0.0.1 mtu 1400`.
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.dst)?;
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn route_survives_json_both_ways() {
+    fn route_round_trips_through_json() {
         let route: Route = serde_json::from_value(full()).unwrap();
         assert_eq!(serde_json::to_value(&route).unwrap(), full());
     }
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn route_reads_like_a_line_of_ip_route() {
+    fn display_matches_ip_route() {
         let route: Route = serde_json::from_value(full()).unwrap();
         let text = "1.2.3.0/24 via 1.2.3.1 mtu 1500 advmss 1340 priority 100 table 50 scope 253";
         assert_eq!(route.to_string(), text);

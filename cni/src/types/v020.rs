@@ -9,10 +9,10 @@ use super::address::{self, is_ipv4};
 use super::{Dns, Route, v040};
 use crate::error::Error;
 
-/// The versions of this shape.
+/// The versions that use this format.
 pub const VERSIONS: [&str; 2] = ["0.1.0", "0.2.0"];
 
-/// What ADD answers with.
+/// The result of ADD.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Result {
@@ -25,7 +25,7 @@ pub struct Result {
     /// The IPv6 address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ip6: Option<IpConfig>,
-    /// Name resolution; written even when empty.
+    /// DNS settings; serialised even if empty.
     pub dns: Dns,
 }
 
@@ -35,20 +35,20 @@ pub struct IpConfig {
     /// The address, in CIDR notation.
     #[serde(with = "address::cidr")]
     pub ip: IpNetwork,
-    /// The default gateway of its subnet.
+    /// The default gateway of the address's subnet.
     #[serde(
         default,
         deserialize_with = "address::optional::deserialize",
         skip_serializing_if = "Option::is_none"
     )]
     pub gateway: Option<IpAddr>,
-    /// Routes of its family.
+    /// The routes of this address family.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<Route>,
 }
 
 impl Result {
-    /// The newer shape of this result; nothing is lost.
+    /// Converts losslessly to the newer format.
     pub(super) fn to_v040(&self, version: &str) -> v040::Result {
         let families = [(v040::Family::V4, &self.ip4), (v040::Family::V6, &self.ip6)];
         let mut newer = v040::Result {
@@ -69,8 +69,8 @@ impl Result {
         newer
     }
 
-    /// This shape of a newer result: the first address of each family, and routes without what
-    /// 1.1.0 added.
+    /// Converts from the newer format, keeping the first address of each family, and the routes
+    /// without the fields added in 1.1.0.
     pub(super) fn from_v040(
         newer: &v040::Result,
         version: &str,

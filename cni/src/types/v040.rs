@@ -8,17 +8,17 @@ use serde::{Deserialize, Serialize};
 use super::address::{self, is_ipv4};
 use super::{Dns, Route, v100};
 
-/// The versions of this shape.
+/// The versions that use this format.
 pub const VERSIONS: [&str; 3] = ["0.3.0", "0.3.1", "0.4.0"];
 
-/// What ADD answers with.
+/// The result of ADD.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Result {
     /// Version of the specification.
     #[serde(rename = "cniVersion", skip_serializing_if = "String::is_empty")]
     pub cni_version: String,
-    /// Interfaces the plugin made.
+    /// The interfaces that the plugin created.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub interfaces: Vec<Interface>,
     /// Addresses.
@@ -27,25 +27,25 @@ pub struct Result {
     /// Routes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<Route>,
-    /// Name resolution; written even when empty.
+    /// DNS settings; serialised even if empty.
     pub dns: Dns,
 }
 
-/// An interface the plugin made.
+/// An interface that the plugin created.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Interface {
-    /// Its name.
+    /// The interface's name.
     #[serde(default)]
     pub name: String,
-    /// Its hardware address.
+    /// The interface's MAC address.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub mac: String,
-    /// The network namespace it is in; empty for the host's.
+    /// The interface's network namespace; empty for the host's.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub sandbox: String,
 }
 
-/// The family of an address, which these versions state beside it.
+/// An address family, which these versions state explicitly for each address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Family {
     /// IPv4.
@@ -59,15 +59,15 @@ pub enum Family {
 /// An address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpConfig {
-    /// Its family.
+    /// The address family.
     pub version: Family,
-    /// Which of the result's interfaces has it, from 0.
+    /// The zero-based index of the address's interface in `interfaces`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface: Option<usize>,
     /// The address, in CIDR notation.
     #[serde(with = "address::cidr")]
     pub address: IpNetwork,
-    /// The default gateway of its subnet.
+    /// The default gateway of the address's subnet.
     #[serde(
         default,
         deserialize_with = "address::optional::deserialize",
@@ -77,7 +77,7 @@ pub struct IpConfig {
 }
 
 impl Result {
-    /// The newer shape of this result; nothing is lost.
+    /// Converts losslessly to the newer format.
     pub(super) fn to_v100(&self, version: &str) -> v100::Result {
         let interface = |old: &Interface| v100::Interface {
             name: old.name.clone(),
@@ -99,8 +99,8 @@ impl Result {
         }
     }
 
-    /// This shape of a newer result: interfaces lose what 1.1.0 added, routes keep it, as
-    /// libcni has it.
+    /// Converts from the newer format. As in libcni, interfaces lose the fields added in 1.1.0 and
+    /// routes keep them.
     pub(super) fn from_v100(newer: &v100::Result, version: &str) -> Self {
         let interface = |new: &v100::Interface| Interface {
             name: new.name.clone(),

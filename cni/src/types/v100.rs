@@ -1,4 +1,4 @@
-//! Results of versions 1.0.0 and 1.1.0: the current shape.
+//! Results of versions 1.0.0 and 1.1.0: the current format.
 
 use std::net::IpAddr;
 
@@ -8,20 +8,20 @@ use serde::{Deserialize, Serialize};
 use super::address;
 use super::{Dns, Route};
 
-/// The versions of this shape.
+/// The versions that use this format.
 pub const VERSIONS: [&str; 2] = ["1.0.0", "1.1.0"];
 
-/// What ADD answers with.
+/// The result of ADD.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Result {
     /// Version of the specification.
     #[serde(rename = "cniVersion", skip_serializing_if = "String::is_empty")]
     pub cni_version: String,
-    /// Name resolution.
+    /// DNS settings.
     #[serde(skip_serializing_if = "Dns::is_empty")]
     pub dns: Dns,
-    /// Interfaces the plugin made, in the host and in the container.
+    /// The interfaces that the plugin created, on the host and in the container.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub interfaces: Vec<Interface>,
     /// Addresses.
@@ -32,19 +32,19 @@ pub struct Result {
     pub routes: Vec<Route>,
 }
 
-/// An interface the plugin made. `mtu`, `socket_path` and `pci_id` came with 1.1.0.
+/// An interface that the plugin created. `mtu`, `socket_path` and `pci_id` were added in 1.1.0.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Interface {
-    /// Its name.
+    /// The interface's name.
     #[serde(default)]
     pub name: String,
-    /// Its hardware address.
+    /// The interface's MAC address.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub mac: String,
-    /// Its largest packet, in bytes; 0 for unsaid.
+    /// The MTU in bytes; 0 if unset.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub mtu: i64,
-    /// The network namespace it is in; empty for the host's.
+    /// The interface's network namespace; empty for the host's.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub sandbox: String,
     /// The socket of a vhost-user interface.
@@ -62,13 +62,13 @@ fn is_zero(number: &i64) -> bool {
 /// An address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpConfig {
-    /// Which of the result's interfaces has it, from 0.
+    /// The zero-based index of the address's interface in `interfaces`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface: Option<usize>,
     /// The address, in CIDR notation.
     #[serde(with = "address::cidr")]
     pub address: IpNetwork,
-    /// The default gateway of its subnet.
+    /// The default gateway of the address's subnet.
     #[serde(
         default,
         deserialize_with = "address::optional::deserialize",

@@ -1,4 +1,4 @@
-//! What a plugin says about the versions it speaks.
+//! The versions that a plugin supports.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,7 +6,7 @@ use super::{ALL, CURRENT, LEGACY};
 use crate::error::Error;
 use crate::types::fold_keys;
 
-/// The answer to VERSION: what a plugin supports.
+/// A plugin's response to VERSION.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PluginInfo {
     #[serde(rename = "cniVersion", default)]
@@ -16,10 +16,10 @@ pub struct PluginInfo {
 }
 
 impl PluginInfo {
-    /// A plugin that supports these versions.
+    /// Describes a plugin that supports these versions.
     ///
     /// # Panics
-    /// If there are none: a plugin supports something, so that is the author's mistake.
+    /// If `versions` is empty, which is a programming error.
     pub fn supports<I, S>(versions: I) -> Self
     where
         I: IntoIterator<Item = S>,
@@ -30,19 +30,19 @@ impl PluginInfo {
         Self { cni_version: CURRENT.to_owned(), supported_versions }
     }
 
-    /// A plugin that supports every version this library implements.
+    /// Describes a plugin that supports every version this library implements.
     #[must_use]
     pub fn all() -> Self {
         Self::supports(ALL)
     }
 
-    /// A plugin that supports 0.1.0 and 0.2.0 only.
+    /// Describes a plugin that supports only 0.1.0 and 0.2.0.
     #[must_use]
     pub fn legacy() -> Self {
         Self::supports(LEGACY)
     }
 
-    /// A plugin that supports `first` and what came after it.
+    /// Describes a plugin that supports `first` and all later versions.
     ///
     /// # Errors
     /// [`Error::UnsupportedResultVersion`] if this library does not implement `first`.
@@ -54,11 +54,11 @@ impl PluginInfo {
         Ok(Self::supports(ALL.iter().skip(from).copied()))
     }
 
-    /// Decodes a plugin's answer to VERSION.
+    /// Decodes a plugin's response to VERSION.
     ///
     /// # Errors
     /// [`Error::DecodeVersionInfo`] if the bytes are malformed, [`Error::VersionInfoField`] if a
-    /// member is missing.
+    /// field is missing.
     pub fn decode(bytes: &[u8]) -> Result<Self, Error> {
         let members = serde_json::from_slice(bytes).map_err(Error::DecodeVersionInfo)?;
         let folded = fold_keys(members, &["cniVersion", "supportedVersions"]);
@@ -69,44 +69,44 @@ impl PluginInfo {
         if !info.supported_versions.is_empty() {
             return Ok(info);
         }
-        // When VERSION was new a plugin could not name its versions; it spoke these two.
+        // In 0.2.0 the response had no version list; such a plugin supports 0.1.0 and 0.2.0.
         if info.cni_version == "0.2.0" {
             return Ok(Self::legacy());
         }
         Err(Error::VersionInfoField("supportedVersions"))
     }
 
-    /// The version of the answer itself.
+    /// Returns the version of the response itself.
     #[must_use]
     pub fn cni_version(&self) -> &str {
         &self.cni_version
     }
 
-    /// The versions the plugin supports, in its own order.
+    /// Returns the supported versions, in the plugin's order.
     #[must_use]
     pub fn supported_versions(&self) -> &[String] {
         &self.supported_versions
     }
 
-    /// Whether the plugin lists exactly this version.
+    /// Returns whether the plugin lists exactly this version.
     #[must_use]
     pub fn lists(&self, version: &str) -> bool {
         self.supported_versions.iter().any(|supported| supported == version)
     }
 }
 
-/// The configuration asks for a version the plugin does not list.
+/// The plugin does not support the configuration's version.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("incompatible CNI versions: {}", self.details())]
 pub struct ErrorIncompatible {
-    /// The version of the configuration.
+    /// The configuration's version.
     pub config: String,
-    /// The versions of the plugin.
+    /// The versions that the plugin supports.
     pub supported: Vec<String>,
 }
 
 impl ErrorIncompatible {
-    /// Both sides in one line, as the `details` of an error object.
+    /// Formats the configuration's and the plugin's versions for an error object's `details`.
     #[must_use]
     pub fn details(&self) -> String {
         let quoted: Vec<String> = self.supported.iter().map(|v| format!("{v:?}")).collect();
@@ -114,7 +114,7 @@ impl ErrorIncompatible {
     }
 }
 
-/// Checks that a plugin lists the version a configuration asks for.
+/// Checks that a plugin supports the configuration's version.
 ///
 /// # Errors
 /// [`ErrorIncompatible`] if it does not.

@@ -13,38 +13,38 @@ fn explicit_config_version_is_read() {
 }
 
 #[test]
-fn missing_config_version_means_the_first() {
+fn missing_config_version_means_0_1_0() {
     assert_eq!(decode_conf_version(b"{}").unwrap(), "0.1.0");
     assert_eq!(decode_conf_version(br#"{"cniVersion":""}"#).unwrap(), "0.1.0");
 }
 
 #[test]
-fn malformed_config_says_that_the_version_was_looked_for() {
+fn malformed_config_error_mentions_the_version() {
     let error = decode_conf_version(b"{{{").unwrap_err().to_string();
     assert!(error.starts_with("decoding version from network config: "), "{error}");
 }
 
 #[test]
-fn plugin_answer_is_decoded() {
+fn version_response_is_decoded() {
     let info = PluginInfo::decode(br#"{"cniVersion":"x","supportedVersions":["1","2"]}"#).unwrap();
     assert_eq!(info.supported_versions(), ["1", "2"]);
     assert_eq!(info.cni_version(), "x");
 }
 
 #[test]
-fn plugin_answer_that_is_not_json_is_refused() {
+fn malformed_version_response_is_rejected() {
     let error = PluginInfo::decode(b"{{{").unwrap_err().to_string();
     assert!(error.starts_with("decoding version info: "), "{error}");
 }
 
 #[test]
-fn plugin_answer_needs_its_version() {
+fn version_response_requires_cni_version() {
     let error = PluginInfo::decode(br#"{"supportedVersions":["1"]}"#).unwrap_err();
     assert_eq!(error.to_string(), "decoding version info: missing field cniVersion");
 }
 
 #[test]
-fn plugin_of_0_2_0_without_a_list_speaks_both_old_versions() {
+fn response_of_0_2_0_without_a_list_means_legacy_versions() {
     let info = PluginInfo::decode(br#"{"cniVersion":"0.2.0"}"#).unwrap();
     assert_eq!(info.supported_versions(), ["0.1.0", "0.2.0"]);
     let error = PluginInfo::decode(br#"{"cniVersion":"0.3.0"}"#).unwrap_err();
@@ -106,7 +106,7 @@ fn unsupported_version_names_both_sides() {
 }
 
 #[test]
-fn versions_from_a_first_one_run_to_the_newest() {
+fn versions_starting_from_includes_all_later_ones() {
     let info = PluginInfo::versions_starting_from("0.3.1").unwrap();
     assert_eq!(info.supported_versions(), ["0.3.1", "0.4.0", "1.0.0", "1.1.0"]);
     assert!(PluginInfo::versions_starting_from("0.3.2").is_err());
@@ -131,7 +131,7 @@ fn prev_result_is_decoded_as_the_configuration_version() {
 }
 
 #[test]
-fn prev_result_without_version_is_of_the_configuration_version() {
+fn prev_result_defaults_to_the_configuration_version() {
     let mut conf = conf(json!({"cniVersion": "0.3.1", "type": "t", "prevResult": {}}));
     parse_prev_result(&mut conf).unwrap();
     assert_eq!(conf.prev_result.map(|result| result.version().to_owned()).unwrap(), "0.3.1");

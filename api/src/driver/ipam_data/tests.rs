@@ -33,7 +33,7 @@ fn the_json_form_is_libnetworks() {
 }
 
 #[test]
-fn absent_members_are_omitted_and_may_be_missing_or_null() {
+fn empty_fields_are_omitted_and_may_be_missing_or_null() {
     let empty = IpamData::default();
     assert_eq!(serde_json::to_string(&empty).unwrap(), r#"{"AddressSpace":""}"#);
     let null = r#"{"AddressSpace":null,"Pool":null,"Gateway":null,"AuxAddresses":null}"#;
@@ -43,7 +43,7 @@ fn absent_members_are_omitted_and_may_be_missing_or_null() {
 }
 
 #[test]
-fn a_malformed_cidr_in_json_is_refused_by_name() {
+fn malformed_cidr_is_named_in_the_error() {
     for json in [
         r#"{"Pool":"10.0.0.0"}"#,
         r#"{"Gateway":"10.0.0.0"}"#,
@@ -63,7 +63,7 @@ fn is_v6_follows_the_pool() {
 }
 
 #[test]
-fn what_does_not_fit_together_is_refused_in_libnetworks_words() {
+fn validation_uses_libnetwork_messages() {
     let with_aux = |name: &str, address| {
         let mut data = valid();
         data.aux_addresses.insert(name.to_owned(), cidr(address));
@@ -97,7 +97,7 @@ fn what_does_not_fit_together_is_refused_in_libnetworks_words() {
 }
 
 #[test]
-fn it_prints_as_go_prints_it() {
+fn display_matches_go() {
     assert_eq!(
         valid().to_string(),
         "AddressSpace: giallo\nPool: 10.10.10.8/24\nGateway: 10.10.10.254/24\n\
@@ -120,7 +120,7 @@ fn any_cidr() -> impl Strategy<Value = IpNetwork> {
 
 proptest! {
     #[test]
-    fn json_loses_nothing(
+    fn json_round_trips(
         address_space in ".*",
         pool in proptest::option::of(any_cidr()),
         gateway in proptest::option::of(any_cidr()),
@@ -132,7 +132,7 @@ proptest! {
     }
 
     #[test]
-    fn any_json_is_read_or_refused(text in "\\PC*") {
+    fn arbitrary_input_does_not_panic(text in "\\PC*") {
         let _ = serde_json::from_str::<IpamData>(&text);
     }
 }

@@ -1,4 +1,4 @@
-//! Makes a driver of 2015 a driver of today.
+//! Adapts a legacy driver to the current driver API.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,18 +13,18 @@ use crate::driver::{
 use crate::error::Error;
 use crate::id::{EndpointId, NetworkId};
 
-/// Serves a [`LegacyDriver`] as a [`Driver`].
+/// Wraps a [`LegacyDriver`] as a [`Driver`].
 ///
-/// What the current form has no place for is remembered here for as long as the endpoint is:
-/// further interfaces, and the paths set at `join`. It is not durable; the driver is asked again
-/// after a restart as any other is.
+/// The adapter stores the data that the current API cannot represent, for the endpoint's lifetime:
+/// additional interfaces, and the paths set in `join`. The data is not persisted. After a restart
+/// the driver is called again, like any other driver.
 pub struct LegacyAdapter<D> {
     driver: D,
-    endpoints: Mutex<BTreeMap<(NetworkId, EndpointId), Known>>,
+    endpoints: Mutex<BTreeMap<(NetworkId, EndpointId), EndpointRecord>>,
 }
 
 #[derive(Default)]
-struct Known {
+struct EndpointRecord {
     interfaces: Vec<LegacyInterface>,
     joined: Option<LegacyJoin>,
 }
@@ -40,21 +40,22 @@ impl<D: LegacyDriver> LegacyAdapter<D> {
         &self.driver
     }
 
-    /// Returns all interfaces of an endpoint, the first one being the current form's.
+    /// Returns all interfaces of an endpoint. The current API sees only the first.
     pub fn interfaces(&self, nid: NetworkId, eid: EndpointId) -> Vec<LegacyInterface> {
         self.known().get(&(nid, eid)).map(|known| known.interfaces.clone()).unwrap_or_default()
     }
 
-    /// Returns what the driver said at the last `join`, `None` outside of a sandbox.
+    /// Returns the output of the driver's last `join`, or `None` if the endpoint is not in a
+    /// sandbox.
     pub fn joined(&self, nid: NetworkId, eid: EndpointId) -> Option<LegacyJoin> {
         self.known().get(&(nid, eid)).and_then(|known| known.joined.clone())
     }
 
-    /// Returns what the driver has to tell about an endpoint, under the name a caller of 2015
-    /// knows.
+    /// Returns the driver's operational data for an endpoint. This is the legacy API's name for the
+    /// call.
     ///
     /// # Errors
-    /// The driver's.
+    /// The driver's error.
     pub async fn driver_info(
         &self,
         nid: NetworkId,
@@ -63,8 +64,8 @@ impl<D: LegacyDriver> LegacyAdapter<D> {
         self.driver.endpoint_oper_info(nid, eid).await
     }
 
-    fn known(&self) -> MutexGuard<'_, BTreeMap<(NetworkId, EndpointId), Known>> {
-        // Each change is one insertion or removal, so a panic elsewhere leaves the map whole.
+    fn known(&self) -> MutexGuard<'_, BTreeMap<(NetworkId, EndpointId), EndpointRecord>> {
+        // Each change is a single insertion or removal, so the map stays consistent after a panic.
         self.endpoints.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -124,18 +125,18 @@ impl<D: LegacyDriver> Driver for LegacyAdapter<D> {
     ) -> Result<(), DriverError> {
         let mut endpoint = LegacyEndpoint::of(interface);
         self.driver.create_endpoint(nid, eid, &mut endpoint, options).await?;
-        if let Err(refusal) = endpoint.settle(interface) {
+        if let Err(refusal) = endpoint.apply_to(interface) {
             return Err(match self.driver.delete_endpoint(nid, eid).await {
                 Ok(()) => refusal.into(),
                 Err(error) => Error::new(
                     refusal.kind,
-                    format_args!("{refusal}; and the driver keeps the endpoint: {error}"),
+                    format_args!("{refusal}; deleting the endpoint also failed: {error}"),
                 )
                 .into(),
             });
         }
         let interfaces = endpoint.into_interfaces();
-        self.known().insert((nid, eid), Known { interfaces, joined: None });
+        self.known().insert((nid, eid), EndpointRecord { interfaces, joined: None });
         Ok(())
     }
 
@@ -163,12 +164,12 @@ impl<D: LegacyDriver> Driver for LegacyAdapter<D> {
     ) -> Result<(), DriverError> {
         let mut join = LegacyJoin::new(&self.interfaces(nid, eid));
         self.driver.join(nid, eid, sandbox_key, &mut join, options).await?;
-        if let Err(refusal) = join.settle(info) {
+        if let Err(refusal) = join.apply_to(info) {
             return Err(match self.driver.leave(nid, eid).await {
                 Ok(()) => refusal.into(),
                 Err(error) => Error::new(
                     refusal.kind,
-                    format_args!("{refusal}; and the driver keeps the sandbox: {error}"),
+                    format_args!("{refusal}; leaving the sandbox also failed: {error}"),
                 )
                 .into(),
             });

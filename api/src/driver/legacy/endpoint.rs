@@ -39,29 +39,30 @@ impl LegacyInterfaceInfo for LegacyInterface {
     }
 }
 
-/// An endpoint's interfaces: given, and then only read, or filled in by the driver.
+/// An endpoint's interface list: either supplied by the caller and read-only, or populated by the
+/// driver.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LegacyEndpoint {
     interfaces: Vec<LegacyInterface>,
-    filled_by: Filler,
+    filled_by: InterfaceSource,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-enum Filler {
+enum InterfaceSource {
     Caller,
     #[default]
     Driver,
 }
 
 impl LegacyEndpoint {
-    /// Makes the list a driver is told; an empty one is the driver's to fill in.
+    /// Creates the list that is passed to a driver. The driver populates an empty list.
     pub fn new(interfaces: Vec<LegacyInterface>) -> Self {
-        let filled_by = if interfaces.is_empty() { Filler::Driver } else { Filler::Caller };
+        let filled_by = if interfaces.is_empty() { InterfaceSource::Driver } else { InterfaceSource::Caller };
         Self { interfaces, filled_by }
     }
 
-    /// Makes the list out of the current form: one interface with id 0 if it has an address. A
-    /// MAC address alone leaves the list to the driver.
+    /// Converts from the current API: one interface with id 0 if there is an IP address. With only
+    /// a MAC address, the list is empty and the driver populates it.
     pub(super) fn of(interface: &dyn InterfaceInfo) -> Self {
         let given = LegacyInterface {
             id: 0,
@@ -73,14 +74,14 @@ impl LegacyEndpoint {
         Self::new(if has_address { vec![given] } else { Vec::new() })
     }
 
-    /// Returns the interfaces as they stand.
+    /// Returns the interfaces.
     pub fn into_interfaces(self) -> Vec<LegacyInterface> {
         self.interfaces
     }
 
-    /// Writes what the driver filled in back to the current form.
-    pub(super) fn settle(&self, interface: &mut dyn InterfaceInfo) -> Result<(), Error> {
-        let (Filler::Driver, Some(first)) = (self.filled_by, self.interfaces.first()) else {
+    /// Copies the first interface that the driver added to the current API's `interface`.
+    pub(super) fn apply_to(&self, interface: &mut dyn InterfaceInfo) -> Result<(), Error> {
+        let (InterfaceSource::Driver, Some(first)) = (self.filled_by, self.interfaces.first()) else {
             return Ok(());
         };
         if let Some(mac) = first.mac.filter(|&mac| interface.mac_address() != Some(mac)) {
@@ -105,7 +106,7 @@ impl EndpointInfo for LegacyEndpoint {
         ipv4: Option<IpNetwork>,
         ipv6: Option<IpNetwork>,
     ) -> Result<(), Error> {
-        if self.filled_by == Filler::Caller {
+        if self.filled_by == InterfaceSource::Caller {
             return Err(Error::forbidden(format!(
                 "endpoint interface list is not empty. Cannot add interface {id}."
             )));

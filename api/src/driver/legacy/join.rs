@@ -1,4 +1,4 @@
-//! What a driver of 2015 says at `join`.
+//! The output of a legacy driver's `join`.
 
 use std::net::IpAddr;
 
@@ -13,9 +13,9 @@ use crate::error::Error;
 pub struct LegacyNames {
     /// The interface's id within the endpoint.
     pub id: i32,
-    /// The interface to move; empty while the driver has not named it.
+    /// The interface to move; empty until the driver names it.
     pub src_name: String,
-    /// Its name in the sandbox.
+    /// The interface's name in the sandbox.
     pub dst_name: String,
 }
 
@@ -25,7 +25,7 @@ impl LegacyInterfaceNameInfo for LegacyNames {
     }
 
     fn set_names(&mut self, src_name: &str, dst_name: &str) -> Result<(), Error> {
-        // The rules are the current form's.
+        // Reuse the current API's validation.
         let mut names =
             JoinResult { src_name: std::mem::take(&mut self.src_name), ..Default::default() };
         let result = names.set_names(src_name, dst_name);
@@ -37,10 +37,10 @@ impl LegacyInterfaceNameInfo for LegacyNames {
     }
 }
 
-/// Records what a driver said at `join`.
+/// Records the output of a legacy driver's `join`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LegacyJoin {
-    /// Names, one an interface.
+    /// The names of each interface.
     pub names: Vec<LegacyNames>,
     /// IPv4 default gateway.
     pub gateway: Option<IpAddr>,
@@ -53,7 +53,7 @@ pub struct LegacyJoin {
 }
 
 impl LegacyJoin {
-    /// Starts an empty record for an endpoint's interfaces.
+    /// Creates an empty record for an endpoint's interfaces.
     pub fn new(interfaces: &[LegacyInterface]) -> Self {
         let unnamed = |interface: &LegacyInterface| LegacyNames {
             id: interface.id,
@@ -63,10 +63,11 @@ impl LegacyJoin {
         Self { names: interfaces.iter().map(unnamed).collect(), ..Default::default() }
     }
 
-    /// Tells the current form what it knows: the first interface and the gateways.
-    pub(super) fn settle(&self, info: &mut dyn JoinInfo) -> Result<(), Error> {
+    /// Copies the parts that the current API supports to `info`: the first interface and the
+    /// gateways.
+    pub(super) fn apply_to(&self, info: &mut dyn JoinInfo) -> Result<(), Error> {
         if let Some(first) = self.names.first().filter(|names| !names.src_name.is_empty()) {
-            // The current form takes a prefix and adds a number, so the number goes.
+            // The current API appends a number to a prefix, so strip the trailing digits.
             let prefix = first.dst_name.trim_end_matches(|c: char| c.is_ascii_digit());
             info.interface_name().set_names(&first.src_name, prefix)?;
         }

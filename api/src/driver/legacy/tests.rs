@@ -8,7 +8,7 @@ use super::*;
 use crate::driver::{Driver, Interface, JoinResult, NetworkRegistration, Scope};
 use crate::error::Kind;
 
-/// Runs a call that never waits, which is all the driver below makes.
+/// Polls a future once. The test driver's futures are always ready.
 fn now<T>(call: impl Future<Output = T>) -> T {
     match pin!(call).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => value,
@@ -27,33 +27,33 @@ fn mac(last: u8) -> Mac {
     Mac::from_bytes([2, 0x42, 0, 0, 0, last])
 }
 
-/// Adds two interfaces to whatever it is given unless there are some, and names them.
+/// A driver that adds two interfaces to an empty list, and names them in `join`.
 #[derive(Default)]
-struct TwoArms {
+struct DualNicDriver {
     calls: Mutex<Vec<&'static str>>,
     seen: Mutex<Vec<(i32, Option<IpNetwork>)>>,
-    stubborn: bool,
+    always_adds: bool,
 }
 
-impl TwoArms {
-    fn note(&self, call: &'static str) -> Result<(), DriverError> {
+impl DualNicDriver {
+    fn record_call(&self, call: &'static str) -> Result<(), DriverError> {
         self.calls.lock().unwrap().push(call);
         Ok(())
     }
 }
 
 #[async_trait]
-impl LegacyDriver for TwoArms {
+impl LegacyDriver for DualNicDriver {
     async fn config(&self, _: &Options) -> Result<(), DriverError> {
-        self.note("config")
+        self.record_call("config")
     }
 
     async fn create_network(&self, _: NetworkId, _: &Options) -> Result<(), DriverError> {
-        self.note("create_network")
+        self.record_call("create_network")
     }
 
     async fn delete_network(&self, _: NetworkId) -> Result<(), DriverError> {
-        self.note("delete_network")
+        self.record_call("delete_network")
     }
 
     async fn create_endpoint(
@@ -64,16 +64,16 @@ impl LegacyDriver for TwoArms {
         _: &Options,
     ) -> Result<(), DriverError> {
         let seen: Vec<_> = info.interfaces().iter().map(|i| (i.id(), i.address())).collect();
-        if seen.is_empty() || self.stubborn {
+        if seen.is_empty() || self.always_adds {
             info.add_interface(7, Some(mac(7)), Some(cidr("10.0.0.7/24")), None)?;
             info.add_interface(8, Some(mac(8)), None, Some(cidr("fd00::8/64")))?;
         }
         self.seen.lock().unwrap().extend(seen);
-        self.note("create_endpoint")
+        self.record_call("create_endpoint")
     }
 
     async fn delete_endpoint(&self, _: NetworkId, _: EndpointId) -> Result<(), DriverError> {
-        self.note("delete_endpoint")
+        self.record_call("delete_endpoint")
     }
 
     async fn endpoint_oper_info(
@@ -100,11 +100,11 @@ impl LegacyDriver for TwoArms {
         info.set_gateway_ipv6("fd00::1".parse().unwrap())?;
         info.set_hosts_path("hosts")?;
         info.set_resolv_conf_path("resolv.conf")?;
-        self.note("join")
+        self.record_call("join")
     }
 
     async fn leave(&self, _: NetworkId, _: EndpointId) -> Result<(), DriverError> {
-        self.note("leave")
+        self.record_call("leave")
     }
 
     fn network_type(&self) -> &str {
@@ -112,13 +112,13 @@ impl LegacyDriver for TwoArms {
     }
 }
 
-fn create(adapter: &LegacyAdapter<TwoArms>, interface: &mut Interface) -> Result<(), DriverError> {
+fn create(adapter: &LegacyAdapter<DualNicDriver>, interface: &mut Interface) -> Result<(), DriverError> {
     now(adapter.create_endpoint(NID, EID, interface, &Options::new()))
 }
 
 #[test]
-fn an_empty_list_is_the_drivers_to_fill_in() {
-    let adapter = LegacyAdapter::new(TwoArms::default());
+fn driver_populates_an_empty_list() {
+    let adapter = LegacyAdapter::new(DualNicDriver::default());
     let mut interface = Interface::default();
     create(&adapter, &mut interface).unwrap();
     let first =
@@ -129,8 +129,8 @@ fn an_empty_list_is_the_drivers_to_fill_in() {
 }
 
 #[test]
-fn a_given_address_is_only_read() {
-    let adapter = LegacyAdapter::new(TwoArms::default());
+fn supplied_address_is_read_only() {
+    let adapter = LegacyAdapter::new(DualNicDriver::default());
     let given = Interface { address: Some(cidr("10.0.0.2/24")), ..Default::default() };
     let mut interface = given.clone();
     create(&adapter, &mut interface).unwrap();
@@ -139,8 +139,8 @@ fn a_given_address_is_only_read() {
 }
 
 #[test]
-fn adding_to_a_list_that_was_given_errs() {
-    let adapter = LegacyAdapter::new(TwoArms { stubborn: true, ..Default::default() });
+fn adding_to_a_supplied_list_fails() {
+    let adapter = LegacyAdapter::new(DualNicDriver { always_adds: true, ..Default::default() });
     let mut interface = Interface { address_ipv6: Some(cidr("fd00::2/64")), ..Default::default() };
     let error = create(&adapter, &mut interface).unwrap_err();
     assert_eq!(error.kind(), Kind::Forbidden);
@@ -148,8 +148,8 @@ fn adding_to_a_list_that_was_given_errs() {
 }
 
 #[test]
-fn a_mac_that_the_driver_does_not_honour_undoes_the_endpoint() {
-    let adapter = LegacyAdapter::new(TwoArms::default());
+fn ignored_mac_rolls_back_the_endpoint() {
+    let adapter = LegacyAdapter::new(DualNicDriver::default());
     let mut interface = Interface { mac: Some(mac(1)), ..Default::default() };
     let error = create(&adapter, &mut interface).unwrap_err();
     assert_eq!(error.kind(), Kind::Forbidden);
@@ -158,7 +158,7 @@ fn a_mac_that_the_driver_does_not_honour_undoes_the_endpoint() {
 }
 
 #[test]
-fn an_interface_id_is_unique_and_its_addresses_of_their_family() {
+fn duplicate_id_and_wrong_family_are_rejected() {
     let mut endpoint = LegacyEndpoint::new(Vec::new());
     endpoint.add_interface(1, None, None, None).unwrap();
     for (id, v4, v6, kind) in [
@@ -173,8 +173,8 @@ fn an_interface_id_is_unique_and_its_addresses_of_their_family() {
 }
 
 #[test]
-fn join_tells_the_current_form_its_part_and_keeps_the_rest() {
-    let adapter = LegacyAdapter::new(TwoArms::default());
+fn join_forwards_supported_fields_and_stores_the_rest() {
+    let adapter = LegacyAdapter::new(DualNicDriver::default());
     create(&adapter, &mut Interface::default()).unwrap();
     let mut join = JoinResult::default();
     now(adapter.join(NID, EID, "box", &mut join, &Options::new())).unwrap();
@@ -189,7 +189,7 @@ fn join_tells_the_current_form_its_part_and_keeps_the_rest() {
 
 #[test]
 fn leave_keeps_the_addresses_and_delete_forgets_them() {
-    let adapter = LegacyAdapter::new(TwoArms::default());
+    let adapter = LegacyAdapter::new(DualNicDriver::default());
     create(&adapter, &mut Interface::default()).unwrap();
     now(adapter.join(NID, EID, "box", &mut JoinResult::default(), &Options::new())).unwrap();
     let before = adapter.interfaces(NID, EID);
@@ -221,8 +221,8 @@ fn names_and_paths_are_set_once() {
 }
 
 #[test]
-fn what_2015_did_not_know_is_not_implemented() {
-    let adapter = LegacyAdapter::new(TwoArms::default());
+fn newer_calls_are_not_implemented() {
+    let adapter = LegacyAdapter::new(DualNicDriver::default());
     let none = DriverError::NotImplemented;
     assert_eq!(now(adapter.network_free(NID)), Err(none.clone()));
     assert_eq!(now(adapter.revoke_external_connectivity(NID, EID)), Err(none));

@@ -57,7 +57,7 @@ fn with_version(mut value: Value, version: &str) -> Value {
 }
 
 #[test]
-fn results_of_every_version_survive_json_both_ways() {
+fn results_of_every_version_round_trip() {
     for version in ["1.0.0", "1.1.0"] {
         let value = with_version(v110(), version);
         assert_eq!(as_version(&value, version), value);
@@ -82,12 +82,12 @@ fn versions_1_0_and_1_1_differ_in_label_only() {
 fn versions_0_1_and_0_2_differ_in_label_only() {
     assert_eq!(as_version(&v020(), "0.1.0"), with_version(v020(), "0.1.0"));
     assert_eq!(as_version(&with_version(v020(), "0.1.0"), "0.2.0"), v020());
-    // The empty version is the first.
+    // An empty version means 0.1.0.
     assert_eq!(as_version(&v020(), ""), with_version(v020(), "0.1.0"));
 }
 
 #[test]
-fn down_to_0_4_interfaces_lose_and_addresses_gain() {
+fn downgrade_to_0_4_drops_interface_fields_and_adds_families() {
     let old = as_version(&v110(), "0.4.0");
     assert_eq!(
         old["interfaces"],
@@ -95,12 +95,12 @@ fn down_to_0_4_interfaces_lose_and_addresses_gain() {
     );
     assert_eq!(old["ips"][0]["version"], "4");
     assert_eq!(old["ips"][1]["version"], "6");
-    // Routes keep what is new, as the reference has it.
+    // Routes keep their newer fields, as in the reference implementation.
     assert_eq!(old["routes"], v110()["routes"]);
 }
 
 #[test]
-fn down_to_0_2_the_first_address_of_each_family_and_its_routes_stay() {
+fn downgrade_to_0_2_keeps_one_address_per_family() {
     let mut many = v110();
     many["ips"] = json!([
         {"address": "1.2.3.30/24", "gateway": "1.2.3.1"},
@@ -174,14 +174,14 @@ fn empty_dns_is_written_before_1_0_only() {
 }
 
 #[test]
-fn missing_version_means_the_first() {
+fn missing_version_means_0_1_0() {
     let result = CniResult::from_slice(br#"{"ip4":{"ip":"1.2.3.4/24"}}"#).unwrap();
     assert_eq!(result.version(), "0.1.0");
     assert!(matches!(result, CniResult::V020(_)));
 }
 
 #[test]
-fn unstated_version_of_a_built_result_is_the_newest_of_its_shape() {
+fn empty_version_means_the_newest_of_the_format() {
     let built = CniResult::V100(v100::Result::default());
     assert_eq!(built.to_version("1.1.0").unwrap().version(), "1.1.0");
     assert_eq!(built.to_version("0.4.0").unwrap().version(), "0.4.0");
@@ -196,7 +196,7 @@ fn unknown_versions_are_refused_both_ways() {
 }
 
 #[test]
-fn result_of_another_shape_than_asked_is_refused() {
+fn result_in_another_format_is_rejected() {
     let error = CniResult::decode("1.0.0", v020()).unwrap_err();
     assert!(matches!(error, Error::ResultFamily { .. }), "{error}");
 }
@@ -220,14 +220,14 @@ fn malformed_results_are_errors() {
 }
 
 #[test]
-fn members_of_any_case_and_null_members_are_taken() {
+fn mixed_case_keys_and_nulls_are_accepted() {
     let text = br#"{"CNIVersion":"1.0.0","IPs":[{"Address":"1.2.3.4/24"}],"routes":null}"#;
     let CniResult::V100(result) = CniResult::from_slice(text).unwrap() else { panic!("shape") };
     assert_eq!(result.ips.len(), 1);
 }
 
 #[test]
-fn plugin_output_without_version_is_of_the_configuration_version() {
+fn plugin_output_defaults_to_the_configuration_version() {
     for text in ["{}", r#"{"cniVersion":""}"#, "null"] {
         for (conf, version) in [("0.3.1", "0.3.1"), ("1.0.0", "1.0.0"), ("", "0.1.0")] {
             let result = CniResult::from_plugin(conf, text.as_bytes()).unwrap();
