@@ -1,8 +1,8 @@
-//! The control API: HTTP and JSON over a unix socket, in front of one trait.
+//! The control API: HTTP and JSON over a Unix socket.
 //!
-//! [`ControlApi`] has a method an operation; [`Server`] turns requests into calls of it and its
-//! answers into responses, and knows nothing else. Whoever implements it checks what a request
-//! means (names, addresses, state); the server checks its form.
+//! [`ControlApi`] has one method per operation. [`Server`] only translates requests into calls and
+//! results into responses. The server validates a request's syntax; the implementation validates
+//! its content (names, addresses, state).
 
 mod access;
 mod extract;
@@ -26,7 +26,7 @@ use weft_api::control::{
 };
 
 pub use access::BindError;
-pub(crate) use access::{Owner, Peer, may_speak};
+pub(crate) use access::{Owner, Peer, is_authorized};
 pub use listening::{Bounds, Listening, drive, serve_each};
 pub use respond::{Refusal, Reply};
 pub use server::{Server, ServerLimits};
@@ -34,71 +34,71 @@ pub use weft_agent_client::client::{Detail, HeldByEngine};
 pub use weft_agent_client::reference::{EndpointRef, NetworkRef, resolve};
 pub use weft_api::control::{ControlError, ErrorKind};
 
-/// What every operation answers.
+/// The result of a control operation.
 pub type Answer<T> = Result<T, ControlError>;
 
 /// The operations behind the control socket.
 ///
-/// A call that is dropped half-way (the client went away) must leave nothing half-made: an
-/// implementation finishes or undoes on a task of its own.
+/// A call that is cancelled because the client disconnected must leave no partial state. An
+/// implementation completes or rolls back the operation on a separate task.
 #[async_trait]
 pub trait ControlApi: Send + Sync + 'static {
-    /// Makes a cluster of this one node. A node that is in a cluster answers a conflict.
+    /// Creates a single-node cluster. Fails with a conflict if the node is already in a cluster.
     async fn init(&self, request: InitRequest) -> Answer<ClusterResource>;
-    /// Joins a cluster; answers once this node is a member.
+    /// Joins a cluster, and returns once this node is a member.
     async fn join(&self, request: JoinRequest) -> Answer<ClusterResource>;
-    /// Leaves the cluster for good; answers once the addresses are handed over.
+    /// Leaves the cluster permanently, and returns once the addresses are handed over.
     async fn leave(&self, request: LeaveRequest) -> Answer<()>;
-    /// Forgets members that are stopped for good, and lists them; this node gets their addresses.
+    /// Removes permanently stopped members and returns them. This node takes over their addresses.
     async fn forget(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>>;
-    /// Evicts nodes and replaces the key; lists them and the nodes that were locked out.
+    /// Evicts nodes and replaces the key. Returns the evicted and the locked-out nodes.
     async fn evict(&self, _request: ForgetRequest) -> Answer<Vec<MemberResource>> {
         Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot evict nodes"))
     }
     /// Lists the cluster's keys by their fingerprints.
     async fn keys(&self) -> Answer<Vec<KeyResource>>;
-    /// Lets every member seal with a new key; answers once all have it.
+    /// Switches all members to a new key, and returns once they all have it.
     async fn rotate_key(&self, request: RotateRequest) -> Answer<Vec<KeyResource>>;
-    /// Retires a key that seals no more, named by its fingerprint or a prefix of it.
+    /// Retires a key that is no longer used to encrypt. `key` is a fingerprint or a prefix of one.
     async fn retire_key(&self, key: String, query: KeyQuery) -> Answer<()>;
     /// Returns the join token.
     async fn token(&self) -> Answer<TokenResponse>;
     /// Lists the members.
     async fn members(&self) -> Answer<Vec<MemberResource>>;
-    /// Sends a packet through the tunnel to a member, named by its name, id or a prefix of it.
+    /// Sends a packet through the tunnel to a member, selected by name, id or id prefix.
     async fn ping(&self, member: String, _request: PingRequest) -> Answer<PingResource> {
         Err(ControlError::new(
             ErrorKind::NotImplemented,
-            format!("`{member}` cannot be pinged from here"),
+            format!("this agent cannot ping `{member}`"),
         ))
     }
-    /// Follows the way of a packet from one container to another, or outside.
+    /// Traces a packet's path from a container to another container or an external address.
     async fn trace(&self, request: TraceRequest) -> Answer<TraceReport> {
-        let error = format!("the way from `{}` is not followed from here", request.from);
+        let error = format!("this agent cannot trace the path from `{}`", request.from);
         Err(ControlError::new(ErrorKind::NotImplemented, error))
     }
-    /// Tells how this node is.
+    /// Returns this node's status.
     async fn status(&self) -> Answer<StatusResource>;
-    /// Looks for what could be wrong.
+    /// Runs the diagnostic checks.
     async fn doctor(&self) -> Answer<DoctorReport>;
-    /// Lists the pools and who holds how much of them.
+    /// Lists the address pools and each node's share of them.
     async fn ipam(&self) -> Answer<Vec<IpamPool>>;
 
     /// Lists the networks.
     async fn networks(&self, filter: ListFilter) -> Answer<Vec<NetworkResource>>;
-    /// Makes a network, or joins the one of that name that agrees.
+    /// Creates a network, or returns a compatible existing network of the same name.
     async fn create_network(&self, request: NetworkCreate) -> Answer<NetworkResource>;
-    /// Makes a network although a subnet overlaps what is on a member's own links.
+    /// Creates a network even if a subnet overlaps a directly connected network of a member.
     async fn create_overlapping_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
         self.create_network(request).await
     }
-    /// Lists where routes of hosts and subnets of a network meet.
+    /// Lists overlaps between host routes and a network's subnets.
     async fn network_overlaps(&self, network: NetworkRef) -> Answer<Vec<NetworkOverlap>> {
         self.network(network, Detail::Plain).await.map(|_| Vec::new())
     }
     /// Returns one network.
     async fn network(&self, network: NetworkRef, detail: Detail) -> Answer<NetworkResource>;
-    /// Deletes a network in the whole cluster. One with endpoints answers forbidden.
+    /// Deletes a network cluster-wide. Fails as forbidden if the network has endpoints.
     async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> Answer<()>;
 
     /// Lists the containers of networks, on all hosts.
@@ -111,12 +111,12 @@ pub trait ControlApi: Send + Sync + 'static {
         let ServiceQuery { network: _ } = query;
         Err(ControlError::new(ErrorKind::NotImplemented, "this agent has no services"))
     }
-    /// Makes a service, or finds the one that is just so.
+    /// Creates a service, or returns an identical existing one.
     async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
-        let text = format!("this agent makes no service `{}`", request.name);
+        let text = format!("this agent cannot create service `{}`", request.name);
         Err(ControlError::new(ErrorKind::NotImplemented, text))
     }
-    /// Removes a service; its containers stay.
+    /// Removes a service without affecting its containers.
     async fn delete_service(&self, network: NetworkRef, service: String) -> Answer<()> {
         let text = format!("this agent has no service `{service}` of `{network}`");
         Err(ControlError::new(ErrorKind::NotImplemented, text))
@@ -127,65 +127,67 @@ pub trait ControlApi: Send + Sync + 'static {
         network: Option<NetworkRef>,
         filter: ListFilter,
     ) -> Answer<Vec<EndpointResource>>;
-    /// Makes an endpoint, in no sandbox yet.
+    /// Creates an endpoint without joining it to a sandbox.
     async fn create_endpoint(
         &self,
         network: NetworkRef,
         request: EndpointCreate,
     ) -> Answer<EndpointResource>;
-    /// Returns one endpoint, of `network` or (none) of any.
+    /// Returns an endpoint of `network`, or of any network if `network` is `None`.
     async fn endpoint(
         &self,
         network: Option<NetworkRef>,
         endpoint: EndpointRef,
     ) -> Answer<EndpointResource>;
-    /// Deletes an endpoint and releases its addresses. A joined one answers forbidden.
+    /// Deletes an endpoint and releases its addresses. Fails as forbidden if it is joined.
     async fn delete_endpoint(&self, network: NetworkRef, endpoint: EndpointRef) -> Answer<()>;
-    /// Joins a sandbox, which is made where there is none for the namespace.
+    /// Joins an endpoint to the namespace's sandbox, creating the sandbox if needed.
     async fn join_sandbox(
         &self,
         network: NetworkRef,
         endpoint: EndpointRef,
         request: EndpointJoin,
     ) -> Answer<EndpointResource>;
-    /// Leaves the sandbox; `sandbox`, where given, must be the one joined. Addresses stay.
+    /// Removes an endpoint from its sandbox, which must match `sandbox` if that is given. The
+    /// endpoint keeps its addresses.
     async fn leave_sandbox(
         &self,
         network: NetworkRef,
         endpoint: EndpointRef,
         sandbox: Option<SandboxId>,
     ) -> Answer<()>;
-    /// Makes an endpoint and joins it to a sandbox; nothing stays when either fails.
+    /// Creates an endpoint and joins it to a sandbox. Rolls back if either step fails.
     async fn attach(&self, request: AttachRequest) -> Answer<EndpointResource>;
     /// Leaves the sandbox, if there is one, and deletes the endpoint.
     async fn detach(&self, request: DetachRequest) -> Answer<()>;
 
-    /// Attaches a CNI container to a network, which is made where there is none; nothing stays
-    /// when it fails. One that is attached and whole answers a conflict.
+    /// Attaches a CNI container to a network, creating the network if needed. Rolls back on
+    /// failure. Fails with a conflict if the attachment exists and is intact.
     async fn add_attachment(&self, request: AttachmentAdd) -> Answer<AttachmentResource>;
-    /// Does the same for a container that has names.
+    /// Like `add_attachment`, for a container with DNS names.
     async fn add_named_attachment(
         &self,
         request: NamedAttachmentAdd,
     ) -> Answer<AttachmentResource> {
         self.add_attachment(request.attachment).await
     }
-    /// Lists the attachments of this node, to the network of one name or to all.
+    /// Lists this node's attachments to one network, or to all.
     async fn attachments(&self, network: Option<String>) -> Answer<Vec<AttachmentResource>>;
-    /// Returns one attachment, with what in the kernel is not as it was made.
+    /// Returns one attachment, including any drift in its kernel state.
     async fn attachment(&self, of: AttachmentRef) -> Answer<AttachmentResource>;
-    /// Ends an attachment. One that is absent, or its network, is success.
+    /// Deletes an attachment. Succeeds if the attachment or its network does not exist.
     async fn delete_attachment(&self, of: AttachmentRef) -> Answer<()>;
-    /// Ends the attachments of this node that a runtime does not name.
+    /// Deletes this node's attachments that the runtime does not list as valid.
     async fn collect_attachments(&self, request: AttachmentGc) -> Answer<AttachmentsGone>;
-    /// Tells whether a container could be attached now.
+    /// Returns whether a container could be attached now.
     async fn attachment_status(&self, network: Option<String>) -> Answer<AttachmentStatus>;
 
     /// Lists the tables of a network.
     async fn tables(&self, network: NetworkRef) -> Answer<Vec<TableResource>>;
     /// Lists the entries of a table.
     async fn entries(&self, network: NetworkRef, table: String) -> Answer<Vec<EntryResource>>;
-    /// Writes a new entry. A live key answers a conflict, a driver's table forbidden.
+    /// Creates an entry. Fails with a conflict if the key exists, and as forbidden in a driver's
+    /// table.
     async fn create_entry(
         &self,
         network: NetworkRef,
@@ -195,7 +197,7 @@ pub trait ControlApi: Send + Sync + 'static {
     /// Returns one entry.
     async fn entry(&self, network: NetworkRef, table: String, key: String)
     -> Answer<EntryResource>;
-    /// Rewrites an entry.
+    /// Updates an entry.
     async fn update_entry(
         &self,
         network: NetworkRef,
@@ -205,16 +207,16 @@ pub trait ControlApi: Send + Sync + 'static {
     ) -> Answer<EntryResource>;
     /// Deletes an entry.
     async fn delete_entry(&self, network: NetworkRef, table: String, key: String) -> Answer<()>;
-    /// Counts who talks to whom.
+    /// Reports traffic per source and destination.
     async fn traffic(&self) -> Answer<TrafficReport> {
         Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot report traffic"))
     }
-    /// Lists what happened.
+    /// Lists past events.
     async fn events(&self, query: EventQuery) -> Answer<Vec<EventResource>> {
         drop(query);
         Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot list events"))
     }
-    /// Follows what happens: first what the query names, then each event.
+    /// Streams the past events that match the query, then new events.
     async fn follow_events(
         &self,
         query: EventQuery,
@@ -222,10 +224,10 @@ pub trait ControlApi: Send + Sync + 'static {
         drop(query);
         Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot follow events"))
     }
-    /// Follows a network's tables: first a create for each entry there is, then each change.
+    /// Watches a network's tables: sends a create event per existing entry, then each change.
     ///
-    /// The channel is bounded by the implementation; one that finds it full ends the watch with an
-    /// error line. Dropping the receiver ends the watch.
+    /// The implementation bounds the channel, and ends the watch with an error line if it fills up.
+    /// Dropping the receiver ends the watch.
     async fn watch(
         &self,
         network: NetworkRef,

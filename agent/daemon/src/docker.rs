@@ -1,12 +1,14 @@
-//! The agent as a plugin of a Docker Engine: network driver and IPAM driver in one.
+//! The Docker Engine plugin, which is both a network driver and an IPAM driver.
 //!
-//! [`PluginServer`] turns requests into calls of [`Plugin`], which asks the controller and nothing
-//! beside it. Three rules shape all of it. An engine repeats calls, so every call is idempotent
-//! and durable before it is answered. An engine holds locks while it calls, so no call waits for
-//! the engine; what only it can tell is read by a task of its own (`names`). And an engine tells
-//! little: what an address is for has to be inferred (`purpose`), which network is meant is in an
-//! option or in the subnet (`networks`), and releases carry a pool's id and nothing else
-//! (`pool_id`).
+//! [`PluginServer`] turns requests into calls of [`Plugin`], which uses only the controller. Three
+//! properties of the engine shape the design:
+//!
+//! - It retries calls, so every call is idempotent and is persisted before the response.
+//! - It holds locks during calls, so no call waits for the engine. A separate task (`names`) reads
+//!   from the engine's API.
+//! - Its requests carry little context. An address's purpose is inferred (`purpose`), the network
+//!   is identified by an option or by its subnet (`networks`), and releases carry only a pool id
+//!   (`pool_id`).
 
 mod endpoints;
 mod gc;
@@ -42,43 +44,43 @@ use crate::controller::Controller;
 pub use server::PluginServer;
 
 use leader_addresses::LeaderAddresses;
-use pool_retries::Repeats;
+use pool_retries::PoolRetries;
 use records::Records;
 
-/// How long a call waits for a network that was defined elsewhere a moment ago.
-const DEFINED_PATIENCE: Duration = Duration::from_secs(5);
-/// Longest id of an engine, in bytes; its own have 64 or 25.
+/// How long a call waits for a network that was just created on another node.
+const DEFINITION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum length of a Docker id, in bytes. Real ids have 64 or 25.
 const ID_BYTES_MAX: usize = 128;
 
-/// The plugin; shared by the server's connections and its chores.
+/// The plugin's state, shared by the server's connections and the garbage collector.
 #[derive(Debug)]
 pub struct Plugin {
     controller: Arc<Controller>,
     scope: Scope,
-    /// What the engine calls this plugin.
+    /// The plugin's name in the engine.
     name: String,
-    /// The engine's own socket.
+    /// The engine's API socket.
     engine: PathBuf,
-    /// How long a pool or an address may wait for its network or endpoint, in seconds. An engine
-    /// takes far less; what waits longer belongs to a call that broke off.
+    /// How long a pool or address may stay reserved without a network or endpoint, in seconds. An
+    /// engine needs far less, so an older reservation belongs to an aborted call.
     unused_s_max: u64,
     records: Mutex<Records>,
     granted: Mutex<LeaderAddresses>,
-    /// Held while a pool is looked for and taken.
+    /// Held while a pool is selected and reserved.
     pools: tokio::sync::Mutex<()>,
-    /// Wakes the chores that are this node's alone.
-    chores: Notify,
-    /// Wakes those that ask other members.
-    shared_chores: Notify,
+    /// Wakes the garbage collection that involves only this node.
+    local_gc: Notify,
+    /// Wakes the garbage collection that involves other members.
+    cluster_gc: Notify,
     /// Signals a call that only a starting or running engine makes.
     engine_runs: watch::Sender<()>,
-    seen: Arc<Mutex<gc::Seen>>,
-    repeats: Mutex<Repeats>,
+    activity: Arc<Mutex<gc::EngineActivity>>,
+    pool_retries: Mutex<PoolRetries>,
     discovered: watch::Sender<BTreeSet<IpAddr>>,
 }
 
 impl Plugin {
-    /// Makes the plugin of an engine.
+    /// Creates the plugin for one engine.
     pub fn new(controller: Arc<Controller>, config: &config::Docker) -> Arc<Self> {
         Arc::new(Self {
             controller,
@@ -89,55 +91,55 @@ impl Plugin {
             records: Mutex::default(),
             granted: Mutex::default(),
             pools: tokio::sync::Mutex::default(),
-            chores: Notify::new(),
-            shared_chores: Notify::new(),
+            local_gc: Notify::new(),
+            cluster_gc: Notify::new(),
             engine_runs: watch::Sender::default(),
-            seen: Arc::default(),
-            repeats: Mutex::default(),
+            activity: Arc::default(),
+            pool_retries: Mutex::default(),
             discovered: watch::Sender::default(),
         })
     }
 
-    /// Returns where the engine's networks are known.
+    /// Returns the scope of the engine's networks.
     pub const fn scope(&self) -> Scope {
         self.scope
     }
 
-    /// Follows the addresses of the other nodes of the engine's Swarm.
+    /// Subscribes to the addresses of the other nodes in the engine's Swarm.
     pub fn discovered(&self) -> watch::Receiver<BTreeSet<IpAddr>> {
         self.discovered.subscribe()
     }
 
-    /// Holds the records for a few instructions; never across an await.
+    /// Locks the records. Hold the guard briefly, and never across an await.
     fn records(&self) -> MutexGuard<'_, Records> {
         self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The same, for requests that come again and again.
-    fn repeats(&self) -> MutexGuard<'_, Repeats> {
-        self.repeats.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks the pool retry counters, under the same rule as `records`.
+    fn pool_retries(&self) -> MutexGuard<'_, PoolRetries> {
+        self.pool_retries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The same, for what a Swarm's leader was given.
+    /// Locks the Swarm leader's addresses, under the same rule as `records`.
     fn granted(&self) -> MutexGuard<'_, LeaderAddresses> {
         self.granted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Checks the form of an id.
+/// Validates the syntax of an id.
 fn checked_id<'a>(member: &str, id: &'a str) -> Answer<&'a str> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
     if id.is_empty() {
         return Err(ControlError::invalid(format!("`{member}` is missing in the request")));
     }
     if id.len() > ID_BYTES_MAX || !id.chars().all(fits) {
-        return Err(ControlError::invalid(format!("`{member}` is not an id of an engine")));
+        return Err(ControlError::invalid(format!("`{member}` is not a valid Docker id")));
     }
     Ok(id)
 }
 
-/// Tells a Swarm's network from that of one engine, whose ids are of 64 hexadecimal digits.
-fn is_swarms(network_id: &str) -> bool {
+/// Returns whether the network is a Swarm network. Ids of local networks have 64 hex digits.
+fn is_swarm_network(network_id: &str) -> bool {
     !(network_id.len() == 64 && network_id.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
@@ -146,9 +148,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_tell_a_swarms_network_from_an_engines() {
-        assert!(is_swarms("ur8tmux5x1o7sl8c5ckjx1a5d"));
-        assert!(!is_swarms(&"24b65d5d04ed7da9".repeat(4)));
+    fn id_distinguishes_swarm_from_local_networks() {
+        assert!(is_swarm_network("ur8tmux5x1o7sl8c5ckjx1a5d"));
+        assert!(!is_swarm_network(&"24b65d5d04ed7da9".repeat(4)));
     }
 
     #[test]

@@ -20,8 +20,8 @@ use weft_names::TASKS;
 
 pub(crate) use containers::{Containers, Place};
 
-/// Bytes of an answer, at most: some thousand containers fit.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+/// Maximum response size, enough for several thousand containers.
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The events that change a container's names, networks or health.
 const EVENTS: &str = concat!(
     r#"{"type":["container","network"],"event":["start","die","rename","connect","disconnect","#,
@@ -29,39 +29,39 @@ const EVENTS: &str = concat!(
 );
 /// The size of the cache of network properties.
 const CACHED_NETWORKS_MAX: usize = 1024;
-/// The label of a container that a Swarm runs for a service.
+/// The label with the service name of a Swarm task.
 const SERVICE: &str = "com.docker.swarm.service.name";
-/// The label by which a container asks for a service of ours.
+/// The label that adds a container to a Weft service.
 const LABEL: &str = "weft.service";
 
-/// Why the engine tells nothing.
+/// An error from the engine's API.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EngineError {
-    /// Nobody listens, or this agent may not speak there.
+    /// Nothing is listening on the socket, or permission is denied.
     #[error("socket `{path}`: {source}", path = .path.display())]
     Socket {
-        /// The socket.
+        /// The socket's path.
         path: PathBuf,
-        /// What the operating system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// It knows nothing of what was asked about.
-    #[error("the engine at `{path}` does not know it", path = .path.display())]
+    /// The requested object does not exist.
+    #[error("the engine at `{path}` has no such object", path = .path.display())]
     Absent {
-        /// The socket.
+        /// The socket's path.
         path: PathBuf,
     },
-    /// What came is no answer of an engine.
-    #[error("odd answer of the engine at `{path}`: {reason}", path = .path.display())]
+    /// The response is invalid or has an error status.
+    #[error("unexpected response from the engine at `{path}`: {reason}", path = .path.display())]
     Answer {
-        /// The socket.
+        /// The socket's path.
         path: PathBuf,
-        /// What was wrong.
+        /// The cause.
         reason: String,
     },
 }
 
-/// The engine's own socket.
+/// A client of the engine's API socket.
 #[derive(Debug, Clone)]
 pub(crate) struct EngineApi {
     socket: PathBuf,
@@ -73,7 +73,7 @@ pub(crate) struct EngineApi {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Listed {
+struct ContainerSummary {
     id: String,
 }
 
@@ -83,7 +83,7 @@ struct Container {
     id: String,
     name: String,
     #[serde(default)]
-    config: Configured,
+    config: ContainerConfig,
     #[serde(default)]
     host_config: HostConfig,
     #[serde(default)]
@@ -112,7 +112,7 @@ struct Health {
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase")]
-struct Configured {
+struct ContainerConfig {
     #[serde(default)]
     labels: Option<BTreeMap<String, String>>,
 }
@@ -121,13 +121,13 @@ struct Configured {
 #[serde(rename_all = "PascalCase")]
 struct NetworkSettings {
     #[serde(default)]
-    networks: Option<BTreeMap<String, InNetwork>>,
+    networks: Option<BTreeMap<String, EndpointSettings>>,
 }
 
-/// A container in one network.
+/// A container's settings in one network.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct InNetwork {
+struct EndpointSettings {
     #[serde(rename = "EndpointID", default)]
     endpoint_id: String,
     #[serde(rename = "NetworkID", default)]
@@ -159,7 +159,7 @@ struct Network {
 
 #[derive(Deserialize)]
 struct Service {
-    /// Empty without one.
+    /// Empty if the service has no VIP.
     #[serde(rename = "VIP", default)]
     vip: String,
 }
@@ -195,21 +195,21 @@ impl EngineApi {
         Ok(Self { version, ..engine })
     }
 
-    /// Tells whether the engine can be asked.
+    /// Checks that the engine's API is reachable.
     ///
     /// # Errors
-    /// It cannot.
+    /// The ping request fails.
     pub(crate) async fn check(&self) -> Result<(), EngineError> {
         self.get("/_ping").await.map(drop)
     }
 
-    /// Lists the ids of the containers that run.
+    /// Lists the ids of running containers.
     pub(crate) async fn containers(&self) -> Result<Vec<String>, EngineError> {
-        let listed: Vec<Listed> = self.read("/containers/json").await?;
+        let listed: Vec<ContainerSummary> = self.read("/containers/json").await?;
         Ok(listed.into_iter().map(|container| container.id).collect())
     }
 
-    /// Reads where a container is, and what it is called there. One that ended is nowhere.
+    /// Reads a container's networks and its names in each. A deleted container has none.
     pub(crate) async fn places(&self, id: &str) -> Result<Vec<Place>, EngineError> {
         let mut places = match self.read(&format!("/containers/{}/json", segment(id))).await {
             Err(EngineError::Absent { .. }) => Vec::new(),
@@ -240,8 +240,8 @@ impl EngineApi {
         Ok(network.internal)
     }
 
-    /// Reads the virtual addresses that services of a Swarm have in a network, by their names;
-    /// nothing where one has none.
+    /// Reads the virtual IPs of a network's Swarm services, by service name. The value is `None`
+    /// for a service without a VIP.
     pub(crate) async fn virtual_addresses(
         &self,
         network: &str,
@@ -249,10 +249,10 @@ impl EngineApi {
         let path = format!("/networks/{}?verbose=true", segment(network));
         let network: Network = self.read(&path).await?;
         let services = network.services.unwrap_or_default().into_iter();
-        Ok(services.map(|(name, its)| (name, its.vip.parse().ok())).collect())
+        Ok(services.map(|(name, entry)| (name, entry.vip.parse().ok())).collect())
     }
 
-    /// Follows the containers whose names may be others now.
+    /// Subscribes to events that may change a container's names.
     pub(crate) async fn events(&self) -> Result<Events, EngineError> {
         let response = self.get(&format!("/events?filters={}", segment(EVENTS))).await?;
         Ok(Events { engine: self.clone(), lines: Lines::new(response.into_body()) })
@@ -260,18 +260,18 @@ impl EngineApi {
 
     async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T, EngineError> {
         let body = self.get(path).await?.into_body();
-        let read = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
-        let bytes = read.map_err(|error| self.odd(error))?.to_bytes();
-        serde_json::from_slice(&bytes).map_err(|error| self.odd(error))
+        let read = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
+        let bytes = read.map_err(|error| self.bad_response(error))?.to_bytes();
+        serde_json::from_slice(&bytes).map_err(|error| self.bad_response(error))
     }
 
     async fn get(&self, path: &str) -> Result<Response<Incoming>, EngineError> {
         let request =
             Request::get(format!("{}{path}", self.version)).header(header::HOST, "docker");
-        let request = request.body(Full::new(Bytes::new())).map_err(|error| self.odd(error))?;
+        let request = request.body(Full::new(Bytes::new())).map_err(|error| self.bad_response(error))?;
         let response = exchange(&self.socket, request).await.map_err(|error| match error {
             Unsent::Socket(source) => EngineError::Socket { path: self.socket.clone(), source },
-            Unsent::Broken(error) => self.odd(error),
+            Unsent::Broken(error) => self.bad_response(error),
         })?;
         if response.status().is_success() {
             return Ok(response);
@@ -279,22 +279,22 @@ impl EngineApi {
         if response.status() == StatusCode::NOT_FOUND {
             return Err(EngineError::Absent { path: self.socket.clone() });
         }
-        Err(self.odd(format!("status {}", response.status())))
+        Err(self.bad_response(format!("status {}", response.status())))
     }
 
-    fn odd(&self, reason: impl ToString) -> EngineError {
+    fn bad_response(&self, reason: impl ToString) -> EngineError {
         EngineError::Answer { path: self.socket.clone(), reason: reason.to_string() }
     }
 }
 
-/// Engines before 25 tell aliases, and find a container by its name and its short id besides. What
-/// finds the tasks of a service no engine tells.
+/// Lists a container's networks and names. Engines before 25 report only aliases, but also resolve
+/// the container's name and short id. No engine reports the names of a task's service.
 fn places_of(container: Container) -> Vec<Place> {
     let name = container.name.trim_start_matches('/').to_owned();
     let short: String = container.id.chars().take(SHORT_ID_LENGTH).collect();
     let mut labels = container.config.labels.unwrap_or_default();
     let service = labels.remove(SERVICE);
-    // A task's service is its Swarm's.
+    // A Swarm task belongs to its Swarm service, so ignore the label.
     let label = labels.remove(LABEL).filter(|_| service.is_none());
     let of_service = service.clone().map(|service| [format!("{TASKS}{service}"), service]);
     let of_service: Vec<String> = of_service.into_iter().flatten().collect();
@@ -302,19 +302,19 @@ fn places_of(container: Container) -> Vec<Place> {
     let is_unhealthy = paused || health.is_some_and(|health| health.status == "unhealthy");
     let has_dns = container.host_config.dns.is_some_and(|servers| !servers.is_empty());
     let places = container.network_settings.networks.unwrap_or_default().into_iter();
-    let places = places.map(|(network_name, its)| {
-        let others = its.dns_names.or(its.aliases).unwrap_or_default();
+    let places = places.map(|(network_name, entry)| {
+        let others = entry.dns_names.or(entry.aliases).unwrap_or_default();
         let names = [name.clone()].into_iter().chain(others).chain([short.clone()]);
-        let links = its.links.unwrap_or_default();
+        let links = entry.links.unwrap_or_default();
         Place {
-            network: its.network_id,
+            network: entry.network_id,
             network_name,
-            endpoint: its.endpoint_id,
+            endpoint: entry.endpoint_id,
             names: names.chain(of_service.clone()).collect(),
             links: links.iter().filter_map(|link| parse_link(link)).collect(),
-            priority: its.gw_priority,
+            priority: entry.gw_priority,
             is_internal: false,
-            is_dual_stack: !its.ipv4.is_empty() && !its.ipv6.is_empty(),
+            is_dual_stack: !entry.ipv4.is_empty() && !entry.ipv6.is_empty(),
             has_dns,
             is_unhealthy,
             service: service.clone(),
@@ -331,36 +331,35 @@ fn parse_link(link: &str) -> Option<(String, String)> {
     name(alias).zip(name(target))
 }
 
-/// What an event says about a container.
+/// A change to a container, derived from an event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Change {
     Exited,
-    /// It left the network with this id.
+    /// The container left the network with this id.
     Disconnected(String),
-    /// It has to be inspected.
+    /// The container must be inspected.
     Other,
 }
 
-/// The engine's events, one container after the other.
+/// The engine's event stream.
 pub(crate) struct Events {
     engine: EngineApi,
     lines: Lines,
 }
 
 impl Events {
-    /// Waits for the next container; none when the engine stops. Nothing is lost when the wait is
-    /// given up.
+    /// Returns the next container id and change, or `None` when the engine stops. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<(String, Change)>, EngineError> {
-        let next = self.lines.next().await.map_err(|reason| self.engine.odd(reason))?;
+        let next = self.lines.next().await.map_err(|reason| self.engine.bad_response(reason))?;
         let Some(line) = next else { return Ok(None) };
-        let event: Event = serde_json::from_slice(&line).map_err(|error| self.engine.odd(error))?;
+        let event: Event = serde_json::from_slice(&line).map_err(|error| self.engine.bad_response(error))?;
         let Actor { id, mut attributes } = event.actor;
         let change = match event.action.as_str() {
             "die" => Change::Exited,
             "disconnect" => Change::Disconnected(id.clone()),
             _ => Change::Other,
         };
-        // An event of a network names the container beside it.
+        // A network event has the container's id in its attributes.
         Ok(Some((attributes.remove("container").unwrap_or(id), change)))
     }
 }
@@ -378,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_those_that_the_engine_answers_to() {
+    fn names_match_those_the_engine_resolves() {
         let old = r#"{"Id": "0123456789abcdef", "Name": "/shop-web-1", "NetworkSettings":
             {"Networks": {"blue": {"EndpointID": "e1", "NetworkID": "n1", "Aliases": ["web"],
             "Links": ["shop-db-1:db", "odd"]}, "red": {"EndpointID": "e2", "Aliases": null},

@@ -1,4 +1,4 @@
-//! The network side of an agent: datagrams over UDP, streams over TCP.
+//! The gossip transport: datagrams over UDP, streams over TCP.
 
 mod handshakes;
 pub mod noise;

@@ -1,4 +1,4 @@
-//! What this host reaches without Weft, read from its kernel.
+//! Reads the destinations that this host reaches without Weft.
 
 use ipnetwork::IpNetwork;
 use weft_overlay::netlink::connection::Connection;
@@ -9,14 +9,14 @@ pub use weft_node::host_routes::*;
 
 use weft_agent_dns::name_servers;
 
-/// Reads this host's routes and name servers, in the order of its fact.
+/// Reads this host's routes and DNS servers, in the order used in its gossiped fact.
 pub async fn read() -> Vec<IpNetwork> {
     let reach = async {
         let mut connection = Connection::open(&Namespace::current()?).await?;
         uplink::reach(&mut connection).await
     };
     let uplink::Reach { mut on_link, routed } = reach.await.unwrap_or_else(|error| {
-        tracing::warn!(%error, "host routes were not read");
+        tracing::warn!(%error, "cannot read host routes");
         uplink::Reach::default()
     });
     on_link.extend(name_servers::read().into_iter().map(IpNetwork::from));

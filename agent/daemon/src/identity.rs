@@ -1,4 +1,4 @@
-//! Who this node is: its id, its boots, its cluster and the cluster's key, in the state file.
+//! The node's stored identity: its id, boot counter, cluster id and cluster key.
 
 use bincode::config::standard;
 use serde::{Deserialize, Serialize};
@@ -9,20 +9,20 @@ use crate::store::{Store, StoreError};
 
 const KEY: &[u8] = b"identity";
 
-/// A node's place in a cluster. There is one from `init` or `join` until `leave`.
+/// A node's identity in a cluster. It exists from `init` or `join` until `leave`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Random, made with this record, never reused.
+    /// The node's id. It is random, generated with this record, and never reused.
     pub node: NodeId,
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
     /// Id of [`Identity::key`] in the ring.
     pub key_id: u8,
     /// The cluster's key.
     pub key: [u8; 32],
-    /// This start.
+    /// Identifies the current start of the agent.
     pub boot: Boot,
-    /// The cluster let this node in. A node that stops before that asks again from the beginning.
+    /// Whether the cluster has admitted this node. If the agent stops earlier, the join restarts.
     pub joined: bool,
 }
 
@@ -37,19 +37,19 @@ impl std::fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// Makes a new node of a cluster, at its first boot.
+    /// Creates the identity of a new node, at its first boot.
     ///
     /// # Errors
-    /// The system gave no randomness.
+    /// The system's random number generator fails.
     pub fn new(cluster: ClusterId, key_id: u8, key: [u8; 32]) -> Result<Self, getrandom::Error> {
         let boot = Boot { counter: 1, nonce: getrandom::u64()? };
         Ok(Self { node: NodeId::from_bytes(random()?), cluster, key_id, key, boot, joined: false })
     }
 
-    /// Founds a cluster: a new id, a new key, and its first member.
+    /// Creates a new cluster id and key, and the identity of the first member.
     ///
     /// # Errors
-    /// The system gave no randomness.
+    /// The system's random number generator fails.
     pub fn found() -> Result<Self, getrandom::Error> {
         let mut identity = Self::new(ClusterId::from_bytes(random()?), 1, random()?)?;
         identity.joined = true;
@@ -59,43 +59,43 @@ impl Identity {
     /// Reads the record, if there is one.
     ///
     /// # Errors
-    /// The store failed or the record does not decode.
+    /// The store fails, or the record cannot be decoded.
     pub fn load(store: &Store) -> Result<Option<Self>, StoreError> {
         let records = store.load(Space::Node)?;
         let Some((_, bytes)) = records.into_iter().find(|(key, _)| key == KEY) else {
             return Ok(None);
         };
         let (identity, _) = bincode::serde::decode_from_slice(&bytes, standard())
-            .map_err(|error| StoreError::Commit(format!("identity does not decode: {error}")))?;
+            .map_err(|error| StoreError::Commit(format!("cannot decode identity: {error}")))?;
         Ok(Some(identity))
     }
 
-    /// Moves on to the next boot. It must be on disk before the first packet.
+    /// Advances to the next boot. Persist the result before sending any packet.
     ///
     /// # Errors
-    /// The system gave no randomness.
+    /// The system's random number generator fails.
     pub fn next_boot(&mut self) -> Result<(), getrandom::Error> {
         self.boot = Boot { counter: self.boot.counter + 1, nonce: getrandom::u64()? };
         Ok(())
     }
 
-    /// Returns the write that keeps it.
+    /// Returns the write that stores the identity.
     pub fn to_write(&self) -> Write {
         let value = bincode::serde::encode_to_vec(self, standard())
-            .expect("an identity has no part that cannot be encoded");
+            .expect("an identity can always be encoded");
         Write { space: Space::Node, key: KEY.to_vec(), value: Some(value) }
     }
 
-    /// Returns the write that removes it.
+    /// Returns the write that removes the identity.
     pub fn removal() -> Write {
         Write { space: Space::Node, key: KEY.to_vec(), value: None }
     }
 }
 
-/// Draws bytes from the system.
+/// Returns random bytes from the operating system.
 ///
 /// # Errors
-/// The system gave none.
+/// The system's random number generator fails.
 pub fn random<const N: usize>() -> Result<[u8; N], getrandom::Error> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes)?;
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn the_key_does_not_print() {
-        // The rest is fixed too: a random id can spell anything.
+        // The other fields are fixed too, because a random id could contain the searched text.
         let identity = Identity {
             node: NodeId::from_bytes([1; 16]),
             cluster: ClusterId::from_bytes([2; 16]),

@@ -1,7 +1,7 @@
-//! The built-in IPAM driver: the `Ipam` contract in front of the cluster-wide allocator.
+//! The built-in IPAM driver, which implements the `Ipam` contract on the cluster-wide allocator.
 //!
-//! A pool's id names its network, since a release carries nothing else:
-//! `weft-global/NETWORK/POOL`. A pool taken before it has a network is `weft-global//POOL`.
+//! A pool id includes its network, because a release carries nothing else:
+//! `weft-global/NETWORK/POOL`. A pool that has no network yet is `weft-global//POOL`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,24 +21,24 @@ use crate::core::{CoreHandle, Stopped};
 
 /// The cluster-wide address space.
 pub const GLOBAL_SPACE: &str = "weft-global";
-/// What an engine asks of its own node.
+/// The address space of an engine's requests for its own node.
 pub const LOCAL_SPACE: &str = "weft-local";
 pub use weft_node::IPAM as NAME;
-/// The endpoint an address is for.
+/// Option with the id of the endpoint that an address is for.
 pub const ENDPOINT: &str = "weft.endpoint.id";
-/// The name an auxiliary address is set aside under.
+/// Option with the name of an auxiliary address.
 pub const AUXILIARY: &str = "weft.auxiliary";
-/// Sub-pool that dynamic addresses keep to.
+/// Option with the sub-pool for dynamic addresses.
 pub const RANGE: &str = "weft.range";
-/// The MAC of the endpoint that an engine asks for (libnetwork's `netlabel.MacAddress`).
+/// Option with the endpoint's MAC in an engine's request (libnetwork's `netlabel.MacAddress`).
 pub const MAC_ADDRESS: &str = "com.docker.network.endpoint.macaddress";
 
-/// A pool of a network, as the contract's opaque id.
+/// The parsed form of the contract's opaque pool id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PoolId {
-    /// Whose pool; `None` before its network is defined.
+    /// The pool's network; `None` before the network is defined.
     pub network: Option<NetworkId>,
-    /// The pool.
+    /// The pool's subnet.
     pub pool: IpNetwork,
 }
 
@@ -82,14 +82,14 @@ impl PoolId {
     }
 }
 
-/// The allocator behind the contract.
+/// The built-in IPAM driver.
 #[derive(Debug, Clone)]
 pub struct WeftIpam {
     core: CoreHandle,
 }
 
 impl WeftIpam {
-    /// Makes the driver.
+    /// Creates the driver.
     pub const fn new(core: CoreHandle) -> Self {
         Self { core }
     }
@@ -133,7 +133,7 @@ impl Ipam for WeftIpam {
     async fn release_pool(&self, pool_id: &str) -> Result<(), IpamError> {
         let id: PoolId = pool_id.parse()?;
         if id.network.is_some() {
-            // It goes with its network.
+            // The pool is released when its network is deleted.
             return Ok(());
         }
         self.core
@@ -160,8 +160,8 @@ impl Ipam for WeftIpam {
         Ok((address, BTreeMap::new()))
     }
 
-    /// Ends the binding to an endpoint of this node and nothing else: the contract names no
-    /// purpose, and what a leader or another node allocated must not end with an endpoint.
+    /// Releases the address only if it is bound to a local endpoint. The contract passes no
+    /// purpose, and allocations of a Swarm leader or another node must outlive the endpoint.
     async fn release_address(&self, pool_id: &str, address: IpAddr) -> Result<(), IpamError> {
         let space = pool_id.parse::<PoolId>()?.space_of(address)?;
         self.core
@@ -185,7 +185,7 @@ impl Ipam for WeftIpam {
 /// Allocates an address.
 ///
 /// # Errors
-/// There is no cluster, or no agent any more.
+/// The node is not in a cluster, or the agent has stopped.
 pub(crate) async fn allocate(
     core: &CoreHandle,
     request: Request,
@@ -207,8 +207,8 @@ fn request_of(
     let gateway = options.get(REQUEST_ADDRESS_TYPE).is_some_and(|kind| kind == GATEWAY);
     let endpoint = options.contains_key(ENDPOINT) || options.contains_key(MAC_ADDRESS);
     let want = match address {
-        // Swarm asks with serial for whatever it allocates, and with an address only when a new
-        // leader repeats what the last one had.
+        // Swarm sets the serial option on every request, and adds an address only when a new leader
+        // replays its predecessor's allocations.
         Some(address) if serial && !gateway && !endpoint && !options.contains_key(AUXILIARY) => {
             Want::Replay(address)
         }
@@ -245,12 +245,12 @@ async fn overlaps_a_network(core: &CoreHandle, pool: IpNetwork) -> Result<bool, 
     .map_err(no_cluster)
 }
 
-/// The core dropped the answer: there is no cluster, or no agent any more.
+/// The core dropped the reply: the node is not in a cluster, or the agent has stopped.
 fn no_cluster(_: Stopped) -> IpamError {
-    IpamError::Other(weft_api::error::Error::unavailable("this node is in no cluster"))
+    IpamError::Other(weft_api::error::Error::unavailable("this node is not in a cluster"))
 }
 
-/// Puts a refusal into the contract's words; other members have names in it.
+/// Converts an allocator error to the contract's error, using member names instead of ids.
 pub(crate) async fn refused(core: &CoreHandle, error: weft_ipam::Error) -> IpamError {
     use weft_api::error::Error;
     use weft_ipam::Error as Ip;
@@ -275,7 +275,7 @@ pub(crate) async fn refused(core: &CoreHandle, error: weft_ipam::Error) -> IpamE
             IpamError::Other(Error::unavailable(text))
         }
         Ip::OwnerAway { owner, .. } => {
-            let text = format!("the owner {} is away: start it or `weft forget` it", name(&owner));
+            let text = format!("the owner {} is unreachable: start it, or remove it with `weft forget`", name(&owner));
             IpamError::Other(Error::unavailable(text))
         }
         error @ Ip::Resting(_) => IpamError::Other(Error::forbidden(error)),
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn an_explicit_serial_request_of_nothing_else_is_a_replay() {
+    fn serial_request_with_only_an_address_is_a_replay() {
         let space =
             Space::Subnet { network: NetworkId::default(), pool: "10.0.0.0/24".parse().unwrap() };
         let address: IpAddr = "10.0.0.9".parse().unwrap();

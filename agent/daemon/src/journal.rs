@@ -1,4 +1,4 @@
-//! What happened at this host, kept in two files of bounded length: one line of JSON an event.
+//! The host's event journal: two size-limited files with one line of JSON per event.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Write};
@@ -11,18 +11,18 @@ use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 use weft_api::control::{EventKind, EventQuery, EventResource};
 
-/// The newer file is put in the older one's place when it is as long.
+/// The size at which the newer file replaces the older one.
 const BYTES_MAX: u64 = 2 << 20;
-/// Events that may wait to be written. More at once are lost.
+/// Maximum number of events waiting to be written. Further events are dropped.
 const QUEUED_MAX: usize = 4096;
-/// Events that a follower may be behind.
-const BEHIND_MAX: usize = 1024;
-/// What a name or a text may add to a line, in bytes.
+/// Maximum number of events that a subscriber may lag behind.
+const LAG_MAX: usize = 1024;
+/// Maximum length of a name or text in an event, in bytes.
 const TEXT_MAX: usize = 256;
 const NEWER: &str = "events.jsonl";
 const OLDER: &str = "events.older.jsonl";
 
-/// Takes note of events; a clone writes into the same files.
+/// A handle for recording events. Clones write to the same files.
 #[derive(Debug, Clone, Default)]
 pub struct Journal(Option<Arc<Shared>>);
 
@@ -31,16 +31,16 @@ struct Shared {
     host: String,
     queue: mpsc::Sender<EventResource>,
     written: broadcast::Sender<EventResource>,
-    heard: broadcast::Sender<EventResource>,
+    all_hosts: broadcast::Sender<EventResource>,
     files: Files,
 }
 
-/// Writes what was noted, until the agent stops.
+/// Writes recorded events to disk until the agent stops.
 #[derive(Debug)]
 pub struct JournalWriter {
     queue: mpsc::Receiver<EventResource>,
     written: broadcast::Sender<EventResource>,
-    heard: broadcast::Sender<EventResource>,
+    all_hosts: broadcast::Sender<EventResource>,
     files: Files,
 }
 
@@ -51,64 +51,64 @@ struct Files {
 }
 
 impl Journal {
-    /// Keeps the events of a host in a directory.
+    /// Creates a journal that stores the events of `host` in `directory`.
     pub fn new(directory: &Path, host: &str) -> (Self, JournalWriter) {
         let (sender, queue) = mpsc::channel(QUEUED_MAX);
-        let (written, heard) =
-            (broadcast::Sender::new(BEHIND_MAX), broadcast::Sender::new(BEHIND_MAX));
+        let (written, all_hosts) =
+            (broadcast::Sender::new(LAG_MAX), broadcast::Sender::new(LAG_MAX));
         let files = Files { newer: directory.join(NEWER), older: directory.join(OLDER) };
         let shared = Shared {
             host: host.to_owned(),
             queue: sender,
             written: written.clone(),
-            heard: heard.clone(),
+            all_hosts: all_hosts.clone(),
             files: files.clone(),
         };
-        (Self(Some(Arc::new(shared))), JournalWriter { queue, written, heard, files })
+        (Self(Some(Arc::new(shared))), JournalWriter { queue, written, all_hosts, files })
     }
 
-    /// Takes note of what happened just now. One that is made by default takes none.
+    /// Records an event with the current time. A default journal discards it.
     pub fn note(&self, kind: EventKind, network: Option<&str>, subject: &str, text: &str) {
         let Some(shared) = &self.0 else { return };
         let event = EventResource {
             at_ms: now_ms(),
             host: shared.host.clone(),
             kind,
-            network: network.map(short),
-            subject: short(subject),
-            text: short(text),
+            network: network.map(truncate),
+            subject: truncate(subject),
+            text: truncate(text),
         };
         if shared.queue.try_send(event).is_err() {
-            tracing::debug!(subject, "too much happens at once: an event is not kept");
+            tracing::debug!(subject, "journal queue is full; dropping event");
         }
     }
 
-    /// Reads what is kept, in the order in which it happened.
+    /// Reads the stored events that match the query, in chronological order.
     pub async fn read(&self, query: EventQuery) -> Vec<EventResource> {
         let Some(shared) = self.0.clone() else { return Vec::new() };
         let read = tokio::task::spawn_blocking(move || shared.files.read(&query));
         read.await.unwrap_or_default()
     }
 
-    /// Passes on what happened at another host. That one keeps it.
+    /// Forwards another host's event to subscribers. Only that host stores it.
     pub fn hear(&self, event: EventResource) {
-        // Nobody may be listening.
-        let _ = self.0.as_ref().map(|shared| shared.heard.send(event));
+        // There may be no subscribers.
+        let _ = self.0.as_ref().map(|shared| shared.all_hosts.send(event));
     }
 
-    /// Hears of each event of this host once it is kept; `None` where none are.
+    /// Subscribes to this host's events as they are stored. Returns `None` for a default journal.
     pub fn follow_own(&self) -> Option<broadcast::Receiver<EventResource>> {
         self.0.as_ref().map(|shared| shared.written.subscribe())
     }
 
-    /// Hears of those of other hosts, too, as far as they are passed on.
+    /// Subscribes to this host's events and to those forwarded from other hosts.
     pub fn follow(&self) -> Option<broadcast::Receiver<EventResource>> {
-        self.0.as_ref().map(|shared| shared.heard.subscribe())
+        self.0.as_ref().map(|shared| shared.all_hosts.subscribe())
     }
 }
 
 impl JournalWriter {
-    /// Runs until `stop`, and writes what is left then.
+    /// Runs until `stop`, then writes the remaining events.
     pub async fn run(mut self, stop: CancellationToken) {
         loop {
             let mut events = Vec::new();
@@ -137,19 +137,19 @@ impl JournalWriter {
         });
         let Ok((events, kept)) = written.await else { return };
         if let Err(error) = kept {
-            tracing::warn!(%error, file = %self.files.newer.display(), "events are not kept");
+            tracing::warn!(%error, file = %self.files.newer.display(), "cannot write events");
         }
         for event in events {
-            // Nobody may be listening.
+            // There may be no subscribers.
             let _ = self.written.send(event.clone());
-            let _ = self.heard.send(event);
+            let _ = self.all_hosts.send(event);
         }
     }
 }
 
 impl Files {
     fn append(&self, events: &[EventResource]) -> io::Result<()> {
-        // The last line may have been cut short by an end of the host.
+        // A host crash may have truncated the last line.
         let mut lines = vec![b'\n'];
         for event in events {
             serde_json::to_writer(&mut lines, event)?;
@@ -162,7 +162,7 @@ impl Files {
         options.create(true).append(true).mode(0o600).open(&self.newer)?.write_all(&lines)
     }
 
-    /// A line that an end of the host cut short is passed over.
+    /// Ignores lines that a host crash truncated.
     fn read(&self, query: &EventQuery) -> Vec<EventResource> {
         let lines = [&self.older, &self.newer].into_iter().filter_map(|path| File::open(path).ok());
         let lines = lines.flat_map(|file| BufReader::new(file).split(b'\n').map_while(Result::ok));
@@ -173,13 +173,13 @@ impl Files {
     }
 }
 
-/// The time of events: milliseconds since 1970, UTC.
+/// Returns the timestamp for events: Unix time in milliseconds.
 pub(crate) fn now_ms() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn short(text: &str) -> String {
+fn truncate(text: &str) -> String {
     let longest = text.len().min(TEXT_MAX);
     let end = (0..=longest).rev().find(|at| text.is_char_boundary(*at)).unwrap_or_default();
     text[..end].to_owned()
@@ -189,7 +189,7 @@ fn short(text: &str) -> String {
 mod tests {
     use super::*;
 
-    async fn noted(directory: &Path, texts: impl Iterator<Item = String>) -> Journal {
+    async fn journal_with(directory: &Path, texts: impl Iterator<Item = String>) -> Journal {
         let (journal, writer) = Journal::new(directory, "h1");
         let stop = CancellationToken::new();
         for text in texts {
@@ -201,12 +201,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_happened_is_there_after_a_restart_and_after_a_torn_line() {
+    async fn events_survive_a_restart_and_a_torn_line() {
         let directory = tempfile::tempdir().unwrap();
-        noted(directory.path(), ["joined".to_owned()].into_iter()).await;
+        journal_with(directory.path(), ["joined".to_owned()].into_iter()).await;
         let newer = directory.path().join(NEWER);
         OpenOptions::new().append(true).open(&newer).unwrap().write_all(b"{\"at_ms\":3,").unwrap();
-        let journal = noted(directory.path(), ["left".to_owned()].into_iter()).await;
+        let journal = journal_with(directory.path(), ["left".to_owned()].into_iter()).await;
         let texts = async |query| {
             journal.read(query).await.into_iter().map(|event| event.text).collect::<Vec<_>>()
         };
@@ -218,13 +218,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_files_have_a_bound_and_keep_the_newest() {
+    async fn files_are_bounded_and_keep_the_newest_events() {
         let directory = tempfile::tempdir().unwrap();
         let long = "x".repeat(2 * TEXT_MAX);
         let mut journal = Journal::default();
         for round in 0..6 {
             let texts = (0..2000).map(|n| format!("{round} {n} {long}"));
-            journal = noted(directory.path(), texts).await;
+            journal = journal_with(directory.path(), texts).await;
         }
         let length = |name| fs::metadata(directory.path().join(name)).unwrap().len();
         assert!(length(NEWER) + length(OLDER) < 4 * BYTES_MAX);

@@ -1,4 +1,4 @@
-//! The Prometheus metrics: their definitions (`families`), the page that holds their values, and
+//! The Prometheus metrics: their definitions (`families`), the scrape response (`exposition`), and
 //! the latency of Docker and CNI calls (`calls`). `diagnostics/metrics.rs` collects the values for
 //! each scrape.
 

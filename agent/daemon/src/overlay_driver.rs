@@ -1,9 +1,9 @@
-//! The built-in overlay driver: the planner and the executor behind typed calls. `contract.rs` puts
-//! libnetwork's `Driver` contract in front of them, for whoever speaks that.
+//! The built-in overlay driver: a typed interface to the planner and the executor. `contract.rs`
+//! implements libnetwork's `Driver` contract on top of it.
 //!
-//! One task owns both. It takes every request that waits, plans them all, and carries the plan out
-//! in one go: peers that appear together travel to the kernel together. A call returns when its
-//! operations are carried out; a join that fails half-way is undone.
+//! One task owns both. It plans all queued requests and applies the plan as one batch, so peers
+//! that appear together are programmed together. A call returns when its operations are applied. A
+//! join that fails partway is rolled back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -29,17 +29,17 @@ pub mod task;
 
 use portmap::PortBinding;
 pub use task::{DataPathStatus, OverlayTask, Vanished};
-use task::{Then, settle};
+use task::{Completion, complete_or_refuse};
 use weft_agent_diagnostics::trace::side::Kernel;
 
 pub use weft_node::NETWORK_TYPE;
 
-/// Requests that may wait for the task; peers beyond it wait in the core's news.
+/// Capacity of the task's request queue. Further peer updates wait in the core's event queue.
 const REQUESTS_QUEUED_MAX: usize = 4096;
 
-/// What the task is asked.
+/// A request to the overlay task.
 enum Request {
-    /// To plan something, or to tell what it knows.
+    /// Plans a change or reads the task's state.
     Plan(Plan),
     Join {
         network: NetworkId,
@@ -64,21 +64,21 @@ enum Request {
     },
 }
 
-/// Works on the task's state. What it returns waits for the operations that it planned.
-type Plan = Box<dyn FnOnce(&mut OverlayTask) -> Option<Then> + Send>;
+/// A closure over the task's state. Its result is completed after the planned operations.
+type Plan = Box<dyn FnOnce(&mut OverlayTask) -> Option<Completion> + Send>;
 
 type Answer<T> = oneshot::Sender<Result<T, DriverError>>;
 
-/// The callers' side: cheap to clone.
+/// A handle to the overlay task. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct OverlayDriver {
     requests: mpsc::Sender<Request>,
-    /// What it is called by those who speak libnetwork's contract.
+    /// The driver's name in libnetwork's contract.
     network_type: &'static str,
 }
 
 impl OverlayDriver {
-    /// Makes the driver's two sides.
+    /// Creates the handle and its task.
     pub fn new(
         planner: weft_overlay::Planner,
         executor: weft_overlay::netlink::Executor,
@@ -92,45 +92,45 @@ impl OverlayDriver {
         )
     }
 
-    /// The same driver for encrypted networks, under their name.
+    /// Returns a handle to the same task under the encrypted driver's name.
     #[must_use]
     pub fn encrypted(&self) -> Self {
         Self { network_type: Definition::ENCRYPTED_OVERLAY, ..self.clone() }
     }
 
-    /// Says that the endpoints of an earlier start are joined again. Until then nothing is compared
-    /// with the kernel: what is not joined yet would be taken for a stray.
+    /// Signals that the previous run's endpoints are restored. Reconciliation waits for this,
+    /// because it would treat unrestored endpoints as orphans.
     pub async fn set_restored(&self) {
-        self.tell(OverlayTask::end_restoring).await;
+        self.submit(OverlayTask::end_restoring).await;
     }
 
-    /// Tells whether all peers are known by now, so that entries nobody named may be removed.
+    /// Sets whether all peers are known, which allows unknown kernel entries to be removed.
     pub async fn set_synced(&self, complete: bool) {
         let knowledge = if complete { Knowledge::Complete } else { Knowledge::Partial };
-        self.tell(move |task| task.knowledge = knowledge).await;
+        self.submit(move |task| task.knowledge = knowledge).await;
     }
 
-    /// Keeps a network that is built, though its last endpoint leaves.
+    /// Keeps a network's devices in the kernel after its last endpoint leaves.
     pub async fn keep(&self, network: NetworkId) {
-        self.tell(move |task| {
+        self.submit(move |task| {
             if let Err(error) = task.planner.keep(network) {
-                tracing::debug!(%error, "network is not kept");
+                tracing::debug!(%error, "cannot retain network");
             }
         })
         .await;
     }
 
-    /// Ends [`OverlayDriver::keep`]; returns when a network that nothing is joined to is taken
-    /// down. One of another driver is let alone.
+    /// Undoes [`OverlayDriver::keep`], and returns once the network is torn down if it has no
+    /// joined endpoints. Networks of other drivers are ignored.
     pub async fn let_go(&self, network: NetworkId) {
         if let Err(error) = self.plan(move |task| task.planner.let_go(network)).await {
-            tracing::debug!(%network, %error, "network was not let go");
+            tracing::debug!(%network, %error, "cannot release network");
         }
     }
 
-    /// Says that the uplink has another MTU, in bytes.
+    /// Updates the uplink's MTU, in bytes.
     pub async fn set_uplink_mtu(&self, mtu: u32) {
-        self.tell(move |task| task.planner.set_uplink_mtu(mtu)).await;
+        self.submit(move |task| task.planner.set_uplink_mtu(mtu)).await;
     }
 
     /// Sets whether the VXLAN port is closed to the host's bridges even without a local endpoint.
@@ -139,16 +139,16 @@ impl OverlayDriver {
         let _ = self.requests.send(Request::GuardBridges(is_needed)).await;
     }
 
-    /// Takes this node's keys for encrypted networks, and the members that have some.
+    /// Sets this node's keys for encrypted networks, and the members that have keys.
     pub async fn set_encryption(&self, encryption: Encryption) {
-        self.tell(move |task| task.planner.set_encryption(encryption)).await;
+        self.submit(move |task| task.planner.set_encryption(encryption)).await;
     }
 
-    /// Reads what this host's encrypted tunnels know of the other ends; nothing while no encrypted
-    /// network is in use here. Those that are to be greeted are asked for keys.
+    /// Reads the state of this host's WireGuard peers, which is empty while no encrypted network is
+    /// in use here. Triggers a handshake with the peers in `greeted`.
     ///
     /// # Errors
-    /// The kernel refused to tell.
+    /// The kernel query fails.
     pub async fn encrypted_peers(
         &self,
         greeted: BTreeSet<PublicKey>,
@@ -156,10 +156,10 @@ impl OverlayDriver {
         self.ask(|answer| Request::EncryptedPeers { greeted, answer }).await
     }
 
-    /// Reads what went through the tunnels of networks that are in use here, by their VNIs.
+    /// Reads the tunnel traffic counters of the networks in use here, selected by VNI.
     ///
     /// # Errors
-    /// The kernel refused to tell.
+    /// The kernel query fails.
     pub async fn tunnel_traffic(
         &self,
         networks: Vec<(NetworkId, Vec<Vni>)>,
@@ -167,7 +167,7 @@ impl OverlayDriver {
         self.ask(|answer| Request::TunnelTraffic { networks, answer }).await
     }
 
-    /// Reads what came from each of these hosts and went there, in plain networks.
+    /// Reads the traffic to and from each of these hosts in unencrypted networks.
     ///
     /// # Errors
     /// The agent is stopping.
@@ -178,43 +178,43 @@ impl OverlayDriver {
         self.ask(|answer| Request::TrafficByHost { hosts, answer }).await
     }
 
-    /// Reads how the data path is; nothing when the agent is stopping.
+    /// Returns the data path's status, or `None` if the agent is stopping.
     pub async fn status(&self) -> Option<DataPathStatus> {
         let (answer, result) = oneshot::channel();
-        self.tell(move |task| drop(answer.send(task.describe()))).await;
+        self.submit(move |task| drop(answer.send(task.describe()))).await;
         result.await.ok()
     }
 
-    /// Reads what the kernel has of a network, and what of it is not as planned.
+    /// Reads a network's kernel state and its drift from the plan.
     ///
     /// # Errors
-    /// The kernel refused to tell, or the agent is starting.
+    /// The kernel query fails, or the agent is starting.
     pub async fn look(&self, network: NetworkId) -> Result<Kernel, DriverError> {
         let look =
-            move |looker| Request::Plan(Box::new(move |_| Some(Then::Look(network, looker))));
+            move |reply| Request::Plan(Box::new(move |_| Some(Completion::Inspect(network, reply))));
         self.ask(look).await
     }
 
-    /// Makes a network known.
+    /// Registers a network.
     ///
     /// # Errors
-    /// The planner refuses it, as one that is known.
+    /// The planner rejects it, for example because it already exists.
     pub async fn make_network(&self, definition: Box<Definition>) -> Result<(), DriverError> {
         self.plan(move |task| task.planner.create_network(&definition)).await
     }
 
-    /// Forgets a network without endpoints.
+    /// Removes a network that has no endpoints.
     ///
     /// # Errors
-    /// It is unknown or has endpoints, or something of it stays in the kernel.
+    /// The network is unknown or has endpoints, or its kernel state cannot be fully removed.
     pub async fn end_network(&self, network: NetworkId) -> Result<(), DriverError> {
         self.plan(move |task| task.planner.delete_network(network)).await
     }
 
-    /// Makes an endpoint known.
+    /// Registers an endpoint.
     ///
     /// # Errors
-    /// The planner refuses it, as one whose addresses another one has.
+    /// The planner rejects it, for example because another endpoint has its addresses.
     pub async fn make_endpoint(
         &self,
         network: NetworkId,
@@ -229,10 +229,10 @@ impl OverlayDriver {
         .await
     }
 
-    /// Forgets an endpoint that is in no sandbox.
+    /// Removes an endpoint that has no sandbox.
     ///
     /// # Errors
-    /// It is unknown or in a sandbox.
+    /// The endpoint is unknown or in a sandbox.
     pub async fn end_endpoint(
         &self,
         network: NetworkId,
@@ -241,11 +241,11 @@ impl OverlayDriver {
         self.plan(move |task| task.planner.delete_endpoint(network, endpoint)).await
     }
 
-    /// Puts an endpoint into a sandbox, or hands it over to an engine that will. Returns what the
-    /// other nodes are to be told.
+    /// Joins an endpoint to a sandbox, or hands its interface to an engine that will. Returns the
+    /// peer record for the other nodes.
     ///
     /// # Errors
-    /// The planner or the kernel refuses it; then nothing of it is left.
+    /// The planner or the kernel rejects the join, which is then rolled back.
     pub async fn enter(
         &self,
         network: NetworkId,
@@ -256,10 +256,10 @@ impl OverlayDriver {
         self.ask(|answer| Request::Join { network, endpoint, sandbox_key, far, answer }).await
     }
 
-    /// Takes an endpoint out of its sandbox.
+    /// Removes an endpoint from its sandbox.
     ///
     /// # Errors
-    /// It is in none, or something of it stays in the kernel.
+    /// The endpoint has no sandbox, or its kernel state cannot be fully removed.
     pub async fn exit(&self, network: NetworkId, endpoint: EndpointId) -> Result<(), DriverError> {
         self.plan(move |task| {
             task.joined.remove(&endpoint);
@@ -268,10 +268,10 @@ impl OverlayDriver {
         .await
     }
 
-    /// Leads ports of this host to an endpoint; no other ones than these.
+    /// Publishes host ports for an endpoint, replacing its previous ones.
     ///
     /// # Errors
-    /// One is taken, or cannot be led there.
+    /// A port is in use or cannot be forwarded to the endpoint.
     pub async fn publish(
         &self,
         network: NetworkId,
@@ -286,10 +286,10 @@ impl OverlayDriver {
         .await
     }
 
-    /// Leads no port of this host to an endpoint.
+    /// Removes all published ports of an endpoint.
     ///
     /// # Errors
-    /// It is unknown.
+    /// The endpoint is unknown.
     pub async fn unpublish(
         &self,
         network: NetworkId,
@@ -298,10 +298,10 @@ impl OverlayDriver {
         self.plan(move |task| task.planner.unpublish(network, endpoint)).await
     }
 
-    /// Returns the ports of this host that lead to an endpoint.
+    /// Returns an endpoint's published ports.
     ///
     /// # Errors
-    /// It is unknown.
+    /// The endpoint is unknown.
     pub async fn published(
         &self,
         network: NetworkId,
@@ -312,11 +312,11 @@ impl OverlayDriver {
             let published = task.planner.published(network, endpoint);
             drop(answer.send(published.map(|ports| ports.iter().copied().collect())));
         };
-        self.tell(read).await;
+        self.submit(read).await;
         result.await.map_err(|_| stopping())?.map_err(plan_error)
     }
 
-    /// Forgets all networks and endpoints; returns when nothing of them is left.
+    /// Removes all networks and endpoints, and returns once their kernel state is gone.
     pub async fn clear(&self) {
         let clear = |task: &mut OverlayTask| {
             task.joined.clear();
@@ -324,20 +324,20 @@ impl OverlayDriver {
             Ok(())
         };
         if let Err(error) = self.plan(clear).await {
-            tracing::warn!(%error, "something of the networks was left");
+            tracing::warn!(%error, "cannot remove all network state from the kernel");
         }
     }
 
-    /// Plans a change, and returns when its operations are carried out.
+    /// Plans a change, and returns when its operations are applied.
     async fn plan(
         &self,
         change: impl FnOnce(&mut OverlayTask) -> Result<(), PlanError> + Send + 'static,
     ) -> Result<(), DriverError> {
-        self.ask(|answer| Request::Plan(Box::new(move |task| settle(change(task), answer)))).await
+        self.ask(|answer| Request::Plan(Box::new(move |task| complete_or_refuse(change(task), answer)))).await
     }
 
-    /// Tells the task something that nobody waits for.
-    async fn tell(&self, change: impl FnOnce(&mut OverlayTask) + Send + 'static) {
+    /// Sends a change to the task without waiting for its result.
+    async fn submit(&self, change: impl FnOnce(&mut OverlayTask) + Send + 'static) {
         let plan = move |task: &mut OverlayTask| {
             change(task);
             None
@@ -357,7 +357,7 @@ fn stopping() -> DriverError {
     Error::unavailable("the agent is stopping").into()
 }
 
-/// Puts a planner's refusal into the contract's words.
+/// Converts a planner error to the contract's error.
 pub(crate) fn plan_error(error: PlanError) -> DriverError {
     match error {
         PlanError::NoNetwork(id) => DriverError::NoNetwork(id.to_string()),

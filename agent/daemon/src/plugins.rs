@@ -1,8 +1,8 @@
-//! Third parties' plugins: network and IPAM drivers that speak Docker's plugin protocol.
+//! Third-party network and IPAM drivers that use Docker's plugin protocol.
 //!
-//! A plugin is looked for by name when it is first asked for (`discovery`), and again at each
-//! call, so that one that moved is found and one that is gone is said to be. Calls are POSTs of
-//! JSON (`client`); [`RemoteDriver`] and [`RemoteIpam`] put the contracts into them.
+//! A plugin is located by name (`discovery`) on first use and again for each call, so a moved
+//! plugin is found and a removed one is reported. Calls are JSON POST requests (`client`).
+//! [`RemoteDriver`] and [`RemoteIpam`] implement the driver contracts with them.
 
 mod client;
 mod discovery;
@@ -30,14 +30,15 @@ pub use remote_driver::RemoteDriver;
 pub use remote_ipam::RemoteIpam;
 use weft_agent_client::config::Directories;
 
-/// How long a plugin is waited for.
+/// Timeouts of plugin calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Patience {
-    /// For one answer. A call that took longer is not repeated: the plugin may be at it still.
+    /// Timeout of one response. The call is not retried, because the plugin may still be running
+    /// it.
     pub answer: Duration,
-    /// In which a plugin that cannot be reached is tried again; the protocol's own bound is 30 s.
+    /// How long an unreachable plugin is retried. The protocol's own limit is 30 s.
     pub reach: Duration,
-    /// First pause between two tries; doubles.
+    /// Initial delay between attempts. Doubles after each attempt.
     pub pause: Duration,
 }
 
@@ -53,53 +54,53 @@ impl Default for Patience {
 
 /// The plugins of this host.
 pub struct Plugins {
-    places: Arc<Places>,
+    config: Arc<ClientConfig>,
     activated: Mutex<BTreeSet<String>>,
     handlers: Mutex<Vec<(String, PluginHandler)>>,
 }
 
-/// Where plugins are, and how they are waited for.
+/// Where to search for plugins, and the timeouts for calling them.
 #[derive(Debug, Default)]
-struct Places {
+struct ClientConfig {
     directories: Directories,
-    /// Sockets of this agent itself: it would wait for its own answer.
+    /// This agent's own sockets. Calling one would make the agent wait for itself.
     own: Vec<PathBuf>,
-    patience: Patience,
+    timeouts: Patience,
 }
 
 impl fmt::Debug for Plugins {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Plugins({:?})", self.places)
+        write!(f, "Plugins({:?})", self.config)
     }
 }
 
 impl Plugins {
-    /// Looks in `directories`, and never takes one of the sockets `own` for a plugin.
-    pub fn new(directories: Directories, own: Vec<PathBuf>, patience: Patience) -> Self {
+    /// Searches `directories` for plugins, and rejects the sockets in `own`.
+    pub fn new(directories: Directories, own: Vec<PathBuf>, timeouts: Patience) -> Self {
         Self {
-            places: Arc::new(Places { directories, own, patience }),
+            config: Arc::new(ClientConfig { directories, own, timeouts }),
             activated: Mutex::default(),
             handlers: Mutex::default(),
         }
     }
 
-    /// Returns where it looks.
+    /// Returns the directories that are searched.
     pub fn directories(&self) -> &Directories {
-        &self.places.directories
+        &self.config.directories
     }
 
     async fn activate(&self, name: &str) -> Result<(Arc<dyn Plugin>, Manifest), Error> {
-        // One that is not there is not waited for: the name may be mistyped.
-        Discovery(&self.places.directories).locate(name, &self.places.own).await?;
-        let plugin = RemotePlugin { name: name.to_owned(), places: self.places.clone() };
+        // Do not wait for a missing plugin, because the name may be mistyped.
+        Discovery(&self.config.directories).locate(name, &self.config.own).await?;
+        let plugin = RemotePlugin { name: name.to_owned(), config: self.config.clone() };
         let answer = plugin.post(ACTIVATE, &Value::Null).await?;
         let manifest: Manifest = serde_json::from_value(answer).map_err(|error| {
-            Error::unavailable(format!("plugin `{name}` answered no manifest: {error}"))
+            Error::unavailable(format!("plugin `{name}` returned an invalid manifest: {error}"))
         })?;
         Ok((Arc::new(plugin), manifest))
     }
 
-    /// Tells those who asked of a plugin that was not there before.
+    /// Notifies the registered handlers when a plugin is first activated.
     fn announce(&self, name: &str, plugin: &Arc<dyn Plugin>, manifest: &Manifest) {
         let is_new =
             self.activated.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned());
@@ -123,7 +124,7 @@ impl PluginGetter for Plugins {
         let (plugin, manifest) = self.activate(name).await?;
         if !manifest.implements.iter().any(|implemented| implemented == endpoint_type) {
             return Err(Error::not_found(format!(
-                "plugin `{name}` is no {endpoint_type}: it implements {}",
+                "plugin `{name}` does not implement {endpoint_type}: it implements {}",
                 if manifest.implements.is_empty() {
                     "nothing".to_owned()
                 } else {
@@ -137,10 +138,10 @@ impl PluginGetter for Plugins {
 
     async fn all(&self, endpoint_type: &str) -> Result<Vec<Arc<dyn Plugin>>, Error> {
         let mut found = Vec::new();
-        for name in Discovery(&self.places.directories).names().await? {
+        for name in Discovery(&self.config.directories).names().await? {
             match self.get(&name, endpoint_type).await {
                 Ok(plugin) => found.push(plugin),
-                Err(error) => tracing::debug!(plugin = name, %error, "plugin passed over"),
+                Err(error) => tracing::debug!(plugin = name, %error, "ignoring plugin"),
             }
         }
         Ok(found)
@@ -152,16 +153,16 @@ impl PluginGetter for Plugins {
     }
 }
 
-/// A plugin by name; where it is, is looked up at each call.
+/// A plugin, identified by name. Its address is looked up for each call.
 #[derive(Debug)]
 struct RemotePlugin {
     name: String,
-    places: Arc<Places>,
+    config: Arc<ClientConfig>,
 }
 
 impl RemotePlugin {
     async fn post(&self, path: &str, arguments: &Value) -> Result<Value, Error> {
-        Call { plugin: &self.name, path, arguments, places: &self.places }.make().await
+        Call { plugin: &self.name, path, arguments, config: &self.config }.make().await
     }
 }
 
@@ -176,7 +177,7 @@ impl Plugin for RemotePlugin {
     }
 }
 
-/// Calls with the protocol's own types.
+/// Calls a method with the protocol's typed request and response.
 async fn ask<T: DeserializeOwned>(
     plugin: &dyn Plugin,
     method: &str,
@@ -184,9 +185,9 @@ async fn ask<T: DeserializeOwned>(
 ) -> Result<T, Error> {
     let name = plugin.name();
     let arguments = serde_json::to_value(request)
-        .map_err(|error| Error::internal(format!("request to plugin `{name}`: {error}")))?;
+        .map_err(|error| Error::internal(format!("cannot encode request to plugin `{name}`: {error}")))?;
     let answer = plugin.call(method, &arguments).await?;
     serde_json::from_value(answer).map_err(|error| {
-        Error::unavailable(format!("plugin `{name}` gave no answer to {method}: {error}"))
+        Error::unavailable(format!("plugin `{name}` returned an invalid response to {method}: {error}"))
     })
 }

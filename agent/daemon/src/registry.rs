@@ -1,4 +1,4 @@
-//! The drivers this agent knows, built in or remote.
+//! The registry of built-in and remote drivers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock};
@@ -20,7 +20,7 @@ use crate::plugins::{Plugins, RemoteDriver, RemoteIpam};
 pub struct NetworkDriver {
     /// The driver.
     pub driver: Arc<dyn Driver>,
-    /// What it said at registration.
+    /// The capabilities that the driver registered with.
     pub capability: Capability,
 }
 
@@ -35,12 +35,11 @@ impl std::fmt::Debug for NetworkDriver {
 pub struct IpamDriver {
     /// The driver.
     pub driver: Arc<dyn Ipam>,
-    /// What it requires.
+    /// The driver's requirements.
     pub capability: IpamCapability,
 }
 
-/// Network and IPAM drivers by name. One that is not registered is looked for among the plugins,
-/// each time anew until there is one.
+/// Network and IPAM drivers by name. Each lookup of an unregistered name searches the plugins.
 #[derive(Default)]
 pub struct Registry {
     networks: RwLock<BTreeMap<String, NetworkDriver>>,
@@ -55,15 +54,15 @@ impl std::fmt::Debug for Registry {
 }
 
 impl Registry {
-    /// Makes a registry that finds drivers among `plugins`, too.
+    /// Creates a registry that also finds drivers among `plugins`.
     pub fn with_plugins(plugins: Plugins) -> Self {
         Self { plugins: Some(plugins), ..Self::default() }
     }
 
-    /// Returns the driver of a network type, which may be a plugin that nobody asked for yet.
+    /// Returns the driver of a network type, activating its plugin on first use.
     ///
     /// # Errors
-    /// Not found when there is none, or what the plugin of that name answered.
+    /// Not found if there is no such driver, or the plugin's error.
     pub async fn network(&self, name: &str) -> Result<NetworkDriver, Error> {
         if let Some(driver) = self.registered_network(name) {
             return Ok(driver);
@@ -71,22 +70,22 @@ impl Registry {
         let plugin = self.plugin("network", name, NETWORK_PLUGIN_ENDPOINT_TYPE).await?;
         let (driver, capability) =
             RemoteDriver::connect(plugin).await.map_err(|error| Error::new(error.kind(), error))?;
-        // Somebody else may have asked at the same time; whichever came first is as good.
+        // A concurrent lookup may have registered the driver already. Either instance works.
         drop(self.register_driver(name, Arc::new(driver), capability));
         self.registered_network(name).ok_or_else(|| Error::internal("a driver was not registered"))
     }
 
-    /// Returns an IPAM driver, which may be a plugin that nobody asked for yet.
+    /// Returns an IPAM driver, activating its plugin on first use.
     ///
     /// # Errors
-    /// Not found when there is none, or what the plugin of that name answered.
+    /// Not found if there is no such driver, or the plugin's error.
     pub async fn ipam(&self, name: &str) -> Result<IpamDriver, Error> {
         if let Some(driver) = read(&self.ipams).get(name).cloned() {
             return Ok(driver);
         }
         let plugin = self.plugin("IPAM", name, PLUGIN_ENDPOINT_TYPE).await?;
         let (driver, capability) = RemoteIpam::connect(plugin).await;
-        // As above.
+        // A concurrent lookup may have registered the driver already.
         drop(self.register_ipam_driver_with_capabilities(name, Arc::new(driver), capability));
         let registered = read(&self.ipams).get(name).cloned();
         registered.ok_or_else(|| Error::internal("a driver was not registered"))
@@ -110,7 +109,7 @@ impl Registry {
         }
     }
 
-    /// Returns the driver of a network type, where it is registered.
+    /// Returns the driver of a network type if it is already registered.
     pub fn registered_network(&self, name: &str) -> Option<NetworkDriver> {
         read(&self.networks).get(name).cloned()
     }

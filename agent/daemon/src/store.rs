@@ -1,7 +1,7 @@
 //! Durable state: one redb file, one table, one fsynced transaction per drain.
 //!
-//! A key is its [`Space`] and the owner's own key behind it. The file is 0600: it holds the
-//! cluster's keys.
+//! Each key is the owner's key prefixed with its [`Space`]. The file has mode 0600, because it
+//! holds the cluster's keys.
 
 mod integrity;
 
@@ -16,56 +16,55 @@ use weft_api::{Space, Write};
 /// The layout of keys and values this build reads and writes.
 pub const FORMAT: u32 = 1;
 
-/// What redb may keep in memory, in bytes: the state is small and read once.
+/// Size of redb's cache. The state is small and read only once.
 const CACHE_BYTES: usize = 2 << 20;
 
 const STATE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("state");
-/// Space 0 is the store's own.
+/// Space 0 is reserved for the store.
 const FORMAT_KEY: &[u8] = b"\0format";
 
-/// Why the state file cannot be used. Nothing was changed on disk.
+/// An error from the state file. Nothing was changed on disk.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Another process has it open.
+    /// Another process has the file open.
     #[error("state file `{0}` is in use by another agent")]
     InUse(PathBuf),
-    /// Not a state file, or one that lost bytes.
+    /// The file is corrupt, truncated or not a state file.
     #[error("state file `{path}` is damaged: {reason}")]
     Damaged {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
-        /// What redb says.
+        /// The cause, usually from redb.
         reason: String,
     },
-    /// Written by a later version.
+    /// A newer version wrote the file.
     #[error("state file `{path}` has format {found}; this version reads up to {FORMAT}")]
     Newer {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
-        /// The format it names.
+        /// The file's format version.
         found: u32,
     },
-    /// The file system refused.
+    /// A file system operation failed.
     #[error("state file `{path}`: {source}")]
     Io {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
-        /// The refusal.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A transaction did not reach the disk; memory may be ahead of it.
+    /// A transaction did not reach the disk, so the in-memory state may be newer.
     #[error("state could not be written: {0}")]
     Commit(String),
 }
 
 impl StoreError {
-    /// Says what an operator can do about it.
+    /// Returns the suggested fix.
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::InUse(_) => "stop the other agent or give this one its own --data-dir",
+            Self::InUse(_) => "stop the other agent, or give this agent its own --data-dir",
             Self::Damaged { .. } => {
-                "move the data directory away and join again as a new node; an older copy of it \
-                 would be a disk that was rolled back"
+                "move the data directory away and join again as a new node; do not restore an older copy, which would roll back the node's state"
             }
             Self::Newer { .. } => "run the version that wrote it, or a later one",
             Self::Io { .. } => "check that the data directory exists and that root may write it",
@@ -74,7 +73,7 @@ impl StoreError {
     }
 }
 
-/// A key in its space, and its value.
+/// A key without its space prefix, and its value.
 pub type Record = (Vec<u8>, Vec<u8>);
 
 /// The open state file.
@@ -84,7 +83,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the file, making it if it is not there.
+    /// Opens the file, creating it if needed.
     ///
     /// # Errors
     /// See [`StoreError`]; a damaged or newer file is left as it is.
@@ -92,7 +91,7 @@ impl Store {
         let io = |source| StoreError::Io { path: path.to_owned(), source };
         let damaged = |reason: String| StoreError::Damaged { path: path.to_owned(), reason };
         let file = open_private(path).map_err(io)?;
-        // redb takes this lock again. Until then nobody writes what is examined.
+        // Block other writers during the integrity check. redb takes the same lock later.
         match file.try_lock() {
             Ok(()) => {}
             // Some file systems have no locks.
@@ -100,8 +99,8 @@ impl Store {
             Err(TryLockError::WouldBlock) => return Err(StoreError::InUse(path.to_owned())),
             Err(TryLockError::Error(source)) => return Err(io(source)),
         }
-        // A file shorter than redb's own header that is not empty can only be a torn creation
-        // or something else's; redb would take it for new.
+        // A non-empty file shorter than redb's header is a torn creation or a foreign file. redb
+        // would treat it as new.
         let length = file.metadata().map_err(io)?.len();
         if length > 0 && length < 512 {
             return Err(damaged(format!("only {length} bytes long")));
@@ -118,13 +117,13 @@ impl Store {
         if length == 0
             && let Some(parent) = path.parent()
         {
-            // A new file is found again after a power cut once its directory is on disk, too.
+            // A new file survives a power failure only once its directory is synced too.
             File::open(parent).and_then(|directory| directory.sync_all()).map_err(io)?;
         }
         Ok(store)
     }
 
-    /// Opens a copy in memory. The file is neither locked nor changed: an agent may start now.
+    /// Opens an in-memory copy. The file is neither locked nor changed, so an agent can start.
     pub(crate) fn copy_of(path: &Path) -> Result<Self, StoreError> {
         let io = |source| StoreError::Io { path: path.to_owned(), source };
         let damaged = |reason| StoreError::Damaged { path: path.to_owned(), reason };
@@ -185,10 +184,10 @@ impl Store {
         Ok(records)
     }
 
-    /// Carries out all writes in one transaction, and returns when they are on disk.
+    /// Applies all writes in one transaction, and returns when they are on disk.
     ///
     /// # Errors
-    /// [`StoreError::Commit`]; the file then holds none of them.
+    /// [`StoreError::Commit`]; none of the writes is applied.
     pub fn commit(&self, writes: &[Write]) -> Result<(), StoreError> {
         let fail = |error: String| StoreError::Commit(error);
         let transaction = self.db.begin_write().map_err(|e| fail(e.to_string()))?;
@@ -244,7 +243,7 @@ fn open_private(path: &Path) -> io::Result<File> {
 mod tests {
     use super::*;
 
-    /// A file of some hundred records, as a clean end leaves it or as a kill does.
+    /// Returns a state file with a few hundred records, as left by a clean shutdown or by a kill.
     fn state_file(path: &Path, is_closed: bool) -> Vec<u8> {
         let store = Store::open(path).unwrap();
         for round in 0..6u8 {
@@ -261,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bit_that_flipped_anywhere_is_refused_or_means_nothing() {
+    fn bit_flip_is_detected_or_harmless() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         let whole = state_file(&path, true);
@@ -287,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_kill_a_bit_that_flipped_is_refused_or_the_last_commit_is_undone_whole() {
+    fn bit_flip_after_a_kill_is_detected_or_undoes_the_last_commit() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         let whole = state_file(&path, false);
@@ -310,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_ends_early_is_refused_and_kept() {
+    fn truncated_file_is_rejected_and_kept() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         let whole = state_file(&path, true);
@@ -327,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_committed_is_there_after_reopening_and_spaces_do_not_mix() {
+    fn commits_persist_and_spaces_are_separate() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         let store = Store::open(&path).unwrap();
@@ -347,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_opener_is_told_that_the_file_is_in_use() {
+    fn second_open_reports_the_file_in_use() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         let _first = Store::open(&path).unwrap();
@@ -368,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn something_else_in_its_place_is_called_damaged_and_kept() {
+    fn foreign_file_is_reported_as_damaged_and_kept() {
         let dir = tempfile::tempdir().unwrap();
         for (name, bytes) in [("short", vec![7; 100]), ("long", vec![7; 10_000])] {
             let path = dir.path().join(name);
@@ -380,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_for_root_alone() {
+    fn file_mode_is_0600() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         std::fs::write(&path, b"").unwrap();

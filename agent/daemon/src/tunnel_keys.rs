@@ -1,5 +1,5 @@
-//! This node's key pair for encrypted tunnels. The private half is in the state file and in the
-//! kernel, and nowhere else.
+//! This node's key pair for encrypted tunnels. The private key is stored only in the state file and
+//! in the kernel.
 
 use anyhow::Context;
 use weft_api::{Space, Write};
@@ -8,41 +8,41 @@ use weft_overlay::wireguard::{PublicKey, Secret};
 use crate::store::Store;
 
 const KEY: &[u8] = b"tunnel keys";
-/// What both halves are made with; WireGuard's handshake is another pattern of the same kind.
+/// The Noise pattern used to generate the pair. WireGuard uses the same kind of keys.
 const PATTERN: &str = "Noise_NN_25519_ChaChaPoly_BLAKE2s";
 
-/// Both halves.
+/// A Curve25519 key pair.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TunnelKeys {
-    /// The private half.
+    /// The private key.
     pub private: Secret,
-    /// The public half.
+    /// The public key.
     pub public: PublicKey,
 }
 
 impl TunnelKeys {
-    /// Reads the pair; none where the node was made by a release that had no such keys.
+    /// Reads the pair. Returns `None` if the node was created by a release without tunnel keys.
     ///
     /// # Errors
-    /// The store failed, or the record does not decode.
+    /// The store fails, or the record cannot be decoded.
     pub fn load(store: &Store) -> anyhow::Result<Option<Self>> {
         let records = store.load(Space::Node)?;
         let Some((_, bytes)) = records.into_iter().find(|(key, _)| key == KEY) else {
             return Ok(None);
         };
-        let both: [u8; 64] = bytes.try_into().ok().context("tunnel keys do not decode")?;
+        let both: [u8; 64] = bytes.try_into().ok().context("cannot decode tunnel keys")?;
         let (private, public) = both.split_at(32);
         Self::of(private, public).map(Some)
     }
 
-    /// Makes a pair, and the write that keeps it.
+    /// Generates a pair, and returns it with the write that stores it.
     ///
     /// # Errors
-    /// The system gave no randomness.
+    /// The system's random number generator fails.
     pub fn make() -> anyhow::Result<(Self, Write)> {
         let pair = snow::Builder::new(PATTERN.parse()?).generate_keypair()?;
         let mut private = pair.private;
-        // As the kernel keeps it (RFC 7748): what is read back is what was set.
+        // Clamp the key as the kernel does (RFC 7748), so that it reads back unchanged.
         private[0] &= 0xf8;
         private[31] = private[31] & 0x7f | 0x40;
         let keys = Self::of(&private, &pair.public)?;

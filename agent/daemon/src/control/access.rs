@@ -1,7 +1,7 @@
-//! Who may speak on the control socket: root, the socket's owner, and the socket's group.
+//! Access control for the control socket: root, the socket's owner and the socket's group.
 //!
-//! The socket's mode (0660) already keeps others out; asking the kernel who is at the other end
-//! keeps them out as well where the mode was loosened or the socket was mounted into a container.
+//! The socket's mode (0660) already excludes other users. Checking the peer credentials also
+//! excludes them if the mode was loosened or the socket was mounted into a container.
 
 use std::fs;
 use std::io;
@@ -13,37 +13,37 @@ use tokio::net::UnixListener;
 use tokio::net::unix::UCred;
 use weft_agent_client::failure::Failure;
 
-/// How long the socket of an agent that was killed may still be open: a program that it was just
-/// starting has copies of all its sockets until it runs.
-const CHILDREN_HOLD: Duration = Duration::from_millis(500);
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+/// How long a killed agent's socket may stay open. A child that it had just forked holds copies of
+/// all its sockets until `exec`.
+const STALE_SOCKET_GRACE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Mode of the control socket.
 const SOCKET_MODE: u32 = 0o660;
 
-/// Says why the control socket could not be made.
+/// An error from creating the control socket.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// An agent answers on it.
-    #[error("another agent answers on `{}`", .0.display())]
+    /// Another agent is listening on the socket.
+    #[error("another agent is listening on `{}`", .0.display())]
     InUse(PathBuf),
-    /// Something else stands in its place.
+    /// The path exists and is not a socket.
     #[error("`{}` exists and is not a socket", .0.display())]
     NotASocket(PathBuf),
-    /// The operating system refused.
-    #[error("socket `{}` cannot be made: {source}", .path.display())]
+    /// A system call failed.
+    #[error("cannot create socket `{}`: {source}", .path.display())]
     Io {
-        /// The socket.
+        /// The socket's path.
         path: PathBuf,
-        /// What the operating system said.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
 impl BindError {
-    /// Says what to do about it.
+    /// Returns the suggested fix.
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::InUse(_) => "stop it, or give this one its own --run-dir and --data-dir",
+            Self::InUse(_) => "stop it, or give this agent its own --run-dir and --data-dir",
             Self::NotASocket(_) => "remove it, or choose another path with --socket",
             Self::Io { .. } => "run as root, or choose another path with --socket",
         }
@@ -56,7 +56,7 @@ impl From<BindError> for Failure {
     }
 }
 
-/// The ids of whoever is at the other end of a connection.
+/// The credentials of a connection's client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Peer {
     pub(crate) uid: u32,
@@ -65,15 +65,15 @@ pub(crate) struct Peer {
     pub(crate) groups: Vec<u32>,
 }
 
-/// The ids the socket belongs to.
+/// The socket's user and group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Owner {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
 }
 
-/// Tells whether `peer` may speak on a socket of `owner`.
-pub(crate) fn may_speak(peer: &Peer, owner: Owner) -> bool {
+/// Returns whether `peer` may use a socket that belongs to `owner`.
+pub(crate) fn is_authorized(peer: &Peer, owner: Owner) -> bool {
     peer.uid == 0
         || peer.uid == owner.uid
         || peer.gid == owner.gid
@@ -81,9 +81,9 @@ pub(crate) fn may_speak(peer: &Peer, owner: Owner) -> bool {
 }
 
 impl Peer {
-    /// Takes what the kernel recorded when the peer connected. Supplementary groups are not part
-    /// of that record; they are read from the process, which has to be alive for it. Root needs
-    /// none, and makes most of the calls.
+    /// Uses the credentials that the kernel recorded at connect time. They lack supplementary
+    /// groups, which are read from `/proc` and so require a live process. That read is skipped for
+    /// root, which needs no groups and makes most calls.
     pub(crate) fn of(credentials: &UCred) -> Self {
         let groups = credentials
             .pid()
@@ -103,8 +103,7 @@ fn parse_groups(status: &str) -> Vec<u32> {
         .unwrap_or_default()
 }
 
-/// A socket's place in the file system, given back when it is dropped: an agent that cannot start
-/// leaves none behind.
+/// Removes the socket file on drop, so an agent that fails to start leaves none behind.
 #[derive(Debug)]
 pub(crate) struct SocketFile(PathBuf);
 
@@ -121,12 +120,12 @@ impl SocketFile {
 impl Drop for SocketFile {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_file(&self.0) {
-            tracing::debug!(%error, socket = %self.0.display(), "socket not removed");
+            tracing::debug!(%error, socket = %self.0.display(), "cannot remove socket");
         }
     }
 }
 
-/// Makes the socket, in place of one that nobody listens on any more.
+/// Binds the socket, replacing a stale socket file.
 pub(crate) fn bind(path: &Path) -> Result<(UnixListener, Owner), BindError> {
     let failed = |source| BindError::Io { path: path.to_owned(), source };
     if let Some(parent) = path.parent() {
@@ -149,10 +148,10 @@ fn remove_stale(path: &Path) -> Result<(), BindError> {
     if !metadata.file_type().is_socket() {
         return Err(BindError::NotASocket(path.to_owned()));
     }
-    let deadline = Instant::now() + CHILDREN_HOLD;
+    let deadline = Instant::now() + STALE_SOCKET_GRACE;
     loop {
         match std::os::unix::net::UnixStream::connect(path) {
-            Ok(_) if Instant::now() < deadline => std::thread::sleep(LOOK_EVERY),
+            Ok(_) if Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
             Ok(_) => return Err(BindError::InUse(path.to_owned())),
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 return fs::remove_file(path).map_err(failed);
@@ -173,12 +172,12 @@ mod tests {
     }
 
     #[test]
-    fn root_the_owner_and_the_group_may_speak_and_nobody_else() {
-        assert!(may_speak(&peer(0, 0, &[]), OWNER));
-        assert!(may_speak(&peer(1000, 990, &[]), OWNER));
-        assert!(may_speak(&peer(1000, 1000, &[4, 990]), OWNER));
-        assert!(may_speak(&peer(7, 7, &[]), Owner { uid: 7, gid: 8 }));
-        assert!(!may_speak(&peer(1000, 1000, &[4]), OWNER));
+    fn only_root_owner_and_group_are_authorized() {
+        assert!(is_authorized(&peer(0, 0, &[]), OWNER));
+        assert!(is_authorized(&peer(1000, 990, &[]), OWNER));
+        assert!(is_authorized(&peer(1000, 1000, &[4, 990]), OWNER));
+        assert!(is_authorized(&peer(7, 7, &[]), Owner { uid: 7, gid: 8 }));
+        assert!(!is_authorized(&peer(1000, 1000, &[4]), OWNER));
     }
 
     #[test]
@@ -190,13 +189,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_left_by_a_dead_agent_is_replaced_and_a_live_one_is_not() {
+    async fn only_a_stale_socket_is_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("run/weft.sock");
         let (first, _) = bind(&path).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, SOCKET_MODE);
         assert!(matches!(bind(&path), Err(BindError::InUse(_))));
-        // A child that an agent was starting when it was killed lets go a moment later.
+        // A child forked by the killed agent closes the socket shortly afterwards.
         let child = std::thread::spawn(move || {
             std::thread::sleep(Duration::from_millis(50));
             drop(first);
@@ -206,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_in_the_sockets_place_is_kept() {
+    async fn regular_file_at_socket_path_is_kept() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("weft.sock");
         fs::write(&path, "precious").unwrap();

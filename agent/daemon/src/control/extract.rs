@@ -1,4 +1,4 @@
-//! Requests as typed values. Whatever is wrong with their form is answered with a clear sentence.
+//! Request extractors that reject malformed requests with a descriptive error.
 
 use axum::body::Bytes;
 use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
@@ -11,11 +11,11 @@ use weft_api::control::{ControlError, ErrorKind};
 use crate::control::respond::Refusal;
 use crate::control::server::Context;
 
-/// How many bytes a route's body may have, where that is not what all may.
+/// A route's override of the default body size limit, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BodyBytes(pub(crate) usize);
 
-/// A JSON body. No body at all, and no word about its type, counts as `{}`.
+/// A JSON body. An empty body without a `Content-Type` is treated as `{}`.
 pub(crate) struct Body<T>(pub(crate) T);
 
 impl<T: DeserializeOwned> FromRequest<Context> for Body<T> {
@@ -36,7 +36,7 @@ impl<T: DeserializeOwned> FromRequest<Context> for Body<T> {
                     ControlError::new(
                         ErrorKind::Timeout,
                         format!(
-                            "the request's body did not arrive within {} s",
+                            "the request body did not arrive within {} s",
                             context.limits.read.as_secs_f32()
                         ),
                     ),
@@ -47,7 +47,7 @@ impl<T: DeserializeOwned> FromRequest<Context> for Body<T> {
             return parse(&parts.method, &parts.uri, &Bytes::from_static(b"{}"));
         }
         if !is_typed {
-            return Err(wrong_type("nothing"));
+            return Err(wrong_type("missing"));
         }
         parse(&parts.method, &parts.uri, &bytes)
     }
@@ -69,8 +69,7 @@ fn wrong_type(found: &str) -> Refusal {
     Refusal::with_status(
         StatusCode::UNSUPPORTED_MEDIA_TYPE,
         ControlError::invalid(format!(
-            "the request's body has to be `application/json`, and {found} is what its \
-             Content-Type says"
+            "the request body must be `application/json`, but its Content-Type is {found}"
         ))
         .with_hint("send the header `Content-Type: application/json`"),
     )
@@ -80,10 +79,10 @@ fn unreadable(error: &(dyn std::error::Error + 'static), limit: usize) -> Refusa
     if error.is::<LengthLimitError>() {
         return Refusal::with_status(
             StatusCode::PAYLOAD_TOO_LARGE,
-            ControlError::invalid(format!("the request's body is larger than {limit} bytes")),
+            ControlError::invalid(format!("the request body is larger than {limit} bytes")),
         );
     }
-    ControlError::invalid("the request's body broke off").into()
+    ControlError::invalid("the request body is truncated").into()
 }
 
 fn parse<T: DeserializeOwned>(
@@ -93,17 +92,17 @@ fn parse<T: DeserializeOwned>(
 ) -> Result<Body<T>, Refusal> {
     serde_json::from_slice(bytes).map(Body).map_err(|error| {
         ControlError::invalid(format!(
-            "the request's body is not what `{method} {}` takes: {error}",
+            "invalid request body for `{method} {}`: {error}",
             uri.path()
         ))
         .into()
     })
 }
 
-/// The variables of a path.
-pub(crate) struct Names<T>(pub(crate) T);
+/// The path parameters.
+pub(crate) struct PathParams<T>(pub(crate) T);
 
-impl<T: DeserializeOwned + Send> FromRequestParts<Context> for Names<T> {
+impl<T: DeserializeOwned + Send> FromRequestParts<Context> for PathParams<T> {
     type Rejection = Refusal;
 
     async fn from_request_parts(parts: &mut Parts, context: &Context) -> Result<Self, Refusal> {
@@ -117,7 +116,7 @@ impl<T: DeserializeOwned + Send> FromRequestParts<Context> for Names<T> {
         match Path::<T>::from_request_parts(parts, context).await {
             Ok(Path(names)) => Ok(Self(names)),
             Err(_) => Err(ControlError::invalid(format!(
-                "`{}` is not a path of UTF-8 text",
+                "path `{}` is not valid UTF-8",
                 parts.uri.path()
             ))
             .into()),
@@ -125,17 +124,17 @@ impl<T: DeserializeOwned + Send> FromRequestParts<Context> for Names<T> {
     }
 }
 
-/// The query of a request.
-pub(crate) struct Asked<T>(pub(crate) T);
+/// The query string.
+pub(crate) struct QueryParams<T>(pub(crate) T);
 
-impl<T: DeserializeOwned> FromRequestParts<Context> for Asked<T> {
+impl<T: DeserializeOwned> FromRequestParts<Context> for QueryParams<T> {
     type Rejection = Refusal;
 
     async fn from_request_parts(parts: &mut Parts, context: &Context) -> Result<Self, Refusal> {
         match Query::<T>::from_request_parts(parts, context).await {
             Ok(Query(query)) => Ok(Self(query)),
             Err(error) => Err(ControlError::invalid(format!(
-                "`?{}` is not what `{}` can be asked: {}",
+                "invalid query `?{}` for `{}`: {}",
                 parts.uri.query().unwrap_or_default(),
                 parts.uri.path(),
                 error.body_text()
@@ -145,7 +144,7 @@ impl<T: DeserializeOwned> FromRequestParts<Context> for Asked<T> {
     }
 }
 
-/// The query of a resource that takes none.
+/// An empty query, for resources without parameters.
 #[derive(Debug, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Nothing {}
+pub(crate) struct NoParams {}

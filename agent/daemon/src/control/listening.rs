@@ -1,4 +1,4 @@
-//! A unix socket whose connections are served: bounded, and stopped in good order.
+//! A Unix socket listener with a connection limit and graceful shutdown.
 
 use std::future::poll_fn;
 use std::io;
@@ -18,12 +18,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::access::{self, BindError, Owner, SocketFile};
 
-/// Bounds of a listening socket.
+/// Limits of a listening socket.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
-    /// Connections at a time; further ones wait to be accepted.
+    /// Maximum concurrent connections. Further clients wait to be accepted.
     pub connections: usize,
-    /// How long a stopping server waits for answers under way.
+    /// How long shutdown waits for in-flight requests.
     pub drain: Duration,
 }
 
@@ -36,27 +36,27 @@ pub struct Listening {
 }
 
 impl Listening {
-    /// Makes the socket (mode 0660), in place of one left by an agent that is gone.
+    /// Binds the socket (mode 0660), replacing a stale socket file.
     ///
     /// # Errors
-    /// [`BindError`]; nothing is changed then.
+    /// Returns [`BindError`] without changing anything.
     pub(crate) fn bind(path: &Path) -> Result<Self, BindError> {
         let (listener, owner) = access::bind(path)?;
         Ok(Self { listener, file: SocketFile::new(path), owner })
     }
 
-    /// Where it is.
+    /// Returns the socket's path.
     pub(crate) fn path(&self) -> &Path {
         self.file.path()
     }
 
-    /// Whom it belongs to.
+    /// Returns the socket's user and group.
     pub(crate) const fn owner(&self) -> Owner {
         self.owner
     }
 
-    /// Serves each connection with the future that `serve` makes of it, until `stop`; then lets
-    /// those under way finish and removes the socket. `serve` may turn one away.
+    /// Runs `serve` for each connection until `stop`, then removes the socket and drains open
+    /// connections. `serve` rejects a connection by returning `None`.
     pub(crate) async fn run<F>(
         self,
         bounds: Bounds,
@@ -73,13 +73,13 @@ impl Listening {
         drop(self.file);
         let drained = async { while serving.join_next().await.is_some() {} };
         if tokio::time::timeout(bounds.drain, drained).await.is_err() {
-            tracing::warn!(socket, "answers under way were cut off");
+            tracing::warn!(socket, "shutdown timed out; aborting in-flight requests");
         }
     }
 }
 
-/// Accepts connections until `stop`, and serves each with the future that `serve` makes of it.
-/// Returns those under way.
+/// Accepts connections until `stop`, and runs `serve` for each. Returns the tasks of the
+/// connections that are still open.
 pub async fn serve_each<S, F>(
     socket: &str,
     accept: impl Fn(&mut Context<'_>) -> Poll<io::Result<S>>,
@@ -112,15 +112,15 @@ where
                 }
             }
             Err(error) => {
-                // Out of file descriptors, most likely: give others time to close some.
-                tracing::warn!(socket, %error, "connection not accepted");
+                // Most likely out of file descriptors. Wait for some to be closed.
+                tracing::warn!(socket, %error, "cannot accept connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
     }
 }
 
-/// Drives a connection to its end, or to that of the answer under way at `stop`.
+/// Serves a connection until it closes. After `stop`, only the in-flight request completes.
 pub async fn drive<I, B, S>(
     connection: hyper::server::conn::http1::Connection<I, S>,
     stop: CancellationToken,
@@ -140,6 +140,6 @@ pub async fn drive<I, B, S>(
         }
     };
     if let Err(error) = ended {
-        tracing::debug!(%error, "connection broke off");
+        tracing::debug!(%error, "connection failed");
     }
 }

@@ -1,4 +1,4 @@
-//! Answers as HTTP responses.
+//! Converts operation results to HTTP responses.
 
 use std::future::Future;
 
@@ -11,8 +11,8 @@ use weft_api::control::{ControlError, ErrorKind};
 use crate::control::Answer;
 use crate::control::server::Context;
 
-/// A refusal: mostly a [`ControlError`] with the status of its kind; where HTTP itself has a
-/// finer word for it (415, 413, 405), with that.
+/// An error response: a [`ControlError`] and an HTTP status. The status follows from the error's
+/// kind unless HTTP has a more specific one (415, 413, 405).
 #[derive(Debug)]
 pub struct Refusal {
     status: StatusCode,
@@ -40,10 +40,10 @@ impl IntoResponse for Refusal {
     }
 }
 
-/// What a handler gives back.
+/// The result of a handler.
 pub type Reply = Result<Response, Refusal>;
 
-/// Waits for an operation no longer than it may take.
+/// Runs an operation with the operation timeout.
 pub(crate) async fn bounded<T>(
     context: &Context,
     operation: impl Future<Output = Answer<T>>,
@@ -54,12 +54,12 @@ pub(crate) async fn bounded<T>(
             ErrorKind::Timeout,
             format!("the operation took longer than {} s", context.limits.operation.as_secs()),
         )
-        .with_hint("it may still complete; `weft status` and `weft members` show how the node is")
+        .with_hint("it may still complete; check with `weft status` and `weft members`")
         .into()),
     }
 }
 
-/// Answers 200 with what the operation returns.
+/// Responds with 200 and the operation's result.
 pub(crate) async fn found<T: Serialize>(
     context: &Context,
     operation: impl Future<Output = Answer<T>>,
@@ -67,7 +67,7 @@ pub(crate) async fn found<T: Serialize>(
     bounded(context, operation).await.map(|value| Json(value).into_response())
 }
 
-/// Answers 201 with what the operation made.
+/// Responds with 201 and the created resource.
 pub(crate) async fn created<T: Serialize>(
     context: &Context,
     operation: impl Future<Output = Answer<T>>,
@@ -77,7 +77,7 @@ pub(crate) async fn created<T: Serialize>(
         .map(|value| (StatusCode::CREATED, Json(value)).into_response())
 }
 
-/// Answers 204.
+/// Responds with 204.
 pub(crate) async fn done(context: &Context, operation: impl Future<Output = Answer<()>>) -> Reply {
     bounded(context, operation).await.map(|()| StatusCode::NO_CONTENT.into_response())
 }

@@ -1,4 +1,4 @@
-//! The paths of the control API. One line a route, one handler of one call each.
+//! The control API's routes. Each handler makes one call.
 
 mod attachment;
 mod cluster;
@@ -23,10 +23,10 @@ use crate::control::respond::Refusal;
 use crate::control::server::Context;
 use crate::control::starting::{Started, gate};
 
-/// Bytes of a list of what is in use: as many as the plugin reads of a runtime's.
+/// Body size limit of a garbage collection request. Matches the CNI plugin's input limit.
 const GC_BYTES: BodyBytes = BodyBytes(8 << 20);
 
-/// All routes for a peer that may use them.
+/// Returns the routes for an authorized client.
 pub(crate) fn open(context: Context, started: Started) -> Router {
     Router::new()
         .route("/cluster/init", post(cluster::init))
@@ -90,7 +90,7 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .with_state(context)
 }
 
-/// What a peer without rights gets, whatever it asks.
+/// Returns a router that rejects every request, for an unauthorized client.
 pub(crate) fn closed() -> Router {
     Router::new().fallback(async || {
         Refusal::from(
@@ -101,7 +101,7 @@ pub(crate) fn closed() -> Router {
 }
 
 async fn unknown_path(request: Request) -> Refusal {
-    ControlError::not_found(format!("`{}` is no resource of the control API", request.uri().path()))
+    ControlError::not_found(format!("`{}` is not a resource of the control API", request.uri().path()))
         .into()
 }
 
@@ -109,7 +109,7 @@ async fn unknown_method(request: Request) -> Refusal {
     Refusal::with_status(
         StatusCode::METHOD_NOT_ALLOWED,
         ControlError::invalid(format!(
-            "`{}` cannot be done to `{}`",
+            "method `{}` is not allowed on `{}`",
             request.method(),
             request.uri().path()
         )),

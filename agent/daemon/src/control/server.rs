@@ -1,4 +1,4 @@
-//! The listening side: accepts, asks who it is, serves, stops.
+//! The control server: accepts connections, checks peer credentials and serves requests.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,23 +17,23 @@ use crate::control::access::{self, BindError, Owner, Peer};
 use crate::control::listening::{Bounds, Listening, drive};
 use crate::control::{ControlApi, routes};
 
-/// Bounds of the control server.
+/// Limits of the control server.
 #[derive(Debug, Clone, Copy)]
 pub struct ServerLimits {
-    /// Bytes of a request's body, but for that of a garbage collection.
+    /// Maximum size of a request body. Garbage collection requests have their own limit.
     pub body_bytes: usize,
-    /// Connections at a time; further ones wait to be accepted.
+    /// Maximum concurrent connections. Further clients wait to be accepted.
     pub connections: usize,
-    /// How long a request's head, and then its body, may take to arrive.
+    /// Read timeout, applied separately to a request's headers and body.
     pub read: Duration,
-    /// How long an operation may take.
+    /// Timeout of an operation.
     pub operation: Duration,
-    /// How long a stopping server waits for answers under way.
+    /// How long shutdown waits for in-flight requests.
     pub drain: Duration,
 }
 
 impl Default for ServerLimits {
-    /// 1 MiB, 256 connections, 10 s to read, 120 s to work, 5 s to stop.
+    /// 1 MiB, 256 connections, 10 s to read, 120 s per operation, 5 s to drain.
     fn default() -> Self {
         Self {
             body_bytes: 1 << 20,
@@ -45,7 +45,7 @@ impl Default for ServerLimits {
     }
 }
 
-/// What every handler has at hand.
+/// State shared by all handlers.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) api: Arc<dyn ControlApi>,
@@ -61,17 +61,17 @@ pub struct Server {
 }
 
 impl Server {
-    /// Makes the socket (mode 0660), in place of one left by an agent that is gone.
+    /// Binds the socket (mode 0660), replacing a stale socket file.
     ///
     /// # Errors
-    /// [`BindError`] when an agent answers there, when something else stands there, or when the
-    /// operating system refuses. Nothing is changed then.
+    /// Returns [`BindError`], without changing anything, if another agent is listening, the path is
+    /// not a socket, or a system call fails.
     pub fn bind(path: &Path, limits: ServerLimits) -> Result<Self, BindError> {
         Ok(Self { listening: Listening::bind(path)?, limits })
     }
 
-    /// Serves until `stop`, then lets the answers under way finish and removes the socket. Until
-    /// `started` holds true, requests wait; those of CNI runtimes are refused.
+    /// Serves until `stop`, then drains in-flight requests and removes the socket. Until `started`
+    /// is true, requests wait, and requests from CNI runtimes are rejected.
     pub async fn run(
         self,
         api: Arc<dyn ControlApi>,
@@ -91,17 +91,17 @@ impl Server {
     }
 }
 
-/// Chooses what the peer gets to see.
+/// Selects the router from the peer's credentials.
 fn router_for(stream: &UnixStream, owner: Owner, open: &Router) -> Router {
     match stream.peer_cred() {
         Ok(credentials) => {
             let peer = Peer::of(&credentials);
-            if access::may_speak(&peer, owner) {
+            if access::is_authorized(&peer, owner) {
                 return open.clone();
             }
             warn!(uid = peer.uid, gid = peer.gid, "control connection refused");
         }
-        Err(error) => warn!(%error, "control connection of an unknown user refused"),
+        Err(error) => warn!(%error, "control connection refused: cannot read peer credentials"),
     }
     routes::closed()
 }

@@ -1,4 +1,4 @@
-//! What the control socket answers while the agent takes up what an earlier start left.
+//! Delays or rejects control requests while the agent restores its state at startup.
 
 use std::time::Duration;
 
@@ -11,36 +11,36 @@ use weft_api::control::ControlError;
 
 use super::respond::Refusal;
 
-/// Whether the agent has started; a sender that is dropped ends the wait.
+/// Whether the agent has started. Dropping the sender ends the wait.
 pub(crate) type Started = watch::Receiver<bool>;
 
-/// How long a CNI runtime's request waits, as its plugin waits for an agent that is not there.
-const PATIENCE: Duration = Duration::from_millis(900);
+/// How long a CNI request waits. The CNI plugin waits as long for an unreachable agent.
+const CNI_STARTUP_TIMEOUT: Duration = Duration::from_millis(900);
 
-/// Lets a request pass once the agent has started. A person's command waits for that, a CNI
-/// runtime's only for a moment, and its question for the status not at all: the plugin has an
-/// answer for an agent that is not there yet.
+/// Holds a request until the agent has started. CLI requests wait indefinitely, CNI requests
+/// briefly, and CNI status requests not at all, because the plugin handles an agent that is not
+/// ready.
 pub(crate) async fn gate(
     State(mut started): State<Started>,
     request: Request,
     next: Next,
 ) -> Response {
-    let patience = match request.uri().path() {
+    let max_wait = match request.uri().path() {
         "/attachments/status" => Duration::ZERO,
-        path if is_of_runtime(path) => PATIENCE,
+        path if is_cni_path(path) => CNI_STARTUP_TIMEOUT,
         _ => Duration::MAX,
     };
     let has_started = *started.borrow()
-        || matches!(timeout(patience, started.wait_for(|is| *is)).await, Ok(Ok(_)));
+        || matches!(timeout(max_wait, started.wait_for(|is| *is)).await, Ok(Ok(_)));
     if has_started { next.run(request).await } else { refusal().into_response() }
 }
 
-fn is_of_runtime(path: &str) -> bool {
+fn is_cni_path(path: &str) -> bool {
     path.strip_prefix("/attachments").is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 fn refusal() -> Refusal {
-    ControlError::unavailable("the agent is starting and does not know its endpoints yet")
+    ControlError::unavailable("the agent is starting and has not restored its endpoints yet")
         .with_hint("try again in a moment")
         .into()
 }

@@ -1,4 +1,4 @@
-//! Server and client over a real unix socket, with a recorder in the controller's place.
+//! Tests of server and client over a real Unix socket, with a recording mock as the controller.
 
 mod form;
 mod recorder;
@@ -19,10 +19,10 @@ use weft_api::control::{
 };
 
 use crate::control::{ControlError, Detail, ErrorKind, HeldByEngine, Server, ServerLimits};
-use recorder::{Mood, Recorder};
+use recorder::{Behavior, Recorder};
 
-/// A served socket in a directory of its own.
-struct Bench {
+/// A running server with its socket in a temporary directory.
+struct Fixture {
     client: Client,
     recorder: Arc<Recorder>,
     stop: CancellationToken,
@@ -31,15 +31,15 @@ struct Bench {
     _directory: tempfile::TempDir,
 }
 
-fn bench(mood: Mood, limits: ServerLimits) -> Bench {
+fn fixture(behavior: Behavior, limits: ServerLimits) -> Fixture {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("weft.sock");
-    let recorder = Arc::new(Recorder::new(mood));
+    let recorder = Arc::new(Recorder::new(behavior));
     let stop = CancellationToken::new();
     let server = Server::bind(&path, limits).unwrap();
     let (started, starting) = watch::channel(true);
     let server = tokio::spawn(server.run(recorder.clone(), starting, stop.clone()));
-    Bench { client: Client::new(path), recorder, stop, server, started, _directory: directory }
+    Fixture { client: Client::new(path), recorder, stop, server, started, _directory: directory }
 }
 
 fn attach_request() -> AttachRequest {
@@ -66,7 +66,7 @@ fn attachment_add() -> AttachmentAdd {
     }
 }
 
-/// Makes every call of the client once, and returns the errors.
+/// Calls every client method once, and returns the errors.
 async fn call_all(client: &Client) -> Vec<ClientError> {
     let filter = ListFilter { name: Some("a b".to_owned()), partial_id: Some("0f".to_owned()) };
     let join =
@@ -140,10 +140,10 @@ async fn call_all(client: &Client) -> Vec<ClientError> {
 }
 
 #[tokio::test]
-async fn every_route_reaches_its_operation_with_what_was_asked() {
-    let bench = bench(Mood::Willing, ServerLimits::default());
+async fn every_route_calls_its_operation_with_the_arguments() {
+    let fixture = fixture(Behavior::Succeeding, ServerLimits::default());
 
-    let errors = call_all(&bench.client).await;
+    let errors = call_all(&fixture.client).await;
 
     assert!(errors.is_empty(), "{errors:?}");
     let expected = [
@@ -197,15 +197,15 @@ async fn every_route_reaches_its_operation_with_what_was_asked() {
         "delete_entry blue names k/1",
         "watch blue Some(\"names\")",
     ];
-    assert_eq!(bench.recorder.take_calls(), expected);
+    assert_eq!(fixture.recorder.take_calls(), expected);
 }
 
 #[tokio::test]
-async fn every_kind_of_error_comes_back_from_every_route_as_it_was() {
+async fn every_route_preserves_every_error_kind() {
     for kind in ErrorKind::ALL {
         let error = ControlError::new(kind, "network `blue` is full").with_hint("remove some");
-        let bench = bench(Mood::Failing(error.clone()), ServerLimits::default());
-        let errors = call_all(&bench.client).await;
+        let fixture = fixture(Behavior::Failing(error.clone()), ServerLimits::default());
+        let errors = call_all(&fixture.client).await;
         assert_eq!(errors.len(), 49);
         for found in errors {
             let ClientError::Refused(found) = found else { panic!("{found:?}") };
@@ -217,8 +217,8 @@ async fn every_kind_of_error_comes_back_from_every_route_as_it_was() {
 #[tokio::test]
 async fn an_operation_that_takes_too_long_is_a_timeout() {
     let limits = ServerLimits { operation: Duration::from_millis(20), ..ServerLimits::default() };
-    let bench = bench(Mood::Stuck, limits);
-    match bench.client.status().await {
+    let fixture = fixture(Behavior::Stuck, limits);
+    match fixture.client.status().await {
         Err(ClientError::Refused(error)) => assert_eq!(error.kind, ErrorKind::Timeout),
         other => panic!("{other:?}"),
     }
@@ -226,9 +226,9 @@ async fn an_operation_that_takes_too_long_is_a_timeout() {
 
 #[tokio::test]
 async fn a_watch_delivers_each_event_when_it_happens_and_ends_in_order() {
-    let bench = bench(Mood::Willing, ServerLimits::default());
-    let mut watch = bench.client.watch("blue", &WatchQuery::default()).await.unwrap();
-    let sender = bench.recorder.watch.lock().unwrap().take().unwrap();
+    let fixture = fixture(Behavior::Succeeding, ServerLimits::default());
+    let mut watch = fixture.client.watch("blue", &WatchQuery::default()).await.unwrap();
+    let sender = fixture.recorder.watch.lock().unwrap().take().unwrap();
     for _ in 0..3 {
         sender.send(WatchLine::Event(recorder::event())).await.unwrap();
         assert_eq!(watch.next().await.unwrap(), Some(recorder::event()));
@@ -238,14 +238,14 @@ async fn a_watch_delivers_each_event_when_it_happens_and_ends_in_order() {
 }
 
 #[tokio::test]
-async fn while_the_agent_starts_a_runtime_is_refused_and_a_person_waits() {
-    let bench = bench(Mood::Willing, ServerLimits::default());
-    bench.started.send_replace(false);
+async fn startup_rejects_cni_requests_and_delays_others() {
+    let fixture = fixture(Behavior::Succeeding, ServerLimits::default());
+    fixture.started.send_replace(false);
     let of = recorder::attachment_ref();
     let refused = [
-        bench.client.add_attachment(&attachment_add()).await.err(),
-        bench.client.delete_attachment(&of).await.err(),
-        bench.client.attachment_status(None).await.err(),
+        fixture.client.add_attachment(&attachment_add()).await.err(),
+        fixture.client.delete_attachment(&of).await.err(),
+        fixture.client.attachment_status(None).await.err(),
     ];
     for error in refused {
         match error {
@@ -253,33 +253,33 @@ async fn while_the_agent_starts_a_runtime_is_refused_and_a_person_waits() {
             other => panic!("{other:?}"),
         }
     }
-    let client = bench.client.clone();
+    let client = fixture.client.clone();
     let waiting = tokio::spawn(async move { client.members().await });
-    // Longer than a runtime waits.
-    let second = bench.client.attachments(None).await;
-    assert!(second.is_err() && bench.recorder.take_calls().is_empty());
+    // This call outlasts the CNI startup timeout.
+    let second = fixture.client.attachments(None).await;
+    assert!(second.is_err() && fixture.recorder.take_calls().is_empty());
     assert!(!waiting.is_finished());
-    bench.started.send_replace(true);
+    fixture.started.send_replace(true);
     waiting.await.unwrap().unwrap();
-    bench.client.delete_attachment(&of).await.unwrap();
-    assert_eq!(bench.recorder.take_calls().len(), 2);
+    fixture.client.delete_attachment(&of).await.unwrap();
+    assert_eq!(fixture.recorder.take_calls().len(), 2);
 }
 
 #[tokio::test]
-async fn a_list_of_what_is_in_use_may_be_long() {
-    let bench = bench(Mood::Willing, ServerLimits::default());
+async fn gc_request_may_be_large() {
+    let fixture = fixture(Behavior::Succeeding, ServerLimits::default());
     let (network, configuration) = ("blue".to_owned(), "pods".to_owned());
     let key = AttachmentKey { container_id: "c".repeat(200), ..recorder::key() };
     let gc = AttachmentGc { network, configuration, valid: vec![key; 20_000] };
-    bench.client.collect_attachments(&gc).await.unwrap();
-    assert_eq!(bench.recorder.take_calls(), ["collect_attachments blue 20000"]);
+    fixture.client.collect_attachments(&gc).await.unwrap();
+    assert_eq!(fixture.recorder.take_calls(), ["collect_attachments blue 20000"]);
 }
 
 #[tokio::test]
 async fn a_watch_that_fell_behind_ends_with_the_reason() {
-    let bench = bench(Mood::Willing, ServerLimits::default());
-    let mut watch = bench.client.watch("blue", &WatchQuery::default()).await.unwrap();
-    let sender = bench.recorder.watch.lock().unwrap().take().unwrap();
+    let fixture = fixture(Behavior::Succeeding, ServerLimits::default());
+    let mut watch = fixture.client.watch("blue", &WatchQuery::default()).await.unwrap();
+    let sender = fixture.recorder.watch.lock().unwrap().take().unwrap();
     let reason = ControlError::unavailable("the watcher fell behind");
     sender.send(WatchLine::Error(reason.clone())).await.unwrap();
     match watch.next().await {
@@ -289,23 +289,23 @@ async fn a_watch_that_fell_behind_ends_with_the_reason() {
 }
 
 #[tokio::test]
-async fn a_watch_is_dropped_when_its_reader_goes_away() {
-    let bench = bench(Mood::Willing, ServerLimits::default());
-    let watch = bench.client.watch("blue", &WatchQuery::default()).await.unwrap();
-    let sender = bench.recorder.watch.lock().unwrap().take().unwrap();
+async fn watch_ends_when_client_disconnects() {
+    let fixture = fixture(Behavior::Succeeding, ServerLimits::default());
+    let watch = fixture.client.watch("blue", &WatchQuery::default()).await.unwrap();
+    let sender = fixture.recorder.watch.lock().unwrap().take().unwrap();
     drop(watch);
     tokio::time::timeout(Duration::from_secs(10), sender.closed()).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_stop_ends_watches_and_removes_the_socket() {
-    let bench = bench(Mood::Willing, ServerLimits::default());
-    let mut watch = bench.client.watch("blue", &WatchQuery::default()).await.unwrap();
-    bench.stop.cancel();
+    let fixture = fixture(Behavior::Succeeding, ServerLimits::default());
+    let mut watch = fixture.client.watch("blue", &WatchQuery::default()).await.unwrap();
+    fixture.stop.cancel();
     assert!(matches!(watch.next().await, Err(ClientError::Refused(_))));
-    bench.server.await.unwrap();
-    assert!(!bench.client.socket().exists());
-    match bench.client.status().await {
+    fixture.server.await.unwrap();
+    assert!(!fixture.client.socket().exists());
+    match fixture.client.status().await {
         Err(error @ ClientError::Socket { .. }) => {
             assert!(error.to_string().starts_with("no agent runs here"), "{error}");
             assert!(error.hint().unwrap().contains("weft agent"));
@@ -315,7 +315,7 @@ async fn a_stop_ends_watches_and_removes_the_socket() {
 }
 
 #[tokio::test]
-async fn a_socket_nobody_listens_on_says_that_no_agent_runs() {
+async fn stale_socket_reports_that_no_agent_runs() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("weft.sock");
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());

@@ -1,4 +1,4 @@
-//! Calls about one endpoint.
+//! The network driver's endpoint calls.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,9 +18,9 @@ use super::{Plugin, checked_id};
 use crate::control::Answer;
 use crate::controller::engine::{EndpointWanted, Handed, PORT_MAP};
 
-/// How interfaces of containers are called.
+/// Name prefix of container interfaces.
 const DST_PREFIX: &str = "eth";
-/// Labels of libnetwork begin so; all others are the user's endpoint options.
+/// Prefix of libnetwork's labels. All other keys are the user's endpoint options.
 const LABELS: &str = "com.docker.network.";
 
 impl Plugin {
@@ -39,7 +39,7 @@ impl Plugin {
         };
         if mac.is_some_and(|mac| !mac.is_unicast()) {
             return Err(ControlError::invalid(format!(
-                "MAC address `{}` is not one interface's",
+                "MAC address `{}` is not a unicast address",
                 asked.mac_address
             )));
         }
@@ -60,10 +60,10 @@ impl Plugin {
             engine_endpoint,
             addresses,
             mac,
-            options: own_options(&request.options),
+            options: user_options(&request.options),
         };
         let made = self.controller.make_engine_endpoint(&definition, wanted).await?;
-        Ok(CreateEndpointResponse { interface: settled(asked, &made) })
+        Ok(CreateEndpointResponse { interface: response_interface(asked, &made) })
     }
 
     pub(super) async fn delete_endpoint(&self, request: EndpointRequest) -> Answer<()> {
@@ -97,12 +97,12 @@ impl Plugin {
         let handed = self.controller.hand_over(id, &definition, key, hold.way_out).await?;
         self.endpoint_joined(endpoint.id);
         self.engine_runs.send_replace(());
-        // The container's first instruction may be a lookup. Engines before 28 create the
+        // The container may send a DNS query as soon as it starts. Engines before 28 create the
         // namespace only after this call.
         if weft_agent_dns::namespace(key).is_some() {
             self.controller.dns().serves(key).await;
         }
-        Ok(answer(handed))
+        Ok(join_response(handed))
     }
 
     pub(super) async fn leave(&self, request: EndpointRequest) -> Answer<()> {
@@ -114,7 +114,7 @@ impl Plugin {
         }
     }
 
-    /// The engine asks whichever driver leads the sandbox's packets out to publish its ports.
+    /// Publishes ports. The engine calls this on the driver that provides the sandbox's egress.
     pub(super) async fn program_external_connectivity(&self, request: JoinRequest) -> Answer<()> {
         let (hold, definition) = self.held(&request.network_id).await?;
         let endpoint = self.endpoint(&request.network_id, &request.endpoint_id).await?;
@@ -140,16 +140,16 @@ impl Plugin {
         }
     }
 
-    /// The network as the engine has it, and as the cluster has it.
+    /// Returns the engine's hold on a network, and the cluster's definition of that network.
     async fn held(&self, network_id: &str) -> Answer<(Hold, Definition)> {
         let id = checked_id("NetworkID", network_id)?;
         let hold = self.controller.hold_of(id).await?.ok_or_else(|| {
             ControlError::not_found(format!("no network ({id}) exists"))
-                .with_hint("the agent does not know it: remove the network and make it anew")
+                .with_hint("the agent does not know this network; remove and recreate it")
         })?;
         let definition = self.controller.definition_of(hold.network).await?.ok_or_else(|| {
-            ControlError::not_found(format!("the cluster's network of ({id}) is deleted"))
-                .with_hint("remove the network and make it anew")
+            ControlError::not_found(format!("the cluster network behind ({id}) has been deleted"))
+                .with_hint("remove and recreate the network")
         })?;
         Ok((hold, definition))
     }
@@ -164,8 +164,8 @@ impl Plugin {
     }
 }
 
-/// An answer names only what the request left open.
-fn settled(asked: &EndpointInterface, made: &Endpoint) -> EndpointInterface {
+/// Builds the response's interface, which contains only fields that the request left empty.
+fn response_interface(asked: &EndpointInterface, made: &Endpoint) -> EndpointInterface {
     let mut interface = EndpointInterface::default();
     let none_asked = asked.address.is_empty() && asked.address_ipv6.is_empty();
     if none_asked && let Some(address) = made.address {
@@ -182,13 +182,13 @@ fn settled(asked: &EndpointInterface, made: &Endpoint) -> EndpointInterface {
     interface
 }
 
-/// The options a user gave with `--driver-opt`.
-fn own_options(options: &Options) -> BTreeMap<String, String> {
+/// Returns the options that the user set with `--driver-opt`.
+fn user_options(options: &Options) -> BTreeMap<String, String> {
     let own = options.iter().filter(|(key, _)| !key.starts_with(LABELS));
     own.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
 }
 
-fn answer(handed: Handed) -> JoinResponse {
+fn join_response(handed: Handed) -> JoinResponse {
     let text = |gateway: Option<IpAddr>| gateway.map_or_else(String::new, |g| g.to_string());
     let routes = handed.routes.into_iter().map(|(destination, next_hop)| StaticRoute {
         destination: destination.to_string(),
@@ -212,24 +212,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_of_the_user_are_told_from_labels() {
+    fn user_options_exclude_libnetwork_labels() {
         let options = serde_json::from_value(serde_json::json!({
             "com.docker.network.portmap": [], "com.docker.network.endpoint.exposedports": [],
             "color": "red", "number": 7,
         }))
         .unwrap();
-        assert_eq!(own_options(&options), BTreeMap::from([("color".into(), "red".into())]));
+        assert_eq!(user_options(&options), BTreeMap::from([("color".into(), "red".into())]));
     }
 
     #[test]
-    fn a_join_is_answered_with_what_there_is_only() {
+    fn join_response_omits_empty_fields() {
         let handed = Handed {
             src_name: "wh0".into(),
             gateway: None,
             gateway_ipv6: None,
             routes: vec![("10.2.0.0/24".parse().unwrap(), "10.1.0.1".parse().unwrap())],
         };
-        let json = serde_json::to_string(&answer(handed)).unwrap();
+        let json = serde_json::to_string(&join_response(handed)).unwrap();
         let interface = r#"{"InterfaceName":{"SrcName":"wh0","DstPrefix":"eth"},"#;
         let route = r#"{"Destination":"10.2.0.0/24","RouteType":0,"NextHop":"10.1.0.1"}"#;
         assert_eq!(json, format!("{interface}\"StaticRoutes\":[{route}]}}"));

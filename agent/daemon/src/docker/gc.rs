@@ -1,5 +1,5 @@
-//! What is done between calls: pools and addresses that nobody came to use go back, endpoints that
-//! a crashed engine forgot end, and networks that no engine has any more are deleted.
+//! Garbage collection: releases unused pools and addresses, deletes endpoints orphaned by an engine
+//! crash, and deletes networks that no engine uses any more.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,134 +13,134 @@ use weft_api::{EndpointId, NetworkId};
 use weft_node::endpoints::Endpoint;
 
 use super::Plugin;
-use super::records::{Insist, PREFIX};
+use super::records::{RetryPolicy, PREFIX};
 use crate::control::{Answer, ErrorKind};
 use crate::controller::engine::{LINGERING_S_MAX, now_s};
 
-/// How long after its start an engine has to end what an earlier run of it left.
-const FORGOTTEN: Duration = Duration::from_secs(120);
-/// First pause between two attempts to delete a network; doubles.
+/// How long a restarted engine gets to delete the endpoints of its previous run.
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(120);
+/// Initial delay between attempts to delete a network. Doubles after each attempt.
 const RETRY: Duration = Duration::from_millis(250);
-/// Longest pause between two of them.
+/// Maximum delay between attempts.
 const RETRY_MAX: Duration = Duration::from_secs(30);
-/// Attempts to delete a network that others may still use: they delete it then.
+/// Attempts to delete a network that other nodes may still use. After that, they delete it.
 const BRIEF_ATTEMPTS: u32 = 6;
 
-/// Networks that are tried to be deleted at the same time.
-const DELETIONS_AT_ONCE: usize = 16;
+/// Maximum number of concurrent network deletions.
+const MAX_CONCURRENT_DELETIONS: usize = 16;
 
-/// How long an endpoint without a sandbox may have one to come, when its address is asked for
-/// again. An engine takes some milliseconds.
-const JOINING: Duration = Duration::from_secs(10);
+/// How long an endpoint without a sandbox is still expected to join one, if its address is
+/// requested again. An engine needs a few milliseconds.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Networks to be deleted: attempts so far, and when the next one is due.
+/// Networks pending deletion, each with its attempt count and next attempt time.
 type Attempts = BTreeMap<NetworkId, (u32, Instant)>;
 
-/// What is known of the engine from its calls.
+/// The engine's state, as inferred from its calls.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
-    /// When it was last seen to start.
+pub(super) struct EngineActivity {
+    /// Time of the engine's last observed start.
     started: Option<Instant>,
-    /// Its last call.
-    heard: Option<Instant>,
-    /// Endpoints in no sandbox.
-    apart: BTreeMap<EndpointId, Apart>,
+    /// Time of the engine's last call.
+    last_call: Option<Instant>,
+    /// Endpoints without a sandbox.
+    unjoined: BTreeMap<EndpointId, Unjoined>,
 }
 
-/// Since when an endpoint is in no sandbox.
+/// When and how an endpoint was found without a sandbox.
 #[derive(Debug, Clone, Copy)]
-struct Apart {
+struct Unjoined {
     since: Instant,
-    begun: Begun,
+    found_at: FoundAt,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Begun {
-    /// Before this start of the agent.
-    Earlier,
-    /// While it ran.
-    Now,
-    /// When a call was about it, so that another one is to come.
-    Called,
+enum FoundAt {
+    /// Restored at agent startup.
+    Startup,
+    /// Found while the agent was running.
+    Runtime,
+    /// Named in a call of the engine, so another call is expected.
+    EngineCall,
 }
 
-impl Seen {
-    fn update(&mut self, endpoints: &[Endpoint], begun: Begun) {
-        self.apart.retain(|id, _| endpoints.iter().any(|endpoint| endpoint.id == *id));
+impl EngineActivity {
+    fn update(&mut self, endpoints: &[Endpoint], found_at: FoundAt) {
+        self.unjoined.retain(|id, _| endpoints.iter().any(|endpoint| endpoint.id == *id));
         for endpoint in endpoints {
-            let apart = Apart { since: Instant::now(), begun };
-            self.apart.entry(endpoint.id).or_insert(apart);
+            let unjoined = Unjoined { since: Instant::now(), found_at };
+            self.unjoined.entry(endpoint.id).or_insert(unjoined);
         }
     }
 
-    /// When an endpoint in no sandbox is taken for forgotten; `None` while the engine has not been
-    /// there since to end it.
-    fn forgotten_at(&self, id: EndpointId) -> Option<Instant> {
-        let since = self.apart.get(&id)?.since;
-        let patience = since + FORGOTTEN;
+    /// Returns when an endpoint without a sandbox counts as orphaned, or `None` if the engine has
+    /// had no chance to delete it yet.
+    fn orphaned_at(&self, id: EndpointId) -> Option<Instant> {
+        let since = self.unjoined.get(&id)?.since;
+        let deadline = since + ORPHAN_TIMEOUT;
         let started = self.started.filter(|started| *started >= since);
-        let heard = self.heard.filter(|heard| *heard >= patience);
-        started.map(|started| started + FORGOTTEN).or(heard.map(|_| patience))
+        let last_call = self.last_call.filter(|last_call| *last_call >= deadline);
+        started.map(|started| started + ORPHAN_TIMEOUT).or(last_call.map(|_| deadline))
     }
 
-    /// A call is about an endpoint: its time begins anew.
+    /// Restarts an endpoint's timer after a call that names it.
     fn called(&mut self, id: EndpointId) {
-        self.apart.insert(id, Apart { since: Instant::now(), begun: Begun::Called });
+        self.unjoined.insert(id, Unjoined { since: Instant::now(), found_at: FoundAt::EngineCall });
     }
 
-    fn is_forgotten(&self, endpoint: &Endpoint) -> bool {
-        self.forgotten_at(endpoint.id).is_some_and(|due| due <= Instant::now())
+    fn is_orphaned(&self, endpoint: &Endpoint) -> bool {
+        self.orphaned_at(endpoint.id).is_some_and(|due| due <= Instant::now())
     }
 
-    /// Whether no sandbox is to be expected for an endpoint in none.
+    /// Returns whether an endpoint without a sandbox is no longer expected to join one.
     fn is_past_joining(&self, endpoint: &Endpoint) -> bool {
-        let Some(apart) = self.apart.get(&endpoint.id) else { return endpoint.stale };
-        match apart.begun {
-            Begun::Earlier => true,
-            Begun::Now => endpoint.stale || apart.since.elapsed() >= JOINING,
-            Begun::Called => apart.since.elapsed() >= JOINING,
+        let Some(unjoined) = self.unjoined.get(&endpoint.id) else { return endpoint.stale };
+        match unjoined.found_at {
+            FoundAt::Startup => true,
+            FoundAt::Runtime => endpoint.stale || unjoined.since.elapsed() >= JOIN_TIMEOUT,
+            FoundAt::EngineCall => unjoined.since.elapsed() >= JOIN_TIMEOUT,
         }
     }
 }
 
 impl Plugin {
-    /// Takes up what an earlier start kept.
+    /// Restores the state that the previous run persisted.
     ///
     /// # Errors
-    /// A record does not decode, or the agent is stopping.
+    /// A record cannot be decoded, or the agent is stopping.
     pub async fn restore(&self) -> Answer<()> {
         let records = self.controller.kept(PREFIX).await?;
         let restored = self.records().restore(&records);
         restored.and_then(|()| self.granted().restore(&records)).map_err(|error| {
             weft_api::control::ControlError::internal(format!(
-                "a record of the Docker plugin does not decode: {error}"
+                "cannot decode a record of the Docker plugin: {error}"
             ))
         })?;
-        let apart = self.controller.engine_endpoints_apart().await?;
-        self.seen().update(&apart, Begun::Earlier);
+        let unjoined = self.controller.engine_endpoints_apart().await?;
+        self.activity().update(&unjoined, FoundAt::Startup);
         Ok(())
     }
 
-    /// Runs until `stop`. A member that does not answer holds up only what it is asked for.
+    /// Collects garbage until `stop`. An unresponsive member does not delay local collection.
     pub async fn run_chores(self: Arc<Self>, stop: CancellationToken) {
-        tokio::join!(self.run_own(&stop), self.run_shared(&stop));
+        tokio::join!(self.run_local_gc(&stop), self.run_cluster_gc(&stop));
     }
 
-    /// What this node does by itself.
-    async fn run_own(&self, stop: &CancellationToken) {
+    /// Runs the garbage collection that involves only this node.
+    async fn run_local_gc(&self, stop: &CancellationToken) {
         loop {
-            let due = self.due_here().await;
+            let due = self.collect_local().await;
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.chores.notified() => {}
+                () = self.local_gc.notified() => {}
                 () = self.controller.engines_changed() => {}
                 () = sleep_until(due) => {}
             }
         }
     }
 
-    /// What other members are asked for.
-    async fn run_shared(&self, stop: &CancellationToken) {
+    /// Runs the garbage collection that involves other members.
+    async fn run_cluster_gc(&self, stop: &CancellationToken) {
         let mut attempts = Attempts::new();
         loop {
             let pools = self.expire_pools().await;
@@ -148,108 +148,109 @@ impl Plugin {
             let networks = self.delete_unused(&mut attempts).await;
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.shared_chores.notified() => {}
+                () = self.cluster_gc.notified() => {}
                 () = sleep_until(pools.into_iter().chain(networks).min()) => {}
             }
         }
     }
 
-    /// Does what is due here and tells when more is.
-    async fn due_here(&self) -> Option<Instant> {
+    /// Performs the local collection that is due, and returns the next deadline.
+    async fn collect_local(&self) -> Option<Instant> {
         let now = Instant::now();
         let seconds = |left: u64| now + Duration::from_secs(left.max(1));
         let claims = match self.controller.expire_bookings(self.unused_s_max, LINGERING_S_MAX).await
         {
             Ok(left) => left.map(seconds),
             Err(error) => {
-                tracing::warn!(%error, "unused addresses were not given back");
+                tracing::warn!(%error, "cannot release unused addresses");
                 Some(now + RETRY_MAX)
             }
         };
-        let endpoints = self.end_forgotten().await;
+        let endpoints = self.delete_orphans().await;
         claims.into_iter().chain(endpoints).min()
     }
 
-    /// An engine starts: what an earlier run of it left behind is its to end, or ours.
+    /// Records an engine start. The agent deletes leftover endpoints if the engine does not.
     pub(super) fn engine_started(&self) {
-        self.seen().started = Some(Instant::now());
+        self.activity().started = Some(Instant::now());
         self.engine_runs.send_replace(());
-        self.chores.notify_one();
+        self.local_gc.notify_one();
     }
 
-    /// An engine calls.
-    pub(super) fn engine_heard(&self) {
-        self.seen().heard = Some(Instant::now());
+    /// Records a call from the engine.
+    pub(super) fn record_engine_call(&self) {
+        self.activity().last_call = Some(Instant::now());
     }
 
-    /// An endpoint is about to be made, joined or taken out.
+    /// Records that an endpoint is about to be created, to join or to leave a sandbox.
     pub(super) async fn endpoint_called(&self, engine_endpoint: &str) {
-        // Of none it knows nothing, and while the agent stops nothing is to be known.
+        // There is nothing to record if the endpoint is unknown or the agent is stopping.
         if let Ok(Some(endpoint)) = self.controller.engine_endpoint(engine_endpoint).await {
-            self.seen().called(endpoint.id);
+            self.activity().called(endpoint.id);
         }
     }
 
-    /// An endpoint is in a sandbox.
+    /// Records that an endpoint has joined a sandbox.
     pub(super) fn endpoint_joined(&self, id: EndpointId) {
-        self.seen().apart.remove(&id);
+        self.activity().unjoined.remove(&id);
     }
 
-    fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn activity(&self) -> MutexGuard<'_, EngineActivity> {
+        self.activity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends endpoints in no sandbox that the engine did not end though it was there to: it ends
-    /// what it remembers at its start, and in its life an endpoint is apart for milliseconds. It
-    /// forgets those whose end it could not tell, as while the agent is down.
-    async fn end_forgotten(&self) -> Option<Instant> {
+    /// Deletes endpoints without a sandbox that a running engine has not deleted. The engine
+    /// deletes known leftovers at startup, and otherwise an endpoint lacks a sandbox only for
+    /// milliseconds. It forgets endpoints whose deletion call failed, such as while the agent was
+    /// down.
+    async fn delete_orphans(&self) -> Option<Instant> {
         let endpoints = self.controller.engine_endpoints_apart().await.unwrap_or_default();
-        self.seen().update(&endpoints, Begun::Now);
+        self.activity().update(&endpoints, FoundAt::Runtime);
         let now = Instant::now();
         let mut next: Option<Instant> = None;
         for endpoint in endpoints {
-            let Some(due) = self.seen().forgotten_at(endpoint.id) else { continue };
+            let Some(due) = self.activity().orphaned_at(endpoint.id) else { continue };
             if due > now {
                 next = Some(next.map_or(due, |next| next.min(due)));
-            } else if let Err(error) = self.end_apart(&endpoint, Seen::is_forgotten).await {
-                tracing::warn!(endpoint = %endpoint.id, %error, "endpoint was not ended");
+            } else if let Err(error) = self.delete_unjoined(&endpoint, EngineActivity::is_orphaned).await {
+                tracing::warn!(endpoint = %endpoint.id, %error, "cannot delete orphaned endpoint");
                 next = Some(now + RETRY_MAX);
             }
         }
         next
     }
 
-    /// Ends the endpoint that has an address if the engine forgot it, which shows when it names the
-    /// address for another one.
-    pub(super) async fn end_forgotten_at(&self, network: NetworkId, address: IpAddr) -> Answer<()> {
-        let apart = self.controller.engine_endpoints_apart().await?;
+    /// Deletes the endpoint that holds `address` if it is orphaned. The engine requesting that
+    /// address for another endpoint is the evidence.
+    pub(super) async fn delete_orphan_at(&self, network: NetworkId, address: IpAddr) -> Answer<()> {
+        let unjoined = self.controller.engine_endpoints_apart().await?;
         let is_it = |endpoint: &&Endpoint| endpoint.network == network && endpoint.has(address);
-        let holder = apart.iter().find(is_it);
-        match holder.filter(|holder| self.seen().is_past_joining(holder)) {
-            Some(holder) => self.end_apart(holder, Seen::is_past_joining).await,
+        let holder = unjoined.iter().find(is_it);
+        match holder.filter(|holder| self.activity().is_past_joining(holder)) {
+            Some(holder) => self.delete_unjoined(holder, EngineActivity::is_past_joining).await,
             None => Ok(()),
         }
     }
 
-    /// Ends an endpoint in no sandbox, unless a call of the engine about it came meanwhile.
-    async fn end_apart(
+    /// Deletes an endpoint without a sandbox, unless the engine has made a call for it meanwhile.
+    async fn delete_unjoined(
         &self,
         endpoint: &Endpoint,
-        still: fn(&Seen, &Endpoint) -> bool,
+        still: fn(&EngineActivity, &Endpoint) -> bool,
     ) -> Answer<()> {
         let Some(engine) = &endpoint.engine else { return Ok(()) };
-        let seen = self.seen.clone();
+        let activity = self.activity.clone();
         let is_left = move |endpoint: &Endpoint| {
-            let left = still(&seen.lock().unwrap_or_else(PoisonError::into_inner), endpoint);
+            let left = still(&activity.lock().unwrap_or_else(PoisonError::into_inner), endpoint);
             if left {
-                tracing::info!(endpoint = %endpoint.id, "the engine forgot it; it ends");
+                tracing::info!(endpoint = %endpoint.id, "deleting endpoint orphaned by the engine");
             }
             left
         };
         self.controller.end_endpoint_apart(&engine.engine_endpoint, is_left).await
     }
 
-    /// Returns how many seconds the next one has left.
+    /// Releases expired pool reservations, and returns the seconds until the next one expires.
     async fn expire_pools(&self) -> Option<u64> {
         let now = now_s();
         let mut next: Option<u64> = None;
@@ -264,9 +265,9 @@ impl Plugin {
         }
         for pool in over {
             let _lock = self.pools.lock().await;
-            tracing::info!(%pool, "no network took it; it is given back");
-            if let Err(error) = self.give_up_pool(pool).await {
-                tracing::warn!(%error, %pool, "unused pool was not given back");
+            tracing::info!(%pool, "releasing pool that no network uses");
+            if let Err(error) = self.abandon_pool(pool).await {
+                tracing::warn!(%error, %pool, "cannot release unused pool");
                 next = Some(RETRY_MAX.as_secs());
             }
         }
@@ -277,23 +278,23 @@ impl Plugin {
         let retiring = self.records().retiring();
         attempts.retain(|network, _| retiring.contains_key(network));
         let now = Instant::now();
-        let due = retiring.into_iter().filter_map(|(network, insist)| {
+        let due = retiring.into_iter().filter_map(|(network, policy)| {
             let (count, due) = attempts.get(&network).copied().unwrap_or((0, now));
-            (due <= now).then_some((network, insist, count))
+            (due <= now).then_some((network, policy, count))
         });
         let due: Vec<_> = due.collect();
         let tried = futures_util::stream::iter(due)
-            .map(async |(network, insist, count)| {
-                (network, count, self.is_deleted(network, insist, count).await)
+            .map(async |(network, policy, count)| {
+                (network, count, self.is_deleted(network, policy, count).await)
             })
-            .buffer_unordered(DELETIONS_AT_ONCE)
+            .buffer_unordered(MAX_CONCURRENT_DELETIONS)
             .collect::<Vec<_>>();
         for (network, count, done) in tried.await {
             if done {
                 let write = self.records().retired(network);
                 attempts.remove(&network);
                 if let Err(error) = self.controller.keep([write]).await {
-                    tracing::warn!(%error, "the end of a network was not kept");
+                    tracing::warn!(%error, "cannot persist network deletion");
                 }
             } else {
                 let pause = (RETRY * 2u32.pow(count.min(10))).min(RETRY_MAX);
@@ -305,13 +306,13 @@ impl Plugin {
 }
 
 impl Plugin {
-    /// Tries to delete a network; `true` when that is done with.
-    async fn is_deleted(&self, network: NetworkId, insist: Insist, attempts: u32) -> bool {
+    /// Tries to delete a network. Returns `true` if no further attempt is needed.
+    async fn is_deleted(&self, network: NetworkId, policy: RetryPolicy, attempts: u32) -> bool {
         match self.controller.retire_network(network).await {
-            Ok(deleted) => deleted || gives_up(insist, attempts),
-            // Without a cluster there is no network either.
+            Ok(deleted) => deleted || gives_up(policy, attempts),
+            // Without a cluster, the network does not exist.
             Err(error) if error.kind == ErrorKind::NotFound => true,
-            // A member that does not answer says nothing of use: asked again until it does.
+            // An unresponsive member may or may not use the network, so retry until it responds.
             Err(error) => {
                 tracing::debug!(%network, %error, "network not deleted yet");
                 false
@@ -320,10 +321,10 @@ impl Plugin {
     }
 }
 
-const fn gives_up(insist: Insist, attempts: u32) -> bool {
-    match insist {
-        Insist::Briefly => attempts >= BRIEF_ATTEMPTS,
-        Insist::Always => false,
+const fn gives_up(policy: RetryPolicy, attempts: u32) -> bool {
+    match policy {
+        RetryPolicy::Briefly => attempts >= BRIEF_ATTEMPTS,
+        RetryPolicy::Always => false,
     }
 }
 

@@ -16,18 +16,18 @@ use weft_api::plugin::ipam::{
 use weft_ipam::{Purpose as Held, Want};
 use weft_node::endpoints::AllocatedBy;
 
-use super::network_match::is_dockers;
+use super::network_match::is_created_by_docker;
 use super::pool_id::{AddressSpace, PoolId};
 use super::purpose::{Named, Purpose, infer, is_serial};
 use super::records::Origin;
-use super::reservations::PoolWanted;
+use super::reservations::PoolSpec;
 use super::settings::{NETWORK, named_network};
-use super::{DEFINED_PATIENCE, Plugin};
+use super::{DEFINITION_TIMEOUT, Plugin};
 use crate::control::{Answer, ErrorKind};
 use crate::controller::engine::{AddressWanted, first_host};
 use crate::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
 
-/// Addresses from the end of a pool that are tried for a gateway where its first one is taken.
+/// How many addresses from the end of a pool are tried as gateway if the first one is in use.
 const SPARE_GATEWAYS: usize = 16;
 
 impl Plugin {
@@ -53,8 +53,8 @@ impl Plugin {
                 ControlError::invalid(format!("{error}: `{pool}`, range `{sub}`"))
             })?;
         let network = match named_network(&request.options) {
-            Err(refused) if self.is_swarms_pool(asked.pool).await? => {
-                tracing::warn!(error = refused.error, "option of a network that there is already");
+            Err(refused) if self.is_swarm_pool(asked.pool).await? => {
+                tracing::warn!(error = refused.error, "ignoring invalid option of existing network");
                 request.options.get(NETWORK).filter(|name| !name.is_empty()).cloned()
             }
             read => read?,
@@ -62,20 +62,20 @@ impl Plugin {
         let swarm = space == AddressSpace::Global;
         let v6 = asked.pool.map_or(request.v6, |pool| pool.is_ipv6());
         if let (AddressSpace::Local, Scope::Global, Some(pool)) = (space, self.scope, asked.pool) {
-            // A node's view of what the Swarm's leader made a moment ago.
+            // The Swarm leader has just created this network; wait until this node has it.
             self.awaited_pool(pool).await?;
         }
         if let (AddressSpace::Local, Scope::Global, None, None, true) =
             (space, self.scope, asked.pool, &network, v6)
         {
-            return Err(swarms_without_ipv6());
+            return Err(missing_ipv6_subnet());
         }
         if swarm {
-            self.await_ending(network.as_deref(), asked.pool).await?;
+            self.await_deletion(network.as_deref(), asked.pool).await?;
         }
-        let wanted = PoolWanted { network: network.clone(), pool: asked.pool, v6, swarm };
+        let wanted = PoolSpec { network: network.clone(), pool: asked.pool, v6, swarm };
         if asked.pool.is_none() && !swarm {
-            self.repeats().count(network.as_deref(), v6, Instant::now())?;
+            self.pool_retries().count(network.as_deref(), v6, Instant::now())?;
         }
         let pool = {
             let _lock = self.pools.lock().await;
@@ -95,23 +95,23 @@ impl Plugin {
         })
     }
 
-    /// Tells whether a Swarm asks for a pool again that it has: each new leader does, and each node
-    /// at its first task.
-    async fn is_swarms_pool(&self, pool: Option<IpNetwork>) -> Answer<bool> {
+    /// Returns whether a Swarm is requesting a pool that it already has. Every new leader does
+    /// that, and so does every node for its first task.
+    async fn is_swarm_pool(&self, pool: Option<IpNetwork>) -> Answer<bool> {
         let (Scope::Global, Some(pool)) = (self.scope, pool) else { return Ok(false) };
         Ok(self.controller.definition_with(pool).await?.is_some())
     }
 
     async fn awaited_pool(&self, pool: IpNetwork) -> Answer<Option<Definition>> {
         let has = move |d: &Definition| d.subnets.iter().any(|subnet| subnet.pool == pool);
-        self.controller.awaited(DEFINED_PATIENCE, has).await
+        self.controller.awaited(DEFINITION_TIMEOUT, has).await
     }
 
     pub(super) async fn release_pool(&self, request: ReleasePoolRequest) -> Answer<()> {
         let id = PoolId::from_str(&request.pool_id)?;
-        self.repeats().end(&id);
+        self.pool_retries().end(&id);
         let _lock = self.pools.lock().await;
-        self.give_up_pool(id.pool).await?;
+        self.abandon_pool(id.pool).await?;
         match id.space {
             AddressSpace::Global => Ok(()),
             AddressSpace::Local => self.release_auxiliaries(id.pool).await,
@@ -123,7 +123,7 @@ impl Plugin {
         request: RequestAddressRequest,
     ) -> Answer<RequestAddressResponse> {
         let id = PoolId::from_str(&request.pool_id)?;
-        self.repeats().end(&id);
+        self.pool_retries().end(&id);
         let address = address_in(&id, &request.address)?;
         let named = if address.is_some() { Named::Yes } else { Named::No };
         let serial = is_serial(&request.options);
@@ -132,9 +132,9 @@ impl Plugin {
             Purpose::Endpoint(mac) => {
                 let definition = self.network_of(&id).await?;
                 if let Some(address) = address {
-                    self.end_forgotten_at(definition.id, address).await?;
+                    self.delete_orphan_at(definition.id, address).await?;
                 }
-                // Only a Swarm's leader hands out addresses for others; it named this one.
+                // Only a Swarm leader allocates for other nodes, so it chose this address.
                 let by = match (self.scope, address) {
                     (Scope::Global, Some(_)) => AllocatedBy::SwarmLeader,
                     (Scope::Global, None) | (Scope::Local, _) => AllocatedBy::ThisNode,
@@ -165,7 +165,7 @@ impl Plugin {
         let Some(address) = address_in(&id, &request.address)? else {
             return Err(ControlError::invalid("`Address` is missing in the request"));
         };
-        // Gone with its network, or never more than reserved: then nothing is allocated.
+        // Nothing is allocated if the network is deleted or the pool was only reserved.
         let Some(definition) = self.controller.definition_with(id.pool).await? else {
             return Ok(());
         };
@@ -183,7 +183,7 @@ impl Plugin {
         }
     }
 
-    /// The gateway is the network's, the same on every host, and stays as long as the network.
+    /// Returns the gateway, which is the same on every host for the network's lifetime.
     async fn gateway(&self, id: &PoolId, asked: Option<IpAddr>) -> Answer<IpNetwork> {
         let Some(definition) = self.controller.definition_with(id.pool).await? else {
             return self.reserved_gateway(id, asked).await;
@@ -191,24 +191,25 @@ impl Plugin {
         let subnet = definition.subnets.iter().find(|subnet| subnet.pool == id.pool);
         let theirs = match subnet.and_then(|subnet| subnet.gateway) {
             Some(gateway) => gateway,
-            // An internal network may have none; the engine wants one all the same.
+            // An internal network may have no gateway, but the engine requires one.
             None => return self.spare_gateway(&definition, id.pool, asked).await,
         };
         match asked {
-            // Made a moment ago for this engine alone: it is made anew with the gateway asked for.
-            Some(asked) if asked != theirs && self.is_ours_alone(&definition, id.pool).await? => {
+            // The network was just created for this engine only. Recreate it with the requested
+            // gateway.
+            Some(asked) if asked != theirs && self.is_new_and_unused(&definition, id.pool).await? => {
                 self.reserved_gateway(id, Some(asked)).await
             }
             Some(asked) if asked != theirs => Err(ControlError::conflict(format!(
-                "gateway `{asked}` is not that of network `{}`, which is `{theirs}` on every host",
+                "gateway `{asked}` does not match network `{}`, which uses `{theirs}` on every host",
                 definition.name
             ))
-            .with_hint(format!("give --gateway {theirs}, or leave it out"))),
+            .with_hint(format!("use --gateway {theirs}, or omit the option"))),
             Some(_) | None => with_prefix(theirs, id.pool),
         }
     }
 
-    /// The gateway of a network that has none: the same for all engines, whichever came first.
+    /// Allocates a gateway for a network without one. All engines get the same address.
     async fn spare_gateway(
         &self,
         definition: &Definition,
@@ -226,7 +227,7 @@ impl Plugin {
             return take(Want::Exact(asked)).await;
         }
         let mut taken = take(Want::Exact(first_host(pool))).await;
-        // An endpoint has that one. All engines try the others in one order, so that they agree.
+        // If an endpoint has that address, all engines try the others in the same order.
         for address in last_hosts(pool).take(SPARE_GATEWAYS) {
             match &taken {
                 Err(error) if error.kind == ErrorKind::Forbidden => {
@@ -238,8 +239,8 @@ impl Plugin {
         taken
     }
 
-    /// True of a network that this engine's request for a pool made, and that nobody uses yet.
-    pub(super) async fn is_ours_alone(
+    /// Returns whether this engine's pool request created the network and it is still unused.
+    pub(super) async fn is_new_and_unused(
         &self,
         definition: &Definition,
         pool: IpNetwork,
@@ -248,7 +249,7 @@ impl Plugin {
             |known| matches!(&known.origin, Origin::Named(name) if *name == definition.name),
         );
         Ok(named
-            && is_dockers(definition)
+            && is_created_by_docker(definition)
             && !self.controller.is_held(definition.id).await?
             && self.controller.attached_members(definition.id).await?.is_empty())
     }
@@ -261,17 +262,18 @@ impl Plugin {
         let gateway = asked.or(reservation.gateway).unwrap_or_else(|| first_host(id.pool));
         if reservation.gateway != Some(gateway) {
             reservation.gateway = Some(gateway);
-            self.keep_reservation(reservation).await?;
+            self.persist_reservation(reservation).await?;
         }
         with_prefix(gateway, id.pool)
     }
 
-    /// Set aside under its own text, so that every engine that sets it aside shares it.
+    /// Reserves an auxiliary address. The address is its own key, so all engines share the
+    /// reservation.
     async fn auxiliary(&self, id: &PoolId, address: Option<IpAddr>) -> Answer<IpNetwork> {
         let address =
             address.ok_or_else(|| ControlError::invalid("`Address` is missing in the request"))?;
         let Some(definition) = self.controller.definition_with(id.pool).await? else {
-            // It becomes part of the network when that is made.
+            // The address becomes part of the network when the network is created.
             if self.records().reservation(id.pool).is_none() {
                 return Err(unknown_pool(id));
             }
@@ -280,7 +282,7 @@ impl Plugin {
         self.set_aside(&definition, id.pool, Want::Exact(address)).await
     }
 
-    /// Sets an address aside, or finds it set aside.
+    /// Reserves an auxiliary address, or returns the existing reservation.
     pub(super) async fn set_aside(
         &self,
         definition: &Definition,
@@ -288,7 +290,7 @@ impl Plugin {
         want: Want,
     ) -> Answer<IpNetwork> {
         let (Want::Exact(address) | Want::Replay(address)) = want else {
-            return Err(ControlError::internal("no address is named to be set aside"));
+            return Err(ControlError::internal("no auxiliary address specified"));
         };
         let subnet = definition.subnets.iter().find(|subnet| subnet.pool == pool);
         if subnet.is_some_and(|subnet| subnet.auxiliary.values().any(|one| *one == address)) {
@@ -298,7 +300,7 @@ impl Plugin {
         self.controller.allocate_held(definition.id, pool, want, None, held).await
     }
 
-    /// It stays as long as any engine has the network: who set it aside is not known.
+    /// Releases the address only if no engine uses the network, since its owner is not recorded.
     async fn release_auxiliary(
         &self,
         definition: &Definition,
@@ -312,7 +314,7 @@ impl Plugin {
         self.controller.release_held(definition.id, pool, address, held).await
     }
 
-    /// With the last engine that has the network go the addresses that any of them set aside.
+    /// Releases all engines' auxiliary addresses once no engine uses the network.
     async fn release_auxiliaries(&self, pool: IpNetwork) -> Answer<()> {
         let Some(definition) = self.controller.definition_with(pool).await? else { return Ok(()) };
         if self.is_used_by_engines(&definition).await? {
@@ -338,14 +340,14 @@ impl Plugin {
         Ok(attached.iter().any(|node| *node != own))
     }
 
-    /// The network of a pool; one that was defined elsewhere a moment ago is waited for.
+    /// Returns a pool's network, waiting for one that was just created on another node.
     pub(super) async fn network_of(&self, id: &PoolId) -> Answer<Definition> {
         if let Some(definition) = self.controller.definition_with(id.pool).await? {
             return Ok(definition);
         }
         if self.records().reservation(id.pool).is_some() && id.space == AddressSpace::Local {
             return Err(ControlError::forbidden(format!(
-                "subnet `{}` has no network yet: an endpoint cannot have an address of it",
+                "cannot allocate an endpoint address: subnet `{}` has no network yet",
                 id.pool
             )));
         }
@@ -353,17 +355,17 @@ impl Plugin {
     }
 }
 
-/// A Swarm's leader asks for no IPv6 subnet by itself, and each node would choose another one.
-fn swarms_without_ipv6() -> ControlError {
+/// A Swarm leader requests no IPv6 subnet by default, and each node would pick a different one.
+fn missing_ipv6_subnet() -> ControlError {
     ControlError::invalid(
-        "the Swarm made this network with --ipv6 and without an IPv6 subnet, and allocates none",
+        "the network was created with --ipv6 but no IPv6 subnet, and Swarm does not allocate one",
     )
     .with_hint(
-        "make the network anew with two --subnet, one of IPv4 and one of IPv6, or without --ipv6",
+        "recreate the network with an IPv4 and an IPv6 --subnet, or without --ipv6",
     )
 }
 
-/// The addresses of a pool that hosts can have, from the last one down.
+/// Returns a pool's host addresses in descending order.
 fn last_hosts(pool: IpNetwork) -> impl Iterator<Item = IpAddr> {
     (1_u32..).map_while(move |below| {
         let address: IpAddr = match pool.broadcast() {
@@ -400,5 +402,5 @@ fn unknown_pool(id: &PoolId) -> ControlError {
         "address space does not contain specified address pool: no network has subnet `{}`",
         id.pool
     ))
-    .with_hint("remove the engine's network and make it anew")
+    .with_hint("remove and recreate the Docker network")
 }

@@ -1,13 +1,13 @@
-//! Addresses given to a Swarm's leader, each once.
+//! Tracks the addresses granted to the Swarm leader, so that none is granted twice.
 //!
-//! A new leader asks by name for every address that the last one had, so one that is allocated
-//! already has to be given again. The same leader never does, unless two of its containers want one
-//! address. What it was given since it took its networks up tells the one from the other, also
-//! after a restart of the agent.
+//! A new leader explicitly requests every address of its predecessor, so an allocated address must
+//! be granted again. The same leader only repeats a request if two containers want one address. The
+//! set of addresses granted since the leader registered its networks distinguishes the two cases,
+//! and survives an agent restart.
 //!
-//! Several networks of a Swarm can have one network of the cluster. A leader takes all of its
-//! networks up before it asks for an address, so a pool is forgotten with the first network that is
-//! taken up again, and not with those that follow.
+//! Several Swarm networks can share one cluster network. A leader registers all its networks before
+//! it requests an address, so a pool's set is reset only by the first network that is registered
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,38 +16,38 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use weft_api::{Space, Write};
 
-/// How keys of addresses begin.
+/// Key prefix of address records.
 const ADDRESS: &[u8] = b"docker/given/";
-/// How keys of a pool's networks begin.
+/// Key prefix of the records of a pool's networks.
 const NETWORKS: &[u8] = b"docker/led/";
 
-/// Whether a leader asks for a network that it makes, or for one of the last leader's.
+/// Whether a leader registers a new network or one of its predecessor's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum TakenUp {
+pub(super) enum Registration {
     First,
     Again,
 }
 
-/// What is known of each pool.
+/// The state of each pool.
 #[derive(Debug, Default)]
 pub(super) struct LeaderAddresses(BTreeMap<IpNetwork, Pool>);
 
 #[derive(Debug, Default)]
 struct Pool {
-    /// The Swarm's networks that the leader took up, by its ids.
+    /// Swarm ids of the networks that the leader has registered.
     networks: BTreeSet<String>,
-    /// Never more than are allocated.
+    /// The granted addresses; a subset of the allocated ones.
     addresses: BTreeSet<IpAddr>,
 }
 
-/// An address, as it is kept.
+/// The stored record of an address.
 #[derive(Debug, Serialize, Deserialize)]
 struct Address {
     pool: IpNetwork,
     address: IpAddr,
 }
 
-/// The networks of a pool, as they are kept.
+/// The stored record of a pool's networks.
 #[derive(Debug, Serialize, Deserialize)]
 struct Networks {
     pool: IpNetwork,
@@ -55,10 +55,10 @@ struct Networks {
 }
 
 impl LeaderAddresses {
-    /// Takes up what an earlier start kept.
+    /// Restores the state that the previous run persisted.
     ///
     /// # Errors
-    /// A record does not decode.
+    /// A record cannot be decoded.
     pub(super) fn restore(
         &mut self,
         records: &[(Vec<u8>, Vec<u8>)],
@@ -75,43 +75,44 @@ impl LeaderAddresses {
         Ok(())
     }
 
-    /// Notes an address as given; `false` when it was. [`kept`] is what makes it durable.
+    /// Marks an address as granted, or returns `false` if it already was. [`address_write`]
+    /// persists the mark.
     pub(super) fn give(&mut self, pool: IpNetwork, address: IpAddr) -> bool {
         self.0.entry(pool).or_default().addresses.insert(address)
     }
 
-    /// Strikes an address out: it was released, or not given after all.
+    /// Unmarks an address after its release or a failed allocation.
     #[must_use]
     pub(super) fn take_back(&mut self, pool: IpNetwork, address: IpAddr) -> Option<Write> {
         let given = self.0.get_mut(&pool)?;
         given.addresses.remove(&address).then(|| removal(address_key(pool, address)))
     }
 
-    /// A leader takes a network of these pools up.
+    /// Records that a leader has registered a network with these pools.
     #[must_use]
-    pub(super) fn take_up(
+    pub(super) fn register_network(
         &mut self,
         pools: &[IpNetwork],
         network: &str,
-        taken_up: TakenUp,
+        registration: Registration,
     ) -> Vec<Write> {
         let mut writes = Vec::new();
         for pool in pools.iter().copied() {
             let known = self.0.entry(pool).or_default();
-            if taken_up == TakenUp::Again && known.networks.contains(network) {
-                // Another leader's time ended with it: all begins anew.
+            if registration == Registration::Again && known.networks.contains(network) {
+                // The leader has changed, so reset the pool.
                 let addresses = std::mem::take(&mut known.addresses);
                 writes.extend(addresses.into_iter().map(|a| removal(address_key(pool, a))));
                 known.networks.clear();
             }
             if known.networks.insert(network.to_owned()) {
-                writes.push(keep_networks(pool, known));
+                writes.push(networks_write(pool, known));
             }
         }
         writes
     }
 
-    /// A network of the Swarm ends; with the last one of a pool that is forgotten.
+    /// Removes a Swarm network. A pool is removed with its last network.
     #[must_use]
     pub(super) fn end(&mut self, network: &str) -> Vec<Write> {
         let mut writes = Vec::new();
@@ -124,7 +125,7 @@ impl LeaderAddresses {
                 writes.extend(addresses.into_iter().map(|a| removal(address_key(*pool, a))));
                 writes.push(removal(networks_key(*pool)));
             } else {
-                writes.push(keep_networks(*pool, known));
+                writes.push(networks_write(*pool, known));
             }
         }
         self.0.retain(|_, known| !known.networks.is_empty() || !known.addresses.is_empty());
@@ -132,12 +133,12 @@ impl LeaderAddresses {
     }
 }
 
-/// The write that keeps an address that was given.
-pub(super) fn kept(pool: IpNetwork, address: IpAddr) -> Write {
+/// Returns the write that persists a granted address.
+pub(super) fn address_write(pool: IpNetwork, address: IpAddr) -> Write {
     put(address_key(pool, address), &Address { pool, address })
 }
 
-fn keep_networks(pool: IpNetwork, known: &Pool) -> Write {
+fn networks_write(pool: IpNetwork, known: &Pool) -> Write {
     put(networks_key(pool), &Networks { pool, networks: known.networks.clone() })
 }
 
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_given_once_until_it_is_taken_back() {
+    fn address_is_granted_once_until_released() {
         let mut granted = LeaderAddresses::default();
         let pools = pools();
         assert!(granted.give(pools[0], address()) && !granted.give(pools[0], address()));
@@ -185,27 +186,27 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_is_forgotten_with_the_first_of_its_networks_that_is_taken_up_again() {
+    fn new_leader_resets_a_pool_once() {
         let mut granted = LeaderAddresses::default();
         let pool = &pools()[..1];
-        let _ = granted.take_up(pool, BLUE, TakenUp::First);
+        let _ = granted.register_network(pool, BLUE, Registration::First);
         assert!(granted.give(pool[0], address()));
-        let _ = granted.take_up(pool, GREEN, TakenUp::First);
+        let _ = granted.register_network(pool, GREEN, Registration::First);
         assert!(!granted.give(pool[0], address()), "one network more");
-        let _ = granted.take_up(pool, GREEN, TakenUp::First);
+        let _ = granted.register_network(pool, GREEN, Registration::First);
         assert!(!granted.give(pool[0], address()), "a repeated call");
-        let _ = granted.take_up(pool, BLUE, TakenUp::Again);
+        let _ = granted.register_network(pool, BLUE, Registration::Again);
         assert!(granted.give(pool[0], address()), "a new leader");
-        let _ = granted.take_up(pool, GREEN, TakenUp::Again);
+        let _ = granted.register_network(pool, GREEN, Registration::Again);
         assert!(!granted.give(pool[0], address()), "the same new leader");
     }
 
     #[test]
-    fn a_pool_is_forgotten_with_the_last_of_its_networks_that_ends() {
+    fn pool_is_removed_with_its_last_network() {
         let mut granted = LeaderAddresses::default();
         let pool = &pools()[..1];
         for network in [BLUE, GREEN] {
-            let _ = granted.take_up(pool, network, TakenUp::First);
+            let _ = granted.register_network(pool, network, Registration::First);
         }
         assert!(granted.give(pool[0], address()));
         assert_eq!(granted.end(BLUE).len(), 1);
@@ -216,11 +217,11 @@ mod tests {
     }
 
     #[test]
-    fn what_was_given_is_known_after_a_restart() {
+    fn granted_addresses_survive_a_restart() {
         let mut granted = LeaderAddresses::default();
         let pool = pools()[0];
-        let mut writes = granted.take_up(&[pool], BLUE, TakenUp::First);
-        writes.push(kept(pool, address()));
+        let mut writes = granted.register_network(&[pool], BLUE, Registration::First);
+        writes.push(address_write(pool, address()));
         let records: Vec<_> =
             writes.into_iter().map(|write| (write.key, write.value.unwrap())).collect();
         let mut again = LeaderAddresses::default();

@@ -1,5 +1,5 @@
-//! What the containers of the engine are called. Its calls do not tell, so it is asked: when it
-//! says that something changed, and by a task that no call of it waits for.
+//! Reads container names from the engine's API, because plugin calls do not include them. Engine
+//! events trigger the reads, on a task that no plugin call waits for.
 //!
 //! With socket activation, any request starts an engine that is stopped or stopping. So the agent
 //! connects only after a sign that the engine runs, and does not inspect containers that exit.
@@ -18,11 +18,11 @@ use super::Plugin;
 use crate::discovery::Services;
 use crate::engine_api::{Change, EngineApi, EngineError};
 
-/// Containers that are asked about at the same time. The engine answers about one that it starts
-/// when that is done.
-const AT_ONCE: usize = 16;
-/// After which pause it is asked again about a container of which it said nothing.
-const AGAIN: Duration = Duration::from_secs(1);
+/// Maximum number of concurrent inspections. Inspecting a starting container blocks until it has
+/// started.
+const MAX_CONCURRENT: usize = 16;
+/// Delay before a failed inspection is retried.
+const INSPECT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The first pause between checks whether the engine runs; doubles. It lets an engine exit that
 /// has just closed the event stream.
 const RETRY: Duration = Duration::from_secs(2);
@@ -35,14 +35,14 @@ const RESYNC_AFTER_EVENTS: u64 = 1000;
 
 /// Changes to apply, in order for each container.
 #[derive(Default)]
-struct Reading {
+struct ChangeQueue {
     waiting: VecDeque<(String, Change)>,
-    under_way: BTreeSet<String>,
-    /// Whose reading ended, and whether it is done.
+    in_flight: BTreeSet<String>,
+    /// Each task returns the container id and whether the change was applied.
     tasks: JoinSet<(String, bool)>,
 }
 
-impl Reading {
+impl ChangeQueue {
     fn add(&mut self, id: String, change: Change) {
         // An exit or an inspection replaces all that is known about the container.
         let is_partial = matches!(change, Change::Disconnected(_));
@@ -51,17 +51,17 @@ impl Reading {
     }
 
     fn begin(&mut self, plugin: &Arc<Plugin>, engine: &EngineApi) {
-        while self.tasks.len() < AT_ONCE {
-            let next = self.waiting.iter().position(|(id, _)| !self.under_way.contains(id));
+        while self.tasks.len() < MAX_CONCURRENT {
+            let next = self.waiting.iter().position(|(id, _)| !self.in_flight.contains(id));
             let Some((id, change)) = next.and_then(|next| self.waiting.remove(next)) else {
                 return;
             };
-            self.under_way.insert(id.clone());
+            self.in_flight.insert(id.clone());
             let (plugin, engine) = (plugin.clone(), engine.clone());
             self.tasks.spawn(async move {
                 let is_read = plugin.apply_change(&engine, &id, change).await;
                 if !is_read {
-                    sleep(AGAIN).await;
+                    sleep(INSPECT_RETRY_DELAY).await;
                 }
                 (id, is_read)
             });
@@ -70,7 +70,7 @@ impl Reading {
 }
 
 impl Plugin {
-    /// Follows what the engine calls its containers, until `stop`.
+    /// Tracks the names of the engine's containers until `stop`.
     pub async fn follow_names(self: Arc<Self>, stop: CancellationToken) {
         let mut calls = self.engine_runs.subscribe();
         let follow = async {
@@ -100,7 +100,7 @@ impl Plugin {
 
     /// Detects a running engine that makes no calls, as after a broken event stream.
     async fn engine_serves_dns(&self) -> bool {
-        let sandboxes = self.controller.engine_sandboxes().await.into_iter().take(AT_ONCE);
+        let sandboxes = self.controller.engine_sandboxes().await.into_iter().take(MAX_CONCURRENT);
         let probes: FuturesUnordered<_> = sandboxes.map(weft_agent_dns::engine_listens).collect();
         probes.any(std::future::ready).await
     }
@@ -116,10 +116,10 @@ impl Plugin {
     /// Applies events until the stream ends. Fails if the engine's API cannot be read.
     async fn follow_engine(self: &Arc<Self>, pause: &mut Duration) -> Result<(), EngineError> {
         let engine = &EngineApi::connect(&self.engine).await?;
-        // First the events, then what there is: what comes between is told twice.
+        // Subscribe before listing, so that a change in between is seen twice instead of missed.
         let mut events = engine.events().await?;
-        let mut reading = Reading::default();
-        let mut loading = self.resync(engine, &mut reading).await?;
+        let mut queue = ChangeQueue::default();
+        let mut loading = self.resync(engine, &mut queue).await?;
         let (loaded_by, mut received) = (Instant::now() + LOADING_MAX, 0);
         let names = self.controller.dns();
         names.containers_mut().is_unreadable = false;
@@ -131,7 +131,7 @@ impl Plugin {
             if std::mem::replace(&mut names.containers_mut().is_loading, is_loading) != is_loading {
                 names.moved.notify_one();
             }
-            reading.begin(self, engine);
+            queue.begin(self, engine);
             tokio::select! {
                 event = events.next() => {
                     let Ok(Some((id, change))) = event else {
@@ -139,24 +139,24 @@ impl Plugin {
                         tracing::info!(error, "the engine's event stream ended; names are kept");
                         return Ok(());
                     };
-                    reading.add(id, change);
+                    queue.add(id, change);
                     received += 1;
                     if received == RESYNC_AFTER_EVENTS {
                         received = 0;
                         // Events still queued are older than the list, and must not undo it.
                         events = engine.events().await?;
-                        self.resync(engine, &mut reading).await?;
+                        self.resync(engine, &mut queue).await?;
                     }
                 }
-                Some(done) = reading.tasks.join_next() => match done {
+                Some(done) = queue.tasks.join_next() => match done {
                     Ok((id, is_read)) => {
-                        reading.under_way.remove(&id);
+                        queue.in_flight.remove(&id);
                         loading.remove(&id);
                         if !is_read {
-                            reading.add(id, Change::Other);
+                            queue.add(id, Change::Other);
                         }
                     }
-                    Err(error) => tracing::error!(%error, "names were not read"),
+                    Err(error) => tracing::error!(%error, "container inspection task failed"),
                 },
                 () = sleep_until(loaded_by), if is_loading => loading.clear(),
                 never = &mut tasks => match never {},
@@ -168,14 +168,14 @@ impl Plugin {
     async fn resync(
         &self,
         engine: &EngineApi,
-        reading: &mut Reading,
+        queue: &mut ChangeQueue,
     ) -> Result<BTreeSet<String>, EngineError> {
         let running: BTreeSet<String> = engine.containers().await?.into_iter().collect();
         let names = self.controller.dns();
         if names.containers_mut().keep(&running) {
             names.moved.notify_one();
         }
-        running.iter().for_each(|id| reading.add(id.clone(), Change::Other));
+        running.iter().for_each(|id| queue.add(id.clone(), Change::Other));
         Ok(running)
     }
 
@@ -194,12 +194,12 @@ impl Plugin {
         true
     }
 
-    /// Tells the endpoints of a container what it is called. False where it is to be tried again.
+    /// Copies a container's names to its endpoints. Returns false if a retry is needed.
     async fn read_names(&self, engine: &EngineApi, id: &str) -> bool {
         let places = match engine.places(id).await {
             Ok(places) => places,
             Err(error) => {
-                tracing::debug!(container = id, %error, "its names were not read yet");
+                tracing::debug!(container = id, %error, "cannot read container names; will retry");
                 return false;
             }
         };
@@ -207,7 +207,7 @@ impl Plugin {
             let renamed =
                 self.controller.rename_engine_endpoint(&place.endpoint, place.names.clone());
             if let Err(error) = renamed.await {
-                tracing::warn!(container = id, %error, "its names were not taken");
+                tracing::warn!(container = id, %error, "cannot apply container names");
             }
         }
         let labelled: Vec<_> = places.iter().filter(|one| one.label.is_some()).cloned().collect();

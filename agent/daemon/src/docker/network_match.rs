@@ -1,4 +1,4 @@
-//! Whether a network of the cluster is the one an engine describes.
+//! Compares a cluster network with an engine's description of a network.
 
 use std::collections::BTreeMap;
 
@@ -10,31 +10,32 @@ use weft_api::driver::IpamData;
 use super::settings::Settings;
 use crate::overlay_driver::options::VXLAN_IDS;
 
-/// Marks a network made for an engine: it goes with the last engine that has it.
+/// Marks a network created for an engine. It is deleted when the last engine removes it.
 pub(super) const MADE_BY: &str = "weft.made_by";
-/// The mark's value.
+/// The value of that marker.
 pub(super) const DOCKER: &str = "docker";
-/// Marks a network of a Swarm, with the Swarm's id of it: only the Swarm ends it.
+/// Marks a Swarm network with its Swarm id. Only the Swarm deletes such a network.
 pub(super) const SWARM_NETWORK: &str = "weft.swarm.network";
 
 /// A network as an engine describes it.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Described {
+pub(super) struct NetworkSpec {
     /// Its pools with gateway and auxiliary addresses, IPv4 first.
     pub(super) data: Vec<IpamData>,
     pub(super) settings: Settings,
 }
 
-impl Described {
-    /// The same of a network that there is. One of a release that did not know encryption is plain,
-    /// whatever it was made with, and goes on.
-    pub(super) fn of_one_that_is(&self) -> Self {
+impl NetworkSpec {
+    /// Returns the description to compare with an existing network. It ignores encryption: a
+    /// network from a release without encryption is unencrypted regardless of its options, and must
+    /// keep working.
+    pub(super) fn for_existing(&self) -> Self {
         let settings = Settings { encrypted: None, ..self.settings.clone() };
         Self { data: self.data.clone(), settings }
     }
 
-    /// Says in what the network differs; nothing when it agrees. A family that the engine leaves
-    /// out, and what it does not mention, does not count.
+    /// Lists the differences from `definition`. Address families and settings that the engine omits
+    /// are ignored.
     pub(super) fn contradictions(&self, definition: &Definition) -> Vec<String> {
         let mut found = Vec::new();
         for data in &self.data {
@@ -68,17 +69,17 @@ impl Described {
         if network_options::wants(&settings.others, Definition::MULTICAST)
             && !definition.is_multicast()
         {
-            found.push("it carries no multicast".to_owned());
+            found.push("multicast is disabled".to_owned());
         }
         if network_options::wants(&settings.others, Definition::FLOATING)
             && !definition.is_floating()
         {
-            found.push("addresses do not move in it".to_owned());
+            found.push("floating addresses are disabled".to_owned());
         }
         if let Some(mtu) = settings.mtu
             && definition.mtu != Some(mtu)
         {
-            let theirs = definition.mtu.map_or_else(|| "each host's".to_owned(), |m| m.to_string());
+            let theirs = definition.mtu.map_or_else(|| "the per-host default".to_owned(), |m| m.to_string());
             found.push(format!("MTU {mtu} is not {theirs}"));
         }
         if let Some(vnis) = &settings.vnis {
@@ -90,7 +91,7 @@ impl Described {
         found
     }
 
-    /// The request that makes it. Auxiliary addresses become part of the network.
+    /// Builds the request that creates the network, including its auxiliary addresses.
     pub(super) fn request(&self, name: &str, more: BTreeMap<String, String>) -> NetworkCreate {
         let subnets = self.data.iter().filter_map(|data| {
             let auxiliary =
@@ -123,7 +124,7 @@ impl Described {
     }
 }
 
-/// The VNIs of a network, as the option lists them: one a broadcast domain.
+/// Formats a network's VNIs as the option's value, with one per broadcast domain.
 pub(super) fn vnis_of(definition: &Definition) -> String {
     let mut vnis: Vec<String> = Vec::new();
     for subnet in &definition.subnets {
@@ -135,25 +136,25 @@ pub(super) fn vnis_of(definition: &Definition) -> String {
     vnis.join(",")
 }
 
-/// Tells whether a network was made for an engine.
-pub(super) fn is_dockers(definition: &Definition) -> bool {
+/// Returns whether a network was created for an engine.
+pub(super) fn is_created_by_docker(definition: &Definition) -> bool {
     definition.options.get(MADE_BY).is_some_and(|by| by == DOCKER)
 }
 
-/// Returns a Swarm's id of a network that was made for it.
-pub(super) fn swarms_id(definition: &Definition) -> Option<&str> {
+/// Returns the Swarm id of a network that was created for a Swarm.
+pub(super) fn swarm_network_id(definition: &Definition) -> Option<&str> {
     definition.options.get(SWARM_NETWORK).map(String::as_str)
 }
 
-/// Says that a network is another one than described.
-pub(super) fn contradicts(definition: &Definition, contradictions: &[String]) -> ControlError {
+/// Builds the error for a network that differs from its description.
+pub(super) fn mismatch_error(definition: &Definition, contradictions: &[String]) -> ControlError {
     let name = &definition.name;
     ControlError::conflict(format!(
-        "network `{name}` exists with another shape: {}",
+        "network `{name}` exists with different settings: {}",
         contradictions.join("; ")
     ))
     .with_hint(format!(
-        "`weft network inspect {name}` shows it; agree with it, or take another name"
+        "match the settings in `weft network inspect {name}`, or choose another name"
     ))
 }
 
@@ -183,21 +184,21 @@ mod tests {
         }
     }
 
-    fn described(pool: &str, gateway: Option<&str>, settings: Settings) -> Described {
+    fn spec(pool: &str, gateway: Option<&str>, settings: Settings) -> NetworkSpec {
         let data = IpamData {
             pool: Some(pool.parse().unwrap()),
             gateway: gateway.map(|gateway| gateway.parse().unwrap()),
             ..IpamData::default()
         };
-        Described { data: vec![data], settings }
+        NetworkSpec { data: vec![data], settings }
     }
 
     #[test]
-    fn what_is_not_mentioned_does_not_contradict() {
-        let plain = described("10.1.0.0/24", None, Settings::default());
+    fn omitted_settings_are_ignored() {
+        let plain = spec("10.1.0.0/24", None, Settings::default());
         assert!(plain.contradictions(&definition()).is_empty());
         let full = Settings { vnis: Some("5000".into()), ..Settings::default() };
-        let full = described("10.1.0.0/24", Some("10.1.0.1/24"), full);
+        let full = spec("10.1.0.0/24", Some("10.1.0.1/24"), full);
         assert!(full.contradictions(&definition()).is_empty());
     }
 
@@ -209,19 +210,19 @@ mod tests {
             vnis: Some("5001".into()),
             ..Settings::default()
         };
-        let other = described("10.1.0.0/24", Some("10.1.0.9/24"), settings);
+        let other = spec("10.1.0.0/24", Some("10.1.0.9/24"), settings);
         let found = other.contradictions(&definition()).join("; ");
         for word in ["gateway 10.1.0.9", "not internal", "MTU 1400", "VNI 5001"] {
             assert!(found.contains(word), "{word} in {found}");
         }
-        let elsewhere = described("10.2.0.0/24", None, Settings::default());
+        let elsewhere = spec("10.2.0.0/24", None, Settings::default());
         assert!(elsewhere.contradictions(&definition())[0].contains("10.1.0.0/24"));
     }
 
     #[test]
-    fn a_network_that_is_made_agrees_with_its_description() {
+    fn create_request_matches_the_spec() {
         let settings = Settings { mtu: Some(1400), ..Settings::default() };
-        let request = described("10.1.0.0/24", Some("10.1.0.1/24"), settings)
+        let request = spec("10.1.0.0/24", Some("10.1.0.1/24"), settings)
             .request("blue", BTreeMap::new());
         assert_eq!(request.subnets[0].gateway, Some("10.1.0.1".parse().unwrap()));
         assert_eq!(request.mtu, Some(1400));

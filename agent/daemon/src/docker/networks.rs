@@ -1,4 +1,4 @@
-//! `CreateNetwork` and `DeleteNetwork`: an engine's network and the cluster's.
+//! `CreateNetwork` and `DeleteNetwork`: maps an engine's network to a cluster network.
 
 use std::collections::BTreeMap;
 
@@ -11,21 +11,21 @@ use weft_api::plugin::network::{Capabilities, CreateNetworkRequest, NetworkReque
 use weft_ipam::Want;
 use weft_node::endpoints::{AttachedFor, Hold};
 
-use super::network_match::{Described, SWARM_NETWORK, contradicts, is_dockers, swarms_id};
-use super::records::{Insist, Origin};
+use super::network_match::{NetworkSpec, SWARM_NETWORK, mismatch_error, is_created_by_docker, swarm_network_id};
+use super::records::{RetryPolicy, Origin};
 use super::settings::{NETWORK, Settings};
-use super::{DEFINED_PATIENCE, Plugin, checked_id, is_swarms};
+use super::{DEFINITION_TIMEOUT, Plugin, checked_id, is_swarm_network};
 use crate::control::{Answer, ErrorKind};
 use crate::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
 
-/// How address spaces of the engine's own IPAM driver end.
+/// Suffixes of the address spaces of the engine's built-in IPAM driver.
 const ENGINE_SPACES: [&str; 2] = ["LocalDefault", "GlobalDefault"];
-/// Label of engines from version 28 on.
+/// A label sent by engines from version 28 on.
 const ENABLE_IPV4: &str = "com.docker.network.enable_ipv4";
-/// Attempts to settle on a network that others make or delete at the same time.
+/// Attempts to resolve a network that other nodes create or delete concurrently.
 const ATTEMPTS: u32 = 5;
 
-/// Who gave the pools of a network.
+/// The IPAM driver that allocated a network's pools.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PoolsFrom {
     /// This plugin.
@@ -35,7 +35,7 @@ enum PoolsFrom {
 }
 
 impl Plugin {
-    /// Asked by an engine that starts, and now and then.
+    /// An engine calls this at startup, and occasionally afterwards.
     pub(super) fn network_capabilities(&self) -> Capabilities {
         self.engine_started();
         Capabilities {
@@ -48,7 +48,7 @@ impl Plugin {
     pub(super) async fn create_network(&self, request: CreateNetworkRequest) -> Answer<()> {
         let id = checked_id("NetworkID", &request.network_id)?.to_owned();
         self.check_mode(&id)?;
-        let described = Described {
+        let spec = NetworkSpec {
             data: request.ipv4_data.into_iter().chain(request.ipv6_data).collect(),
             settings: Settings::of_network(&request.options)?,
         };
@@ -57,62 +57,62 @@ impl Plugin {
         if let Some(hold) = self.controller.hold_of(&id).await?
             && let Some(definition) = self.controller.definition_of(hold.network).await?
         {
-            return self.create_again(hold, &definition, &described, options).await;
+            return self.create_again(hold, &definition, &spec, options).await;
         }
-        if described.settings.cluster_network.is_none() {
-            described.settings.check()?;
+        if spec.settings.cluster_network.is_none() {
+            spec.settings.check()?;
         }
-        if described.data.is_empty() && is_off(&options, ENABLE_IPV4) {
+        if spec.data.is_empty() && is_off(&options, ENABLE_IPV4) {
             return Err(ControlError::invalid("a network needs IPv4 or IPv6, and both are off")
-                .with_hint("leave out --ipv4=false, or add --ipv6"));
+                .with_hint("omit --ipv4=false, or add --ipv6"));
         }
-        let from = pools_from(&described, &self.name)?;
-        let definition = self.settle(&id, &described, from).await?;
+        let from = pools_from(&spec, &self.name)?;
+        let definition = self.resolve_network(&id, &spec, from).await?;
         let attached_for =
-            if is_swarms(&id) { AttachedFor::Endpoints } else { AttachedFor::TheNetwork };
+            if is_swarm_network(&id) { AttachedFor::Endpoints } else { AttachedFor::TheNetwork };
         let hold = Hold {
             engine_network: id,
             network: definition.id,
-            way_out: described.settings.way_out,
+            way_out: spec.settings.way_out,
             attached_for,
             options,
         };
         let id = hold.engine_network.clone();
         self.controller.hold_network(&definition, hold).await?;
         if from == PoolsFrom::Weft
-            && !is_swarms(&id)
-            && let Err(error) = self.set_aside_again(&definition, &described).await
+            && !is_swarm_network(&id)
+            && let Err(error) = self.reserve_auxiliaries_again(&definition, &spec).await
         {
             self.controller.release_hold(&id).await?;
             return Err(error);
         }
-        for pool in described.data.iter().filter_map(|data| data.pool) {
+        for pool in spec.data.iter().filter_map(|data| data.pool) {
             self.end_reservation(pool).await?;
         }
         Ok(())
     }
 
-    /// Answers an engine that has the network already and says it again, as after its start. One
-    /// that was upgraded has labels that it had not before: they are kept.
+    /// Handles a repeated `CreateNetwork`, such as after an engine restart. New labels from an
+    /// upgraded engine are stored.
     async fn create_again(
         &self,
         hold: Hold,
         definition: &Definition,
-        described: &Described,
+        spec: &NetworkSpec,
         options: Value,
     ) -> Answer<()> {
-        let mut found = described.of_one_that_is().contradictions(definition);
+        let mut found = spec.for_existing().contradictions(definition);
         if let Ok(before) = serde_json::from_value(hold.options.clone()) {
             let before = Settings::of_network(&before)?;
-            found.extend(described.settings.changes_since(&before));
+            found.extend(spec.settings.changes_since(&before));
         }
         if !found.is_empty() {
             return Err(ControlError::conflict(format!(
-                "network `{}` exists already and is another one: {}",
+                "network `{}` already exists with different settings: {}",
                 hold.engine_network,
                 found.join("; ")
             ))
-            .with_hint("remove the engine's network and make it anew"));
+            .with_hint("remove and recreate the Docker network"));
         }
         if hold.options == options {
             return Ok(());
@@ -120,10 +120,10 @@ impl Plugin {
         self.controller.renew_hold(Hold { options, ..hold }).await
     }
 
-    /// Sets the auxiliary addresses aside that this engine asked for before it had the network: the
-    /// last other engine may have given the network up in between, and them with it.
-    async fn set_aside_again(&self, definition: &Definition, described: &Described) -> Answer<()> {
-        for data in &described.data {
+    /// Reserves the engine's auxiliary addresses again. They were requested before the engine held
+    /// the network, and are lost if the last other engine released the network in between.
+    async fn reserve_auxiliaries_again(&self, definition: &Definition, spec: &NetworkSpec) -> Answer<()> {
+        for data in &spec.data {
             let Some(pool) = data.pool else { continue };
             for address in data.aux_addresses.values() {
                 self.set_aside(definition, pool, Want::Replay(address.ip())).await?;
@@ -132,20 +132,19 @@ impl Plugin {
         Ok(())
     }
 
-    /// Refuses what the engine would refuse a moment later, in words that help.
+    /// Rejects a scope mismatch with a clearer error than the engine would report.
     fn check_mode(&self, id: &str) -> Answer<()> {
-        match (self.scope, is_swarms(id)) {
+        match (self.scope, is_swarm_network(id)) {
             (Scope::Local, false) | (Scope::Global, true) => Ok(()),
             (Scope::Global, false) => Err(ControlError::forbidden(
-                "this plugin says scope `global`, which is for engines in a Swarm, and the \
-                 network is one engine's",
+                "the plugin has scope `global`, which is for Swarm, but the network is local",
             )
             .with_hint(
                 "for this engine set docker_scope = \"local\" (WEFT_DOCKER_SCOPE=local) and \
-                 restart the agent; in a Swarm make the network on a manager",
+                 restart the agent; in a Swarm, create the network on a manager",
             )),
             (Scope::Local, true) => Err(ControlError::forbidden(
-                "this plugin says scope `local`, and the network is a Swarm's",
+                "the plugin has scope `local`, but the network is a Swarm network",
             )
             .with_hint(
                 "for a Swarm use the managed plugin, or set docker_scope = \"global\" \
@@ -154,35 +153,35 @@ impl Plugin {
         }
     }
 
-    /// Finds the cluster's network that an engine describes, or makes it.
-    async fn settle(&self, id: &str, described: &Described, from: PoolsFrom) -> Answer<Definition> {
-        if let Some(cluster) = described.settings.cluster_network {
+    /// Finds or creates the cluster network that an engine describes.
+    async fn resolve_network(&self, id: &str, spec: &NetworkSpec, from: PoolsFrom) -> Answer<Definition> {
+        if let Some(cluster) = spec.settings.cluster_network {
             let definition = self
                 .controller
-                .awaited(DEFINED_PATIENCE, move |definition| definition.id == cluster)
+                .awaited(DEFINITION_TIMEOUT, move |definition| definition.id == cluster)
                 .await?;
             let definition = definition.ok_or_else(|| {
-                ControlError::not_found(format!("network `{cluster}` of the Swarm is not known"))
-                    .with_hint("`weft doctor` tells how this node is; try again when it is ready")
+                ControlError::not_found(format!("Swarm network `{cluster}` is not known on this node"))
+                    .with_hint("check this node with `weft doctor`, and retry when it is ready")
             })?;
-            return agreed(definition, &described.of_one_that_is());
+            return require_match(definition, &spec.for_existing());
         }
-        let name = self.name_of(id, described, from).await?;
-        self.get_or_make(&name, described, None).await
+        let name = self.name_of(id, spec, from).await?;
+        self.find_or_create(&name, spec, None).await
     }
 
-    /// The name of the cluster's network: the one asked for, or one of the engine's network alone.
-    async fn name_of(&self, id: &str, described: &Described, from: PoolsFrom) -> Answer<String> {
+    /// Returns the cluster network's name: the requested one, or one derived from the Docker id.
+    async fn name_of(&self, id: &str, spec: &NetworkSpec, from: PoolsFrom) -> Answer<String> {
         let own = own_name(id);
-        let asked = described.settings.network.clone();
-        let pools = described.data.iter().filter_map(|data| data.pool);
+        let asked = spec.settings.network.clone();
+        let pools = spec.data.iter().filter_map(|data| data.pool);
         let mut names = Vec::new();
         for pool in pools {
             let reserved = self.records().reservation(pool).map(|known| known.origin.clone());
             match reserved {
                 Some(Origin::Named(name)) => {
                     if asked.as_ref().is_some_and(|asked| *asked != name) {
-                        return Err(two_names(&name, asked.as_deref()));
+                        return Err(conflicting_names(&name, asked.as_deref()));
                     }
                     names.push(name);
                 }
@@ -192,11 +191,11 @@ impl Plugin {
                         (Some(theirs), Some(asked)) if theirs.name == *asked => {}
                         (Some(theirs), None) if theirs.name == own => {}
                         (Some(theirs), _) if from == PoolsFrom::Weft => {
-                            return Err(anothers(&theirs, pool));
+                            return Err(subnet_in_use(&theirs, pool));
                         }
-                        (Some(theirs), Some(_)) => return Err(anothers(&theirs, pool)),
-                        (Some(theirs), None) => return Err(foreign_without_name(&theirs, pool)),
-                        (None, Some(asked)) => self.check_late(asked, pool).await?,
+                        (Some(theirs), Some(_)) => return Err(subnet_in_use(&theirs, pool)),
+                        (Some(theirs), None) => return Err(third_party_subnet_in_use(&theirs, pool)),
+                        (None, Some(asked)) => self.check_network_option(asked, pool).await?,
                         (None, None) => {}
                     }
                 }
@@ -205,29 +204,28 @@ impl Plugin {
         Ok(names.into_iter().next().or(asked).unwrap_or(own))
     }
 
-    /// `-o network=NAME` comes after the pool is chosen: it fits only where the pool does.
-    async fn check_late(&self, name: &str, pool: ipnetwork::IpNetwork) -> Answer<()> {
+    /// Checks `-o network=NAME`, which arrives after the pool is chosen and so must match the pool.
+    async fn check_network_option(&self, name: &str, pool: ipnetwork::IpNetwork) -> Answer<()> {
         let Some(definition) = self.controller.definition_named(name).await? else { return Ok(()) };
         let pools: Vec<_> = definition.subnets.iter().map(|s| s.pool.to_string()).collect();
         let subnet = pools.first().map_or("", String::as_str);
         let written = format!("ipam: {{driver: {}, config: [{{subnet: {subnet}}}]}}", self.name);
         Err(ControlError::conflict(format!(
-            "network `{name}` exists, and subnet `{pool}` is not one of its ({})",
+            "network `{name}` exists, and `{pool}` is not one of its subnets ({})",
             pools.join(", ")
         ))
         .with_hint(format!(
-            "give --subnet {subnet} (in a compose file `{written}`), or say --ipam-opt \
-             {NETWORK}={name}, which comes in time to choose it"
+            "use --subnet {subnet} (in a compose file `{written}`), or use --ipam-opt {NETWORK}={name}, which selects the subnet automatically"
         )))
     }
 
-    /// Finds the network of this name where it agrees, or makes it. One that was made for an
-    /// engine in another shape, and that nobody uses yet, is made anew. For a network of a Swarm
-    /// its id is given, `swarm`: what is another's of them is neither taken nor made anew.
-    pub(super) async fn get_or_make(
+    /// Returns the network of this name if it matches, or creates it. An unused network that was
+    /// created for an engine with different settings is recreated. `swarm` is the id of a Swarm
+    /// network; the network of a different Swarm id is neither reused nor recreated.
+    pub(super) async fn find_or_create(
         &self,
         name: &str,
-        described: &Described,
+        spec: &NetworkSpec,
         swarm: Option<&str>,
     ) -> Answer<Definition> {
         let mark = |id: &str| (SWARM_NETWORK.to_owned(), id.to_owned());
@@ -235,9 +233,9 @@ impl Plugin {
         let mut refused = None;
         for _ in 0..ATTEMPTS {
             if let Some(definition) = self.controller.definition_named(name).await? {
-                not_anothers(&definition, swarm)?;
-                let contradictions = described.contradictions(&definition);
-                let marked = swarm.is_none() || swarms_id(&definition) == swarm;
+                check_swarm_owner(&definition, swarm)?;
+                let contradictions = spec.contradictions(&definition);
+                let marked = swarm.is_none() || swarm_network_id(&definition) == swarm;
                 if contradictions.is_empty() && marked {
                     return Ok(definition);
                 }
@@ -245,25 +243,25 @@ impl Plugin {
                     if contradictions.is_empty() {
                         return Ok(definition);
                     }
-                    return Err(contradicts(&definition, &contradictions));
+                    return Err(mismatch_error(&definition, &contradictions));
                 }
             }
-            match self.controller.get_or_create(described.request(name, more.clone())).await {
-                Ok(definition) => return agreed(definition, described),
-                // Another node was quicker: what it made is looked at anew.
+            match self.controller.get_or_create(spec.request(name, more.clone())).await {
+                Ok(definition) => return require_match(definition, spec),
+                // Another node created it first. Check that network on the next attempt.
                 Err(error) if error.kind == ErrorKind::Conflict => refused = Some(error),
                 Err(error) => return Err(error),
             }
         }
         Err(refused.unwrap_or_else(|| {
-            ControlError::unavailable(format!("network `{name}` changes all the time"))
+            ControlError::unavailable(format!("network `{name}` is being modified concurrently"))
                 .with_hint("try again in a moment")
         }))
     }
 
     pub(super) async fn delete_network(&self, request: NetworkRequest) -> Answer<()> {
         let id = checked_id("NetworkID", &request.network_id)?;
-        // Endpoints of an engine that crashed: it knows nothing of them any more.
+        // Delete endpoints that the engine forgot in a crash.
         for endpoint in self.controller.engine_endpoints(id).await? {
             if let Some(engine) = &endpoint.engine {
                 self.controller.end_engine_endpoint(&engine.engine_endpoint).await?;
@@ -271,38 +269,37 @@ impl Plugin {
         }
         let Some(network) = self.controller.release_hold(id).await? else { return Ok(()) };
         let definition = self.controller.definition_of(network).await?;
-        if definition.is_some_and(|definition| is_dockers(&definition)) && !is_swarms(id) {
-            self.retire(network, Insist::Briefly).await?;
+        if definition.is_some_and(|definition| is_created_by_docker(&definition)) && !is_swarm_network(id) {
+            self.retire(network, RetryPolicy::Briefly).await?;
         }
         Ok(())
     }
 }
 
-/// The name of a network that an engine shares with nobody: its id, cut as the engine cuts it. A
-/// Swarm's is known by its whole id on all nodes.
+/// Returns the name of an unshared network, from Docker's short id. A Swarm network uses its full
+/// id on all nodes.
 pub(crate) fn own_name(id: &str) -> String {
-    if is_swarms(id) { id.to_owned() } else { format!("{LOCAL_PREFIX}{}", &id[..SHORT_ID_LENGTH]) }
+    if is_swarm_network(id) { id.to_owned() } else { format!("{LOCAL_PREFIX}{}", &id[..SHORT_ID_LENGTH]) }
 }
 
-fn agreed(definition: Definition, described: &Described) -> Answer<Definition> {
-    let contradictions = described.contradictions(&definition);
+fn require_match(definition: Definition, spec: &NetworkSpec) -> Answer<Definition> {
+    let contradictions = spec.contradictions(&definition);
     if contradictions.is_empty() {
         return Ok(definition);
     }
-    Err(contradicts(&definition, &contradictions))
+    Err(mismatch_error(&definition, &contradictions))
 }
 
-/// Refuses a Swarm's network for another one of a Swarm. It may have its name only because its
-/// last tasks still stop.
-pub(super) fn not_anothers(definition: &Definition, swarm: Option<&str>) -> Answer<()> {
-    match (swarm, swarms_id(definition)) {
+/// Fails if the network belongs to a different Swarm network, which may still hold the name only
+/// because its last tasks are stopping.
+pub(super) fn check_swarm_owner(definition: &Definition, swarm: Option<&str>) -> Answer<()> {
+    match (swarm, swarm_network_id(definition)) {
         (Some(id), Some(theirs)) if id != theirs => Err(ControlError::unavailable(format!(
-            "network `{}` is still that of the Swarm's network `{theirs}`",
+            "network `{}` still belongs to Swarm network `{theirs}`",
             definition.name
         ))
         .with_hint(
-            "if that is being removed, try again when its last tasks have stopped; else take \
-             another name",
+            "if that network is being removed, try again when its last tasks have stopped; otherwise choose another name",
         )),
         (Some(_) | None, Some(_) | None) => Ok(()),
     }
@@ -312,22 +309,22 @@ fn is_off(options: &Value, label: &str) -> bool {
     options[label] == Value::Bool(false)
 }
 
-fn pools_from(described: &Described, plugin: &str) -> Answer<PoolsFrom> {
+fn pools_from(spec: &NetworkSpec, plugin: &str) -> Answer<PoolsFrom> {
     let mut from = None;
-    if described.data.is_empty() {
-        return Err(ControlError::invalid("a network of Weft's needs a subnet")
-            .with_hint(format!("leave out --ipam-driver null, and give --ipam-driver {plugin}")));
+    if spec.data.is_empty() {
+        return Err(ControlError::invalid("a Weft network needs a subnet")
+            .with_hint(format!("replace --ipam-driver null with --ipam-driver {plugin}")));
     }
-    for data in &described.data {
+    for data in &spec.data {
         let space = data.address_space.as_str();
         if ENGINE_SPACES.contains(&space) {
-            return Err(engines_own(described, data, plugin));
+            return Err(builtin_ipam_error(spec, data, plugin));
         }
         let Some(pool) = data.pool else {
             return Err(ControlError::invalid("a subnet of the network has no pool"));
         };
         if pool.prefix() == 0 {
-            return Err(engines_own(described, data, plugin));
+            return Err(builtin_ipam_error(spec, data, plugin));
         }
         from = Some(match space {
             LOCAL_SPACE | GLOBAL_SPACE | "" => PoolsFrom::Weft,
@@ -337,9 +334,9 @@ fn pools_from(described: &Described, plugin: &str) -> Answer<PoolsFrom> {
     Ok(from.unwrap_or(PoolsFrom::Weft))
 }
 
-/// The engine's own IPAM driver gives each engine addresses without regard to the others.
-fn engines_own(described: &Described, data: &IpamData, plugin: &str) -> ControlError {
-    let name = described.settings.network.as_deref();
+/// The engine's built-in IPAM driver allocates addresses without regard to other engines.
+fn builtin_ipam_error(spec: &NetworkSpec, data: &IpamData, plugin: &str) -> ControlError {
+    let name = spec.settings.network.as_deref();
     ControlError::invalid(format!(
         "the network's addresses come from the engine's own IPAM driver (`{}`), which does not \
          know of other hosts",
@@ -348,50 +345,48 @@ fn engines_own(described: &Described, data: &IpamData, plugin: &str) -> ControlE
     .with_hint(create_hint(plugin, name))
 }
 
-/// The command that makes a network of this plugin, by the cluster's network where it is named.
+/// Returns the command that creates a network with this plugin, optionally by cluster name.
 pub(super) fn create_hint(plugin: &str, network: Option<&str>) -> String {
     let option = network.map_or_else(String::new, |name| format!(" --ipam-opt {NETWORK}={name}"));
     format!("docker network create -d {plugin} --ipam-driver {plugin}{option} NETWORK")
 }
 
-fn two_names(reserved: &str, asked: Option<&str>) -> ControlError {
+fn conflicting_names(reserved: &str, asked: Option<&str>) -> ControlError {
     ControlError::invalid(format!(
         "--ipam-opt {NETWORK}={reserved} and -o {NETWORK}={} name two networks",
         asked.unwrap_or_default()
     ))
-    .with_hint("leave -o out")
+    .with_hint("omit the -o option")
 }
 
-fn anothers(theirs: &Definition, pool: ipnetwork::IpNetwork) -> ControlError {
+fn subnet_in_use(theirs: &Definition, pool: ipnetwork::IpNetwork) -> ControlError {
     let name = &theirs.name;
-    ControlError::conflict(format!("subnet `{pool}` is that of network `{name}`")).with_hint(
+    ControlError::conflict(format!("subnet `{pool}` belongs to network `{name}`")).with_hint(
         if is_engine_local(name) {
-            one_engines_hint()
+            engine_local_hint()
         } else {
             format!(
-                "say -o {NETWORK}={name} (in a compose file `driver_opts: {{{NETWORK}: {name}}}`) \
-                 to take part in it, or choose another subnet"
+                "use -o {NETWORK}={name} (in a compose file `driver_opts: {{{NETWORK}: {name}}}`) to join it, or choose another subnet"
             )
         },
     )
 }
 
-/// How to make one network of one that an engine made for itself and another engine's.
-fn one_engines_hint() -> String {
+/// Returns the hint on how to share a network that is local to one engine.
+fn engine_local_hint() -> String {
     format!(
-        "it is one engine's alone: choose another subnet, or make it anew on both engines, with \
-         one name of yours in `-o {NETWORK}=NAME` (in a compose file `driver_opts: \
+        "that network is local to one engine: choose another subnet, or recreate it on both engines with the same name in `-o {NETWORK}=NAME` (in a compose file `driver_opts: \
          {{{NETWORK}: NAME}}`)"
     )
 }
 
-fn foreign_without_name(theirs: &Definition, pool: ipnetwork::IpNetwork) -> ControlError {
+fn third_party_subnet_in_use(theirs: &Definition, pool: ipnetwork::IpNetwork) -> ControlError {
     let name = &theirs.name;
-    ControlError::conflict(format!("subnet `{pool}` is that of network `{name}`")).with_hint(
+    ControlError::conflict(format!("subnet `{pool}` belongs to network `{name}`")).with_hint(
         if is_engine_local(name) {
-            one_engines_hint()
+            engine_local_hint()
         } else {
-            format!("say -o {NETWORK}={name} to take part in it")
+            format!("use -o {NETWORK}={name} to join it")
         },
     )
 }
@@ -400,33 +395,33 @@ fn foreign_without_name(theirs: &Definition, pool: ipnetwork::IpNetwork) -> Cont
 mod tests {
     use super::*;
 
-    fn described(spaces: &[&str]) -> Described {
+    fn spec(spaces: &[&str]) -> NetworkSpec {
         let data = spaces.iter().map(|space| IpamData {
             address_space: (*space).to_owned(),
             pool: Some("10.1.0.0/24".parse().unwrap()),
             ..IpamData::default()
         });
         let settings = Settings { network: Some("blue".into()), ..Settings::default() };
-        Described { data: data.collect(), settings }
+        NetworkSpec { data: data.collect(), settings }
     }
 
     #[test]
-    fn the_engines_own_addresses_are_refused_with_the_right_command() {
+    fn builtin_ipam_is_rejected_with_the_correct_command() {
         for spaces in [&["LocalDefault"][..], &["GlobalDefault"], &[LOCAL_SPACE, "LocalDefault"]] {
             for plugin in ["weft", "weft:latest"] {
-                let hint = pools_from(&described(spaces), plugin).unwrap_err().hint.unwrap();
+                let hint = pools_from(&spec(spaces), plugin).unwrap_err().hint.unwrap();
                 let command = format!("-d {plugin} --ipam-driver {plugin} --ipam-opt network=blue");
                 assert!(hint.contains(&command), "{hint}");
             }
         }
-        let from = |spaces| pools_from(&described(spaces), "weft");
+        let from = |spaces| pools_from(&spec(spaces), "weft");
         assert!(from(&[]).is_err());
         assert_eq!(from(&["theirs"]).unwrap(), PoolsFrom::Another);
         assert_eq!(from(&[LOCAL_SPACE]).unwrap(), PoolsFrom::Weft);
     }
 
     #[test]
-    fn a_network_of_its_own_is_called_as_the_engine_shows_it() {
+    fn unshared_network_is_named_after_its_docker_id() {
         let id = "24b65d5d04ed7da927de56e66a2f630e5f37a43dc2d8c0cfd20fe82511627044";
         assert_eq!(own_name(id), "docker-24b65d5d04ed");
         assert_eq!(own_name("ur8tmux5x1o7sl8c5ckjx1a5d"), "ur8tmux5x1o7sl8c5ckjx1a5d");

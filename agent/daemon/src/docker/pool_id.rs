@@ -1,4 +1,4 @@
-//! A pool's id in the plugin protocol: all that a release says.
+//! Pool ids of the plugin protocol. Release calls carry no other context.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,10 +9,10 @@ use weft_api::control::ControlError;
 
 use crate::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
 
-/// Who asks: an engine for itself, or a Swarm's leader for all of them.
+/// The requester of a pool: a single engine, or the Swarm leader for all engines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum AddressSpace {
-    /// What an engine asks of its own node.
+    /// Requests of one engine for its own node.
     Local,
     /// Cluster-wide.
     Global,
@@ -35,17 +35,17 @@ impl FromStr for AddressSpace {
             LOCAL_SPACE => Ok(Self::Local),
             GLOBAL_SPACE => Ok(Self::Global),
             _ => Err(ControlError::invalid(format!("invalid address space `{text}`"))
-                .with_hint(format!("Weft's are `{LOCAL_SPACE}` and `{GLOBAL_SPACE}`"))),
+                .with_hint(format!("use `{LOCAL_SPACE}` or `{GLOBAL_SPACE}`"))),
         }
     }
 }
 
-/// Names space, engine, network and pool: `SPACE/NODE/NETWORK/POOL[/SUBPOOL]`. The network's name
-/// is `-` where none was asked for.
+/// A pool id of the form `SPACE/NODE/NETWORK/POOL[/SUBPOOL]`. `NETWORK` is `-` if no name was
+/// requested.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PoolId {
     pub(super) space: AddressSpace,
-    /// The node whose engine asked, cut as people see it.
+    /// The short id of the requesting engine's node.
     pub(super) node: String,
     pub(super) network: Option<String>,
     pub(super) pool: IpNetwork,
@@ -80,8 +80,8 @@ impl FromStr for PoolId {
 
     fn from_str(text: &str) -> Result<Self, ControlError> {
         parse(text).ok_or_else(|| {
-            ControlError::invalid(format!("`{text}` is not a pool of Weft's"))
-                .with_hint("remove the engine's network and make it anew")
+            ControlError::invalid(format!("`{text}` is not a Weft pool id"))
+                .with_hint("remove and recreate the Docker network")
         })
     }
 }
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pool_id_survives_its_text() {
+    fn pool_id_round_trips() {
         let node = NodeId::from_bytes([7; 16]);
         for (network, pool, sub_pool) in [
             (Some("blue"), "10.1.0.0/16", Some("10.1.3.0/24")),
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_pool_id_is_refused() {
+    fn invalid_pool_id_is_rejected() {
         for text in [
             "",
             "weft-local",

@@ -1,4 +1,4 @@
-//! What an address is requested for: an engine does not say it outright.
+//! Infers the purpose of an address request, which the engine does not state.
 
 use std::collections::BTreeMap;
 
@@ -10,27 +10,27 @@ use super::pool_id::AddressSpace;
 use crate::control::Answer;
 use crate::ipam_driver::MAC_ADDRESS;
 
-/// What an address is for.
+/// The purpose of an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// The network's gateway.
     Gateway,
     /// An endpoint on this node.
     Endpoint(Option<Mac>),
-    /// A task or virtual address of a Swarm, wherever it runs.
+    /// A Swarm task or virtual IP, on any node.
     Swarm,
-    /// Set aside by the engine's user.
+    /// An auxiliary address reserved by the user.
     Auxiliary,
 }
 
-/// Whether a request names the address.
+/// Whether a request specifies the address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Named {
     Yes,
     No,
 }
 
-/// Infers the purpose from space, options and form of a request.
+/// Infers the purpose from the address space, the options and whether an address is specified.
 pub(super) fn infer(
     space: AddressSpace,
     options: &BTreeMap<String, String>,
@@ -41,19 +41,19 @@ pub(super) fn infer(
     }
     if let Some(text) = options.get(MAC_ADDRESS).filter(|text| !text.is_empty()) {
         let mac: Mac = text.parse().map_err(|_| {
-            ControlError::invalid(format!("`{text}` is not the MAC address of an interface"))
+            ControlError::invalid(format!("`{text}` is not a valid MAC address"))
         })?;
         return Ok(Purpose::Endpoint(Some(mac)));
     }
     Ok(match (space, named) {
         (AddressSpace::Global, Named::Yes | Named::No) => Purpose::Swarm,
         (AddressSpace::Local, Named::Yes) => Purpose::Auxiliary,
-        // Engines send the MAC, since the driver says that it needs it; others may not.
+        // Docker sends the MAC because the driver requires it, but other clients may not.
         (AddressSpace::Local, Named::No) => Purpose::Endpoint(None),
     })
 }
 
-/// Tells whether addresses are to follow the last one given out, as a Swarm's leader wants it.
+/// Returns whether to allocate sequentially after the last address, as a Swarm leader requests.
 pub(super) fn is_serial(options: &BTreeMap<String, String>) -> bool {
     options.get(ALLOC_SERIAL_PREFIX).is_some_and(|value| value == "true")
 }

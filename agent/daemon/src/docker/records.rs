@@ -1,5 +1,5 @@
-//! What the plugin remembers between calls: pools that have no network yet, and networks to be
-//! deleted once nobody uses them. Durable before the call is answered.
+//! The plugin's persistent state: pools without a network yet, and networks to delete once they are
+//! unused. Changes are persisted before the call's response.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,62 +10,62 @@ use weft_api::{NetworkId, Space, Write};
 
 use crate::controller::engine::since_s;
 
-/// How keys of reservations begin.
+/// Key prefix of reservations.
 const RESERVATION: &[u8] = b"docker/pool/";
-/// How keys of networks to be deleted begin.
+/// Key prefix of networks pending deletion.
 const RETIRING: &[u8] = b"docker/retire/";
-/// How all keys of the plugin begin.
+/// Prefix of all the plugin's keys.
 pub(super) const PREFIX: &[u8] = b"docker/";
 
-/// How a pool came to an engine's network that is not made yet.
+/// How a reserved pool was chosen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Origin {
-    /// `--ipam-opt network=NAME`: it is a subnet of that network.
+    /// A subnet of the network named by `--ipam-opt network=NAME`.
     Named(String),
-    /// `--subnet` equal to a subnet of that network.
+    /// A `--subnet` that equals a subnet of this network.
     Found(String),
-    /// `--subnet`, of no network so far.
+    /// A `--subnet` that belongs to no network yet.
     Asked,
     /// A block of the default pools.
     Default,
 }
 
-/// A pool that an engine asked for and whose network it has not made yet.
+/// A pool that an engine has requested for a network that it has not created yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Reservation {
     pub(super) pool: IpNetwork,
     pub(super) origin: Origin,
-    /// The gateway, once it is asked for.
+    /// The gateway, once requested.
     pub(super) gateway: Option<IpAddr>,
-    /// Seconds since 1970.
+    /// Unix time of the reservation, in seconds.
     pub(super) since_s: u64,
-    /// Asked for by a Swarm's leader: it does not expire.
+    /// Whether a Swarm leader requested the pool. Such a reservation does not expire.
     pub(super) swarm: bool,
 }
 
-/// How long a network in use is tried to be deleted.
+/// How long to retry deleting a network that is in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Insist {
-    /// Until it is clear that others use it: the last of them deletes it.
+pub(super) enum RetryPolicy {
+    /// Until it is clear that other nodes use it. The last of them deletes it.
     Briefly,
-    /// Until it is gone: the engine says that nobody may use it any more.
+    /// Until it is deleted, because the engine has removed it for all nodes.
     Always,
 }
 
-/// The plugin's memory.
+/// The in-memory copy of the stored records.
 #[derive(Debug, Default)]
 pub(super) struct Records {
     reservations: BTreeMap<IpNetwork, Reservation>,
-    retiring: BTreeMap<NetworkId, Insist>,
+    retiring: BTreeMap<NetworkId, RetryPolicy>,
 }
 
 impl Records {
-    /// Takes up what an earlier start kept.
+    /// Restores the state that the previous run persisted.
     ///
     /// # Errors
-    /// A record does not decode.
+    /// A record cannot be decoded.
     pub(super) fn restore(
         &mut self,
         records: &[(Vec<u8>, Vec<u8>)],
@@ -78,8 +78,8 @@ impl Records {
             } else if let Some(id) = key.strip_prefix(RETIRING)
                 && let Ok(id) = <[u8; 16]>::try_from(id)
             {
-                let insist = serde_json::from_slice(value)?;
-                self.retiring.insert(NetworkId::from_bytes(id), insist);
+                let policy = serde_json::from_slice(value)?;
+                self.retiring.insert(NetworkId::from_bytes(id), policy);
             }
         }
         Ok(())
@@ -93,7 +93,7 @@ impl Records {
         self.reservations.values()
     }
 
-    /// Adds or replaces a reservation; returns the write that keeps it.
+    /// Adds or replaces a reservation, and returns the write that persists it.
     pub(super) fn reserve(&mut self, reservation: Reservation) -> Write {
         let write = put(reservation_key(reservation.pool), &reservation);
         self.reservations.insert(reservation.pool, reservation);
@@ -107,17 +107,17 @@ impl Records {
         Some((removed, Write { space: Space::Controller, key, value: None }))
     }
 
-    pub(super) fn retiring(&self) -> BTreeMap<NetworkId, Insist> {
+    pub(super) fn retiring(&self) -> BTreeMap<NetworkId, RetryPolicy> {
         self.retiring.clone()
     }
 
-    /// Notes a network to be deleted.
-    pub(super) fn retire(&mut self, network: NetworkId, insist: Insist) -> Write {
-        self.retiring.insert(network, insist);
-        put(retiring_key(network), &insist)
+    /// Schedules a network for deletion.
+    pub(super) fn retire(&mut self, network: NetworkId, policy: RetryPolicy) -> Write {
+        self.retiring.insert(network, policy);
+        put(retiring_key(network), &policy)
     }
 
-    /// Strikes a network off the list of those to be deleted.
+    /// Removes a network from the pending deletions.
     pub(super) fn retired(&mut self, network: NetworkId) -> Write {
         self.retiring.remove(&network);
         Write { space: Space::Controller, key: retiring_key(network), value: None }
@@ -142,8 +142,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_kept_is_there_after_a_restart_and_what_is_removed_is_not() {
-        let mut books = Records::default();
+    fn records_are_restored_and_removed() {
+        let mut original = Records::default();
         let pool: IpNetwork = "10.9.0.0/24".parse().unwrap();
         let reservation = Reservation {
             pool,
@@ -153,13 +153,13 @@ mod tests {
             swarm: false,
         };
         let network = NetworkId::from_bytes([3; 16]);
-        let writes = [books.reserve(reservation.clone()), books.retire(network, Insist::Always)];
+        let writes = [original.reserve(reservation.clone()), original.retire(network, RetryPolicy::Always)];
         let records: Vec<_> =
             writes.into_iter().map(|write| (write.key, write.value.unwrap())).collect();
         let mut again = Records::default();
         again.restore(&records).unwrap();
         assert_eq!(again.reservation(pool), Some(&reservation));
-        assert_eq!(again.retiring(), BTreeMap::from([(network, Insist::Always)]));
+        assert_eq!(again.retiring(), BTreeMap::from([(network, RetryPolicy::Always)]));
         let (removed, write) = again.unreserve(pool).unwrap();
         assert_eq!((removed, write.key, write.value), (reservation, records[0].0.clone(), None));
         assert_eq!(again.retired(network).key, records[1].0);

@@ -1,4 +1,4 @@
-//! Pools: which network's it is, or a new one kept until its network is made.
+//! Pool requests: finds the subnet of an existing network, or reserves a pool for a new one.
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::network_options::validate_subnet;
@@ -8,37 +8,37 @@ use weft_api::{Definition, Write};
 use weft_ipam::BlockWant;
 
 use super::Plugin;
-use super::network_match::{DOCKER, MADE_BY, is_dockers, swarms_id};
-use super::records::{Insist, Origin, Reservation};
+use super::network_match::{DOCKER, MADE_BY, is_created_by_docker, swarm_network_id};
+use super::records::{RetryPolicy, Origin, Reservation};
 use crate::control::Answer;
 use crate::controller::engine::now_s;
 use crate::controller::engine::only_built_in;
 use crate::overlay_driver::options::VXLAN_IDS;
 
-/// Attempts to settle on a network that others make or delete at the same time.
+/// Attempts to resolve a network that other nodes create or delete concurrently.
 const ATTEMPTS: u32 = 5;
 
-/// How long a command that makes a network asks for its pools, in seconds.
+/// Maximum time between the pool requests of one `docker network create`, in seconds.
 const COMMAND_S_MAX: u64 = 10;
 
-/// A pool that is asked for.
+/// A pool request.
 #[derive(Debug, Clone)]
-pub(super) struct PoolWanted {
-    /// The cluster's network.
+pub(super) struct PoolSpec {
+    /// The name of the cluster network.
     pub(super) network: Option<String>,
     pub(super) pool: Option<IpNetwork>,
     pub(super) v6: bool,
-    /// A Swarm's leader asks.
+    /// Whether the request comes from a Swarm leader.
     pub(super) swarm: bool,
 }
 
 impl Plugin {
-    /// Finds or takes a pool. The caller holds `pools`.
-    pub(super) async fn take_pool(&self, wanted: &PoolWanted) -> Answer<IpNetwork> {
+    /// Finds or reserves a pool. The caller holds the `pools` lock.
+    pub(super) async fn take_pool(&self, wanted: &PoolSpec) -> Answer<IpNetwork> {
         if let Some(pool) = wanted.pool {
             validate_subnet(&SubnetRequest::of(pool))?;
         }
-        // Default pools avoid the routes of all hosts; this one's may have changed just now.
+        // Default pools avoid all hosts' routes, and this host's may have just changed.
         self.controller.publish_host_routes().await;
         let (pool, origin) = match (&wanted.network, wanted.pool) {
             (Some(name), _) => {
@@ -52,27 +52,27 @@ impl Plugin {
             let since_s = now_s();
             let gateway = None;
             let swarm = wanted.swarm;
-            self.keep_reservation(Reservation { pool, origin, gateway, since_s, swarm }).await?;
+            self.persist_reservation(Reservation { pool, origin, gateway, since_s, swarm }).await?;
         }
         Ok(pool)
     }
 
-    pub(super) async fn keep_reservation(&self, reservation: Reservation) -> Answer<()> {
+    pub(super) async fn persist_reservation(&self, reservation: Reservation) -> Answer<()> {
         let write = self.records().reserve(reservation);
         self.controller.keep([write]).await?;
-        self.shared_chores.notify_one();
+        self.cluster_gc.notify_one();
         Ok(())
     }
 
-    /// Strikes a reservation out of the records: its network is made, or will not be.
+    /// Removes a reservation, because its network was created or abandoned.
     pub(super) async fn end_reservation(&self, pool: IpNetwork) -> Answer<Option<Reservation>> {
         let Some((reservation, write)) = self.records().unreserve(pool) else { return Ok(None) };
         self.controller.keep([write]).await?;
         Ok(Some(reservation))
     }
 
-    /// Gives up a pool whose network is not made: what was taken for it goes back.
-    pub(super) async fn give_up_pool(&self, pool: IpNetwork) -> Answer<()> {
+    /// Releases a pool whose network was not created, and the resources allocated for it.
+    pub(super) async fn abandon_pool(&self, pool: IpNetwork) -> Answer<()> {
         let Some(reservation) = self.end_reservation(pool).await? else { return Ok(()) };
         match reservation.origin {
             Origin::Default => {
@@ -82,12 +82,12 @@ impl Plugin {
             }
             Origin::Named(name) => {
                 if let Some(definition) = self.controller.definition_named(&name).await?
-                    && is_dockers(&definition)
-                    // Whether a node's creation failed is nothing to the Swarm.
-                    && swarms_id(&definition).is_none()
+                    && is_created_by_docker(&definition)
+                    // A failed creation on one node must not delete a Swarm network.
+                    && swarm_network_id(&definition).is_none()
                     && !self.controller.is_held(definition.id).await?
                 {
-                    self.retire(definition.id, Insist::Briefly).await?;
+                    self.retire(definition.id, RetryPolicy::Briefly).await?;
                 }
             }
             Origin::Found(_) | Origin::Asked => {}
@@ -95,16 +95,16 @@ impl Plugin {
         Ok(())
     }
 
-    /// Notes a network to be deleted as soon as nobody uses it.
-    pub(super) async fn retire(&self, network: weft_api::NetworkId, insist: Insist) -> Answer<()> {
-        let write: Write = self.records().retire(network, insist);
+    /// Schedules a network for deletion once it is unused.
+    pub(super) async fn retire(&self, network: weft_api::NetworkId, policy: RetryPolicy) -> Answer<()> {
+        let write: Write = self.records().retire(network, policy);
         self.controller.keep([write]).await?;
-        self.shared_chores.notify_one();
+        self.cluster_gc.notify_one();
         Ok(())
     }
 
-    /// The subnet of a network, which is made where there is none of that name.
-    async fn pool_of_named(&self, name: &str, wanted: &PoolWanted) -> Answer<IpNetwork> {
+    /// Returns a subnet of the named network, creating the network if needed.
+    async fn pool_of_named(&self, name: &str, wanted: &PoolSpec) -> Answer<IpNetwork> {
         for _ in 0..ATTEMPTS {
             let definition = match self.controller.definition_named(name).await? {
                 Some(definition) => definition,
@@ -112,7 +112,7 @@ impl Plugin {
                     let request = self.first_request(name, wanted).await?;
                     match self.controller.get_or_create(request).await {
                         Ok(definition) => definition,
-                        // Another engine was quicker, with another shape: it is looked at anew.
+                        // Another engine created it first, with different settings. Check it again.
                         Err(error) if error.kind == crate::control::ErrorKind::Conflict => continue,
                         Err(error) => return Err(error),
                     }
@@ -137,17 +137,17 @@ impl Plugin {
                 Err(error) => return Err(error),
             }
         }
-        Err(ControlError::unavailable(format!("network `{name}` changes all the time"))
+        Err(ControlError::unavailable(format!("network `{name}` is being modified concurrently"))
             .with_hint("try again in a moment"))
     }
 
-    /// An engine refuses a pool that overlaps a route of its host, and asks again without end;
-    /// one its user named it takes.
+    /// Fails if the pool overlaps a host route, since the engine would reject it and retry forever.
+    /// The engine accepts a pool that the user specified.
     async fn offered(
         &self,
         pool: IpNetwork,
         definition: &Definition,
-        wanted: &PoolWanted,
+        wanted: &PoolSpec,
     ) -> Answer<IpNetwork> {
         only_built_in(definition)?;
         if wanted.pool.is_some() || wanted.swarm {
@@ -157,16 +157,15 @@ impl Plugin {
         match routes.into_iter().find(|route| overlap(*route, pool)) {
             None => Ok(pool),
             Some(route) => Err(ControlError::conflict(format!(
-                "subnet `{pool}` of network `{}` overlaps `{route}`, a route or name server of \
-                 this host",
+                "subnet `{pool}` of network `{}` overlaps `{route}`, a route or DNS server of this host",
                 definition.name
             ))
-            .with_hint(format!("give `--subnet {pool}` to take it all the same"))),
+            .with_hint(format!("to use it anyway, add `--subnet {pool}`"))),
         }
     }
 
-    /// What makes a network of this name.
-    async fn first_request(&self, name: &str, wanted: &PoolWanted) -> Answer<NetworkCreate> {
+    /// Builds the request that creates the named network.
+    async fn first_request(&self, name: &str, wanted: &PoolSpec) -> Answer<NetworkCreate> {
         let mut request = NetworkCreate::named(name);
         request.options.insert(MADE_BY.to_owned(), DOCKER.to_owned());
         match wanted.pool {
@@ -175,31 +174,31 @@ impl Plugin {
                 let pool = self.default_pool(true).await?;
                 request.subnets.push(SubnetRequest::of(pool));
             }
-            // The definition takes a block by itself, and joins another's of the same name.
+            // Creation allocates a block itself, or reuses a network of the same name.
             None => {}
         }
         Ok(request)
     }
 
-    /// What makes the network anew with one subnet more.
+    /// Builds the request that recreates the network with an additional subnet.
     async fn grown_request(
         &self,
         definition: &Definition,
-        wanted: &PoolWanted,
+        wanted: &PoolSpec,
     ) -> Answer<NetworkCreate> {
         let mut request = request_of(definition);
         if definition.subnets.iter().any(|s| s.pool.is_ipv6() == wanted.v6) {
-            // One command may name several subnets. What an earlier one left does not stay.
-            request.subnets.retain(|subnet| self.is_asked_for_now(subnet.pool));
+            // One command may specify several subnets. Drop those of earlier commands.
+            request.subnets.retain(|subnet| self.is_from_current_command(subnet.pool));
             let first = definition.subnets.first().map(|subnet| subnet.pool);
             let is_ours = match first {
-                Some(first) => self.is_ours_alone(definition, first).await?,
+                Some(first) => self.is_new_and_unused(definition, first).await?,
                 None => false,
             };
             if !is_ours {
                 return Err(no_such_subnet(definition, wanted));
             }
-        } else if !is_dockers(definition) {
+        } else if !is_created_by_docker(definition) {
             return Err(no_such_subnet(definition, wanted));
         }
         let pool = match wanted.pool {
@@ -210,22 +209,22 @@ impl Plugin {
         Ok(request)
     }
 
-    /// Tells whether a pool was asked for so shortly ago that it was by the same command.
-    fn is_asked_for_now(&self, pool: IpNetwork) -> bool {
+    /// Returns whether a pool was requested recently enough to belong to the same command.
+    fn is_from_current_command(&self, pool: IpNetwork) -> bool {
         let asked_s = self.records().reservation(pool).map(|known| known.since_s);
         asked_s.is_some_and(|asked_s| now_s().saturating_sub(asked_s) <= COMMAND_S_MAX)
     }
 
-    /// Deletes a network that was made for engines and that nobody has come to use, so that it
-    /// can be made in another shape; `false` when it is in use or not an engine's. Of a Swarm's,
-    /// nodes come and go: only for the Swarm's network of that id, `swarm`, is it made anew.
+    /// Deletes an unused network that was created for Docker, so that it can be recreated with
+    /// different settings. Returns `false` if it is in use or was not created for Docker. Nodes
+    /// join and leave a Swarm network over time, so it is only replaced if its id is `swarm`.
     pub(super) async fn replace(
         &self,
         definition: &Definition,
         swarm: Option<&str>,
     ) -> Answer<bool> {
-        let is_anothers = swarms_id(definition).is_some_and(|theirs| Some(theirs) != swarm);
-        if !is_dockers(definition) || is_anothers || self.controller.is_held(definition.id).await? {
+        let is_anothers = swarm_network_id(definition).is_some_and(|theirs| Some(theirs) != swarm);
+        if !is_created_by_docker(definition) || is_anothers || self.controller.is_held(definition.id).await? {
             return Ok(false);
         }
         if !self.controller.attached_members(definition.id).await?.is_empty() {
@@ -234,7 +233,7 @@ impl Plugin {
         self.controller.retire_network(definition.id).await
     }
 
-    /// Where a pool given with `--subnet` comes from.
+    /// Classifies a pool that was specified with `--subnet`.
     async fn origin_of(&self, pool: IpNetwork) -> Answer<Origin> {
         let definitions = self.controller.definitions().await?;
         for definition in &definitions {
@@ -255,7 +254,7 @@ impl Plugin {
                  network `{name}`"
             ))
             .with_hint(format!(
-                "to join that network give --ipam-opt network={name}; `weft network ls` shows \
+                "to join that network, use --ipam-opt network={name}; `weft network ls` shows \
                  the pools in use"
             ))),
         }
@@ -268,7 +267,7 @@ impl Plugin {
     }
 }
 
-/// The request that makes a network like this one.
+/// Builds the request that creates a network with the same settings.
 pub(super) fn request_of(definition: &Definition) -> NetworkCreate {
     let subnets = definition.subnets.iter().map(|subnet| SubnetRequest {
         pool: subnet.pool,
@@ -277,7 +276,7 @@ pub(super) fn request_of(definition: &Definition) -> NetworkCreate {
         auxiliary: subnet.auxiliary.clone(),
     });
     let mut options = definition.options.clone();
-    // VNIs are never used again.
+    // VNIs are never reused.
     options.remove(VXLAN_IDS);
     NetworkCreate {
         subnets: subnets.collect(),
@@ -288,7 +287,7 @@ pub(super) fn request_of(definition: &Definition) -> NetworkCreate {
     }
 }
 
-fn no_such_subnet(definition: &Definition, wanted: &PoolWanted) -> ControlError {
+fn no_such_subnet(definition: &Definition, wanted: &PoolSpec) -> ControlError {
     let name = &definition.name;
     let pools: Vec<_> = definition.subnets.iter().map(|s| s.pool.to_string()).collect();
     let what = match (wanted.pool, wanted.v6) {
@@ -297,5 +296,5 @@ fn no_such_subnet(definition: &Definition, wanted: &PoolWanted) -> ControlError 
         (None, false) => "no IPv4 subnet".to_owned(),
     };
     ControlError::conflict(format!("network `{name}` exists and has {what}"))
-        .with_hint(format!("its subnets are {}; agree, or take another name", pools.join(", ")))
+        .with_hint(format!("its subnets are {}; use one of them, or choose another name", pools.join(", ")))
 }

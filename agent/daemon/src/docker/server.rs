@@ -1,8 +1,8 @@
-//! The plugin's socket: HTTP and JSON in, calls of [`Plugin`], HTTP and JSON out.
+//! The plugin's HTTP server, which translates JSON requests into calls of [`Plugin`].
 //!
-//! Whatever comes in gets an answer that the engine can show its user: a call that failed has
-//! status 200 and the member that its protocol knows (`Err` for network drivers, `Error` for IPAM
-//! drivers); a request that is none has another status and both members.
+//! Every error is one that the engine can show to its user. A failed call has status 200 and its
+//! protocol's error field (`Err` for network drivers, `Error` for IPAM drivers). An invalid request
+//! has an HTTP error status and both fields.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -28,17 +28,17 @@ use weft_api::ipam::PLUGIN_ENDPOINT_TYPE;
 use weft_api::plugin::{ACTIVATE, Empty, MEDIA_TYPE, Manifest, ipam, network};
 
 use super::Plugin;
-use crate::control::{Answer, BindError, Bounds, Listening, Owner, Peer, drive, may_speak};
+use crate::control::{Answer, BindError, Bounds, Listening, Owner, Peer, drive, is_authorized};
 
-/// Bytes of a request's body.
+/// Maximum size of a request body.
 const BODY_BYTES_MAX: usize = 16 << 20;
-/// How long a request's body may take to arrive.
+/// Timeout for reading a request body.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a connection may wait for its next request. Engines keep theirs for 30 s, and one that
-/// writes into a connection as it closes repeats the call without its body.
+/// Idle timeout of a connection. It exceeds the engine's 30 s, because an engine that writes to a
+/// closing connection retries the call without its body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// How `--mtu` of `weft network create` is said to Docker.
-const DOCKERS_MTU: &str = "-o com.docker.network.driver.mtu";
+/// Docker's equivalent of `weft network create --mtu`.
+const DOCKER_MTU_OPTION: &str = "-o com.docker.network.driver.mtu";
 const BOUNDS: Bounds = Bounds { connections: 256, drain: Duration::from_secs(5) };
 
 /// The socket, bound and not yet served.
@@ -46,29 +46,29 @@ const BOUNDS: Bounds = Bounds { connections: 256, drain: Duration::from_secs(5) 
 pub struct PluginServer(Listening);
 
 impl PluginServer {
-    /// Makes the socket (mode 0660), in place of one left by an agent that is gone.
+    /// Binds the socket (mode 0660), replacing a stale socket file.
     ///
     /// # Errors
-    /// [`BindError`]; nothing is changed then.
+    /// Returns [`BindError`] without changing anything.
     pub fn bind(path: &Path) -> Result<Self, BindError> {
         Listening::bind(path).map(Self)
     }
 
-    /// Serves until `stop`, then lets the answers under way finish and removes the socket.
+    /// Serves until `stop`, then drains in-flight requests and removes the socket.
     pub async fn run(self, plugin: Arc<Plugin>, stop: CancellationToken) {
         tracing::info!(socket = %self.0.path().display(), "Docker plugin ready");
         let owner = self.0.owner();
         let each_stop = stop.clone();
         let each = move |stream: UnixStream| {
-            speaks(&stream, owner).then(|| serve(stream, plugin.clone(), each_stop.clone()))
+            authorize(&stream, owner).then(|| serve(stream, plugin.clone(), each_stop.clone()))
         };
         self.0.run(BOUNDS, stop, each).await;
     }
 }
 
-fn speaks(stream: &UnixStream, owner: Owner) -> bool {
+fn authorize(stream: &UnixStream, owner: Owner) -> bool {
     let allowed =
-        stream.peer_cred().is_ok_and(|credentials| may_speak(&Peer::of(&credentials), owner));
+        stream.peer_cred().is_ok_and(|credentials| is_authorized(&Peer::of(&credentials), owner));
     if !allowed {
         tracing::warn!("connection to the plugin's socket refused: not root, its owner or group");
     }
@@ -87,7 +87,7 @@ async fn serve(stream: UnixStream, plugin: Arc<Plugin>, stop: CancellationToken)
 fn connections(timer: impl Timer + Send + Sync + 'static) -> http1::Builder {
     let mut connections = http1::Builder::new();
     connections.timer(timer);
-    // Whoever ends its request early still hears why it is none.
+    // A client that closes its write side early still receives the error.
     connections.half_close(true);
     connections.header_read_timeout(IDLE_TIMEOUT);
     connections
@@ -104,7 +104,7 @@ async fn respond(plugin: Arc<Plugin>, request: Request<Incoming>) -> Response<Fu
         && !String::from_utf8_lossy(kind.as_bytes()).to_ascii_lowercase().contains("json")
     {
         let kind = String::from_utf8_lossy(kind.as_bytes());
-        let text = format!("the body of `{path}` is said to be `{kind}`, and JSON is expected");
+        let text = format!("the body of `{path}` has Content-Type `{kind}`; expected JSON");
         return refuse(StatusCode::UNSUPPORTED_MEDIA_TYPE, &text);
     }
     let read = Limited::new(body, BODY_BYTES_MAX).collect();
@@ -115,7 +115,7 @@ async fn respond(plugin: Arc<Plugin>, request: Request<Incoming>) -> Response<Fu
             return refuse(StatusCode::PAYLOAD_TOO_LARGE, &text);
         }
         Ok(Err(_)) => {
-            let text = format!("the body of `{path}` broke off");
+            let text = format!("the body of `{path}` is truncated");
             return refuse(StatusCode::BAD_REQUEST, &text);
         }
         Err(_) => {
@@ -123,8 +123,8 @@ async fn respond(plugin: Arc<Plugin>, request: Request<Incoming>) -> Response<Fu
             return refuse(StatusCode::REQUEST_TIMEOUT, &text);
         }
     };
-    // On a task of its own: an engine that goes away leaves nothing half-made.
-    plugin.engine_heard();
+    // Run on a separate task, so that a disconnecting engine leaves no partial state.
+    plugin.record_engine_call();
     let started = std::time::Instant::now();
     let (called, call) = (plugin.clone(), path.clone());
     let outcome =
@@ -141,22 +141,22 @@ async fn respond(plugin: Arc<Plugin>, request: Request<Incoming>) -> Response<Fu
         plugin.controller.calls().engine(call, took, refusal.is_some());
     }
     match refusal {
-        None => tracing::debug!(call = path, took_us, "call of an engine"),
+        None => tracing::debug!(call = path, took_us, "engine call"),
         Some(error) => {
             let hint = error.hint.as_deref();
-            tracing::info!(call = path, took_us, %error, hint, "call of an engine refused");
+            tracing::info!(call = path, took_us, %error, hint, "engine call failed");
         }
     }
     outcome.into_response(&path)
 }
 
-/// How a call ended.
+/// The outcome of a call.
 enum Outcome {
-    /// The answer's JSON.
+    /// The JSON response.
     Done(Vec<u8>),
-    /// The call was understood and refused.
+    /// The call was valid but failed.
     Failed(ControlError),
-    /// The body is not what the call takes.
+    /// The body cannot be decoded.
     Malformed(ControlError),
     /// There is no such call.
     NotACall,
@@ -168,7 +168,7 @@ impl Outcome {
             Self::Done(json) => json_response(StatusCode::OK, json),
             Self::Malformed(error) => refuse(StatusCode::BAD_REQUEST, &in_one_line(&error)),
             Self::NotACall => {
-                refuse(StatusCode::NOT_FOUND, &format!("`{path}` is no call of this plugin"))
+                refuse(StatusCode::NOT_FOUND, &format!("`{path}` is not a call of this plugin"))
             }
             Self::Failed(error) => {
                 let text = in_one_line(&error);
@@ -183,7 +183,7 @@ impl Outcome {
     }
 }
 
-/// Calls what a path names.
+/// Dispatches a call by its path.
 async fn dispatch(plugin: &Arc<Plugin>, path: &str, body: &[u8]) -> Outcome {
     if path == ACTIVATE {
         let implements = [NETWORK_PLUGIN_ENDPOINT_TYPE, PLUGIN_ENDPOINT_TYPE];
@@ -199,7 +199,7 @@ async fn dispatch(plugin: &Arc<Plugin>, path: &str, body: &[u8]) -> Outcome {
     Outcome::NotACall
 }
 
-/// Decodes the body, or ends the function that says so.
+/// Decodes the body, or returns `Outcome::Malformed` from the calling function.
 macro_rules! decoded {
     ($path:expr, $body:expr) => {
         match decode($path, $body) {
@@ -245,11 +245,11 @@ async fn dispatch_ipam(plugin: &Arc<Plugin>, call: &str, path: &str, body: &[u8]
     }
 }
 
-/// A call that an engine repeats can come with an empty body: then what it names is missing.
+/// Treats an empty body, which a retried call can have, as a request with missing fields.
 fn decode<T: DeserializeOwned>(path: &str, body: &[u8]) -> Answer<T> {
     let body = if body.iter().all(u8::is_ascii_whitespace) { b"{}" } else { body };
     serde_json::from_slice(body).map_err(|error| {
-        ControlError::invalid(format!("the body is not what `{path}` takes: {error}"))
+        ControlError::invalid(format!("invalid request body for `{path}`: {error}"))
     })
 }
 
@@ -268,16 +268,15 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("messages have text keys only")
 }
 
-/// An engine shows its user one line. What the controller says to users of `weft` is said in the
-/// options of Docker's commands.
+/// Formats an error as one line for the engine, replacing `weft` options with Docker's.
 fn in_one_line(error: &ControlError) -> String {
     match &error.hint {
-        Some(hint) => format!("{} (hint: {})", error.error, hint.replace("--mtu", DOCKERS_MTU)),
+        Some(hint) => format!("{} (hint: {})", error.error, hint.replace("--mtu", DOCKER_MTU_OPTION)),
         None => error.error.clone(),
     }
 }
 
-/// Both members, since it is not sure which protocol was meant.
+/// An error with both fields, because the caller's protocol is unknown.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Refusal<'t> {
@@ -307,10 +306,10 @@ mod tests {
 
     use super::*;
 
-    /// A timer that notes how long it was asked to wait.
-    struct Noting(Arc<Mutex<Vec<Duration>>>);
+    /// A timer that records the requested durations.
+    struct RecordingTimer(Arc<Mutex<Vec<Duration>>>);
 
-    impl Timer for Noting {
+    impl Timer for RecordingTimer {
         fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
             self.0.lock().unwrap().push(duration);
             TokioTimer::new().sleep(duration)
@@ -326,7 +325,7 @@ mod tests {
         let noted = Arc::new(Mutex::new(Vec::new()));
         let (mut engine, plugin) = tokio::io::duplex(4096);
         let answer = async |_| Ok::<_, Infallible>(Response::new(Full::new(Bytes::from("{}"))));
-        let connection = connections(Noting(noted.clone()))
+        let connection = connections(RecordingTimer(noted.clone()))
             .serve_connection(TokioIo::new(plugin), service_fn(answer));
         let calls = async {
             for _ in 0..2 {

@@ -1,5 +1,5 @@
-//! The options of a network, as an engine passes them on: libnetwork's labels and what the user
-//! gave with `-o`.
+//! Parses a network's options as the engine sends them: libnetwork's labels and the user's `-o`
+//! options.
 
 use std::collections::BTreeMap;
 
@@ -15,37 +15,37 @@ use weft_node::endpoints::WayOutBy;
 use crate::control::Answer;
 use crate::overlay_driver::options::{INTERNAL, MTU, VXLAN_IDS};
 
-/// Driver option: the cluster's network of this name. It comes after the pool was chosen, so it
-/// needs a `--subnet`; `--ipam-opt network=NAME` does not.
+/// Driver option that names the cluster network. It arrives after the pool is chosen, so it needs a
+/// `--subnet`; `--ipam-opt network=NAME` does not.
 pub(super) const NETWORK: &str = "network";
-/// Driver option: who leads packets out, `engine` (the default) or `weft`.
+/// Driver option that selects the egress gateway: `engine` (the default) or `weft`.
 const GATEWAY: &str = "gateway";
-/// What a Swarm's leader is answered, and every node told: the cluster's network by its id.
+/// Option with the cluster network's id. The Swarm leader receives it and passes it to all nodes.
 pub(super) const CLUSTER_NETWORK: &str = "weft.network.id";
-/// Where libnetwork puts the driver options.
+/// The key under which libnetwork puts the driver options.
 const GENERIC: &str = "com.docker.network.generic";
-/// How labels begin that engines put beside the user's options.
+/// Prefix of the labels that engines add to the user's options.
 const LABELS: &str = "com.docker.";
 /// Prefix of `enable_ipv4` and `enable_ipv6`, which the engine itself acts on.
 const FAMILY_LABELS: &str = "com.docker.network.enable_ipv";
-/// Names that people look for the cluster's network by.
-const NETWORKS: [&str; 3] = [NETWORK, "name", "network-name"];
+/// Keys that users are likely to try for the cluster network's name.
+const NETWORK_KEYS: [&str; 3] = [NETWORK, "name", "network-name"];
 
-/// What an engine says about a network, besides its pools.
+/// A network's settings from the engine, other than its pools.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Settings {
-    /// The cluster's network, by name.
+    /// The cluster network's name.
     pub(super) network: Option<String>,
-    /// The cluster's network, by id.
+    /// The cluster network's id.
     pub(super) cluster_network: Option<NetworkId>,
     pub(super) mtu: Option<u32>,
     /// VNIs, comma-separated.
     pub(super) vnis: Option<String>,
     pub(super) internal: bool,
-    /// Whether tunnels are to be encrypted; `None` where nothing is said.
+    /// Whether to encrypt tunnels; `None` if unspecified.
     pub(super) encrypted: Option<bool>,
     pub(super) way_out: WayOutBy,
-    /// Options that are nobody's here; they are kept with the network.
+    /// Options that are not interpreted here. They are stored with the network.
     pub(super) others: BTreeMap<String, String>,
 }
 
@@ -73,11 +73,10 @@ impl Settings {
         Ok(settings)
     }
 
-    /// Checks what a network is made with. One that is there goes on, whatever it was made with.
+    /// Validates the options of a new network. Existing networks are not validated.
     ///
     /// # Errors
-    /// Invalid when an option asks for what there is not, is a known one misspelt, or names no
-    /// network.
+    /// An option is unsupported or misspelt, or the network name is empty.
     pub(super) fn check(&self) -> Answer<()> {
         if self.network.as_deref().is_some_and(is_blank) {
             return Err(nameless(&format!("-o {NETWORK}=")));
@@ -89,20 +88,20 @@ impl Settings {
             if is_unclear || wish == Wish::Unclear {
                 return Err(network_options::unclear(key, value));
             }
-            let meant = nearest(key, NETWORKS).map(|_| NETWORK);
+            let meant = nearest(key, NETWORK_KEYS).map(|_| NETWORK);
             let meant = meant.or_else(|| nearest(key, [GATEWAY]));
             if let Some(right) = meant.or_else(|| network_options::misspelt(key)) {
                 return Err(network_options::no_such(key, right));
             }
             if !network_options::is_read(key) && !key.starts_with(FAMILY_LABELS) {
-                tracing::warn!(key, "option is not one of Weft's; it changes nothing");
+                tracing::warn!(key, "ignoring unknown option");
             }
         }
         Ok(())
     }
 
-    /// Says in what these settings are others than before. Labels of libnetwork do not count: each
-    /// version of an engine has its own.
+    /// Lists the settings that differ from `before`. libnetwork's labels are ignored, because they
+    /// vary between engine versions.
     pub(super) fn changes_since(&self, before: &Self) -> Vec<String> {
         let now = [
             ("network", self.network != before.network),
@@ -113,23 +112,23 @@ impl Settings {
             ("gateway", self.way_out != before.way_out),
         ];
         let changed = now.into_iter().filter(|(_, differs)| *differs);
-        changed.map(|(what, _)| format!("its option `{what}` was another")).collect()
+        changed.map(|(what, _)| format!("option `{what}` has changed")).collect()
     }
 
-    /// Reads driver options alone, as `AllocateNetwork` has them.
+    /// Parses bare driver options, as sent with `AllocateNetwork`.
     pub(super) fn of_driver(options: &BTreeMap<String, String>) -> Answer<Self> {
         let mut settings = Self::default();
         for (key, value) in options {
             match key.as_str() {
                 NETWORK => settings.network = Some(value.clone()),
                 CLUSTER_NETWORK => {
-                    let id = value.parse().map_err(|_| refused(key, value, "an id of Weft's"))?;
+                    let id = value.parse().map_err(|_| refused(key, value, "a Weft network id"))?;
                     settings.cluster_network = Some(id);
                 }
                 MTU => {
                     let mtu =
                         value.parse().map_err(|_| refused(key, value, "a number of bytes"))?;
-                    // libnetwork's overlay takes 0 for its default.
+                    // In libnetwork's overlay driver, 0 selects the default.
                     settings.mtu = Some(mtu).filter(|mtu| *mtu > 0);
                 }
                 VXLAN_IDS => settings.vnis = Some(value.clone()),
@@ -158,25 +157,25 @@ impl Settings {
     }
 }
 
-/// Reads the options of the IPAM driver: the cluster's network by name, and nothing else.
+/// Parses the IPAM options. The only one is the cluster network's name.
 ///
 /// # Errors
-/// Invalid for what [`Settings::check`] refuses, and for an option of the network driver.
+/// An option is invalid as in [`Settings::check`], or belongs to the network driver.
 pub(super) fn named_network(options: &BTreeMap<String, String>) -> Answer<Option<String>> {
     for (key, value) in options.iter().filter(|(key, _)| *key != NETWORK) {
         let is_encryption = network_options::encryption(key, value) != Wish::Unsaid;
         if is_encryption || [GATEWAY, MTU, VXLAN_IDS].contains(&key.as_str()) {
             return Err(ControlError::invalid(format!("there is no `--ipam-opt {key}`"))
-                .with_hint(format!("say `-o {key}={value}`: it is the network driver's")));
+                .with_hint(format!("use `-o {key}={value}`: it is a network driver option")));
         }
         if key.starts_with(LABELS) {
             continue;
         }
-        if nearest(key, NETWORKS).is_some() {
+        if nearest(key, NETWORK_KEYS).is_some() {
             return Err(network_options::no_such(&format!("--ipam-opt {key}"), NETWORK));
         }
-        // Orchestrators put options of their own beside the user's.
-        tracing::warn!(key, "--ipam-opt is not one of Weft's; it has `{NETWORK}` alone");
+        // Orchestrators add their own options to the user's.
+        tracing::warn!(key, "ignoring unknown --ipam-opt; only `{NETWORK}` is supported");
     }
     match options.get(NETWORK) {
         Some(name) if is_blank(name) => Err(nameless(&format!("--ipam-opt {NETWORK}="))),
@@ -190,17 +189,16 @@ fn is_blank(name: &str) -> bool {
 
 fn nameless(option: &str) -> ControlError {
     ControlError::invalid(format!("`{option}` names no network")).with_hint(
-        "give the name of the cluster's network (in a compose file, look whether the variable is \
-         set), or leave the option out for a network of this engine alone",
+        "specify the cluster network's name (in a compose file, check that the variable is set), or omit the option for a network local to this engine",
     )
 }
 
 fn refused(key: &str, value: &str, expected: &str) -> ControlError {
     ControlError::invalid(format!("option `{key}` is `{value}`"))
-        .with_hint(format!("it has to be {expected}"))
+        .with_hint(format!("it must be {expected}"))
 }
 
-/// Options are texts; engines write a few of their own as booleans and numbers.
+/// Converts an option to a string. Engines send a few of their own as booleans and numbers.
 fn text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
@@ -245,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_met_is_refused_and_named() {
+    fn invalid_option_is_named_in_the_error() {
         for (options, named) in [
             (json!({GENERIC: {MTU: "large"}}), MTU),
             (json!({GENERIC: {"gateway": "mine"}}), "gateway"),
@@ -256,11 +254,11 @@ mod tests {
             assert!(error.error.contains(named), "{error}");
         }
     }
-    /// What is said of a network that is made with this driver option.
-    fn told(key: &str, value: &str) -> String {
+    /// Returns the error for creating a network with this driver option, or an empty string.
+    fn error_text(key: &str, value: &str) -> String {
         let checked = read(json!({GENERIC: {key: value}})).and_then(|settings| settings.check());
-        checked.err().map_or_else(String::new, |told| {
-            format!("{} (hint: {})", told.error, told.hint.unwrap_or_default())
+        checked.err().map_or_else(String::new, |error_text| {
+            format!("{} (hint: {})", error_text.error, error_text.hint.unwrap_or_default())
         })
     }
 
@@ -273,10 +271,10 @@ mod tests {
                 assert_eq!(encrypted(value), Some(true), "-o {key}={value}");
                 let options = BTreeMap::from([(key.to_owned(), value.to_owned())]);
                 let hint = named_network(&options).unwrap_err().hint.unwrap();
-                assert!(hint.contains("network driver's"), "--ipam-opt {key}={value}: {hint}");
+                assert!(hint.contains("network driver option"), "--ipam-opt {key}={value}: {hint}");
             }
-            assert_eq!((encrypted("false"), told(key, "false")), (Some(false), String::new()));
-            assert!(told(key, "aes").contains("encrypted=true"));
+            assert_eq!((encrypted("false"), error_text(key, "false")), (Some(false), String::new()));
+            assert!(error_text(key, "aes").contains("encrypted=true"));
         }
         for options in [
             json!({"encrypted": "true", "encryption": "off"}),
@@ -289,25 +287,25 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_option_is_refused_with_the_right_one() {
+    fn misspelt_option_is_rejected_with_a_suggestion() {
         for (key, right) in [
             ("netwrok", "`network`"),
             ("Network", "`network`"),
             ("gatway", "`gateway`"),
             ("mtu", MTU),
         ] {
-            let told = told(key, "x");
-            assert!(told.contains(right) && told.contains(key), "{key}: {told}");
+            let error_text = error_text(key, "x");
+            assert!(error_text.contains(right) && error_text.contains(key), "{key}: {error_text}");
         }
-        // Labels of engines, and what recorded engines were given.
+        // Engine labels, and options from recorded engine sessions.
         for key in ["com.docker.network.enable_ipv4", "weft.network", "foo", "com.example.x"] {
-            assert_eq!(told(key, "x"), "");
+            assert_eq!(error_text(key, "x"), "");
         }
-        assert!(told("network", " ").contains("names no network"));
+        assert!(error_text("network", " ").contains("names no network"));
     }
 
     #[test]
-    fn an_ipam_option_is_the_networks_name_or_refused_where_it_may_have_been_meant() {
+    fn misspelt_or_misplaced_ipam_options_are_rejected() {
         let read = |key: &str, value: &str| {
             named_network(&BTreeMap::from([(key.to_owned(), value.to_owned())]))
         };

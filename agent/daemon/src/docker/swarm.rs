@@ -1,4 +1,4 @@
-//! What only engines in a Swarm ask: networks of the whole Swarm, and who else is there.
+//! Swarm-only calls: allocation of Swarm-wide networks, and node discovery.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,27 +14,27 @@ use weft_api::plugin::network::{
 };
 use weft_ipam::{Purpose, Want};
 
-use super::leader_addresses::{TakenUp, kept};
-use super::network_match::{Described, swarms_id, vnis_of};
-use super::networks::{create_hint, not_anothers, own_name};
+use super::leader_addresses::{Registration, address_write};
+use super::network_match::{NetworkSpec, swarm_network_id, vnis_of};
+use super::networks::{create_hint, check_swarm_owner, own_name};
 use super::pool_id::PoolId;
-use super::records::{Insist, Origin};
+use super::records::{RetryPolicy, Origin};
 use super::settings::{CLUSTER_NETWORK, Settings};
 use super::{Plugin, checked_id};
 use crate::control::Answer;
 use crate::overlay_driver::options::VXLAN_IDS;
 
-/// How long a leader waits for a network that its Swarm removed and whose name or subnet it asks
-/// for again. It allocates nothing else meanwhile. Refused, it tries again when a task or a network
-/// ends, and at the latest after five minutes.
-const ENDING_MAX: Duration = Duration::from_secs(3);
-/// How often it looks whether the network is gone.
-const ENDING_LOOK: Duration = Duration::from_millis(50);
-/// The only news engines tell remote drivers: a node came or went.
+/// How long a leader waits for the deletion of a removed network whose name or subnet it requests
+/// again. The leader allocates nothing else meanwhile. After a failure it retries when a task or
+/// network is removed, or after five minutes at most.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between checks that the network is deleted.
+const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The only discovery type that engines send to remote drivers: a node joined or left.
 const NODE: i64 = 1;
 
 impl Plugin {
-    /// The leader asks once, and each new leader asks again.
+    /// The leader calls this once per network, and every new leader calls it again.
     pub(super) async fn allocate_network(
         &self,
         request: AllocateNetworkRequest,
@@ -42,7 +42,7 @@ impl Plugin {
         let id = checked_id("NetworkID", &request.network_id)?;
         if self.scope == Scope::Local {
             return Err(ControlError::forbidden(
-                "this plugin says scope `local`, and a Swarm asks for a network of all its nodes",
+                "the plugin has scope `local`, but a Swarm network needs scope `global`",
             )
             .with_hint(
                 "set docker_scope = \"global\" (WEFT_DOCKER_SCOPE=global) on every node and \
@@ -51,23 +51,23 @@ impl Plugin {
         }
         let data: Vec<_> = request.ipv4_data.into_iter().chain(request.ipv6_data).collect();
         if data.iter().all(|data| data.pool.is_none()) {
-            return Err(ControlError::invalid("a network of Weft's needs a subnet")
+            return Err(ControlError::invalid("a Weft network needs a subnet")
                 .with_hint(create_hint(&self.name, None)));
         }
-        let described = Described { data, settings: Settings::of_driver(&request.options)? };
-        if described.settings.cluster_network.is_none() {
-            described.settings.check()?;
+        let spec = NetworkSpec { data, settings: Settings::of_driver(&request.options)? };
+        if spec.settings.cluster_network.is_none() {
+            spec.settings.check()?;
         }
-        let definition = self.swarms_network(id, &described).await?;
-        // Whoever leads now asks for all there is once more, with what the last one was answered.
-        let taken_up = match described.settings.cluster_network {
-            Some(_) => TakenUp::Again,
-            None => TakenUp::First,
+        let definition = self.swarm_network(id, &spec).await?;
+        // A new leader allocates every network again, with the options returned to the last one.
+        let registration = match spec.settings.cluster_network {
+            Some(_) => Registration::Again,
+            None => Registration::First,
         };
         let pools: Vec<_> = definition.subnets.iter().map(|subnet| subnet.pool).collect();
-        let writes = self.granted().take_up(&pools, id, taken_up);
+        let writes = self.granted().register_network(&pools, id, registration);
         self.controller.keep(writes).await?;
-        for pool in described.data.iter().filter_map(|data| data.pool) {
+        for pool in spec.data.iter().filter_map(|data| data.pool) {
             self.end_reservation(pool).await?;
         }
         let mut options = request.options;
@@ -76,64 +76,64 @@ impl Plugin {
         Ok(AllocateNetworkResponse { options })
     }
 
-    async fn swarms_network(&self, id: &str, described: &Described) -> Answer<Definition> {
-        let known = described.settings.cluster_network;
+    async fn swarm_network(&self, id: &str, spec: &NetworkSpec) -> Answer<Definition> {
+        let known = spec.settings.cluster_network;
         let definitions = self.controller.definitions().await?;
-        let standing = definitions
+        let existing = definitions
             .into_iter()
-            .find(|definition| Some(definition.id) == known || swarms_id(definition) == Some(id));
-        if let Some(definition) = &standing {
-            not_anothers(definition, Some(id))?;
+            .find(|definition| Some(definition.id) == known || swarm_network_id(definition) == Some(id));
+        if let Some(definition) = &existing {
+            check_swarm_owner(definition, Some(id))?;
         }
-        if let Some(definition) = standing
-            && described.of_one_that_is().contradictions(&definition).is_empty()
+        if let Some(definition) = existing
+            && spec.for_existing().contradictions(&definition).is_empty()
         {
             return Ok(definition);
         }
         let reserved =
-            described.data.iter().filter_map(|data| data.pool).find_map(|pool| {
+            spec.data.iter().filter_map(|data| data.pool).find_map(|pool| {
                 match self.records().reservation(pool).map(|known| known.origin.clone()) {
                     Some(Origin::Named(name)) => Some(name),
                     Some(Origin::Found(_) | Origin::Asked | Origin::Default) | None => None,
                 }
             });
         let name =
-            reserved.or_else(|| described.settings.network.clone()).unwrap_or_else(|| own_name(id));
-        // What the last leader was answered says which VNI it was; VNIs are never used again.
-        let mut described = described.clone();
+            reserved.or_else(|| spec.settings.network.clone()).unwrap_or_else(|| own_name(id));
+        // The options returned to the last leader contain the old VNI, and VNIs are never reused.
+        let mut spec = spec.clone();
         if known.is_some() {
-            described.settings.vnis = None;
+            spec.settings.vnis = None;
         }
-        self.get_or_make(&name, &described, Some(id)).await
+        self.find_or_create(&name, &spec, Some(id)).await
     }
 
-    /// The Swarm deleted the network: nobody may use it any more, and soon nobody does.
+    /// Schedules the deletion of a network that the Swarm has removed. Its last tasks stop soon.
     pub(super) async fn free_network(&self, request: NetworkRequest) -> Answer<()> {
         let id = checked_id("NetworkID", &request.network_id)?;
         let writes = self.granted().end(id);
         self.controller.keep(writes).await?;
         let definitions = self.controller.definitions().await?;
-        let of_swarm = definitions.into_iter().find(|definition| swarms_id(definition) == Some(id));
+        let of_swarm = definitions.into_iter().find(|definition| swarm_network_id(definition) == Some(id));
         let Some(definition) = of_swarm else { return Ok(()) };
-        self.retire(definition.id, Insist::Always).await
+        self.retire(definition.id, RetryPolicy::Always).await
     }
 
-    /// Waits for the end of networks that the Swarm removed, if they have what is wanted: the Swarm
-    /// does not wait for their last tasks, and what comes next in their place is not to meet them.
-    pub(super) async fn await_ending(
+    /// Waits for the deletion of removed Swarm networks that have this name or subnet. The Swarm
+    /// does not wait for their last tasks, and the new network must not contain those tasks.
+    pub(super) async fn await_deletion(
         &self,
         name: Option<&str>,
         pool: Option<IpNetwork>,
     ) -> Answer<()> {
-        let deadline = tokio::time::Instant::now() + ENDING_MAX;
-        while let Some(ending) = self.ending_with(name, pool).await? {
+        let deadline = tokio::time::Instant::now() + DELETION_TIMEOUT;
+        while let Some(ending) = self.pending_deletion(name, pool).await? {
             let part = self.controller.taking_part(ending.id).await?;
             if !part.away.is_empty() {
-                // It ends when they are back, which nobody waits for.
-                return Err(still_ending(&ending, &part.away));
+                // Deletion needs the unreachable members, so do not wait.
+                return Err(deletion_pending_error(&ending, &part.away));
             }
             if part.here.is_empty() {
-                // On a task of its own: what has begun is not cut off by the deadline.
+                // Run on a separate task, so that the deadline does not cancel the deletion.
                 let controller = self.controller.clone();
                 let network = ending.id;
                 let deletion = async move { controller.retire_network(network).await };
@@ -144,15 +144,15 @@ impl Plugin {
                 }
             }
             if tokio::time::Instant::now() >= deadline {
-                return Err(still_ending(&ending, &part.here));
+                return Err(deletion_pending_error(&ending, &part.here));
             }
-            tokio::time::sleep(ENDING_LOOK).await;
+            tokio::time::sleep(DELETION_POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// A network that the Swarm removed and that has this name or overlaps this subnet.
-    async fn ending_with(
+    /// Returns a removed Swarm network that has this name or overlaps this subnet.
+    async fn pending_deletion(
         &self,
         name: Option<&str>,
         pool: Option<IpNetwork>,
@@ -167,12 +167,12 @@ impl Plugin {
         };
         let definitions = self.controller.definitions().await?;
         Ok(definitions.into_iter().find(|definition| {
-            retiring.get(&definition.id) == Some(&Insist::Always) && is_meant(definition)
+            retiring.get(&definition.id) == Some(&RetryPolicy::Always) && is_meant(definition)
         }))
     }
 
-    /// Allocates what a leader asks for tasks and services, wherever they run; one that it names
-    /// once, until it releases it.
+    /// Allocates an address to the leader for a task or service on any node. A specific address is
+    /// granted only once until it is released.
     pub(super) async fn grant(&self, id: &PoolId, want: Want) -> Answer<IpNetwork> {
         let definition = self.network_of(id).await?;
         let named = match want {
@@ -183,10 +183,10 @@ impl Plugin {
             && !self.granted().give(id.pool, address)
         {
             return Err(ControlError::forbidden(format!(
-                "address `{address}` of network `{}`: Address already in use: the Swarm has it",
+                "address `{address}` of network `{}`: Address already in use: allocated to the Swarm",
                 definition.name
             ))
-            .with_hint("take another --ip, or none"));
+            .with_hint("choose another --ip, or omit it"));
         }
         let (network, purpose) = (definition.id, Purpose::Swarm);
         let allocated =
@@ -194,10 +194,10 @@ impl Plugin {
         match (&allocated, named) {
             (Ok(allocated), _) => {
                 self.granted().give(id.pool, allocated.ip());
-                self.controller.keep([kept(id.pool, allocated.ip())]).await?;
+                self.controller.keep([address_write(id.pool, allocated.ip())]).await?;
             }
             (Err(_), Some(address)) => {
-                // Nothing of it was kept yet.
+                // The grant was not persisted yet.
                 drop(self.granted().take_back(id.pool, address));
             }
             (Err(_), None) => {}
@@ -205,42 +205,40 @@ impl Plugin {
         allocated
     }
 
-    pub(super) fn discover_new(&self, news: &DiscoveryNotification) -> Answer<()> {
-        let Some(address) = other_node(news)? else { return Ok(()) };
+    pub(super) fn discover_new(&self, notification: &DiscoveryNotification) -> Answer<()> {
+        let Some(address) = other_node(notification)? else { return Ok(()) };
         self.discovered.send_if_modified(|known| known.insert(address));
         Ok(())
     }
 
-    pub(super) fn discover_delete(&self, news: &DiscoveryNotification) -> Answer<()> {
-        let Some(address) = other_node(news)? else { return Ok(()) };
+    pub(super) fn discover_delete(&self, notification: &DiscoveryNotification) -> Answer<()> {
+        let Some(address) = other_node(notification)? else { return Ok(()) };
         self.discovered.send_if_modified(|known| known.remove(&address));
         Ok(())
     }
 }
 
-/// Says that what a Swarm removed stands in the way of what it makes.
-fn still_ending(ending: &Definition, on: &[String]) -> ControlError {
-    let network = swarms_id(ending).unwrap_or_default();
+/// Builds the error for a removed Swarm network that blocks a new one.
+fn deletion_pending_error(ending: &Definition, on: &[String]) -> ControlError {
+    let network = swarm_network_id(ending).unwrap_or_default();
     let on = if on.is_empty() { String::new() } else { format!(" on `{}`", on.join("`, `")) };
     ControlError::unavailable(format!(
-        "network `{}` is still that of the Swarm's network `{network}`, which is removed and has \
-         not ended yet{on}",
+        "network `{}` still belongs to Swarm network `{network}`, which was removed but is still in use{on}",
         ending.name
     ))
     .with_hint(
-        "the Swarm will try again when its last tasks have stopped; a node that is down keeps it \
-         until it is back, so else take another name and subnet",
+        "the Swarm will try again when its last tasks have stopped; a node that is down holds the network until it returns, so in that case choose another name and subnet",
     )
 }
 
-/// The address of another node of the Swarm.
-fn other_node(news: &DiscoveryNotification) -> Answer<Option<IpAddr>> {
-    if news.discovery_type != NODE || news.discovery_data.is_self {
+/// Returns the notification's address if it is about another Swarm node.
+fn other_node(notification: &DiscoveryNotification) -> Answer<Option<IpAddr>> {
+    if notification.discovery_type != NODE || notification.discovery_data.is_self {
         return Ok(None);
     }
-    let text = &news.discovery_data.address;
+    let text = &notification.discovery_data.address;
     text.parse().map(Some).map_err(|_| {
-        ControlError::invalid(format!("`{text}` is not the address of a node of the Swarm"))
+        ControlError::invalid(format!("`{text}` is not a valid Swarm node address"))
     })
 }
 
@@ -250,7 +248,7 @@ mod tests {
 
     use super::*;
 
-    fn news(discovery_type: i64, address: &str, is_self: bool) -> DiscoveryNotification {
+    fn notification(discovery_type: i64, address: &str, is_self: bool) -> DiscoveryNotification {
         DiscoveryNotification {
             discovery_type,
             discovery_data: NodeDiscoveryData {
@@ -262,11 +260,11 @@ mod tests {
     }
 
     #[test]
-    fn only_other_nodes_are_news() {
+    fn only_other_nodes_are_discovered() {
         let one: IpAddr = "10.99.0.3".parse().unwrap();
-        assert_eq!(other_node(&news(1, "10.99.0.3", false)).unwrap(), Some(one));
-        assert_eq!(other_node(&news(1, "10.99.0.1", true)).unwrap(), None);
-        assert_eq!(other_node(&news(2, "", false)).unwrap(), None);
-        assert!(other_node(&news(1, "somewhere", false)).is_err());
+        assert_eq!(other_node(&notification(1, "10.99.0.3", false)).unwrap(), Some(one));
+        assert_eq!(other_node(&notification(1, "10.99.0.1", true)).unwrap(), None);
+        assert_eq!(other_node(&notification(2, "", false)).unwrap(), None);
+        assert!(other_node(&notification(1, "somewhere", false)).is_err());
     }
 }

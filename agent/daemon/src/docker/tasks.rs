@@ -1,9 +1,9 @@
-//! Services of a Swarm: who gets the connections of their virtual addresses.
+//! Tracks the backends of Swarm services' virtual IPs.
 //!
-//! The engine balances in its own networks alone. In those of plugins its server of names still
-//! tells each service's address, and which tasks take connections: a task is among them from when
-//! it is healthy until two seconds before it is told to stop. So each agent asks for the tasks of
-//! its own engine, and tells the other members.
+//! The engine load-balances only in its built-in networks. In plugin networks, its DNS server still
+//! returns each service's VIP and healthy tasks. A task is listed from when it is healthy until two
+//! seconds before it is stopped. Each agent therefore queries its own engine for the local tasks,
+//! and announces them to the other members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -19,48 +19,48 @@ use weft_node::endpoints::{Endpoint, Sandbox};
 use super::Plugin;
 use crate::engine_api::EngineApi;
 
-/// How often it is asked while a task does not take connections yet, and for how long after a
-/// change: the engine passes the question on to other servers while no task does.
-const SOON: Duration = Duration::from_millis(100);
-const SOON_FOR: Duration = Duration::from_secs(3);
-/// Least and most time between two readings of a service's address.
+/// Poll interval while a task is not healthy yet, and how long it applies after a change. It is
+/// limited because the engine forwards the query upstream while no task is healthy.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const FAST_POLL_DURATION: Duration = Duration::from_secs(3);
+/// Minimum and maximum interval between reads of a service's VIP.
 const READ_AGAIN_MIN: Duration = Duration::from_secs(2);
 const READ_AGAIN_MAX: Duration = Duration::from_secs(300);
-/// How often otherwise: well within the time that the engine gives before it stops a task.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Normal poll interval, well below the engine's delay before it stops a task.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long it may take to answer: less than it gives before it stops a task.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+/// DNS query timeout, below the engine's delay before it stops a task.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The tasks of one service in one network, by the engine's ids of their endpoints.
+/// The engine's endpoint ids of the tasks, per service and network.
 type Tasks = BTreeMap<Service, Vec<String>>;
 
-/// The addresses of services that were read in one round, by network and name.
-type Read = BTreeMap<String, BTreeMap<String, Option<IpAddr>>>;
+/// The service VIPs read in one round, by network and service name.
+type VipsByNetwork = BTreeMap<String, BTreeMap<String, Option<IpAddr>>>;
 
-/// What is known of a service.
+/// The cached state of a service.
 ///
-/// The engine tells the address that any one of the tasks has of it, and while `--endpoint-mode`
-/// changes they differ. So it is read again after each change of tasks, less and less often.
-struct Known {
-    /// None where it has none (`--endpoint-mode dnsrr`).
+/// The engine reports the VIP of an arbitrary task, and tasks disagree while `--endpoint-mode`
+/// changes. The VIP is therefore read again after each change of tasks, with backoff.
+struct ServiceState {
+    /// The VIP; `None` with `--endpoint-mode dnsrr`.
     address: Option<IpAddr>,
-    /// This host's tasks that took connections when it was read.
+    /// The local tasks that were healthy when the VIP was read.
     read_for: BTreeSet<String>,
     read_again_at: Instant,
-    /// This host's tasks, and those of all hosts that take connections.
+    /// The local tasks, and the healthy tasks of all hosts.
     tasks: (BTreeSet<String>, BTreeSet<IpAddr>),
     changed_at: Instant,
 }
 
-impl Known {
+impl ServiceState {
     fn new() -> Self {
         let (now, read_for, tasks) = (Instant::now(), BTreeSet::new(), Default::default());
         Self { address: None, read_for, read_again_at: now, tasks, changed_at: now }
     }
 
-    fn note(&mut self, told: &Taking) {
-        let tasks = (told.here.keys().cloned().collect(), told.taking.iter().copied().collect());
+    fn note(&mut self, health: &TaskHealth) {
+        let tasks = (health.here.keys().cloned().collect(), health.healthy.iter().copied().collect());
         if tasks != self.tasks {
             (self.tasks, self.changed_at) = (tasks, Instant::now());
             self.read_again_at = self.read_again_at.min(self.changed_at + READ_AGAIN_MIN);
@@ -76,15 +76,14 @@ struct Service {
     network_name: String,
 }
 
-/// A service's endpoints on this host, by the engine's ids, and the addresses of tasks that take
-/// connections.
-struct Taking {
+/// A service's local endpoints by engine id, and the addresses of its healthy tasks.
+struct TaskHealth {
     here: BTreeMap<String, (Endpoint, Sandbox)>,
-    taking: Vec<IpAddr>,
+    healthy: Vec<IpAddr>,
 }
 
 impl Plugin {
-    /// Follows which tasks of this engine take connections.
+    /// Tracks which of this engine's tasks are healthy backends.
     pub(super) async fn follow_tasks(&self, engine: &EngineApi) -> Infallible {
         let mut services = BTreeMap::new();
         let (mut waited_for, mut next) = (BTreeSet::new(), Instant::now());
@@ -93,35 +92,35 @@ impl Plugin {
             services.retain(|service, _| tasks.contains_key(service));
             let is_time = next <= Instant::now();
             if is_time {
-                next = Instant::now() + LOOK_EVERY;
+                next = Instant::now() + POLL_INTERVAL;
             }
             let due = tasks.into_iter().filter(|(one, _)| is_time || waited_for.contains(one));
-            // Together, so that none waits for another one that is starting.
+            // Query concurrently, so that a starting service does not delay the others.
             let asked = due.map(async |(service, endpoints)| {
-                let told = self.ask(&service, endpoints).await;
-                (service, told)
+                let health = self.query_tasks(&service, endpoints).await;
+                (service, health)
             });
             let mut asked: FuturesUnordered<_> = asked.collect();
-            let (mut waiting, mut read) = (BTreeSet::new(), Read::new());
-            while let Some((service, told)) = asked.next().await {
-                let known = services.entry(service.clone()).or_insert_with(Known::new);
-                let looked = match told {
-                    Ok(Some(told)) => self.look_at(engine, &service, told, known, &mut read).await,
+            let (mut waiting, mut read) = (BTreeSet::new(), VipsByNetwork::new());
+            while let Some((service, health)) = asked.next().await {
+                let known = services.entry(service.clone()).or_insert_with(ServiceState::new);
+                let looked = match health {
+                    Ok(Some(health)) => self.update_backends(engine, &service, health, known, &mut read).await,
                     Ok(None) => Ok(true),
                     Err(error) => Err(error),
                 };
                 match looked {
-                    Ok(false) if known.changed_at.elapsed() < SOON_FOR => {
+                    Ok(false) if known.changed_at.elapsed() < FAST_POLL_DURATION => {
                         waiting.insert(service);
                     }
                     Ok(_) => {}
                     Err(error) => {
-                        tracing::debug!(service = service.name, %error, "its tasks stay as told");
+                        tracing::debug!(service = service.name, %error, "cannot refresh service tasks; keeping previous backends");
                     }
                 }
             }
             waited_for = waiting;
-            let soon = Instant::now() + SOON;
+            let soon = Instant::now() + FAST_POLL_INTERVAL;
             sleep_until(if waited_for.is_empty() { next } else { next.min(soon) }).await;
         }
     }
@@ -139,59 +138,59 @@ impl Plugin {
         tasks
     }
 
-    /// Asks the engine which of a service's tasks take connections; none of other drivers'
-    /// networks, which are not known here.
-    async fn ask(
+    /// Queries the engine's DNS server for a service's healthy tasks. Returns `None` for networks
+    /// of other drivers.
+    async fn query_tasks(
         &self,
         service: &Service,
         endpoints: Vec<String>,
-    ) -> anyhow::Result<Option<Taking>> {
+    ) -> anyhow::Result<Option<TaskHealth>> {
         let here = self.controller.engine_endpoints_in_place(endpoints).await?;
         let Some((_, sandbox)) = here.values().next() else { return Ok(None) };
         let name = format!("{TASKS}{}.{}", service.name, service.network_name);
-        // While no task is healthy the engine asks others, who may not answer.
-        let taking = timeout(ANSWER_MAX, weft_agent_dns::ask_engine(&sandbox.key, &name)).await??;
-        Ok(Some(Taking { here, taking }))
+        // While no task is healthy, the engine forwards the query upstream, which may not respond.
+        let healthy = timeout(QUERY_TIMEOUT, weft_agent_dns::ask_engine(&sandbox.key, &name)).await??;
+        Ok(Some(TaskHealth { here, healthy }))
     }
 
-    /// Tells the members which of these tasks take connections. Returns whether all do.
-    async fn look_at(
+    /// Announces the healthy local tasks to the members. Returns whether all are healthy.
+    async fn update_backends(
         &self,
         engine: &EngineApi,
         service: &Service,
-        told: Taking,
-        known: &mut Known,
-        read: &mut Read,
+        health: TaskHealth,
+        known: &mut ServiceState,
+        read: &mut VipsByNetwork,
     ) -> anyhow::Result<bool> {
-        known.note(&told);
-        let takers = told.here.iter().filter(|(_, (endpoint, _))| {
-            endpoint.addresses().any(|address| told.taking.contains(&address.ip()))
+        known.note(&health);
+        let backends = health.here.iter().filter(|(_, (endpoint, _))| {
+            endpoint.addresses().any(|address| health.healthy.contains(&address.ip()))
         });
-        let takers: BTreeSet<String> = takers.map(|(id, _)| id.clone()).collect();
-        // Who is about to stop does not wait for the engine.
-        for (id, (endpoint, sandbox)) in &told.here {
-            if !takers.contains(id) && !sandbox.serves.is_empty() {
+        let backends: BTreeSet<String> = backends.map(|(id, _)| id.clone()).collect();
+        // Withdraw stopping tasks first, without waiting for the engine's API.
+        for (id, (endpoint, sandbox)) in &health.here {
+            if !backends.contains(id) && !sandbox.serves.is_empty() {
                 self.controller.serve(endpoint.id, Vec::new()).await?;
             }
         }
-        if !takers.is_subset(&known.read_for) || known.read_again_at <= Instant::now() {
+        if !backends.is_subset(&known.read_for) || known.read_again_at <= Instant::now() {
             let pause = known.changed_at.elapsed().clamp(READ_AGAIN_MIN, READ_AGAIN_MAX);
             known.read_again_at = Instant::now() + pause;
             if !read.contains_key(&service.network) {
                 let all = engine.virtual_addresses(&service.network).await?;
                 read.insert(service.network.clone(), all);
             }
-            // One that is not listed yet is asked for again.
+            // A service that is not listed yet is read again later.
             if let Some(&address) = read[&service.network].get(&service.name) {
-                (known.address, known.read_for) = (address, takers.clone());
+                (known.address, known.read_for) = (address, backends.clone());
             }
         }
-        for (endpoint, sandbox) in takers.intersection(&known.read_for).map(|id| &told.here[id]) {
+        for (endpoint, sandbox) in backends.intersection(&known.read_for).map(|id| &health.here[id]) {
             let serves: Vec<IpAddr> = known.address.into_iter().collect();
             if sandbox.serves != serves {
                 self.controller.serve(endpoint.id, serves).await?;
             }
         }
-        Ok(takers.len() == told.here.len())
+        Ok(backends.len() == health.here.len())
     }
 }

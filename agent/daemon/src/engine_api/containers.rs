@@ -4,19 +4,19 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The network that every container is in by default. Nobody has a name there.
-const NAMELESS: &str = "bridge";
+/// Docker's default network, which has no DNS names.
+const DEFAULT_BRIDGE: &str = "bridge";
 
-/// A container in one network of its engine.
+/// A container's attachment to one of the engine's networks.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Place {
     /// The engine's id of the network.
     pub(crate) network: String,
-    /// What the engine calls the network.
+    /// The network's name in the engine.
     pub(crate) network_name: String,
     /// The engine's id of the endpoint.
     pub(crate) endpoint: String,
-    /// What the container is called there.
+    /// The container's DNS names in this network.
     pub(crate) names: Vec<String>,
     /// The targets of `--link` by alias, both in lower case.
     pub(crate) links: BTreeMap<String, String>,
@@ -28,16 +28,16 @@ pub(crate) struct Place {
     pub(crate) has_dns: bool,
     /// The container is paused, or its health check fails.
     pub(crate) is_unhealthy: bool,
-    /// The service of a Swarm that it is a task of.
+    /// The Swarm service, if the container is a task.
     pub(crate) service: Option<String>,
-    /// The service of ours that its label asks for: `NAME` or `NAME:PORT`.
+    /// The Weft service that the container's label requests: `NAME` or `NAME:PORT`.
     pub(crate) label: Option<String>,
 }
 
 impl Place {
     /// Whether the engine resolves container names in this network.
     pub(crate) fn has_names(&self) -> bool {
-        self.network_name != NAMELESS
+        self.network_name != DEFAULT_BRIDGE
     }
 
     /// The engine's DNS search order, lowest first. The engine prefers networks with more gateways,
@@ -49,7 +49,7 @@ impl Place {
     }
 }
 
-/// All containers of the engine that run.
+/// The engine's running containers.
 #[derive(Debug, Default)]
 pub(crate) struct Containers {
     places: BTreeMap<String, Vec<Place>>,
@@ -61,7 +61,7 @@ pub(crate) struct Containers {
 }
 
 impl Containers {
-    /// Notes where a container is; nowhere when it ended. Returns whether that is new.
+    /// Stores a container's networks; an empty list removes it. Returns whether anything changed.
     pub(crate) fn put(&mut self, id: &str, places: Vec<Place>) -> bool {
         let before = self.places.remove(id).unwrap_or_default();
         let is_new = before != places;
@@ -77,7 +77,7 @@ impl Containers {
         is_new
     }
 
-    /// Forgets all but these. Returns whether there were others.
+    /// Removes all containers except `ids`. Returns whether any were removed.
     pub(crate) fn keep(&mut self, ids: &BTreeSet<String>) -> bool {
         let gone: Vec<String> =
             self.places.keys().filter(|id| !ids.contains(*id)).cloned().collect();
@@ -87,13 +87,13 @@ impl Containers {
         !gone.is_empty()
     }
 
-    /// The places of a Swarm's tasks, each with its service.
+    /// Returns the attachments of Swarm tasks, each with its service name.
     pub(crate) fn tasks(&self) -> impl Iterator<Item = (&str, &Place)> {
         let places = self.places.values().flatten();
         places.filter_map(|place| Some((place.service.as_deref()?, place)))
     }
 
-    /// Whether the engine has told of an endpoint, and it is no task of a Swarm.
+    /// Whether the engine has reported this endpoint and its container is not a Swarm task.
     pub(crate) fn is_own(&self, endpoint: &str) -> bool {
         let container = self.by_endpoint.get(endpoint).and_then(|id| self.places.get(id));
         container.is_some_and(|places| places.iter().all(|place| place.service.is_none()))

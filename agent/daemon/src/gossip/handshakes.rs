@@ -1,4 +1,4 @@
-//! Handshakes with callers that are under way: how many at once, of all and of one address.
+//! Limits concurrent incoming handshakes, in total and per source address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Of all callers. A caller that says nothing holds its place for a handshake's timeout.
+/// Total limit. A silent client holds its slot until the handshake times out.
 const MAX: usize = 64;
-/// Of one address: a stranger does not keep members out by connections that it opens and leaves.
-const OF_ONE_MAX: usize = 8;
+/// Limit per address, so that an unauthenticated sender's idle connections cannot block members.
+const PER_ADDRESS_MAX: usize = 8;
 
-/// The places.
+/// The handshake slots.
 #[derive(Debug, Clone)]
 pub(super) struct Handshakes {
     slots: Arc<Semaphore>,
@@ -23,16 +23,16 @@ impl Handshakes {
         Self { slots: Arc::new(Semaphore::new(MAX)), callers: Arc::default() }
     }
 
-    /// Waits for a place; the next caller may be accepted then.
+    /// Waits for a free slot, after which the next connection may be accepted.
     pub(super) async fn slot(&self) -> OwnedSemaphorePermit {
-        self.slots.clone().acquire_owned().await.expect("it is never closed")
+        self.slots.clone().acquire_owned().await.expect("the semaphore is never closed")
     }
 
     /// Admits a handshake; `None` if its source address has too many in progress.
     pub(super) fn admit(&self, slot: OwnedSemaphorePermit, caller: IpAddr) -> Option<Permit> {
         let mut callers = self.callers.lock().unwrap_or_else(PoisonError::into_inner);
         let count = callers.entry(caller).or_default();
-        if *count >= OF_ONE_MAX {
+        if *count >= PER_ADDRESS_MAX {
             return None;
         }
         *count += 1;
@@ -40,7 +40,7 @@ impl Handshakes {
     }
 }
 
-/// One handshake, until it is dropped.
+/// An admitted handshake. Dropping it frees the slot.
 #[derive(Debug)]
 pub(super) struct Permit {
     _slot: OwnedSemaphorePermit,
@@ -65,17 +65,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_address_has_a_few_places_and_gives_them_back() {
+    async fn slots_are_limited_per_address_and_released() {
         let handshakes = Handshakes::new();
-        let [stranger, member] = [[10, 0, 0, 9], [10, 0, 0, 1]].map(IpAddr::from);
+        let [attacker, member] = [[10, 0, 0, 9], [10, 0, 0, 1]].map(IpAddr::from);
         let mut permits = Vec::new();
-        for _ in 0..OF_ONE_MAX {
-            permits.push(handshakes.admit(handshakes.slot().await, stranger).unwrap());
+        for _ in 0..PER_ADDRESS_MAX {
+            permits.push(handshakes.admit(handshakes.slot().await, attacker).unwrap());
         }
-        assert!(handshakes.admit(handshakes.slot().await, stranger).is_none());
+        assert!(handshakes.admit(handshakes.slot().await, attacker).is_none());
         assert!(handshakes.admit(handshakes.slot().await, member).is_some());
         permits.pop();
-        assert!(handshakes.admit(handshakes.slot().await, stranger).is_some());
+        assert!(handshakes.admit(handshakes.slot().await, attacker).is_some());
         permits.clear();
         assert!(handshakes.callers.lock().unwrap().is_empty());
         assert_eq!(handshakes.slots.available_permits(), MAX);

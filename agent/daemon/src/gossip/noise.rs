@@ -1,4 +1,4 @@
-//! Streams between agents: Noise (`NNpsk0`, the cluster key) over TCP, and frames inside.
+//! Framed streams between agents: Noise (`NNpsk0` with the cluster key) over TCP.
 //!
 //! ```text
 //! hello   "WEFT" | version u8 | cluster id 16 | key id u8 | Noise message 1 (48)
@@ -6,10 +6,11 @@
 //! then    length u16 | Noise message           (at most 65,535 bytes each)
 //! frame   length u32 | bytes                   (inside, over as many messages as it takes)
 //! ```
-//! A refusal is one byte, shorter than any hello, so a stranger gains nothing by asking.
+//! A rejection is one byte, shorter than any hello, so it gives an unauthenticated sender no
+//! amplification.
 //!
-//! The key id of a hello says which key to try first. It is a guess where its sender has the key of
-//! a token, which does not tell the id, so the other keys of the ring are tried, too.
+//! The hello's key id selects the key to try first. A join token has no key id, so a joining node
+//! guesses it, and the ring's other keys are tried as well.
 
 use std::io;
 use std::sync::Arc;
@@ -22,13 +23,13 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use weft_api::ClusterId;
 use weft_networkdb::{Fingerprint, Key, KeyRing};
 
-/// The layout above.
+/// The version of the wire format above.
 pub const VERSION: u8 = 1;
 /// The longest frame either side accepts, in bytes.
 pub const FRAME_BYTES_MAX: usize = 1 << 20;
-/// How long a handshake may take.
+/// Timeout of a handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long one write may wait for a peer that does not read.
+/// Timeout of a write to a peer that is not reading.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const MAGIC: &[u8; 4] = b"WEFT";
@@ -43,41 +44,41 @@ const FOREIGN_CLUSTER: u8 = 1;
 const OTHER_VERSION: u8 = 2;
 const UNKNOWN_KEY: u8 = 3;
 
-/// Why there is no stream. Nothing of either node's state was touched.
+/// A handshake or stream error. Neither node's state was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum NoiseError {
     /// TCP failed, or the peer closed.
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// The peer took too long.
+    /// The peer timed out.
     #[error("no answer within {} s", .0.as_secs())]
     Timeout(Duration),
-    /// The other side does not speak this protocol.
+    /// The peer does not use this protocol.
     #[error("the other side is not a Weft agent")]
     NotWeft,
-    /// The other side belongs to another cluster.
+    /// The peer belongs to another cluster.
     #[error("the other side belongs to another cluster")]
     ForeignCluster,
-    /// The other side speaks another version.
+    /// The peer uses another protocol version.
     #[error("the other side speaks another protocol version")]
     OtherVersion,
-    /// No key is known to both.
+    /// The nodes have no key in common.
     #[error("the other side does not accept our key")]
     WrongKey,
-    /// A frame longer than [`FRAME_BYTES_MAX`] was announced or asked for.
+    /// A received or outgoing frame is longer than [`FRAME_BYTES_MAX`].
     #[error("frame of {0} bytes is over the limit")]
     FrameTooLong(usize),
-    /// A message that does not decrypt.
+    /// A message failed to decrypt.
     #[error("a message was damaged or forged")]
     Damaged,
 }
 
-/// What both ends must share.
+/// The credentials that both ends must share.
 #[derive(Clone)]
 pub struct Secrets {
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
-    /// Its keys; the first is the one to speak with.
+    /// The cluster's keys. The first is used for outgoing connections.
     pub keys: KeyRing,
 }
 
@@ -97,14 +98,14 @@ impl Secrets {
         bytes
     }
 
-    /// The keys to try on what names this id, that of the id first.
+    /// Returns the keys to try for a hello, starting with the one that has `key_id`.
     fn candidates(&self, key_id: u8) -> impl Iterator<Item = &Key> {
         let (named, others): (Vec<_>, Vec<_>) = self.keys.iter().partition(|(id, _)| *id == key_id);
         named.into_iter().chain(others).map(|(_, key)| key)
     }
 }
 
-/// Shakes hands as the one who called, with one key of the ring.
+/// Performs the handshake as initiator, with one key of the ring.
 ///
 /// # Errors
 /// See [`NoiseError`]; the connection is closed.
@@ -116,10 +117,10 @@ pub async fn connect(
     within(HANDSHAKE_TIMEOUT, initiate(tcp, secrets, key)).await
 }
 
-/// Shakes hands as the one who was called.
+/// Performs the handshake as responder.
 ///
 /// # Errors
-/// See [`NoiseError`]; a stranger was answered with one byte.
+/// See [`NoiseError`]. A rejected client receives at most one byte.
 pub async fn accept(tcp: TcpStream, secrets: &Secrets) -> Result<(Reader, Writer), NoiseError> {
     accept_reporting(tcp, secrets, |_| {}).await
 }
@@ -181,7 +182,7 @@ async fn respond(
     } else if preamble[5..21] != *secrets.cluster.as_bytes() {
         on_foreign(ClusterId::from_bytes(std::array::from_fn(|at| preamble[5 + at])));
         (FOREIGN_CLUSTER, NoiseError::ForeignCluster)
-    } else if let Some((mut noise, key)) = opened(secrets, preamble, message) {
+    } else if let Some((mut noise, key)) = find_key(secrets, preamble, message) {
         let mut reply = [OK; 1 + HANDSHAKE_BYTES];
         noise.write_message(&[], &mut reply[1..]).map_err(|_| NoiseError::Damaged)?;
         tcp.write_all(&reply).await?;
@@ -193,8 +194,8 @@ async fn respond(
     Err(error)
 }
 
-/// Finds the key that a hello was made with.
-fn opened<'k>(
+/// Finds the key that authenticates a hello.
+fn find_key<'k>(
     secrets: &'k Secrets,
     preamble: &'k [u8],
     message: &[u8],
@@ -211,7 +212,7 @@ fn handshake<'k>(
     key: &'k Key,
     build: impl FnOnce(Builder<'k>) -> Result<HandshakeState, snow::Error>,
 ) -> Result<HandshakeState, NoiseError> {
-    let pattern = PATTERN.parse().expect("the pattern is one snow knows");
+    let pattern = PATTERN.parse().expect("snow supports the pattern");
     Builder::new(pattern)
         .prologue(preamble)
         .and_then(|builder| builder.psk(0, key.as_bytes()))
@@ -238,17 +239,17 @@ pub struct Reader {
     tcp: OwnedReadHalf,
     noise: Arc<StatelessTransportState>,
     nonce: u64,
-    /// Decrypted and not yet part of a frame that was returned.
+    /// Decrypted bytes that have not been returned in a frame yet.
     plain: Vec<u8>,
 }
 
 impl Reader {
-    /// Waits for the next frame; `None` when the peer closed between two.
+    /// Returns the next frame, or `None` if the peer closed the stream between frames.
     ///
-    /// Memory grows with what has arrived, not with what a length promises.
+    /// Memory use grows with the received data, not with the declared length.
     ///
     /// # Errors
-    /// See [`NoiseError`]; the stream is of no more use.
+    /// See [`NoiseError`]. The stream is unusable afterwards.
     pub async fn read_frame(&mut self) -> Result<Option<Vec<u8>>, NoiseError> {
         loop {
             if let Some((length, rest)) = self.plain.split_first_chunk::<4>() {
@@ -268,7 +269,7 @@ impl Reader {
         }
     }
 
-    /// Reads one Noise message; false at a clean end.
+    /// Reads one Noise message. Returns false at a clean end of stream.
     async fn read_message(&mut self) -> Result<bool, NoiseError> {
         let length = match self.tcp.read_u16().await {
             Ok(length) => usize::from(length),
@@ -300,7 +301,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Returns the name of the key that the stream was made with.
+    /// Returns the fingerprint of the stream's key.
     pub const fn key(&self) -> Fingerprint {
         self.key
     }
@@ -308,7 +309,7 @@ impl Writer {
     /// Sends one frame.
     ///
     /// # Errors
-    /// See [`NoiseError`]; the stream is of no more use, except after
+    /// See [`NoiseError`]. The stream is unusable afterwards, except after
     /// [`NoiseError::FrameTooLong`].
     pub async fn write_frame(&mut self, frame: &[u8]) -> Result<(), NoiseError> {
         if frame.len() > FRAME_BYTES_MAX {

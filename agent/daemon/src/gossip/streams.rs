@@ -1,4 +1,4 @@
-//! One task a stream: dials or accepts, shakes hands, carries frames both ways.
+//! Runs one task per stream, which connects or accepts, performs the handshake and relays frames.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,10 +13,10 @@ use weft_networkdb::{Fingerprint, StreamId, StreamInput};
 use super::handshakes::Handshakes;
 use super::noise::{self, NoiseError, Reader, Secrets, Writer};
 
-/// Frames that may wait for a slow peer before its stream is given up; networkdb bounds the bytes
-/// before that and repairs what is lost.
+/// Frames queued for a slow peer before its stream is closed. `networkdb` reaches its byte limit
+/// first, and repairs any loss.
 const FRAMES_QUEUED_MAX: usize = 1024;
-/// How long a connection attempt may take.
+/// Timeout of a connection attempt.
 const DIAL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// All streams of the agent.
@@ -28,11 +28,11 @@ pub struct Streams {
     tasks: JoinSet<(Life, StreamId)>,
 }
 
-/// Which node of this agent a stream belongs to, counted from the agent's start. Each node numbers
-/// its streams from the beginning, and streams end later than their node does.
+/// The generation of the node that owns a stream, counted from the agent's start. Each node numbers
+/// its streams from the beginning, and streams can outlive their node.
 pub type Life = u64;
 
-/// Where one node's stream inputs go.
+/// The channel for one node's stream inputs.
 #[derive(Debug, Clone)]
 struct Events {
     life: Life,
@@ -40,19 +40,19 @@ struct Events {
 }
 
 impl Events {
-    /// Returns whether anybody is left to hear it; nobody is when the agent stops.
+    /// Returns false if the receiver is gone because the agent is stopping.
     async fn send(&self, input: StreamInput) -> bool {
         self.sender.send((self.life, input)).await.is_ok()
     }
 }
 
-/// The secrets streams are made with; absent until the node is in a cluster.
+/// The stream credentials, which are absent until the node is in a cluster.
 #[derive(Debug, Clone, Default)]
 pub struct SharedSecrets(Arc<watch::Sender<Option<Secrets>>>, Arc<ForeignHosts>);
 
 impl SharedSecrets {
-    /// Sets or clears them. Streams that stand stay, but for those that were made with a key of
-    /// this cluster that is not in the ring any more.
+    /// Sets or clears the credentials. Open streams stay open unless their key was removed from the
+    /// ring.
     pub fn set(&self, secrets: Option<Secrets>) {
         self.0.send_replace(secrets);
         self.1.clear();
@@ -67,50 +67,49 @@ impl SharedSecrets {
         self.0.borrow().clone()
     }
 
-    /// Returns when a key is in the ring no more.
+    /// Completes when `key` is removed from the ring.
     async fn retired(&self, key: Fingerprint) {
         let mut changes = self.0.subscribe();
-        // This is a sender of the channel, so it does not end.
+        // `self` holds a sender, so the channel cannot close.
         let _ = changes.wait_for(|secrets| is_retired(secrets.as_ref(), key)).await;
     }
 }
 
-/// Without secrets the node has left: its streams end by themselves.
+/// Without secrets the node has left the cluster, and its streams close anyway.
 fn is_retired(secrets: Option<&Secrets>, key: Fingerprint) -> bool {
     secrets.is_some_and(|secrets| {
         secrets.keys.to_call_with().all(|(_, known)| known.fingerprint() != key)
     })
 }
 
-/// A stream a peer opened, after its handshake.
+/// An incoming stream that has completed its handshake.
 #[derive(Debug)]
 pub struct Incoming {
-    /// Where it comes from.
+    /// The peer's address.
     pub from: SocketAddr,
     reader: Reader,
     writer: Writer,
 }
 
 impl Streams {
-    /// Makes the set; what happens to streams goes to `events`.
+    /// Creates an empty set of streams that sends its events to `sender`.
     pub fn new(secrets: SharedSecrets, sender: mpsc::Sender<(Life, StreamInput)>) -> Self {
         let events = Events { life: 0, sender };
         Self { secrets, events, writers: BTreeMap::new(), tasks: JoinSet::new() }
     }
 
-    /// Closes all streams after what is queued was sent; those opened from now on are another
-    /// node's.
+    /// Starts a new node generation. Existing streams close after sending their queued frames.
     pub fn begin_life(&mut self) {
         self.writers.clear();
         self.events.life += 1;
     }
 
-    /// Returns whose streams these are now; inputs of other lives are to be ignored.
+    /// Returns the current generation. Inputs of other generations must be ignored.
     pub const fn life(&self) -> Life {
         self.events.life
     }
 
-    /// Dials. Ends in `Connected` or `Failed`.
+    /// Connects to a peer. Results in `Connected`, `KeyRefused` or `Failed`.
     pub fn open(&mut self, stream: StreamId, to: SocketAddr) {
         let (sender, frames) = mpsc::channel(FRAMES_QUEUED_MAX);
         self.writers.insert(stream, sender);
@@ -119,7 +118,7 @@ impl Streams {
             match dial(to, shared.get()).await {
                 Ok((reader, writer)) => {
                     if events.send(StreamInput::Connected { stream }).await {
-                        carry(stream, (reader, writer), frames, &events, &shared).await;
+                        relay(stream, (reader, writer), frames, &events, &shared).await;
                     }
                 }
                 Err(NoiseError::WrongKey) => {
@@ -138,19 +137,19 @@ impl Streams {
         });
     }
 
-    /// Takes a stream that a peer opened.
+    /// Adds an incoming stream.
     pub fn accept(&mut self, stream: StreamId, incoming: Incoming) {
         let (sender, frames) = mpsc::channel(FRAMES_QUEUED_MAX);
         self.writers.insert(stream, sender);
         let (shared, events) = (self.secrets.clone(), self.events.clone());
         self.tasks.spawn(async move {
             let ends = (incoming.reader, incoming.writer);
-            carry(stream, ends, frames, &events, &shared).await;
+            relay(stream, ends, frames, &events, &shared).await;
             (events.life, stream)
         });
     }
 
-    /// Queues a frame. A stream whose queue is full is given up: the peer does not read.
+    /// Queues a frame. If the queue is full, the peer is not reading and the stream is closed.
     pub fn send(&mut self, stream: StreamId, frame: Vec<u8>) {
         if let Some(writer) = self.writers.get(&stream)
             && writer.try_send(frame).is_err()
@@ -159,12 +158,12 @@ impl Streams {
         }
     }
 
-    /// Closes a stream after what is queued was sent.
+    /// Closes a stream after sending its queued frames.
     pub fn close(&mut self, stream: StreamId) {
         self.writers.remove(&stream);
     }
 
-    /// Drops what is left of streams that ended.
+    /// Cleans up finished streams.
     pub fn reap(&mut self) {
         while let Some(ended) = self.tasks.try_join_next() {
             if let Ok((life, stream)) = ended
@@ -175,30 +174,31 @@ impl Streams {
         }
     }
 
-    /// Closes all streams and waits until what was queued is sent, at most `limit`.
+    /// Closes all streams, and waits up to `limit` for their queued frames to be sent.
     pub async fn shutdown(mut self, limit: std::time::Duration) {
         self.writers.clear();
         let all = async { while self.tasks.join_next().await.is_some() {} };
-        // What did not get out in time is repaired by anti-entropy after the next start.
+        // Anti-entropy repairs unsent data after the next start.
         let _ = tokio::time::timeout(limit, all).await;
     }
 }
 
-/// Accepts callers until the channel closes.
+/// Accepts connections until the channel closes.
 pub async fn listen(
     listener: TcpListener,
     secrets: SharedSecrets,
     accepted: mpsc::Sender<Incoming>,
 ) {
-    let places = Handshakes::new();
+    let limiter = Handshakes::new();
     let mut handshakes = JoinSet::new();
     loop {
-        let slot = places.slot().await;
+        let slot = limiter.slot().await;
         let (tcp, from) = tokio::select! {
             caller = listener.accept() => match caller {
                 Ok(caller) => caller,
                 Err(error) => {
-                    // Out of descriptors, or a caller that went away: the next one may do better.
+                    // Out of file descriptors, or the client disconnected. The next accept may
+                    // succeed.
                     tracing::warn!(%error, "accept failed");
                     tokio::time::sleep(std::time::Duration::from_millis(100)).await;
                     continue;
@@ -207,8 +207,8 @@ pub async fn listen(
             () = accepted.closed() => return,
         };
         while handshakes.try_join_next().is_some() {}
-        let Some(permit) = places.admit(slot, from.ip()) else {
-            tracing::debug!(%from, "caller refused: too many of its address shake hands");
+        let Some(permit) = limiter.admit(slot, from.ip()) else {
+            tracing::debug!(%from, "connection refused: too many concurrent handshakes from this address");
             continue;
         };
         let (foreign, secrets, accepted) = (secrets.1.clone(), secrets.get(), accepted.clone());
@@ -218,10 +218,10 @@ pub async fn listen(
             let on_foreign = |cluster| foreign.record(from.ip(), Some(cluster));
             match noise::accept_reporting(tcp, &secrets, on_foreign).await {
                 Ok((reader, writer)) => {
-                    // The agent is stopping if nobody takes it.
+                    // The receiver is gone only if the agent is stopping.
                     let _ = accepted.send(Incoming { from, reader, writer }).await;
                 }
-                Err(error) => tracing::debug!(%from, %error, "caller refused"),
+                Err(error) => tracing::debug!(%from, %error, "incoming handshake failed"),
             }
         });
     }
@@ -229,7 +229,7 @@ pub async fn listen(
 
 async fn dial(to: SocketAddr, secrets: Option<Secrets>) -> Result<(Reader, Writer), NoiseError> {
     let secrets = secrets.ok_or(NoiseError::WrongKey)?;
-    // Where keys were rotated while either side was away, an older one may be what both have.
+    // If keys were rotated while either node was unreachable, they may only share an older one.
     for key in secrets.keys.to_call_with() {
         let tcp = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(to))
             .await
@@ -242,9 +242,9 @@ async fn dial(to: SocketAddr, secrets: Option<Secrets>) -> Result<(Reader, Write
     Err(NoiseError::WrongKey)
 }
 
-/// Carries frames until either side closes or fails, or the stream's key is retired; then reports
-/// the end once.
-async fn carry(
+/// Relays frames until either side closes or fails, or the stream's key is retired. Then reports
+/// the closure once.
+async fn relay(
     stream: StreamId,
     (mut reader, mut writer): (Reader, Writer),
     mut frames: mpsc::Receiver<Vec<u8>>,
@@ -262,7 +262,7 @@ async fn carry(
                 }
                 Ok(None) => return,
                 Err(error) => {
-                    tracing::debug!(%stream, %error, "stream broke");
+                    tracing::debug!(%stream, %error, "stream failed");
                     return;
                 }
             }
@@ -275,7 +275,7 @@ async fn carry(
                 return;
             }
             if let Err(error) = writer.write_frame(&frame).await {
-                tracing::debug!(%stream, %error, "stream broke");
+                tracing::debug!(%stream, %error, "stream failed");
                 return;
             }
         }
@@ -283,7 +283,7 @@ async fn carry(
     tokio::select! {
         () = receive => {}
         () = send => {}
-        () = secrets.retired(key) => tracing::debug!(%stream, %key, "its key is retired"),
+        () = secrets.retired(key) => tracing::debug!(%stream, %key, "closing stream: key retired"),
     }
     events.send(StreamInput::Closed { stream }).await;
 }

@@ -1,4 +1,4 @@
-//! How long calls take, noted as they are answered.
+//! Latency and error counts of Docker and CNI calls.
 
 use std::time::{Duration, Instant};
 
@@ -9,21 +9,21 @@ use super::exposition::Page;
 use super::families::{CNI_CALLS, CNI_REFUSED, ENGINE_CALLS, ENGINE_REFUSED, Family};
 use crate::control::Answer;
 
-/// In seconds: from what the agent does by itself to what engines and runtimes give up on.
-const BOUNDS: [f64; 13] =
+/// Histogram buckets in seconds, from purely local calls up to the callers' timeouts.
+const BUCKETS: [f64; 13] =
     [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0];
 /// The calls of a CNI runtime.
 const CNI: [&str; 5] = ["add", "check", "del", "gc", "status"];
 
-/// Calls of those who make containers.
+/// Metrics of the calls from container engines and runtimes.
 #[derive(Debug)]
 pub(crate) struct Calls {
-    engine: Answered,
-    cni: Answered,
+    engine: CallMetrics,
+    cni: CallMetrics,
 }
 
 #[derive(Debug)]
-struct Answered {
+struct CallMetrics {
     took: HistogramVec,
     refused: IntCounterVec,
 }
@@ -31,10 +31,10 @@ struct Answered {
 impl Default for Calls {
     fn default() -> Self {
         let calls = Self {
-            engine: Answered::new(&ENGINE_CALLS, &ENGINE_REFUSED),
-            cni: Answered::new(&CNI_CALLS, &CNI_REFUSED),
+            engine: CallMetrics::new(&ENGINE_CALLS, &ENGINE_REFUSED),
+            cni: CallMetrics::new(&CNI_CALLS, &CNI_REFUSED),
         };
-        // What is there from the start can be seen to grow.
+        // Export zero values from the start, so that the first increase is visible.
         for call in CNI {
             calls.cni.took.with_label_values(&[call]);
             calls.cni.refused.with_label_values(&[call]);
@@ -43,10 +43,10 @@ impl Default for Calls {
     }
 }
 
-impl Answered {
+impl CallMetrics {
     fn new(took: &Family, refused: &Family) -> Self {
-        let bounds = HistogramOpts::new(took.name, took.help).buckets(BOUNDS.to_vec());
-        let valid = "names and bounds are constants that are valid";
+        let bounds = HistogramOpts::new(took.name, took.help).buckets(BUCKETS.to_vec());
+        let valid = "metric names and buckets are valid constants";
         Self {
             took: HistogramVec::new(bounds, &["call"]).expect(valid),
             refused: IntCounterVec::new(Opts::new(refused.name, refused.help), &["call"])
@@ -61,12 +61,12 @@ impl Answered {
 }
 
 impl Calls {
-    /// An engine's call of this name was answered. There must be such a call: each name stays.
+    /// Records an engine call. `call` must be a known call, because label values are never freed.
     pub(crate) fn engine(&self, call: &str, took: Duration, is_refused: bool) {
         self.engine.note(call, took, is_refused);
     }
 
-    /// Answers a CNI runtime's call.
+    /// Runs a CNI call and records its latency and outcome.
     pub(crate) async fn cni<T>(
         &self,
         call: &'static str,
@@ -78,9 +78,9 @@ impl Calls {
         answer
     }
 
-    /// Puts them on a page.
+    /// Adds these metrics to a scrape response.
     pub(crate) fn tell(&self, page: &mut Page) {
-        for Answered { took, refused } in [&self.engine, &self.cni] {
+        for CallMetrics { took, refused } in [&self.engine, &self.cni] {
             page.collected(took.collect());
             page.collected(refused.collect());
         }

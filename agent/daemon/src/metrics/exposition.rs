@@ -1,4 +1,4 @@
-//! What a scrape is answered, in Prometheus' text format.
+//! Builds scrape responses in the Prometheus text format.
 
 use prometheus::proto::MetricType;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily};
@@ -7,7 +7,7 @@ use weft_networkdb::Times;
 
 use super::families::{Family, Kind};
 
-/// Metrics that were read.
+/// The metrics collected for one scrape.
 #[derive(Debug, Default)]
 pub(crate) struct Page(Vec<MetricFamily>);
 
@@ -17,7 +17,7 @@ impl Page {
         self.each(family, [], [([], value)]);
     }
 
-    /// Adds a metric, with a value for each of these labels. Their texts may be anything.
+    /// Adds a metric with one value per set of labels. Label values may contain any text.
     pub(crate) fn each<const N: usize>(
         &mut self,
         family: &Family,
@@ -46,7 +46,7 @@ impl Page {
         self.add(family, metrics.collect());
     }
 
-    /// Adds how long something took.
+    /// Adds a duration histogram.
     pub(crate) fn times(&mut self, family: &Family, times: &Times) {
         let buckets = times.up_to().map(|(bound, count)| {
             let mut bucket = Bucket::default();
@@ -63,9 +63,9 @@ impl Page {
         self.add(family, vec![metric]);
     }
 
-    /// Adds what the library has collected itself.
+    /// Adds metrics that the `prometheus` crate collected.
     pub(crate) fn collected(&mut self, families: Vec<MetricFamily>) {
-        // The format has no place for a metric without values.
+        // The format cannot represent a metric without values.
         self.0.extend(families.into_iter().filter(|family| !family.get_metric().is_empty()));
     }
 
@@ -82,7 +82,7 @@ impl Page {
         self.collected(vec![all]);
     }
 
-    /// The whole as text.
+    /// Encodes all metrics as text.
     pub(crate) fn text(&self) -> Result<String> {
         TextEncoder::new().encode_to_string(&self.0)
     }
@@ -94,7 +94,7 @@ mod tests {
     use crate::metrics::families::{ENDPOINTS, MEMBERS};
 
     #[test]
-    fn texts_of_users_stay_text_and_what_is_empty_is_left_out() {
+    fn labels_are_escaped_and_empty_metrics_omitted() {
         let mut page = Page::default();
         let name = "a\"} 1\nweft_members 9\\".to_owned();
         page.each(&ENDPOINTS, ["network"], [([name], 2.0)]);

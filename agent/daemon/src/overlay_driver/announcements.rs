@@ -1,8 +1,8 @@
-//! Announcements on their way to the kernel: at once and once again, so many at a time.
+//! A rate-limited queue of address announcements, each sent immediately and repeated once.
 //!
-//! An announcement is sent twice, as RFC 5227 has it: the first may find a full queue. Whoever
-//! makes addresses change faster than [`AT_ONCE`] in [`PACE`] delays them, and what exceeds
-//! [`WAITING_MAX`] is dropped: endpoints then find out by themselves, after up to a minute.
+//! RFC 5227 sends an announcement twice, because the first may hit a full queue. More than
+//! [`BATCH_MAX`] changes per [`BATCH_INTERVAL`] are delayed, and those beyond [`WAITING_MAX`] are
+//! dropped. Endpoints then learn the change on their own, within a minute.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -10,16 +10,16 @@ use std::time::{Duration, Instant};
 
 use weft_overlay::op::KernelOp;
 
-/// Addresses that wait to be announced, for the first time or again.
+/// Maximum number of queued announcements, including repeats.
 const WAITING_MAX: usize = 1024;
-/// Announced in one go.
-const AT_ONCE: usize = 64;
-/// Time from one go to the next.
-const PACE: Duration = Duration::from_millis(100);
+/// Maximum number of announcements per batch.
+const BATCH_MAX: usize = 64;
+/// Interval between batches.
+const BATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// Time from the first announcement to the second.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const REPEAT_DELAY: Duration = Duration::from_secs(1);
 
-/// What waits, in the order in which it is due: one announcement an address, the newest.
+/// The queued announcements, ordered by due time. Only the newest per address is kept.
 #[derive(Debug, Default)]
 pub(super) struct Announcements {
     waiting: VecDeque<Waiting>,
@@ -41,8 +41,8 @@ enum Round {
 }
 
 impl Announcements {
-    /// Takes an announcement; returns any other operation. With a namespace goes what waits for
-    /// it: whoever is in the next one of that name remembers nothing.
+    /// Queues an announcement, and returns any other operation. Removing a namespace drops its
+    /// queued announcements, because a new namespace of that name has no stale neighbour entries.
     pub(super) fn divert(&mut self, op: KernelOp, now: Instant) -> Option<KernelOp> {
         if let KernelOp::RemoveNamespace { name } = &op {
             let elsewhere = |of: &Waiting| subject(&of.op).is_some_and(|(place, _)| place != name);
@@ -54,40 +54,40 @@ impl Announcements {
         None
     }
 
-    /// When there is something to send.
+    /// Returns when the next batch is due.
     pub(super) fn due(&self) -> Option<Instant> {
         let due = self.waiting.front()?.due;
         Some(self.not_before.map_or(due, |not_before| due.max(not_before)))
     }
 
-    /// Takes what is to be sent now.
+    /// Removes and returns the announcements that are due.
     pub(super) fn take(&mut self, now: Instant) -> Vec<KernelOp> {
         let mut ops = Vec::new();
         if self.due().is_none_or(|due| due > now) {
             return ops;
         }
-        while ops.len() < AT_ONCE
+        while ops.len() < BATCH_MAX
             && self.waiting.front().is_some_and(|waiting| waiting.due <= now)
             && let Some(waiting) = self.waiting.pop_front()
         {
             match waiting.round {
                 Round::First => {
                     ops.push(waiting.op.clone());
-                    self.put(Waiting { due: now + AGAIN_AFTER, round: Round::Last, ..waiting });
+                    self.put(Waiting { due: now + REPEAT_DELAY, round: Round::Last, ..waiting });
                 }
                 Round::Last => ops.push(waiting.op),
             }
         }
-        self.not_before = Some(now + PACE);
+        self.not_before = Some(now + BATCH_INTERVAL);
         ops
     }
 
-    /// How many were not sent once, or not again.
+    /// Returns the number of dropped announcements and repeats.
     pub(super) fn dropped(&self) -> u64 {
         self.dropped
     }
 
-    /// Puts it behind what is due before; what is due last has to go when there is no room.
+    /// Inserts by due time. If the queue is full, drops the announcement that is due last.
     fn put(&mut self, waiting: Waiting) {
         let at = self.waiting.partition_point(|other| other.due <= waiting.due);
         self.waiting.insert(at, waiting);
@@ -98,7 +98,7 @@ impl Announcements {
     }
 }
 
-/// What an announcement is about; `None` for any other operation.
+/// Returns an announcement's namespace and address, or `None` for any other operation.
 fn subject(op: &KernelOp) -> Option<(&str, IpAddr)> {
     let KernelOp::Announce { namespace, entry, .. } = op else { return None };
     Some((namespace, entry.ip))
@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(all.divert(announce(1, 1), now), None);
         assert_eq!(all.due(), Some(now));
         assert_eq!(all.take(now), [announce(1, 1)]);
-        let again = now + AGAIN_AFTER;
+        let again = now + REPEAT_DELAY;
         assert_eq!(all.due(), Some(again));
         assert_eq!(all.take(again - Duration::from_millis(1)), []);
         assert_eq!(all.take(again), [announce(1, 1)]);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn other_operations_are_none_of_its_business() {
+    fn other_operations_pass_through() {
         let (mut all, now) = (Announcements::default(), Instant::now());
         let other = KernelOp::RemoveNamespace { name: "weft-0123456789".to_owned() };
         assert_eq!(all.divert(other.clone(), now), Some(other));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_goes_with_its_namespace_and_with_no_other() {
+    fn removing_a_namespace_drops_only_its_announcements() {
         let (mut all, now) = (Announcements::default(), Instant::now());
         let remove = |name: &str| KernelOp::RemoveNamespace { name: name.to_owned() };
         for address in 1..=2 {
@@ -161,15 +161,15 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_changes_again_is_not_announced_as_it_was() {
+    fn newer_announcement_replaces_the_older() {
         let (mut all, now) = (Announcements::default(), Instant::now());
         all.divert(announce(1, 1), now);
         all.take(now);
-        let later = now + AGAIN_AFTER / 2;
+        let later = now + REPEAT_DELAY / 2;
         all.divert(announce(1, 2), later);
         assert_eq!(all.take(later), [announce(1, 2)]);
-        assert_eq!(all.take(now + AGAIN_AFTER), []);
-        assert_eq!(all.take(later + AGAIN_AFTER), [announce(1, 2)]);
+        assert_eq!(all.take(now + REPEAT_DELAY), []);
+        assert_eq!(all.take(later + REPEAT_DELAY), [announce(1, 2)]);
     }
 
     #[test]
@@ -180,20 +180,20 @@ mod tests {
             all.divert(announce(address, 1), start);
         }
         assert_eq!((all.waiting.len(), all.dropped()), (WAITING_MAX, 10));
-        let (mut now, mut sent, mut goes) = (start, 0, 0);
+        let (mut now, mut sent, mut batches) = (start, 0, 0);
         while let Some(due) = all.due() {
-            assert!(goes == 0 || due >= now + PACE, "go {goes} comes too soon");
+            assert!(batches == 0 || due >= now + BATCH_INTERVAL, "batch {batches} comes too soon");
             now = due;
             let ops = all.take(now);
-            assert!((1..=AT_ONCE).contains(&ops.len()));
-            (sent, goes) = (sent + ops.len(), goes + 1);
+            assert!((1..=BATCH_MAX).contains(&ops.len()));
+            (sent, batches) = (sent + ops.len(), batches + 1);
             assert!(all.waiting.len() <= WAITING_MAX);
         }
         assert_eq!((sent, all.dropped()), (2 * WAITING_MAX, 10));
     }
 
     #[test]
-    fn a_new_change_comes_before_what_is_sent_again() {
+    fn new_announcement_has_priority_over_repeats() {
         let (mut all, start) = (Announcements::default(), Instant::now());
         let many = u16::try_from(WAITING_MAX).unwrap();
         for address in 0..many {
@@ -201,10 +201,10 @@ mod tests {
         }
         all.take(start);
         all.divert(announce(many, 1), start);
-        assert_eq!(all.dropped(), 1, "one is not sent again");
+        assert_eq!(all.dropped(), 1, "one repeat is dropped");
         let mut now = start;
         let found = std::iter::from_fn(|| {
-            now += PACE;
+            now += BATCH_INTERVAL;
             let ops = all.take(now);
             (!ops.is_empty()).then_some(ops)
         });

@@ -1,4 +1,4 @@
-//! libnetwork's `Driver` contract in front of the overlay driver: its words in, typed calls out.
+//! Implements libnetwork's `Driver` contract with the overlay driver's typed calls.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use weft_overlay::{Addresses, FarEnd, PEER_TABLE, names};
 use super::options::{definition_from, far_end_from, limits_from, stamp_from};
 use super::{OverlayDriver, portmap};
 
-/// How engines begin the names of interfaces that were handed over to them.
+/// The name prefix that engines give to interfaces handed to them.
 const HANDED_PREFIX: &str = "eth";
 
 #[async_trait]
@@ -111,7 +111,7 @@ impl Driver for OverlayDriver {
         let handed = matches!(far, FarEnd::Handed(_));
         let record = self.enter(nid, eid, sandbox_key.to_owned(), far).await?;
         if handed {
-            // Whether it needs a gateway, and which, is the caller's to say.
+            // The caller decides whether the endpoint gets a gateway, and which.
             info.interface_name().set_names(&names::handed(eid), HANDED_PREFIX)?;
         } else {
             // The interface is in the sandbox under its final name, with gateways and routes set.
@@ -131,7 +131,7 @@ impl Driver for OverlayDriver {
         eid: EndpointId,
         options: &Options,
     ) -> Result<(), DriverError> {
-        // The way out is a part of the network, made with it; ports are an endpoint's.
+        // Egress is set up with the network, so only the endpoint's ports remain.
         let bindings = portmap::bindings_from(options)?;
         self.publish(nid, eid, bindings).await
     }
@@ -156,7 +156,7 @@ impl Driver for OverlayDriver {
             return;
         }
         let (key, value) = (key.to_owned(), value.to_vec());
-        self.tell(move |task| task.hear(event, nid, &key, &value)).await;
+        self.submit(move |task| task.on_peer_event(event, nid, &key, &value)).await;
     }
 
     fn decode_table_entry(
@@ -179,12 +179,12 @@ impl Driver for OverlayDriver {
 
 #[async_trait]
 impl Discover for OverlayDriver {
-    async fn discover_new(&self, _news: &Discovery) -> Result<(), DriverError> {
+    async fn discover_new(&self, _event: &Discovery) -> Result<(), DriverError> {
         // Hosts are learnt from peer records.
         Ok(())
     }
 
-    async fn discover_delete(&self, _news: &Discovery) -> Result<(), DriverError> {
+    async fn discover_delete(&self, _event: &Discovery) -> Result<(), DriverError> {
         Ok(())
     }
 }

@@ -1,5 +1,5 @@
-//! What the contract's option maps say to the overlay driver, by libnetwork's labels where it has
-//! one.
+//! The overlay driver's options in the contract's option maps. Keys are libnetwork's labels where
+//! those exist.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,25 +19,25 @@ pub use weft_agent_client::network_options::{INTERNAL, MTU, VXLAN_IDS};
 pub const IFNAME: &str = "com.docker.network.endpoint.ifname";
 /// False when another endpoint carries the sandbox's default routes.
 pub const DEFAULT_ROUTE: &str = "weft.endpoint.default_route";
-/// True when the caller takes the interface from this host's namespace and moves it into the
-/// sandbox itself, as container engines do: then [`IFNAME`] and [`DEFAULT_ROUTE`] say nothing.
+/// True if the caller moves the interface from the host's namespace into the sandbox itself, as
+/// container engines do. [`IFNAME`] and [`DEFAULT_ROUTE`] are then ignored.
 pub const HANDOVER: &str = "weft.endpoint.handover";
-/// True, beside [`HANDOVER`], when the caller took the interface before: a join that finds it gone
-/// fails as not found and makes no other.
+/// True, with [`HANDOVER`], if the caller already took the interface. If the interface is gone, the
+/// join fails as not found instead of creating a new one.
 pub const ADOPT: &str = "weft.endpoint.adopt";
-/// When and by whom an endpoint's addresses were allocated: `{"lamport": 7, "node": ".."}`.
+/// When and by which node the addresses were allocated: `{"lamport": 7, "node": ".."}`.
 pub const STAMP: &str = "weft.endpoint.stamp";
 
-/// Rate towards an endpoint, in bits a second; 0 is no limit.
+/// Rate limit towards an endpoint, in bits per second; 0 is unlimited.
 pub const INGRESS_RATE: &str = "weft.endpoint.ingress_rate";
-/// What may pass at once towards an endpoint, in bits; 0 leaves the choice to the driver.
+/// Burst size towards an endpoint, in bits; 0 selects the driver's default.
 pub const INGRESS_BURST: &str = "weft.endpoint.ingress_burst";
-/// Rate from an endpoint, in bits a second; 0 is no limit.
+/// Rate limit from an endpoint, in bits per second; 0 is unlimited.
 pub const EGRESS_RATE: &str = "weft.endpoint.egress_rate";
-/// What may pass at once from an endpoint, in bits; 0 leaves the choice to the driver.
+/// Burst size from an endpoint, in bits; 0 selects the driver's default.
 pub const EGRESS_BURST: &str = "weft.endpoint.egress_burst";
 
-/// Says a definition in the contract's words.
+/// Converts a definition to the contract's options and IPAM data.
 pub fn options_of(definition: &Definition) -> (Options, Vec<IpamData>, Vec<IpamData>) {
     let mut options: Options = definition
         .options
@@ -71,10 +71,10 @@ fn ipam_data(subnet: &Subnet) -> IpamData {
     }
 }
 
-/// Reads a definition back. What the driver does not need (name, creator) is left empty.
+/// Rebuilds a definition. Fields that the driver does not need (name, creator) are left empty.
 ///
 /// # Errors
-/// Invalid parameter: a VNI list that does not fit the subnets, an MTU that is no number.
+/// Invalid parameter if the VNI list does not match the subnets, or the MTU is not a number.
 pub fn definition_from(
     id: NetworkId,
     options: &Options,
@@ -120,7 +120,7 @@ pub fn definition_from(
     let mtu = text(options, MTU)
         .map(|text| {
             text.parse()
-                .map_err(|_| Error::invalid_parameter(format!("{MTU} `{text}` is no number")))
+                .map_err(|_| Error::invalid_parameter(format!("{MTU} `{text}` is not a number")))
         })
         .transpose()?;
     Ok(Definition {
@@ -155,18 +155,18 @@ pub fn far_end_from(sandbox_key: &str, options: &Options) -> Result<FarEnd, Erro
     Ok(FarEnd::Placed(Sandbox { path, ifname, default_route, routes: Vec::new() }))
 }
 
-/// Reads how much of an endpoint's traffic passes.
+/// Reads an endpoint's bandwidth limits.
 ///
 /// # Errors
-/// Invalid parameter when a limit is no number.
+/// Invalid parameter if a limit is not a number.
 pub fn limits_from(options: &Options) -> Result<Limits, Error> {
     limits(|label| text(options, label))
 }
 
-/// The same, of options as an endpoint has them.
+/// Reads bandwidth limits from an endpoint's stored options.
 ///
 /// # Errors
-/// Invalid parameter when a limit is no number.
+/// Invalid parameter if a limit is not a number.
 pub fn limits_of(options: &BTreeMap<String, String>) -> Result<Limits, Error> {
     limits(|label| options.get(label).cloned())
 }
@@ -174,7 +174,7 @@ pub fn limits_of(options: &BTreeMap<String, String>) -> Result<Limits, Error> {
 fn limits(option: impl Fn(&str) -> Option<String>) -> Result<Limits, Error> {
     let number = |label: &str| match option(label) {
         Some(text) => text.parse().map_err(|_| {
-            Error::invalid_parameter(format!("{label} `{text}` is no number of bits"))
+            Error::invalid_parameter(format!("{label} `{text}` is not a number of bits"))
         }),
         None => Ok(0),
     };
@@ -187,7 +187,7 @@ fn limits(option: impl Fn(&str) -> Option<String>) -> Result<Limits, Error> {
 /// Reads an allocation's stamp.
 ///
 /// # Errors
-/// Invalid parameter when it is there and malformed.
+/// Invalid parameter if the stamp is malformed.
 pub fn stamp_from(options: &Options) -> Result<Stamp, Error> {
     options.get(STAMP).map_or_else(
         || Ok(Stamp::default()),
@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_definition_survives_the_contracts_words() {
+    fn definition_round_trips_through_options() {
         let subnet = |pool: &str, gateway: &str, vni| Subnet {
             pool: pool.parse().unwrap(),
             gateway: Some(gateway.parse().unwrap()),

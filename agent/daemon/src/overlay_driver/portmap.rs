@@ -1,4 +1,4 @@
-//! The contract's words for published ports, as libnetwork's `types.PortBinding` has them in JSON.
+//! Published ports in the JSON format of libnetwork's `types.PortBinding`.
 
 use std::net::IpAddr;
 
@@ -9,26 +9,26 @@ use weft_api::error::Error;
 use weft_overlay::PlanError;
 use weft_overlay::publish::{HostPort, PUBLISHED_MAX, PortRequest, Protocol, PublishedPort};
 
-/// Ports to publish, and in what an endpoint tells of itself those that are.
+/// Option with the ports to publish. In endpoint info, it lists the published ports.
 pub const PORT_MAP: &str = "com.docker.network.portmap";
 
 /// One port to publish.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PortBinding {
-    /// The protocol's number.
+    /// The IP protocol number.
     pub proto: u8,
-    /// The endpoint's address; what a caller says here is not looked at.
+    /// The endpoint's address. Ignored in requests.
     #[serde(rename = "IP", deserialize_with = "text_or_null")]
     pub ip: String,
     /// The endpoint's port.
     pub port: u16,
-    /// Address of the host; empty for all of both families, unspecified for all of one.
+    /// The host address. Empty means all addresses, and `0.0.0.0` or `::` all of one family.
     #[serde(rename = "HostIP", deserialize_with = "text_or_null")]
     pub host_ip: String,
-    /// Port of the host; 0 for any.
+    /// The host port; 0 for any.
     pub host_port: u16,
-    /// The last of the ports of which the first free one is taken; 0 or `host_port` for one alone.
+    /// The end of a port range whose first free port is used; 0 or `host_port` for a single port.
     pub host_port_end: u16,
 }
 
@@ -52,29 +52,29 @@ fn text_or_null<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> 
 /// Reads the ports to publish; none where the option is absent or null.
 ///
 /// # Errors
-/// Invalid parameter: another shape, or more than [`PUBLISHED_MAX`].
+/// Invalid parameter if the value is malformed or has more than [`PUBLISHED_MAX`] ports.
 pub fn bindings_from(options: &Options) -> Result<Vec<PortBinding>, Error> {
     options.get(PORT_MAP).map_or_else(|| Ok(Vec::new()), bindings_of)
 }
 
-/// The same, of the option's value.
+/// Reads the ports to publish from the option's value.
 ///
 /// # Errors
-/// Invalid parameter: another shape, or more than [`PUBLISHED_MAX`].
+/// Invalid parameter if the value is malformed or has more than [`PUBLISHED_MAX`] ports.
 pub fn bindings_of(value: &Value) -> Result<Vec<PortBinding>, Error> {
     let bindings: Option<Vec<PortBinding>> = serde_json::from_value(value.clone())
         .map_err(|error| Error::invalid_parameter(format!("{PORT_MAP}: {error}")))?;
     let bindings = bindings.unwrap_or_default();
     if bindings.len() > PUBLISHED_MAX {
         return Err(Error::invalid_parameter(format!(
-            "{PORT_MAP} names {} ports, {PUBLISHED_MAX} at most can be published",
+            "{PORT_MAP} lists {} ports, but at most {PUBLISHED_MAX} can be published",
             bindings.len()
         )));
     }
     Ok(bindings)
 }
 
-/// Says which ports are published: what is said can be asked for again.
+/// Encodes published ports as a value that is also a valid request.
 pub fn to_value(published: &[PublishedPort]) -> Value {
     let binding = |port: &PublishedPort| PortBinding {
         proto: port.protocol as u8,
@@ -85,15 +85,15 @@ pub fn to_value(published: &[PublishedPort]) -> Value {
         host_port_end: port.host_port,
     };
     let bindings: Vec<PortBinding> = published.iter().map(binding).collect();
-    serde_json::to_value(bindings).expect("numbers and texts are JSON")
+    serde_json::to_value(bindings).expect("port bindings serialize to JSON")
 }
 
 impl PortBinding {
-    /// Says what is asked for of an endpoint that can be led to at `own` addresses.
+    /// Converts the binding to a request for an endpoint that is reachable at the `own` addresses.
     ///
     /// # Errors
-    /// Invalid parameter: a protocol without ports, no port, a text that is no address, or one of a
-    /// family the endpoint has no address of.
+    /// Invalid parameter for a protocol without ports, port 0, a malformed host address, or a host
+    /// address of a family that the endpoint lacks.
     pub(super) fn request(
         &self,
         endpoint: weft_api::EndpointId,
@@ -112,7 +112,7 @@ impl PortBinding {
             (first, 0) => HostPort::FirstOf(first..=first),
             (first, last) if last >= first => HostPort::FirstOf(first..=last),
             (first, last) => {
-                return invalid(format!("`{first}-{last}` is no range of ports"));
+                return invalid(format!("`{first}-{last}` is not a valid port range"));
             }
         };
         let unspecified = |ip: &IpAddr| match ip {
@@ -123,7 +123,7 @@ impl PortBinding {
             own.iter().map(|ip| (unspecified(ip), *ip)).collect()
         } else {
             let Ok(host) = host_ip.parse::<IpAddr>() else {
-                return invalid(format!("`{host_ip}` is no address of a host"));
+                return invalid(format!("`{host_ip}` is not a valid host address"));
             };
             let of_family = own.iter().filter(|ip| ip.is_ipv4() == host.is_ipv4());
             of_family.map(|ip| (host, *ip)).collect()
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engines_words_are_understood() {
+    fn engine_port_bindings_are_parsed() {
         let asked =
             r#"[{"Proto":6,"IP":"","Port":80,"HostIP":"","HostPort":8080,"HostPortEnd":8080}]"#;
         assert_eq!(
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_published_is_refused() {
+    fn invalid_bindings_are_rejected() {
         for json in [
             r#"[{"Proto":1,"Port":80}]"#,
             r#"[{"Proto":6,"Port":0}]"#,
@@ -183,11 +183,11 @@ mod tests {
         ] {
             assert!(request(json, &["10.1.0.2"]).is_err(), "{json}");
         }
-        assert!(request(r#"[{"Proto":6,"Port":80}]"#, &[]).is_err(), "no address leads there");
+        assert!(request(r#"[{"Proto":6,"Port":80}]"#, &[]).is_err(), "endpoint has no address");
     }
 
     #[test]
-    fn what_is_told_can_be_asked_for_again() {
+    fn published_ports_round_trip() {
         let published = PublishedPort {
             protocol: Protocol::Sctp,
             host: ip("::"),

@@ -1,4 +1,4 @@
-//! How the data path is, for whoever asks.
+//! Status reporting for the data path.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -6,34 +6,34 @@ use std::time::Instant;
 use weft_overlay::netlink::fast_path;
 use weft_overlay::{Conflict, Kind};
 
-/// How the data path is.
+/// The data path's status.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct DataPathStatus {
-    /// Repairs since the start, by kind: `fdb_missing` and the like.
+    /// Repairs since startup, by kind, such as `fdb_missing`.
     pub repairs: BTreeMap<String, u64>,
-    /// When something was missing or wrong at last. Strays are what an earlier start left.
+    /// When a missing or wrong object was last repaired. Orphans of a previous run do not count.
     pub repaired_at: Option<Instant>,
-    /// Operations the kernel refused since the start.
+    /// Kernel operations that failed since startup.
     pub failed_operations: u64,
-    /// The last refusal.
+    /// The last kernel error.
     pub last_failure: Option<String>,
-    /// Announcements the kernel refused since the start.
+    /// Announcements that failed since startup.
     pub failed_announcements: u64,
-    /// Announcements there was no room for since the start.
+    /// Announcements dropped since startup because the queue was full.
     pub dropped_announcements: u64,
-    /// The last announcement's refusal.
+    /// The last announcement error.
     pub last_announcement_failure: Option<String>,
-    /// Events the planner refused, by cause.
+    /// Events that the planner rejected, by cause.
     pub refused: BTreeMap<String, u64>,
     /// Addresses and MACs that two endpoints claim.
     pub conflicts: Vec<Conflict>,
-    /// How the shortcut is; nothing where there is none.
+    /// The eBPF fast path's status; `None` if it is not active.
     pub shortcut: Option<fast_path::Status>,
-    /// Why there is none, though it was asked for.
+    /// Why the fast path is not active although it is enabled.
     pub shortcut_failure: Option<String>,
 }
 
-/// What drifted, as the counters of `weft status` have it.
+/// Returns the name of a kind of drift in the counters of `weft status`.
 pub(super) const fn kind_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Namespace => "namespace",

@@ -1,4 +1,4 @@
-//! The task that owns the data path: requests in, kernel operations out, drift repaired.
+//! The task that owns the data path. It turns requests into kernel operations and repairs drift.
 
 mod inspect;
 mod peer_counters;
@@ -26,26 +26,26 @@ use super::portmap::PortBinding;
 use super::{Answer, Request, plan_error};
 use crate::journal::Journal;
 
-pub(super) use inspect::Looker;
+pub(super) use inspect::InspectReply;
 use schedule::{Schedule, Throttle};
 
 pub use super::status::DataPathStatus;
 
-/// Requests planned before the kernel is touched.
+/// Maximum number of requests planned per batch of kernel operations.
 const REQUESTS_PER_ROUND: usize = 512;
 
 /// An endpoint whose sandbox is gone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Vanished {
-    /// Its network.
+    /// The endpoint's network.
     pub network: NetworkId,
-    /// The endpoint.
+    /// The endpoint's id.
     pub endpoint: EndpointId,
-    /// The sandbox that is gone, as the join named it; the endpoint may have joined another since.
+    /// The key of the vanished sandbox. The endpoint may have joined another one since.
     pub sandbox_key: String,
 }
 
-/// Where an endpoint was joined.
+/// The sandbox of a joined endpoint.
 #[derive(Debug)]
 pub(super) struct Joined {
     network: NetworkId,
@@ -54,62 +54,62 @@ pub(super) struct Joined {
     since: Instant,
 }
 
-/// How long an interface that was handed over may wait for the engine to take it. An engine takes
-/// some hundred milliseconds, and puts it back when its container ends while no agent runs.
-const TAKEN_MAX: Duration = Duration::from_secs(60);
-/// The same for one that waits already when the agent starts.
-const TAKEN_AGAIN_MAX: Duration = Duration::from_secs(5);
+/// How long a handed-over interface may wait for the engine to move it. An engine needs a few
+/// hundred milliseconds. It moves the interface back if the container exits while no agent runs.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for an interface that is already waiting when the agent starts.
+const ADOPTED_HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What tells whether a sandbox is still there.
+/// How to detect whether a sandbox still exists.
 #[derive(Debug, Clone, Copy)]
 enum Sandbox {
-    /// Its namespace; the inode is 0 when it could not be read.
-    Ours { inode: u64 },
-    /// The endpoint's port alone: the engine keeps the namespace where it likes. It has to take
-    /// the other end within this time.
-    Engines { within: Duration },
+    /// By its namespace's inode, which is 0 if it could not be read.
+    Managed { inode: u64 },
+    /// By the endpoint's port only, because the engine manages the namespace. The engine must move
+    /// the veth peer within this time.
+    Engine { within: Duration },
 }
 
 impl Sandbox {
     fn of(far: &FarEnd) -> Self {
         match far {
-            FarEnd::Placed(sandbox) => Self::Ours { inode: inode(&sandbox.path) },
-            FarEnd::Handed(HandOver::First) => Self::Engines { within: TAKEN_MAX },
-            FarEnd::Handed(HandOver::Adopted) => Self::Engines { within: TAKEN_AGAIN_MAX },
+            FarEnd::Placed(sandbox) => Self::Managed { inode: inode(&sandbox.path) },
+            FarEnd::Handed(HandOver::First) => Self::Engine { within: HANDOVER_TIMEOUT },
+            FarEnd::Handed(HandOver::Adopted) => Self::Engine { within: ADOPTED_HANDOVER_TIMEOUT },
         }
     }
 }
 
-/// How long an interface may wait for its engine.
+/// How long a handed-over interface may wait for its engine.
 #[derive(Debug, Clone, Copy)]
-enum Patience {
-    /// As long as an engine may take.
-    Usual,
-    /// As long as one takes: somebody wants what its endpoint has.
+enum GracePeriod {
+    /// The full timeout.
+    Full,
+    /// An engine's typical time, because another endpoint needs this endpoint's published ports.
     Short,
 }
 
-impl Patience {
+impl GracePeriod {
     fn with(self, within: Duration) -> Duration {
         match self {
-            Self::Usual => within,
-            // What waited already when the agent started has waited long enough.
-            Self::Short if within <= TAKEN_AGAIN_MAX => Duration::ZERO,
-            Self::Short => within.min(TAKEN_AGAIN_MAX),
+            Self::Full => within,
+            // An interface that was already waiting at startup has waited long enough.
+            Self::Short if within <= ADOPTED_HANDOVER_TIMEOUT => Duration::ZERO,
+            Self::Short => within.min(ADOPTED_HANDOVER_TIMEOUT),
         }
     }
 }
 
-/// How far an earlier start's endpoints are taken up.
+/// The progress of restoring the previous run's endpoints.
 #[derive(Debug)]
-enum Before {
-    /// They are being joined again; this is what the kernel held.
+enum RestoreState {
+    /// Endpoints are being rejoined. Holds the kernel state from startup.
     Restoring(Box<Observed>),
-    /// They are, and the kernel may be compared with the plan.
+    /// All endpoints are restored, so reconciliation may run.
     Restored,
 }
 
-/// The data path's owner.
+/// The task that owns the data path.
 #[derive(Debug)]
 pub struct OverlayTask {
     pub(super) planner: Planner,
@@ -118,48 +118,47 @@ pub struct OverlayTask {
     reconcile_every: Duration,
     vanished: mpsc::Sender<Vanished>,
     pub(super) knowledge: Knowledge,
-    /// What the kernel held at the start, until the endpoints of an earlier one are joined again.
-    before: Before,
+    /// Holds the kernel state from startup until the previous run's endpoints are rejoined.
+    restore_state: RestoreState,
     pub(super) joined: BTreeMap<EndpointId, Joined>,
-    /// Vanished, and no room yet to tell; at most as many as were joined.
-    untold: VecDeque<Vanished>,
-    /// Until when packets are counted by peer. At first it is over, for what a killed agent left.
+    /// Vanished endpoints waiting for room in the channel. Bounded by the joined endpoints.
+    unreported: VecDeque<Vanished>,
+    /// When per-peer packet counting ends. Starts expired, to clean up after a killed agent.
     counts_until: Option<Instant>,
     announcements: Announcements,
     status: DataPathStatus,
     journal: Journal,
-    /// What was claimed by several at the last comparison.
+    /// The addresses and MACs that were in conflict at the last reconciliation.
     claimed: BTreeSet<Subject>,
-    /// When a repair of each kind was noted in the journal at last.
+    /// When a repair of each kind was last recorded in the journal.
     repairs_noted: BTreeMap<&'static str, Instant>,
 }
 
-/// A request that was planned: its operations are `operations` of the round, and its answer waits
-/// for them.
+/// A planned request. Its reply waits for the `operations` range of the current batch.
 struct Planned {
     operations: std::ops::Range<usize>,
-    then: Then,
+    then: Completion,
 }
 
-/// What is left to do for a request once its operations are carried out.
-pub(super) enum Then {
+/// The work that remains for a request after its operations are applied.
+pub(super) enum Completion {
     Answer(Answer<()>),
-    /// Ports that somebody has, perhaps for a container that is gone.
+    /// Retries ports that are in use, possibly by a container that no longer exists.
     PublishAgain {
         network: NetworkId,
         endpoint: EndpointId,
         bindings: Vec<PortBinding>,
         answer: Answer<()>,
     },
-    /// Ports whose failure leaves none published.
+    /// Publishes ports, and unpublishes all of them on failure.
     Publish {
         network: NetworkId,
         endpoint: EndpointId,
         answer: Answer<()>,
     },
-    /// A look at a network, once all else is done.
-    Look(NetworkId, Looker),
-    /// A join that is undone when one of its operations fails.
+    /// Inspects a network after all other requests are complete.
+    Inspect(NetworkId, InspectReply),
+    /// A join that is rolled back if one of its operations fails.
     Join {
         network: NetworkId,
         endpoint: EndpointId,
@@ -169,12 +168,12 @@ pub(super) enum Then {
     },
 }
 
-/// How a join that failed is undone in the kernel.
+/// When a failed join is rolled back in the kernel.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Undo {
     AtOnce,
-    /// By the next reconciliation. What an adoption found is not its own: to take its network down
-    /// would cut off other containers, which are yet to be adopted.
+    /// At the next reconciliation. An adoption did not create the network, and tearing it down
+    /// would disconnect other containers that are not adopted yet.
     Later,
 }
 
@@ -202,9 +201,9 @@ impl OverlayTask {
             reconcile_every,
             vanished,
             knowledge: Knowledge::Partial,
-            before: Before::Restoring(Box::default()),
+            restore_state: RestoreState::Restoring(Box::default()),
             joined: BTreeMap::new(),
-            untold: VecDeque::new(),
+            unreported: VecDeque::new(),
             counts_until: Some(Instant::now()),
             announcements: Announcements::default(),
             status: DataPathStatus::default(),
@@ -214,34 +213,34 @@ impl OverlayTask {
         }
     }
 
-    /// Takes note of repairs and conflicts.
+    /// Records repairs and conflicts in `journal`.
     #[must_use]
     pub fn telling(self, journal: Journal) -> Self {
         Self { journal, ..self }
     }
 
-    /// Runs until `stop` or until nobody can ask any more. The kernel keeps what it holds.
+    /// Runs until `stop` or until all handles are dropped. The data path stays in the kernel.
     pub async fn run(mut self, stop: CancellationToken) {
         if let Err(error) = self.executor.subscribe() {
             tracing::warn!(%error, "drift is repaired only by the periodic scan");
         }
         match self.executor.observe().await {
-            Ok(observed) => self.before = Before::Restoring(Box::new(observed)),
-            Err(error) => tracing::warn!(%error, "what an earlier start left was not read"),
+            Ok(observed) => self.restore_state = RestoreState::Restoring(Box::new(observed)),
+            Err(error) => tracing::warn!(%error, "cannot read the kernel state of the previous run"),
         }
         let mut schedule = Schedule::new(self.reconcile_every, Instant::now());
         let mut refresh = Throttle::new(Instant::now());
         loop {
             let announce_at = self.announcements.due();
-            let restored = matches!(self.before, Before::Restored);
+            let restored = matches!(self.restore_state, RestoreState::Restored);
             tokio::select! {
-                () = stop.cancelled() => return self.rest().await,
+                () = stop.cancelled() => return self.shut_down().await,
                 request = self.requests.recv() => {
-                    let Some(first) = request else { return self.rest().await };
+                    let Some(first) = request else { return self.shut_down().await };
                     self.round(first).await;
                 }
                 () = tokio::time::sleep_until(schedule.due().into()), if restored => {
-                    self.stop_counting_unasked().await;
+                    self.stop_idle_counting().await;
                     let scan = self.reconcile().await;
                     schedule.scanned(scan, Instant::now());
                 }
@@ -262,13 +261,13 @@ impl OverlayTask {
         }
     }
 
-    /// Plans all that waits, carries it out at once, then answers.
+    /// Plans all queued requests, applies their operations as one batch, and then replies.
     async fn round(&mut self, first: Request) {
         let mut operations = Vec::new();
         let mut planned = Vec::new();
         let mut next = Some(first);
         let mut taken = 0;
-        let joined_before = matches!(self.before, Before::Restored).then_some(self.joined.len());
+        let joined_before = matches!(self.restore_state, RestoreState::Restored).then_some(self.joined.len());
         while let Some(request) = next.take() {
             taken += 1;
             let start = operations.len();
@@ -283,13 +282,13 @@ impl OverlayTask {
         }
         let failures = self.apply(operations).await;
         let endpoints_changed = joined_before != Some(self.joined.len())
-            || planned.iter().any(|done| matches!(done.then, Then::Join { .. }));
+            || planned.iter().any(|done| matches!(done.then, Completion::Join { .. }));
         // During a restore, the exceptions of the previous run have to stay.
-        if endpoints_changed && matches!(self.before, Before::Restored) {
+        if endpoints_changed && matches!(self.restore_state, RestoreState::Restored) {
             self.allow_multihoming().await;
         }
-        // Whoever looks for what vanished is to find everything else done.
-        let looks = |then: &Then| matches!(then, Then::PublishAgain { .. } | Then::Look(..));
+        // Requests that observe the kernel must run after all others are complete.
+        let looks = |then: &Completion| matches!(then, Completion::PublishAgain { .. } | Completion::Inspect(..));
         planned.sort_by_key(|done| looks(&done.then));
         for done in planned {
             let failure = failures.iter().find(|(index, _)| done.operations.contains(index));
@@ -297,24 +296,24 @@ impl OverlayTask {
         }
     }
 
-    async fn answer(&mut self, then: Then, failure: Option<&NetlinkError>) {
+    async fn answer(&mut self, then: Completion, failure: Option<&NetlinkError>) {
         let refused = |error: &NetlinkError| DriverError::from(netlink_error(error));
         match (then, failure) {
-            (Then::Answer(answer), None) => drop(answer.send(Ok(()))),
-            (Then::Answer(answer), Some(error)) => drop(answer.send(Err(refused(error)))),
-            (Then::PublishAgain { network, endpoint, bindings, answer }, _) => {
+            (Completion::Answer(answer), None) => drop(answer.send(Ok(()))),
+            (Completion::Answer(answer), Some(error)) => drop(answer.send(Err(refused(error)))),
+            (Completion::PublishAgain { network, endpoint, bindings, answer }, _) => {
                 let outcome = self.publish_again(network, endpoint, &bindings).await;
                 drop(answer.send(outcome));
             }
-            (Then::Look(network, looker), _) => drop(looker.send(self.look(network).await)),
-            (Then::Publish { answer, .. }, None) => drop(answer.send(Ok(()))),
-            (Then::Publish { network, endpoint, answer }, Some(error)) => {
+            (Completion::Inspect(network, reply), _) => drop(reply.send(self.look(network).await)),
+            (Completion::Publish { answer, .. }, None) => drop(answer.send(Ok(()))),
+            (Completion::Publish { network, endpoint, answer }, Some(error)) => {
                 let error = refused(error);
                 self.unpublish(network, endpoint).await;
                 drop(answer.send(Err(error)));
             }
-            (Then::Join { record, answer, .. }, None) => drop(answer.send(Ok(record))),
-            (Then::Join { network, endpoint, undo, answer, .. }, Some(error)) => {
+            (Completion::Join { record, answer, .. }, None) => drop(answer.send(Ok(record))),
+            (Completion::Join { network, endpoint, undo, answer, .. }, Some(error)) => {
                 let error = refused(error);
                 self.joined.remove(&endpoint);
                 if self.planner.leave(network, endpoint).is_ok() {
@@ -329,8 +328,8 @@ impl OverlayTask {
         }
     }
 
-    /// Plans one request; `None` when it is answered already or needs no answer.
-    async fn take(&mut self, request: Request) -> Option<Then> {
+    /// Plans one request. Returns `None` if the reply is already sent or none is needed.
+    async fn take(&mut self, request: Request) -> Option<Completion> {
         match request {
             Request::Plan(plan) => plan(self),
             Request::Join { network, endpoint, sandbox_key, far, answer } => {
@@ -365,8 +364,8 @@ impl OverlayTask {
         }
     }
 
-    /// Tells whether an adoption would find its port gone. It is refused then: nothing is made that
-    /// would have to be undone.
+    /// Returns whether the port of an adoption is missing. Such a join is rejected before it
+    /// creates anything that would need a rollback.
     async fn lacks_port(&mut self, network: NetworkId, endpoint: EndpointId, far: &FarEnd) -> bool {
         if !matches!(far, FarEnd::Handed(HandOver::Adopted)) {
             return false;
@@ -374,17 +373,17 @@ impl OverlayTask {
         match self.executor.has_link(&names::namespace(network), &names::port(endpoint)).await {
             Ok(is_there) => !is_there,
             Err(error) => {
-                // The operation itself will say what is wrong.
-                tracing::warn!(%error, "port was not looked for");
+                // The operation itself will report the error.
+                tracing::warn!(%error, "cannot check whether the port exists");
                 false
             }
         }
     }
 
     pub(super) fn end_restoring(&mut self) {
-        match std::mem::replace(&mut self.before, Before::Restored) {
-            Before::Restoring(before) => self.planner.recall(&before),
-            Before::Restored => {}
+        match std::mem::replace(&mut self.restore_state, RestoreState::Restored) {
+            RestoreState::Restoring(before) => self.planner.recall(&before),
+            RestoreState::Restored => {}
         }
     }
 
@@ -394,26 +393,26 @@ impl OverlayTask {
         sandbox_key: String,
         far: FarEnd,
         answer: Answer<Vec<u8>>,
-    ) -> Option<Then> {
+    ) -> Option<Completion> {
         let (sandbox, undo) = (Sandbox::of(&far), Undo::of(&far));
         match self.planner.join(network, endpoint, far) {
             Ok(record) => {
                 let since = Instant::now();
                 self.joined.insert(endpoint, Joined { network, sandbox_key, sandbox, since });
-                Some(Then::Join { network, endpoint, record, undo, answer })
+                Some(Completion::Join { network, endpoint, record, undo, answer })
             }
             Err(error) => refuse(plan_error(error), answer),
         }
     }
 
-    pub(super) fn hear(&mut self, event: EventType, network: NetworkId, key: &str, value: &[u8]) {
+    pub(super) fn on_peer_event(&mut self, event: EventType, network: NetworkId, key: &str, value: &[u8]) {
         if let Err(refusal) = self.planner.event_notify(event, network, PEER_TABLE, key, value) {
             tracing::debug!(%refusal, %network, key, "peer record refused");
         }
     }
 
-    /// Drains the planner. Announcements wait for their own time: no request fails with one, and
-    /// what they rest on is carried out before.
+    /// Drains the planner. Announcements are queued separately, so they cannot fail a request and
+    /// are sent after the operations that they depend on.
     fn take_operations(&mut self) -> Vec<KernelOp> {
         let Self { planner, announcements, .. } = self;
         let now = Instant::now();
@@ -421,12 +420,12 @@ impl OverlayTask {
         planned.filter_map(|op| announcements.divert(op, now)).collect()
     }
 
-    /// Sends the announcements whose time has come.
+    /// Sends the announcements that are due.
     async fn announce(&mut self) {
         let operations = self.announcements.take(Instant::now());
         let failures = self.executor.apply(operations).await;
         let Some((_, error)) = failures.last() else { return };
-        tracing::warn!(%error, failed = failures.len(), "addresses were not announced");
+        tracing::warn!(%error, failed = failures.len(), "cannot announce addresses");
         self.status.failed_announcements += failures.len() as u64;
         self.status.last_announcement_failure = Some(error.to_string());
     }
@@ -437,14 +436,14 @@ impl OverlayTask {
         }
         self.executor.note_addresses(&self.planner, &operations);
         let failures = self.executor.apply(operations).await;
-        // What the kernel does not have it does not refuse, and whoever asked is told.
+        // Missing WireGuard support is reported to the caller, and not counted as a failure.
         let refused = failures.iter().filter(|(_, e)| !matches!(e, NetlinkError::NoWireguard));
         self.status.failed_operations += refused.clone().count() as u64;
         if let Some((_, error)) = refused.clone().next_back() {
             self.status.last_failure = Some(error.to_string());
         }
         for (_, error) in refused.take(8) {
-            tracing::warn!(%error, "kernel operation refused");
+            tracing::warn!(%error, "kernel operation failed");
         }
         failures
     }
@@ -470,11 +469,11 @@ impl OverlayTask {
         self.claimed = conflicts.into_iter().map(|conflict| conflict.subject).collect();
     }
 
-    /// Takes endpoints out of sandboxes that are gone: their port is gone with them, and the path
-    /// of a sandbox that we put it into leads nowhere or to another namespace; or the engine has
-    /// not taken its interface, or has put it back while no agent ran. No request is served
-    /// between the observation and this, so whoever is joined was when it was made.
-    async fn leave_vanished(&mut self, observed: &Observed, patience: Patience) {
+    /// Removes endpoints from sandboxes that no longer exist. Either the port is gone and the
+    /// sandbox path is missing or refers to another namespace, or the engine has not moved the
+    /// interface, or it moved it back while no agent ran. No request is served between the
+    /// observation and this call, so `observed` covers every joined endpoint.
+    async fn leave_vanished(&mut self, observed: &Observed, grace_period: GracePeriod) {
         let ports: BTreeSet<_> = observed
             .namespaces
             .values()
@@ -486,13 +485,13 @@ impl OverlayTask {
             .joined
             .iter()
             .filter(|(endpoint, joined)| match joined.sandbox {
-                Sandbox::Ours { inode: before } => {
+                Sandbox::Managed { inode: before } => {
                     !ports.contains(names::port(**endpoint).as_str())
                         && (before == 0 || inode(joined.sandbox_key.as_ref()) != before)
                 }
-                Sandbox::Engines { within } => {
+                Sandbox::Engine { within } => {
                     let waits = observed.handed.contains(&names::handed(**endpoint));
-                    let within = patience.with(within);
+                    let within = grace_period.with(within);
                     handed.contains(*endpoint) || (waits && joined.since.elapsed() >= within)
                 }
             })
@@ -509,21 +508,21 @@ impl OverlayTask {
                 let operations = self.take_operations();
                 self.apply(operations).await;
             }
-            self.untold.push_back(vanished);
+            self.unreported.push_back(vanished);
         }
-        // Never waits for room: whoever makes it may be waiting for this task.
-        while let Some(vanished) = self.untold.front() {
+        // Never wait for room, because the receiver may be waiting for this task.
+        while let Some(vanished) = self.unreported.front() {
             if let Err(mpsc::error::TrySendError::Full(_)) =
                 self.vanished.try_send(vanished.clone())
             {
                 break;
             }
-            self.untold.pop_front();
+            self.unreported.pop_front();
         }
     }
 
-    /// Takes away what only this agent keeps up: the next one may be of another release.
-    async fn rest(&mut self) {
+    /// Removes the state that needs this agent process, since the next may be another release.
+    async fn shut_down(&mut self) {
         self.executor.rest_shortcut();
         self.executor.stop_counting().await;
     }
@@ -549,20 +548,20 @@ impl OverlayTask {
     }
 }
 
-/// Answers a refusal at once.
-pub(super) fn settle(planned: Result<(), PlanError>, answer: Answer<()>) -> Option<Then> {
+/// Replies immediately if planning failed, and otherwise defers the reply.
+pub(super) fn complete_or_refuse(planned: Result<(), PlanError>, answer: Answer<()>) -> Option<Completion> {
     match planned {
-        Ok(()) => Some(Then::Answer(answer)),
+        Ok(()) => Some(Completion::Answer(answer)),
         Err(error) => refuse(plan_error(error), answer),
     }
 }
 
-fn refuse<T>(error: DriverError, answer: Answer<T>) -> Option<Then> {
+fn refuse<T>(error: DriverError, answer: Answer<T>) -> Option<Completion> {
     drop(answer.send(Err(error)));
     None
 }
 
-/// Sleeps until then; for ever without a time.
+/// Sleeps until `time`, or forever if it is `None`.
 async fn sleep_until(time: Option<Instant>) {
     match time {
         Some(time) => tokio::time::sleep_until(time.into()).await,

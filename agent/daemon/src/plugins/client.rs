@@ -1,5 +1,4 @@
-//! One call of a plugin: a POST on a connection of its own, tried again while the plugin cannot be
-//! reached.
+//! Performs one plugin call: a POST on a new connection, retried while the plugin is unreachable.
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
@@ -14,60 +13,60 @@ use weft_api::Kind;
 use weft_api::error::Error;
 use weft_api::plugin::MEDIA_TYPE;
 
-use super::Places;
+use super::ClientConfig;
 use super::location::Location;
 
-/// Bytes of an answer, at most.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// Characters of an answer that is quoted to people, at most.
+/// Maximum response size.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of response characters quoted in an error.
 const QUOTED_MAX: usize = 500;
-/// What engines send by a unix socket, where no host is meant.
+/// The `Host` header that engines send over a Unix socket.
 const UNIX_HOST: &str = "plugin.moby.localhost";
 
-/// A call to make.
+/// A plugin call.
 pub(super) struct Call<'c> {
     /// The plugin's name.
     pub(super) plugin: &'c str,
-    /// With a slash in front.
+    /// The request path, with a leading slash.
     pub(super) path: &'c str,
     /// `null` sends an empty body.
     pub(super) arguments: &'c Value,
-    /// Where it is looked for, and how long it is waited for.
-    pub(super) places: &'c Places,
+    /// The search directories and timeouts.
+    pub(super) config: &'c ClientConfig,
 }
 
-/// How one try failed.
-enum Failed {
-    /// It may be reached later.
-    Reach(Error),
-    /// To try again is of no use.
-    Settled(Error),
+/// The failure of one attempt.
+enum AttemptError {
+    /// The plugin is unreachable; a retry may succeed.
+    Unreachable(Error),
+    /// A retry would not help.
+    Permanent(Error),
 }
 
 impl Call<'_> {
-    /// Makes the call. The protocol is at least once: a try whose connection broke off half-way
-    /// is repeated as well.
+    /// Performs the call. The protocol is at-least-once, so an attempt whose connection failed
+    /// partway is retried too.
     pub(super) async fn make(&self) -> Result<Value, Error> {
-        let Places { directories, own, patience } = self.places;
-        let deadline = Instant::now() + patience.reach;
-        let mut pause = patience.pause;
+        let ClientConfig { directories, own, timeouts } = self.config;
+        let deadline = Instant::now() + timeouts.reach;
+        let mut pause = timeouts.pause;
         loop {
             let tried = match super::Discovery(directories).locate(self.plugin, own).await {
-                Ok(location) => timeout(patience.answer, self.attempt(&location))
+                Ok(location) => timeout(timeouts.answer, self.attempt(&location))
                     .await
-                    .unwrap_or_else(|_| Err(Failed::Settled(self.late()))),
-                // A plugin that is started anew has no socket for a moment.
-                Err(error) if error.kind == Kind::NotFound => Err(Failed::Reach(error)),
-                Err(error) => Err(Failed::Settled(error)),
+                    .unwrap_or_else(|_| Err(AttemptError::Permanent(self.timeout_error()))),
+                // A restarting plugin briefly has no socket.
+                Err(error) if error.kind == Kind::NotFound => Err(AttemptError::Unreachable(error)),
+                Err(error) => Err(AttemptError::Permanent(error)),
             };
             match tried {
                 Ok(answer) => return Ok(answer),
-                Err(Failed::Settled(error)) => return Err(error),
-                Err(Failed::Reach(error)) if Instant::now() + pause > deadline => {
+                Err(AttemptError::Permanent(error)) => return Err(error),
+                Err(AttemptError::Unreachable(error)) if Instant::now() + pause > deadline => {
                     return Err(error);
                 }
-                Err(Failed::Reach(error)) => {
-                    tracing::debug!(plugin = self.plugin, path = self.path, %error, "tried again");
+                Err(AttemptError::Unreachable(error)) => {
+                    tracing::debug!(plugin = self.plugin, path = self.path, %error, "retrying plugin call");
                     sleep(pause).await;
                     pause *= 2;
                 }
@@ -75,7 +74,7 @@ impl Call<'_> {
         }
     }
 
-    async fn attempt(&self, location: &Location) -> Result<Value, Failed> {
+    async fn attempt(&self, location: &Location) -> Result<Value, AttemptError> {
         match location {
             Location::Unix(path) => {
                 let at = path.display().to_string();
@@ -96,11 +95,11 @@ impl Call<'_> {
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         at: &str,
         host: &str,
-    ) -> Result<Value, Failed> {
+    ) -> Result<Value, AttemptError> {
         let broken = |error: hyper::Error| {
-            // What is no HTTP will be none the next time.
+            // A response that is not HTTP will not improve on retry.
             if error.is_parse() || error.is_user() {
-                Failed::Settled(self.unavailable(format!("answered no HTTP at `{at}`: {error}")))
+                AttemptError::Permanent(self.unavailable(format!("returned invalid HTTP at `{at}`: {error}")))
             } else {
                 self.unreached(at, error)
             }
@@ -111,16 +110,16 @@ impl Call<'_> {
         let answered = async {
             let response = sender.send_request(request).await.map_err(broken)?;
             let status = response.status();
-            let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
+            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
             match body {
-                Ok(body) => self.read(status, &body.to_bytes()).map_err(Failed::Settled),
-                Err(error) if error.is::<LengthLimitError>() => Err(Failed::Settled(
-                    self.unavailable(format!("answered more than {ANSWER_BYTES_MAX} bytes")),
+                Ok(body) => self.read(status, &body.to_bytes()).map_err(AttemptError::Permanent),
+                Err(error) if error.is::<LengthLimitError>() => Err(AttemptError::Permanent(
+                    self.unavailable(format!("returned more than {RESPONSE_BYTES_MAX} bytes")),
                 )),
                 Err(error) => Err(self.unreached(at, error)),
             }
         };
-        // The connection is driven here and ends here; its error is the answer's, too.
+        // Drive the connection here. If it fails, the response future reports the error.
         tokio::pin!(answered);
         tokio::select! {
             answer = &mut answered => answer,
@@ -128,9 +127,9 @@ impl Call<'_> {
         }
     }
 
-    fn request(&self, host: &str) -> Result<Request<Full<Bytes>>, Failed> {
+    fn request(&self, host: &str) -> Result<Request<Full<Bytes>>, AttemptError> {
         let unsendable =
-            |error: String| Failed::Settled(Error::internal(format!("call of a plugin: {error}")));
+            |error: String| AttemptError::Permanent(Error::internal(format!("cannot build plugin request: {error}")));
         let body = if self.arguments.is_null() {
             Bytes::new()
         } else {
@@ -144,7 +143,7 @@ impl Call<'_> {
             .map_err(|error| unsendable(error.to_string()))
     }
 
-    /// Reads an answer: the plugin's own error is in a member, or is all of it.
+    /// Parses a response. The plugin's error is in a JSON field, or is the whole body.
     fn read(&self, status: StatusCode, body: &[u8]) -> Result<Value, Error> {
         let answer = serde_json::from_slice::<Value>(body);
         let refusal = answer.as_ref().ok().and_then(refusal).map(quoted);
@@ -159,13 +158,13 @@ impl Call<'_> {
             }
             (StatusCode::OK, None, Ok(answer)) => Ok(answer),
             (StatusCode::OK, None, Err(error)) => {
-                Err(self.unavailable(format!("answered no JSON to {}: {error}", self.path)))
+                Err(self.unavailable(format!("returned invalid JSON for {}: {error}", self.path)))
             }
             (status, None, _) => {
                 let text = String::from_utf8_lossy(body);
-                // It has answered, so to repeat the call is of no use.
+                // The plugin responded, so a retry would not help.
                 Err(Error::forbidden(format!(
-                    "plugin `{}` answered {status}: {}",
+                    "plugin `{}` returned {status}: {}",
                     self.plugin,
                     quoted(text.trim())
                 )))
@@ -177,17 +176,17 @@ impl Call<'_> {
         Error::unavailable(format!("plugin `{}` {what}", self.plugin))
     }
 
-    fn unreached(&self, at: &str, error: impl std::fmt::Display) -> Failed {
-        Failed::Reach(self.unavailable(format!("cannot be reached at `{at}`: {error}")))
+    fn unreached(&self, at: &str, error: impl std::fmt::Display) -> AttemptError {
+        AttemptError::Unreachable(self.unavailable(format!("cannot be reached at `{at}`: {error}")))
     }
 
-    fn late(&self) -> Error {
-        let seconds = self.places.patience.answer.as_secs_f32();
+    fn timeout_error(&self) -> Error {
+        let seconds = self.config.timeouts.answer.as_secs_f32();
         self.unavailable(format!("did not answer {} within {seconds} s", self.path))
     }
 }
 
-/// Finds the reason of a refusal: `Err` of network drivers and of failed answers, `Error` of IPAM
+/// Extracts the error text: `Err` from network drivers and failed responses, `Error` from IPAM
 /// drivers.
 fn refusal(answer: &Value) -> Option<&str> {
     ["Err", "Error"]
@@ -196,7 +195,7 @@ fn refusal(answer: &Value) -> Option<&str> {
         .find(|reason| !reason.is_empty())
 }
 
-/// Shortens what a plugin said, and keeps it on one line.
+/// Truncates a plugin's text and puts it on one line.
 fn quoted(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(QUOTED_MAX).collect()
 }
@@ -206,13 +205,13 @@ mod tests {
     use super::*;
 
     fn read(status: u16, body: &str) -> Result<Value, Error> {
-        let (arguments, places) = (&Value::Null, &Places::default());
-        let call = Call { plugin: "blue", path: "/IpamDriver.RequestPool", arguments, places };
+        let (arguments, config) = (&Value::Null, &ClientConfig::default());
+        let call = Call { plugin: "blue", path: "/IpamDriver.RequestPool", arguments, config };
         call.read(StatusCode::from_u16(status).unwrap(), body.as_bytes())
     }
 
     #[test]
-    fn both_error_members_are_refusals_whatever_the_status() {
+    fn either_error_field_fails_with_any_status() {
         let table = [
             (200, r#"{"Err":"no"}"#),
             (200, r#"{"Error":"no","PoolID":"x"}"#),
@@ -226,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_without_a_reason_is_told_as_it_is() {
+    fn response_without_an_error_field_is_quoted() {
         let error = read(500, "it\nbroke\n").unwrap_err();
         assert_eq!(error.kind, Kind::Forbidden);
         assert!(error.text.contains("500") && error.text.ends_with("it broke"), "{error}");

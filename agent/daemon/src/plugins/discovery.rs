@@ -1,4 +1,4 @@
-//! Where plugins are looked for: sockets first, then files that name an address.
+//! Plugin discovery: sockets first, then spec files that contain an address.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -10,11 +10,11 @@ use weft_api::error::Error;
 
 use super::location::Location;
 
-/// Bytes of a `.spec` or `.json` file, at most.
+/// Maximum size of a `.spec` or `.json` file.
 const FILE_BYTES_MAX: u64 = 64 << 10;
-/// Longest name of a plugin, in bytes.
+/// Maximum length of a plugin name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
-/// Names found in the directories, at most.
+/// Maximum number of names listed from the directories.
 const NAMES_MAX: usize = 1024;
 /// The name of this agent's own plugin.
 const OWN_NAME: &str = "weft";
@@ -27,8 +27,8 @@ impl Discovery<'_> {
     /// Finds a plugin by name.
     ///
     /// # Errors
-    /// Invalid parameter for what is no name or a file that is malformed, forbidden for this
-    /// agent itself, not found when there is none.
+    /// Invalid parameter for an invalid name or a malformed file, forbidden for this agent's own
+    /// socket, and not found if the plugin does not exist.
     pub(super) async fn locate(&self, name: &str, own: &[PathBuf]) -> Result<Location, Error> {
         check_name(name)?;
         let found = match self.socket(name).await {
@@ -78,10 +78,10 @@ impl Discovery<'_> {
         Error::not_found(format!("no plugin `{name}` is in {}", self.0))
     }
 
-    /// Lists the names of what could be plugins.
+    /// Lists the names of candidate plugins.
     ///
     /// # Errors
-    /// Unavailable when a directory that is there cannot be read.
+    /// Unavailable if an existing directory cannot be read.
     pub(super) async fn names(&self) -> Result<BTreeSet<String>, Error> {
         let mut names = BTreeSet::new();
         for directory in std::iter::once(&self.0.sockets).chain(&self.0.files) {
@@ -109,7 +109,7 @@ impl Discovery<'_> {
     }
 }
 
-/// A name becomes part of a path: it must not lead out of the directory.
+/// Validates a name, which becomes part of a path and must not escape the directory.
 fn check_name(name: &str) -> Result<(), Error> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
     if name == OWN_NAME {
@@ -121,7 +121,7 @@ fn check_name(name: &str) -> Result<(), Error> {
         || !name.chars().all(fits)
     {
         return Err(Error::invalid_parameter(format!(
-            "`{name}` is no plugin's name: letters, digits, `_`, `.` and `-`"
+            "`{name}` is not a valid plugin name: use letters, digits, `_`, `.` and `-`"
         )));
     }
     Ok(())
@@ -131,7 +131,7 @@ async fn is_socket(path: &Path) -> bool {
     tokio::fs::metadata(path).await.is_ok_and(|metadata| metadata.file_type().is_socket())
 }
 
-/// Tells whether a socket is one of these, by whatever path.
+/// Returns whether `path` is the same file as one of `own`.
 async fn is_one_of(path: &Path, own: &[PathBuf]) -> bool {
     let Ok(found) = tokio::fs::metadata(path).await else { return false };
     for path in own {
@@ -144,7 +144,7 @@ async fn is_one_of(path: &Path, own: &[PathBuf]) -> bool {
     false
 }
 
-/// Reads a small file; `None` when there is none.
+/// Reads a small file. Returns `None` if it does not exist.
 async fn read(path: &Path) -> Result<Option<String>, Error> {
     let unread =
         |error: std::io::Error| Error::unavailable(format!("file `{}`: {error}", path.display()));
@@ -153,8 +153,8 @@ async fn read(path: &Path) -> Result<Option<String>, Error> {
         metadata => metadata.map_err(unread)?.is_file(),
     };
     if !is_file {
-        // A pipe would be read for ever.
-        return Err(Error::invalid_parameter(format!("`{}` is no file", path.display())));
+        // Reading a pipe could block forever.
+        return Err(Error::invalid_parameter(format!("`{}` is not a regular file", path.display())));
     }
     let mut text = String::new();
     let file = tokio::fs::File::open(path).await.map_err(unread)?;
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_name_leads_out_of_the_directories() {
+    async fn names_cannot_escape_the_directories() {
         let root = tempfile::tempdir().unwrap();
         let directories = directories(root.path());
         std::fs::write(root.path().join("blue.spec"), "tcp://127.0.0.1:1").unwrap();

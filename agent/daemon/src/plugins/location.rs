@@ -1,16 +1,16 @@
-//! Where a plugin is reached, and how the files say it.
+//! Plugin addresses, and their syntax in spec files.
 
 use std::path::PathBuf;
 
 use serde::Deserialize;
 use weft_api::error::Error;
 
-/// Where a plugin is reached.
+/// A plugin's address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Location {
-    /// A unix socket.
+    /// A Unix socket.
     Unix(PathBuf),
-    /// Host and port, in the clear.
+    /// Host and port, without TLS.
     Tcp(String),
 }
 
@@ -22,7 +22,7 @@ impl Location {
     pub(super) fn parse(url: &str) -> Result<Self, Error> {
         let malformed = || {
             Error::invalid_parameter(format!(
-                "`{url}` is no plugin's address: unix://PATH, tcp://HOST:PORT or http://HOST:PORT"
+                "`{url}` is not a valid plugin address: use unix://PATH, tcp://HOST:PORT or http://HOST:PORT"
             ))
         };
         let (scheme, rest) = url.trim().split_once("://").ok_or_else(malformed)?;
@@ -41,11 +41,11 @@ impl Location {
     /// Reads the text of a `.json` file.
     ///
     /// # Errors
-    /// Invalid parameter when it is malformed; not implemented when it asks for TLS.
+    /// Invalid parameter if the file is malformed; not implemented if it requests TLS.
     pub(super) fn from_json(text: &str) -> Result<Self, Error> {
         let file: SpecFile = serde_json::from_str(text).map_err(Error::invalid_parameter)?;
         match file.tls_config {
-            Some(tls) if tls.is_asked_for() => Err(without_tls(&file.addr)),
+            Some(tls) if tls.is_enabled() => Err(without_tls(&file.addr)),
             Some(_) | None => Self::parse(&file.addr),
         }
     }
@@ -63,12 +63,11 @@ fn has_port(authority: &str) -> bool {
 
 fn without_tls(address: &str) -> Error {
     Error::not_implemented(format!(
-        "plugin at `{address}` asks for TLS, which the agent does not speak: use a unix socket, \
-         or a proxy that ends TLS on this host"
+        "plugin at `{address}` requires TLS, which the agent does not support: use a unix socket, or a proxy that terminates TLS on this host"
     ))
 }
 
-/// A `.json` file, as Docker's documentation of plugin discovery has it.
+/// A `.json` file, as specified in Docker's plugin discovery documentation.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct SpecFile {
@@ -91,8 +90,8 @@ struct TlsConfig {
 }
 
 impl TlsConfig {
-    /// A member that is empty, or false, asks for nothing.
-    fn is_asked_for(&self) -> bool {
+    /// Returns whether any field is set. Empty and false fields do not request TLS.
+    fn is_enabled(&self) -> bool {
         let files = [&self.ca_file, &self.cert_file, &self.key_file];
         self.insecure_skip_verify || files.iter().any(|file| !file.is_empty())
     }
@@ -130,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn tls_is_refused_in_words_and_never_left_out() {
+    fn tls_is_rejected_instead_of_ignored() {
         let files = [
             r#"{"Addr":"tcp://a:1","TLSConfig":{"CAFile":"/etc/ca.pem"}}"#,
             r#"{"Addr":"tcp://a:1","TLSConfig":{"InsecureSkipVerify":true}}"#,

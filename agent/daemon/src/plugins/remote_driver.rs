@@ -37,10 +37,10 @@ impl fmt::Debug for RemoteDriver {
 }
 
 impl RemoteDriver {
-    /// Makes the driver, once it has said what it can do.
+    /// Creates the driver after querying the plugin's capabilities.
     ///
     /// # Errors
-    /// What the plugin answered; unavailable when it names no scope, or one there is not.
+    /// The plugin's error, or unavailable if its scope is missing or unknown.
     pub async fn connect(plugin: Arc<dyn Plugin>) -> Result<(Self, Capability), DriverError> {
         let asked: Capabilities = ask(&*plugin, "GetCapabilities", &Value::Null).await?;
         let scope = |member: &str, text: &str| {
@@ -65,13 +65,13 @@ impl RemoteDriver {
         ask(&*self.plugin, call, request).await
     }
 
-    /// What the plugin answered cannot be used.
+    /// Builds the error for an invalid response.
     fn unusable(&self, call: &str, what: impl fmt::Display) -> Error {
         Error::unavailable(format!("plugin `{}` answered {call} with {what}", self.plugin.name()))
     }
 
-    /// Takes what the plugin settled; what was settled before is not the plugin's to set.
-    fn settle(
+    /// Applies the plugin's interface settings. The plugin may not override values already set.
+    fn apply_interface(
         &self,
         interface: &mut dyn InterfaceInfo,
         answer: &EndpointInterface,
@@ -87,14 +87,14 @@ impl RemoteDriver {
             }
             let address = parse_cidr(text).map_err(|error| bad(&error))?;
             if address.is_ipv6() != is_v6 {
-                return Err(bad(&format_args!("address `{address}` as one of the other family")));
+                return Err(bad(&format_args!("address `{address}` of the wrong family")));
             }
             interface.set_ip_address(address).map_err(|error| bad(&error))?;
         }
         Ok(())
     }
 
-    fn take_join(&self, info: &mut dyn JoinInfo, answer: &JoinResponse) -> Result<(), Error> {
+    fn apply_join(&self, info: &mut dyn JoinInfo, answer: &JoinResponse) -> Result<(), Error> {
         let bad = |error: &dyn fmt::Display| self.unusable("Join", error);
         if let Some(names) = &answer.interface_name
             && !names.src_name.is_empty()
@@ -131,11 +131,11 @@ impl RemoteDriver {
     }
 }
 
-/// A name that the kernel would not take is no interface's; a prefix may be empty.
+/// Rejects names that the kernel would not accept. A prefix may be empty.
 fn check_interface_name(name: &str) -> Result<(), Error> {
     let fits = |c: char| c.is_ascii_graphic() && c != '/' && c != ':';
     if name.len() > 15 || !name.chars().all(fits) {
-        return Err(Error::invalid_parameter(format!("`{name}`, which names no interface")));
+        return Err(Error::invalid_parameter(format!("invalid interface name `{name}`")));
     }
     Ok(())
 }
@@ -224,13 +224,13 @@ impl Driver for RemoteDriver {
             options: options.clone(),
         };
         let answer: CreateEndpointResponse = self.ask("CreateEndpoint", &request).await?;
-        let settled = self.settle(interface, &answer.interface);
-        if settled.is_err()
+        let applied = self.apply_interface(interface, &answer.interface);
+        if applied.is_err()
             && let Err(error) = self.delete_endpoint(nid, eid).await
         {
-            tracing::warn!(endpoint = %eid, %error, "refused endpoint was not rolled back");
+            tracing::warn!(endpoint = %eid, %error, "cannot roll back rejected endpoint");
         }
-        Ok(settled?)
+        Ok(applied?)
     }
 
     async fn delete_endpoint(&self, nid: NetworkId, eid: EndpointId) -> Result<(), DriverError> {
@@ -262,11 +262,11 @@ impl Driver for RemoteDriver {
             options: options.clone(),
         };
         let answer: JoinResponse = self.ask("Join", &request).await?;
-        let taken = self.take_join(info, &answer);
+        let taken = self.apply_join(info, &answer);
         if taken.is_err()
             && let Err(error) = self.leave(nid, eid).await
         {
-            tracing::warn!(endpoint = %eid, %error, "refused join was not undone");
+            tracing::warn!(endpoint = %eid, %error, "cannot roll back rejected join");
         }
         Ok(taken?)
     }
@@ -306,7 +306,7 @@ impl Driver for RemoteDriver {
         _key: &str,
         _value: &[u8],
     ) {
-        // The protocol has no tables: a plugin brings its own way to spread what it knows.
+        // The protocol has no tables. A plugin distributes its state by its own means.
     }
 
     fn decode_table_entry(
@@ -328,14 +328,14 @@ impl Driver for RemoteDriver {
 }
 
 impl RemoteDriver {
-    /// Nodes are told to drivers whose networks connect several of them; keys are never told.
-    async fn discover(&self, call: &str, news: &Discovery) -> Result<(), DriverError> {
-        let Discovery::Node(node) = news else { return Ok(()) };
+    /// Sends node events to drivers with multi-host connectivity. Key events are never sent.
+    async fn discover(&self, call: &str, event: &Discovery) -> Result<(), DriverError> {
+        let Discovery::Node(node) = event else { return Ok(()) };
         if self.capability.connectivity_scope == Scope::Local {
             return Ok(());
         }
         let request = DiscoveryNotification {
-            discovery_type: news.discovery_type().number().into(),
+            discovery_type: event.discovery_type().number().into(),
             discovery_data: node.clone(),
         };
         self.ask::<Empty>(call, &request).await.map(drop)
@@ -344,11 +344,11 @@ impl RemoteDriver {
 
 #[async_trait]
 impl Discover for RemoteDriver {
-    async fn discover_new(&self, news: &Discovery) -> Result<(), DriverError> {
-        self.discover("DiscoverNew", news).await
+    async fn discover_new(&self, event: &Discovery) -> Result<(), DriverError> {
+        self.discover("DiscoverNew", event).await
     }
 
-    async fn discover_delete(&self, news: &Discovery) -> Result<(), DriverError> {
-        self.discover("DiscoverDelete", news).await
+    async fn discover_delete(&self, event: &Discovery) -> Result<(), DriverError> {
+        self.discover("DiscoverDelete", event).await
     }
 }

@@ -20,7 +20,7 @@ use weft_api::plugin::ipam::{
     RequestAddressRequest, RequestAddressResponse, RequestPoolRequest, RequestPoolResponse,
 };
 
-/// Longest pool id, in bytes: it is kept in the network's definition.
+/// Maximum length of a pool id, in bytes. The id is stored in the network's definition.
 const POOL_ID_BYTES_MAX: usize = 512;
 
 /// An IPAM driver behind a plugin.
@@ -35,8 +35,8 @@ impl fmt::Debug for RemoteIpam {
 }
 
 impl RemoteIpam {
-    /// Makes the driver and asks what it requires. A plugin that does not say requires nothing:
-    /// the question is younger than the protocol.
+    /// Creates the driver and queries its requirements. A plugin that fails the query has none,
+    /// because `GetCapabilities` was added to the protocol later.
     pub async fn connect(plugin: Arc<dyn Plugin>) -> (Self, Capability) {
         let driver = Self { plugin };
         let capability = match driver.ask::<Capabilities>("GetCapabilities", &Value::Null).await {
@@ -61,9 +61,9 @@ impl RemoteIpam {
         Ok(super::ask(&*self.plugin, &method, request).await?)
     }
 
-    /// What the plugin answered cannot be used.
+    /// Builds the error for an invalid response.
     fn unusable(&self, what: impl fmt::Display) -> IpamError {
-        Error::unavailable(format!("plugin `{}` answered {what}", self.plugin.name())).into()
+        Error::unavailable(format!("plugin `{}` returned {what}", self.plugin.name())).into()
     }
 
     fn check_pool(
@@ -127,7 +127,7 @@ impl Ipam for RemoteIpam {
         if checked.is_err()
             && let Err(error) = self.release_pool(&pool_id).await
         {
-            tracing::warn!(plugin = self.plugin.name(), pool_id, %error, "pool was not released");
+            tracing::warn!(plugin = self.plugin.name(), pool_id, %error, "cannot release pool");
         }
         checked
     }
@@ -157,7 +157,7 @@ impl Ipam for RemoteIpam {
             && let Ok(given) = parse_cidr(&answer.address)
             && let Err(error) = self.release_address(pool_id, given.ip()).await
         {
-            tracing::warn!(plugin = self.plugin.name(), %error, "address was not released");
+            tracing::warn!(plugin = self.plugin.name(), %error, "cannot release address");
         }
         Ok((checked?, answer.data))
     }

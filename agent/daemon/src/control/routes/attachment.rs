@@ -1,5 +1,5 @@
-//! `/attachments`: the endpoints of CNI containers. A network goes by its name alone: a runtime
-//! has nothing else of it.
+//! `/attachments`: the endpoints of CNI containers. Networks are selected by name only, because
+//! runtimes know no other identifier.
 
 use axum::extract::State;
 use serde::Deserialize;
@@ -7,7 +7,7 @@ use weft_api::control::{
     AttachmentAdd, AttachmentGc, AttachmentKey, AttachmentRef, NamedAttachmentAdd,
 };
 
-use crate::control::extract::{Asked, Body, Names};
+use crate::control::extract::{QueryParams, Body, PathParams};
 use crate::control::respond::{Reply, created, done, found};
 use crate::control::server::Context;
 
@@ -22,13 +22,13 @@ pub(crate) struct AttachmentQuery {
 /// Query of one attachment.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct OfConfiguration {
+pub(crate) struct ConfigurationQuery {
     #[serde(default)]
     configuration: String,
 }
 
-/// The names in the path of one attachment.
-type Path = Names<(String, String, String)>;
+/// The path parameters of one attachment.
+type Path = PathParams<(String, String, String)>;
 
 pub(crate) async fn add(
     State(context): State<Context>,
@@ -46,30 +46,30 @@ pub(crate) async fn add_named(
 
 pub(crate) async fn list(
     State(context): State<Context>,
-    Asked(query): Asked<AttachmentQuery>,
+    QueryParams(query): QueryParams<AttachmentQuery>,
 ) -> Reply {
     found(&context, context.api.attachments(query.network)).await
 }
 
 pub(crate) async fn inspect(
     State(context): State<Context>,
-    Names(path): Path,
-    Asked(query): Asked<OfConfiguration>,
+    PathParams(path): Path,
+    QueryParams(query): QueryParams<ConfigurationQuery>,
 ) -> Reply {
     found(&context, context.api.attachment(named(path, query))).await
 }
 
 pub(crate) async fn remove(
     State(context): State<Context>,
-    Names(path): Path,
-    Asked(query): Asked<OfConfiguration>,
+    PathParams(path): Path,
+    QueryParams(query): QueryParams<ConfigurationQuery>,
 ) -> Reply {
     done(&context, context.api.delete_attachment(named(path, query))).await
 }
 
-fn named(path: (String, String, String), query: OfConfiguration) -> AttachmentRef {
+fn named(path: (String, String, String), query: ConfigurationQuery) -> AttachmentRef {
     let (network, container_id, ifname) = path;
-    let OfConfiguration { configuration } = query;
+    let ConfigurationQuery { configuration } = query;
     AttachmentRef { network, configuration, key: AttachmentKey { container_id, ifname } }
 }
 
@@ -82,7 +82,7 @@ pub(crate) async fn collect(
 
 pub(crate) async fn status(
     State(context): State<Context>,
-    Asked(query): Asked<AttachmentQuery>,
+    QueryParams(query): QueryParams<AttachmentQuery>,
 ) -> Reply {
     found(&context, context.api.attachment_status(query.network)).await
 }

@@ -6,7 +6,7 @@ use weft_api::control::{
     TraceRequest,
 };
 
-use crate::control::extract::{Asked, Body, Names, Nothing};
+use crate::control::extract::{QueryParams, Body, PathParams, NoParams};
 use crate::control::respond::{Reply, created, done, found};
 use crate::control::server::Context;
 
@@ -45,7 +45,7 @@ pub(crate) async fn evict(
     found(&context, context.api.evict(request)).await
 }
 
-pub(crate) async fn keys(State(context): State<Context>, _: Asked<Nothing>) -> Reply {
+pub(crate) async fn keys(State(context): State<Context>, _: QueryParams<NoParams>) -> Reply {
     found(&context, context.api.keys()).await
 }
 
@@ -58,23 +58,23 @@ pub(crate) async fn rotate_key(
 
 pub(crate) async fn retire_key(
     State(context): State<Context>,
-    Names(key): Names<String>,
-    Asked(query): Asked<KeyQuery>,
+    PathParams(key): PathParams<String>,
+    QueryParams(query): QueryParams<KeyQuery>,
 ) -> Reply {
     done(&context, context.api.retire_key(key, query)).await
 }
 
-pub(crate) async fn token(State(context): State<Context>, _: Asked<Nothing>) -> Reply {
+pub(crate) async fn token(State(context): State<Context>, _: QueryParams<NoParams>) -> Reply {
     found(&context, context.api.token()).await
 }
 
-pub(crate) async fn members(State(context): State<Context>, _: Asked<Nothing>) -> Reply {
+pub(crate) async fn members(State(context): State<Context>, _: QueryParams<NoParams>) -> Reply {
     found(&context, context.api.members()).await
 }
 
 pub(crate) async fn ping(
     State(context): State<Context>,
-    Names(member): Names<String>,
+    PathParams(member): PathParams<String>,
     Body(request): Body<PingRequest>,
 ) -> Reply {
     found(&context, context.api.ping(member, request)).await
@@ -87,14 +87,14 @@ pub(crate) async fn trace(
     found(&context, context.api.trace(request)).await
 }
 
-pub(crate) async fn status(State(context): State<Context>, _: Asked<Nothing>) -> Reply {
+pub(crate) async fn status(State(context): State<Context>, _: QueryParams<NoParams>) -> Reply {
     found(&context, context.api.status()).await
 }
 
-pub(crate) async fn doctor(State(context): State<Context>, _: Asked<Nothing>) -> Reply {
+pub(crate) async fn doctor(State(context): State<Context>, _: QueryParams<NoParams>) -> Reply {
     found(&context, context.api.doctor()).await
 }
 
-pub(crate) async fn ipam(State(context): State<Context>, _: Asked<Nothing>) -> Reply {
+pub(crate) async fn ipam(State(context): State<Context>, _: QueryParams<NoParams>) -> Reply {
     found(&context, context.api.ipam()).await
 }

@@ -3,13 +3,13 @@
 use axum::extract::State;
 use weft_api::control::ContainerQuery;
 
-use crate::control::extract::Asked;
+use crate::control::extract::QueryParams;
 use crate::control::respond::{Reply, found};
 use crate::control::server::Context;
 
 pub(crate) async fn list(
     State(context): State<Context>,
-    Asked(query): Asked<ContainerQuery>,
+    QueryParams(query): QueryParams<ContainerQuery>,
 ) -> Reply {
     found(&context, context.api.containers(query)).await
 }

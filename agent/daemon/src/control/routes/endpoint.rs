@@ -6,7 +6,7 @@ use weft_api::control::{
     AttachRequest, DetachRequest, EndpointCreate, EndpointJoin, ListFilter, SandboxId,
 };
 
-use crate::control::extract::{Asked, Body, Names, Nothing};
+use crate::control::extract::{QueryParams, Body, PathParams, NoParams};
 use crate::control::respond::{Reply, created, done, found};
 use crate::control::server::Context;
 use crate::control::{EndpointRef, NetworkRef};
@@ -25,7 +25,7 @@ pub(crate) struct EndpointQuery {
 
 pub(crate) async fn list(
     State(context): State<Context>,
-    Asked(query): Asked<EndpointQuery>,
+    QueryParams(query): QueryParams<EndpointQuery>,
 ) -> Reply {
     let filter = ListFilter { name: query.name, partial_id: query.partial_id };
     found(&context, context.api.endpoints(query.network, filter)).await
@@ -33,23 +33,23 @@ pub(crate) async fn list(
 
 pub(crate) async fn inspect(
     State(context): State<Context>,
-    Names(endpoint): Names<EndpointRef>,
-    _: Asked<Nothing>,
+    PathParams(endpoint): PathParams<EndpointRef>,
+    _: QueryParams<NoParams>,
 ) -> Reply {
     found(&context, context.api.endpoint(None, endpoint)).await
 }
 
 pub(crate) async fn list_in(
     State(context): State<Context>,
-    Names(network): Names<NetworkRef>,
-    Asked(filter): Asked<ListFilter>,
+    PathParams(network): PathParams<NetworkRef>,
+    QueryParams(filter): QueryParams<ListFilter>,
 ) -> Reply {
     found(&context, context.api.endpoints(Some(network), filter)).await
 }
 
 pub(crate) async fn create(
     State(context): State<Context>,
-    Names(network): Names<NetworkRef>,
+    PathParams(network): PathParams<NetworkRef>,
     Body(request): Body<EndpointCreate>,
 ) -> Reply {
     created(&context, context.api.create_endpoint(network, request)).await
@@ -57,23 +57,23 @@ pub(crate) async fn create(
 
 pub(crate) async fn inspect_in(
     State(context): State<Context>,
-    Names((network, endpoint)): Names<(NetworkRef, EndpointRef)>,
-    _: Asked<Nothing>,
+    PathParams((network, endpoint)): PathParams<(NetworkRef, EndpointRef)>,
+    _: QueryParams<NoParams>,
 ) -> Reply {
     found(&context, context.api.endpoint(Some(network), endpoint)).await
 }
 
 pub(crate) async fn remove(
     State(context): State<Context>,
-    Names((network, endpoint)): Names<(NetworkRef, EndpointRef)>,
-    _: Asked<Nothing>,
+    PathParams((network, endpoint)): PathParams<(NetworkRef, EndpointRef)>,
+    _: QueryParams<NoParams>,
 ) -> Reply {
     done(&context, context.api.delete_endpoint(network, endpoint)).await
 }
 
 pub(crate) async fn join(
     State(context): State<Context>,
-    Names((network, endpoint)): Names<(NetworkRef, EndpointRef)>,
+    PathParams((network, endpoint)): PathParams<(NetworkRef, EndpointRef)>,
     Body(request): Body<EndpointJoin>,
 ) -> Reply {
     created(&context, context.api.join_sandbox(network, endpoint, request)).await
@@ -81,16 +81,16 @@ pub(crate) async fn join(
 
 pub(crate) async fn leave(
     State(context): State<Context>,
-    Names((network, endpoint)): Names<(NetworkRef, EndpointRef)>,
-    Body(_): Body<Nothing>,
+    PathParams((network, endpoint)): PathParams<(NetworkRef, EndpointRef)>,
+    Body(_): Body<NoParams>,
 ) -> Reply {
     done(&context, context.api.leave_sandbox(network, endpoint, None)).await
 }
 
 pub(crate) async fn leave_one(
     State(context): State<Context>,
-    Names((network, endpoint, sandbox)): Names<(NetworkRef, EndpointRef, SandboxId)>,
-    Body(_): Body<Nothing>,
+    PathParams((network, endpoint, sandbox)): PathParams<(NetworkRef, EndpointRef, SandboxId)>,
+    Body(_): Body<NoParams>,
 ) -> Reply {
     done(&context, context.api.leave_sandbox(network, endpoint, Some(sandbox))).await
 }

@@ -4,7 +4,7 @@ use axum::extract::State;
 use serde::Deserialize;
 use weft_api::control::{ListFilter, NetworkCreate, NetworkCreateQuery};
 
-use crate::control::extract::{Asked, Body, Names};
+use crate::control::extract::{QueryParams, Body, PathParams};
 use crate::control::respond::{Reply, created, done, found};
 use crate::control::server::Context;
 use crate::control::{Detail, HeldByEngine, NetworkRef};
@@ -25,14 +25,14 @@ pub(crate) struct RemoveQuery {
 
 pub(crate) async fn list(
     State(context): State<Context>,
-    Asked(filter): Asked<ListFilter>,
+    QueryParams(filter): QueryParams<ListFilter>,
 ) -> Reply {
     found(&context, context.api.networks(filter)).await
 }
 
 pub(crate) async fn create(
     State(context): State<Context>,
-    Asked(query): Asked<NetworkCreateQuery>,
+    QueryParams(query): QueryParams<NetworkCreateQuery>,
     Body(request): Body<NetworkCreate>,
 ) -> Reply {
     if query.force {
@@ -43,15 +43,15 @@ pub(crate) async fn create(
 
 pub(crate) async fn overlaps(
     State(context): State<Context>,
-    Names(network): Names<NetworkRef>,
+    PathParams(network): PathParams<NetworkRef>,
 ) -> Reply {
     found(&context, context.api.network_overlaps(network)).await
 }
 
 pub(crate) async fn inspect(
     State(context): State<Context>,
-    Names(network): Names<NetworkRef>,
-    Asked(query): Asked<InspectQuery>,
+    PathParams(network): PathParams<NetworkRef>,
+    QueryParams(query): QueryParams<InspectQuery>,
 ) -> Reply {
     let detail = if query.verbose { Detail::Verbose } else { Detail::Plain };
     found(&context, context.api.network(network, detail)).await
@@ -59,8 +59,8 @@ pub(crate) async fn inspect(
 
 pub(crate) async fn remove(
     State(context): State<Context>,
-    Names(network): Names<NetworkRef>,
-    Asked(query): Asked<RemoveQuery>,
+    PathParams(network): PathParams<NetworkRef>,
+    QueryParams(query): QueryParams<RemoveQuery>,
 ) -> Reply {
     let held = if query.force { HeldByEngine::Forget } else { HeldByEngine::Refuse };
     done(&context, context.api.delete_network(network, held)).await

@@ -4,13 +4,13 @@ use axum::extract::State;
 use weft_api::control::{ServiceCreate, ServiceQuery};
 
 use crate::control::NetworkRef;
-use crate::control::extract::{Asked, Body, Names};
+use crate::control::extract::{QueryParams, Body, PathParams};
 use crate::control::respond::{Reply, created, done, found};
 use crate::control::server::Context;
 
 pub(crate) async fn list(
     State(context): State<Context>,
-    Asked(query): Asked<ServiceQuery>,
+    QueryParams(query): QueryParams<ServiceQuery>,
 ) -> Reply {
     found(&context, context.api.services(query)).await
 }
@@ -24,7 +24,7 @@ pub(crate) async fn create(
 
 pub(crate) async fn remove(
     State(context): State<Context>,
-    Names((network, service)): Names<(String, String)>,
+    PathParams((network, service)): PathParams<(String, String)>,
 ) -> Reply {
     done(&context, context.api.delete_service(NetworkRef::new(network), service)).await
 }

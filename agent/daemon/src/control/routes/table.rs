@@ -11,29 +11,29 @@ use tokio_util::sync::CancellationToken;
 use weft_api::control::{ControlError, EntryCreate, EntryUpdate, WatchLine, WatchQuery};
 
 use crate::control::NetworkRef;
-use crate::control::extract::{Asked, Body, Names, Nothing};
+use crate::control::extract::{QueryParams, Body, PathParams, NoParams};
 use crate::control::respond::{Reply, bounded, created, done, found};
 use crate::control::server::Context;
 
 pub(crate) async fn tables(
     State(context): State<Context>,
-    Names(network): Names<NetworkRef>,
-    _: Asked<Nothing>,
+    PathParams(network): PathParams<NetworkRef>,
+    _: QueryParams<NoParams>,
 ) -> Reply {
     found(&context, context.api.tables(network)).await
 }
 
 pub(crate) async fn entries(
     State(context): State<Context>,
-    Names((network, table)): Names<(NetworkRef, String)>,
-    _: Asked<Nothing>,
+    PathParams((network, table)): PathParams<(NetworkRef, String)>,
+    _: QueryParams<NoParams>,
 ) -> Reply {
     found(&context, context.api.entries(network, table)).await
 }
 
 pub(crate) async fn create(
     State(context): State<Context>,
-    Names((network, table)): Names<(NetworkRef, String)>,
+    PathParams((network, table)): PathParams<(NetworkRef, String)>,
     Body(request): Body<EntryCreate>,
 ) -> Reply {
     created(&context, context.api.create_entry(network, table, request)).await
@@ -41,15 +41,15 @@ pub(crate) async fn create(
 
 pub(crate) async fn entry(
     State(context): State<Context>,
-    Names((network, table, key)): Names<(NetworkRef, String, String)>,
-    _: Asked<Nothing>,
+    PathParams((network, table, key)): PathParams<(NetworkRef, String, String)>,
+    _: QueryParams<NoParams>,
 ) -> Reply {
     found(&context, context.api.entry(network, table, key)).await
 }
 
 pub(crate) async fn update(
     State(context): State<Context>,
-    Names((network, table, key)): Names<(NetworkRef, String, String)>,
+    PathParams((network, table, key)): PathParams<(NetworkRef, String, String)>,
     Body(request): Body<EntryUpdate>,
 ) -> Reply {
     found(&context, context.api.update_entry(network, table, key, request)).await
@@ -57,22 +57,22 @@ pub(crate) async fn update(
 
 pub(crate) async fn remove(
     State(context): State<Context>,
-    Names((network, table, key)): Names<(NetworkRef, String, String)>,
-    _: Asked<Nothing>,
+    PathParams((network, table, key)): PathParams<(NetworkRef, String, String)>,
+    _: QueryParams<NoParams>,
 ) -> Reply {
     done(&context, context.api.delete_entry(network, table, key)).await
 }
 
 pub(crate) async fn watch(
     State(context): State<Context>,
-    Names(network): Names<NetworkRef>,
-    Asked(query): Asked<WatchQuery>,
+    PathParams(network): PathParams<NetworkRef>,
+    QueryParams(query): QueryParams<WatchQuery>,
 ) -> Reply {
     let lines = bounded(&context, context.api.watch(network, query)).await?;
     Ok(stream_lines(lines, context.stop.clone()))
 }
 
-/// Sends each line as it comes, until there are no more or the agent stops.
+/// Streams lines as they arrive, until the channel closes or the agent stops.
 pub(super) fn stream_lines<T: Serialize + Send + 'static>(
     lines: mpsc::Receiver<WatchLine<T>>,
     stop: CancellationToken,
@@ -82,8 +82,8 @@ pub(super) fn stream_lines<T: Serialize + Send + 'static>(
         let line = tokio::select! {
             biased;
             () = stop.cancelled() => Some(WatchLine::Error(
-                ControlError::unavailable("the agent stops")
-                    .with_hint("watch again once it is back"),
+                ControlError::unavailable("the agent is stopping")
+                    .with_hint("restart the watch once the agent is running again"),
             )),
             line = lines.recv() => line,
         }?;

@@ -1,4 +1,4 @@
-//! A [`ControlApi`] that writes down what it is asked, and answers what it is told to.
+//! A mock [`ControlApi`] that records calls and returns configured results.
 
 use std::net::SocketAddr;
 use std::sync::Mutex;
@@ -22,27 +22,27 @@ use crate::control::{
     Answer, ControlApi, ControlError, Detail, EndpointRef, HeldByEngine, NetworkRef,
 };
 
-/// How the recorder answers.
+/// How the recorder responds.
 #[derive(Debug, Clone)]
-pub(crate) enum Mood {
+pub(crate) enum Behavior {
     /// Every operation succeeds.
-    Willing,
-    /// Every operation fails so.
+    Succeeding,
+    /// Every operation fails with this error.
     Failing(ControlError),
-    /// No operation ever ends.
+    /// Every operation hangs.
     Stuck,
 }
 
 pub(crate) struct Recorder {
-    mood: Mood,
+    behavior: Behavior,
     calls: Mutex<Vec<String>>,
-    /// The sending end of the last watch, so that a test can go on writing to it.
+    /// The sender of the last watch, so that a test can send events.
     pub(crate) watch: Mutex<Option<mpsc::Sender<WatchLine>>>,
 }
 
 impl Recorder {
-    pub(crate) fn new(mood: Mood) -> Self {
-        Self { mood, calls: Mutex::new(Vec::new()), watch: Mutex::new(None) }
+    pub(crate) fn new(behavior: Behavior) -> Self {
+        Self { behavior, calls: Mutex::new(Vec::new()), watch: Mutex::new(None) }
     }
 
     pub(crate) fn take_calls(&self) -> Vec<String> {
@@ -51,10 +51,10 @@ impl Recorder {
 
     async fn answer<T: Send>(&self, call: String, value: T) -> Answer<T> {
         self.calls.lock().unwrap().push(call);
-        match &self.mood {
-            Mood::Willing => Ok(value),
-            Mood::Failing(error) => Err(error.clone()),
-            Mood::Stuck => std::future::pending().await,
+        match &self.behavior {
+            Behavior::Succeeding => Ok(value),
+            Behavior::Failing(error) => Err(error.clone()),
+            Behavior::Stuck => std::future::pending().await,
         }
     }
 }
@@ -110,13 +110,13 @@ pub(crate) fn key() -> AttachmentKey {
     AttachmentKey { container_id: "c1".to_owned(), ifname: "eth0".to_owned() }
 }
 
-/// The attachment of a configuration whose name needs to be encoded.
+/// Returns an attachment whose configuration name needs URL encoding.
 pub(crate) fn attachment_ref() -> AttachmentRef {
     let (network, configuration) = ("blue".to_owned(), "a&b c".to_owned());
     AttachmentRef { network, configuration, key: key() }
 }
 
-fn spelled(AttachmentRef { network, configuration, key }: &AttachmentRef) -> String {
+fn format_ref(AttachmentRef { network, configuration, key }: &AttachmentRef) -> String {
     format!("{network} `{configuration}` {} {}", key.container_id, key.ifname)
 }
 
@@ -318,10 +318,10 @@ impl ControlApi for Recorder {
         self.answer(format!("attachments {network:?}"), vec![attachment()]).await
     }
     async fn attachment(&self, of: AttachmentRef) -> Answer<AttachmentResource> {
-        self.answer(format!("attachment {}", spelled(&of)), attachment()).await
+        self.answer(format!("attachment {}", format_ref(&of)), attachment()).await
     }
     async fn delete_attachment(&self, of: AttachmentRef) -> Answer<()> {
-        self.answer(format!("delete_attachment {}", spelled(&of)), ()).await
+        self.answer(format!("delete_attachment {}", format_ref(&of)), ()).await
     }
     async fn collect_attachments(&self, request: AttachmentGc) -> Answer<AttachmentsGone> {
         let call = format!("collect_attachments {} {}", request.network, request.valid.len());

@@ -6,7 +6,8 @@ fn secrets(cluster: u8, keys: &[(u8, u8)]) -> Secrets {
     Secrets { cluster: ClusterId::from_bytes([cluster; 16]), keys: ring(keys) }
 }
 
-/// A ring comes to its other keys by the claims of a cluster; a token's key is the last one.
+/// Builds a key ring directly. In a cluster, further keys are added by claims and a token's key
+/// comes last.
 fn ring(keys: &[(u8, u8)]) -> KeyRing {
     let (id, byte) = keys[0];
     let mut ring = KeyRing::new(id, Key::from_bytes([byte; 32]));
@@ -25,7 +26,7 @@ async fn pair() -> (TcpStream, TcpStream) {
 
 type Ends = (Result<(Reader, Writer), NoiseError>, Result<(Reader, Writer), NoiseError>);
 
-async fn shake(client: &Secrets, server: &Secrets) -> Ends {
+async fn run_handshake(client: &Secrets, server: &Secrets) -> Ends {
     let (a, b) = pair().await;
     let key = client.keys.primary();
     tokio::join!(connect(a, client, key), accept(b, server))
@@ -34,7 +35,7 @@ async fn shake(client: &Secrets, server: &Secrets) -> Ends {
 #[tokio::test]
 async fn frames_of_every_size_arrive_whole_and_in_order() {
     let shared = secrets(1, &[(7, 9)]);
-    let (client, server) = shake(&shared, &shared).await;
+    let (client, server) = run_handshake(&shared, &shared).await;
     let ((_keep, mut writer), (mut reader, _other)) = (client.unwrap(), server.unwrap());
     let frames: Vec<Vec<u8>> = [0, 1, 65_515, 65_516, 200_000, FRAME_BYTES_MAX]
         .into_iter()
@@ -60,26 +61,26 @@ async fn frames_of_every_size_arrive_whole_and_in_order() {
 
 #[tokio::test]
 async fn an_older_key_of_the_ring_is_accepted() {
-    let (client, server) = shake(&secrets(1, &[(1, 1)]), &secrets(1, &[(2, 2), (1, 1)])).await;
+    let (client, server) = run_handshake(&secrets(1, &[(1, 1)]), &secrets(1, &[(2, 2), (1, 1)])).await;
     assert!(client.is_ok() && server.is_ok());
 }
 
 #[tokio::test]
-async fn another_cluster_another_key_and_an_unknown_key_are_told_apart() {
+async fn wrong_cluster_and_wrong_key_give_distinct_errors() {
     let ours = secrets(1, &[(1, 1)]);
-    let (client, server) = shake(&secrets(2, &[(1, 1)]), &ours).await;
+    let (client, server) = run_handshake(&secrets(2, &[(1, 1)]), &ours).await;
     assert!(matches!(client, Err(NoiseError::ForeignCluster)));
     assert!(matches!(server, Err(NoiseError::ForeignCluster)));
-    let (client, server) = shake(&secrets(1, &[(1, 5)]), &ours).await;
+    let (client, server) = run_handshake(&secrets(1, &[(1, 5)]), &ours).await;
     assert!(matches!(client, Err(NoiseError::WrongKey)));
     assert!(matches!(server, Err(NoiseError::WrongKey)));
 }
 
 #[tokio::test]
-async fn a_key_is_found_under_whatever_id_and_both_ends_name_it() {
+async fn key_is_found_under_any_id() {
     let ours = secrets(1, &[(2, 2), (1, 1)]);
     for id in [1, 2, 9] {
-        let (client, server) = shake(&secrets(1, &[(id, 1)]), &ours).await;
+        let (client, server) = run_handshake(&secrets(1, &[(id, 1)]), &ours).await;
         let ((_, client), (_, server)) = (client.unwrap(), server.unwrap());
         let name = Key::from_bytes([1; 32]).fingerprint();
         assert_eq!((client.key(), server.key()), (name, name));
@@ -87,7 +88,7 @@ async fn a_key_is_found_under_whatever_id_and_both_ends_name_it() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_one_byte_and_noise_gets_none() {
+async fn rejection_is_one_byte_and_garbage_gets_no_reply() {
     let ours = secrets(1, &[(1, 1)]);
     for (hello, replied) in [
         ([&b"WEFT"[..], &[VERSION], &[9; 16], &[1], &[0; 48]].concat(), 1),
@@ -104,7 +105,7 @@ async fn a_refusal_is_one_byte_and_noise_gets_none() {
         });
         client.write_all(&hello).await.unwrap();
         let mut reply = Vec::new();
-        // A reset instead of an end also means that no byte came.
+        // A connection reset also means that no byte arrived.
         let _ = client.read_to_end(&mut reply).await;
         assert_eq!(reply.len(), replied);
         assert!(server.await.unwrap());
@@ -114,7 +115,7 @@ async fn a_refusal_is_one_byte_and_noise_gets_none() {
 #[tokio::test]
 async fn a_damaged_message_ends_the_stream() {
     let shared = secrets(1, &[(1, 1)]);
-    let (client, server) = shake(&shared, &shared).await;
+    let (client, server) = run_handshake(&shared, &shared).await;
     let ((_keep, mut writer), (mut reader, _other)) = (client.unwrap(), server.unwrap());
     writer
         .tcp

@@ -1,4 +1,4 @@
-//! What the kernel has of one network, beside what it should have, for whoever looks for a fault.
+//! Compares one network's kernel state with the plan, for diagnostics.
 
 use tokio::sync::oneshot;
 use weft_agent_diagnostics::trace::side::Kernel;
@@ -8,16 +8,16 @@ use weft_api::error::Error;
 use weft_overlay::names;
 use weft_overlay::op::KernelOp;
 
-use super::{Before, OverlayTask, netlink_error};
+use super::{RestoreState, OverlayTask, netlink_error};
 
-/// Who waits for it.
-pub(in crate::overlay_driver) type Looker = oneshot::Sender<Result<Kernel, DriverError>>;
+/// The reply channel of an inspection.
+pub(in crate::overlay_driver) type InspectReply = oneshot::Sender<Result<Kernel, DriverError>>;
 
 impl OverlayTask {
-    /// Reads the kernel and changes nothing. All that was asked for before is carried out: what
-    /// differs from the plan was changed by somebody else.
+    /// Reads the kernel without changing it. All earlier requests are applied, so any difference
+    /// from the plan is an external change.
     pub(super) async fn look(&mut self, network: NetworkId) -> Result<Kernel, DriverError> {
-        if matches!(self.before, Before::Restoring(_)) {
+        if matches!(self.restore_state, RestoreState::Restoring(_)) {
             return Err(Error::unavailable("the agent is starting").into());
         }
         let mut observed = self.executor.observe().await.map_err(|e| netlink_error(&e))?;
@@ -29,7 +29,7 @@ impl OverlayTask {
     }
 }
 
-/// Tells whether an operation makes something that packets of a network pass.
+/// Returns whether an operation creates an object on the network's packet path.
 fn concerns(op: &KernelOp, network: &str) -> bool {
     match op {
         KernelOp::EnsureNamespace { name: namespace }

@@ -1,4 +1,4 @@
-//! Packets are counted by peer as long as somebody asks.
+//! Per-peer packet counters, which are active only while they are being read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use weft_overlay::netlink::traffic::Traffic;
 
 use super::OverlayTask;
 
-/// How long after a question. Prometheus takes what is older than half of this for stale.
+/// How long counting continues after a read. Twice Prometheus' staleness period.
 const COUNTED_FOR: Duration = Duration::from_secs(600);
 
 impl OverlayTask {
@@ -20,7 +20,7 @@ impl OverlayTask {
         self.executor.traffic_by_host(hosts, self.planner.host().vxlan_port).await
     }
 
-    pub(super) async fn stop_counting_unasked(&mut self) {
+    pub(super) async fn stop_idle_counting(&mut self) {
         if self.counts_until.take_if(|until| *until <= Instant::now()).is_some() {
             self.executor.stop_counting().await;
         }

@@ -1,4 +1,4 @@
-//! Ports of this host that are published for endpoints.
+//! Publishes host ports for endpoints.
 
 use weft_api::error::Error;
 use weft_api::{EndpointId, NetworkId};
@@ -7,13 +7,13 @@ use weft_overlay::netlink::NetlinkError;
 use weft_overlay::publish::PUBLISHED_MAX;
 
 use super::{
-    Answer, Before, DriverError, OverlayTask, Patience, PortBinding, Then, netlink_error,
+    Answer, RestoreState, DriverError, OverlayTask, GracePeriod, PortBinding, Completion, netlink_error,
     plan_error, refuse,
 };
 
-/// Why no port is published.
+/// Why publishing failed.
 enum Refusal {
-    /// Somebody has one of them.
+    /// One of the ports is in use.
     Taken(DriverError),
     Other(DriverError),
 }
@@ -25,25 +25,25 @@ impl From<DriverError> for Refusal {
 }
 
 impl OverlayTask {
-    /// Plans what leads ports to an endpoint; one that is taken is asked for again.
+    /// Plans an endpoint's port forwarding. If a port is in use, schedules a retry.
     pub(in super::super) fn plan_ports(
         &mut self,
         network: NetworkId,
         endpoint: EndpointId,
         bindings: Vec<PortBinding>,
         answer: Answer<()>,
-    ) -> Option<Then> {
+    ) -> Option<Completion> {
         match self.publish(network, endpoint, &bindings) {
-            Ok(()) => Some(Then::Publish { network, endpoint, answer }),
-            Err(Refusal::Taken(_)) if matches!(self.before, Before::Restored) => {
-                Some(Then::PublishAgain { network, endpoint, bindings, answer })
+            Ok(()) => Some(Completion::Publish { network, endpoint, answer }),
+            Err(Refusal::Taken(_)) if matches!(self.restore_state, RestoreState::Restored) => {
+                Some(Completion::PublishAgain { network, endpoint, bindings, answer })
             }
             Err(Refusal::Taken(error) | Refusal::Other(error)) => refuse(error, answer),
         }
     }
 
-    /// Publishes ports that were taken, if they were those of a container that is gone: one that
-    /// ended while no agent ran was not told of, and its interface waits in the host's namespace.
+    /// Retries after removing vanished endpoints, which may hold the ports. The exit of a container
+    /// while no agent ran was never reported, and its interface remains in the host's namespace.
     pub(super) async fn publish_again(
         &mut self,
         network: NetworkId,
@@ -51,8 +51,8 @@ impl OverlayTask {
         bindings: &[PortBinding],
     ) -> Result<(), DriverError> {
         match self.executor.observe().await {
-            Ok(observed) => self.leave_vanished(&observed, Patience::Short).await,
-            Err(error) => tracing::warn!(%error, "kernel state was not read"),
+            Ok(observed) => self.leave_vanished(&observed, GracePeriod::Short).await,
+            Err(error) => tracing::warn!(%error, "cannot read kernel state"),
         }
         match self.publish(network, endpoint, bindings) {
             Ok(()) => {}
@@ -66,8 +66,7 @@ impl OverlayTask {
         Err(error)
     }
 
-    /// Chooses ports of the host and plans what leads them to an endpoint. A refusal changes
-    /// nothing.
+    /// Chooses host ports and plans their forwarding to an endpoint. Changes nothing on failure.
     fn publish(
         &mut self,
         network: NetworkId,
@@ -95,7 +94,7 @@ impl OverlayTask {
         Ok(self.planner.publish(network, endpoint, &ports).map_err(plan_error)?)
     }
 
-    /// Leads nothing to an endpoint whose ports could not be published.
+    /// Removes all port forwarding of an endpoint after publishing failed.
     pub(super) async fn unpublish(&mut self, network: NetworkId, endpoint: EndpointId) {
         if self.planner.unpublish(network, endpoint).is_ok() {
             let operations = self.take_operations();

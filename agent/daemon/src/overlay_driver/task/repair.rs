@@ -7,16 +7,16 @@ use weft_overlay::netlink::watch::Notification;
 use weft_overlay::{Drift, names};
 
 use super::schedule::Scan;
-use super::{OverlayTask, Patience, Sandbox, inode};
+use super::{OverlayTask, GracePeriod, Sandbox, inode};
 use crate::overlay_driver::status::kind_name;
 
-/// How often the journal has a line of repairs of one kind.
+/// Minimum interval between journal events for repairs of one kind.
 const REPAIRS_NOTED_EVERY: Duration = Duration::from_secs(600);
 /// Lets the notifications of one change of rules or routes arrive.
 const RULE_DELAY: Duration = Duration::from_millis(20);
 /// Links are changed in several steps: down, change, up.
 const LINK_DELAY: Duration = Duration::from_millis(300);
-/// How `names::port` and `names::shaper` begin.
+/// The prefixes of `names::port` and `names::shaper`.
 const ENDPOINT_LINKS: [&str; 2] = ["wp", "wi"];
 
 impl OverlayTask {
@@ -30,8 +30,8 @@ impl OverlayTask {
         let has_link = |id| names::port(id) == *link || names::shaper(id) == *link;
         let (_, joined) = self.joined.iter().find(|(id, _)| has_link(**id))?;
         let exists = match joined.sandbox {
-            Sandbox::Ours { inode: before } => inode(joined.sandbox_key.as_ref()) == before,
-            Sandbox::Engines { .. } => true,
+            Sandbox::Managed { inode: before } => inode(joined.sandbox_key.as_ref()) == before,
+            Sandbox::Engine { .. } => true,
         };
         exists.then_some(LINK_DELAY)
     }
@@ -42,17 +42,17 @@ impl OverlayTask {
         let observed = match self.executor.observe().await {
             Ok(observed) => observed,
             Err(error) => {
-                tracing::warn!(%error, "kernel state was not read");
+                tracing::warn!(%error, "cannot read kernel state");
                 return Scan { took: start.elapsed(), failed: true };
             }
         };
         let took = start.elapsed();
-        self.leave_vanished(&observed, Patience::Usual).await;
+        self.leave_vanished(&observed, GracePeriod::Full).await;
         let repair = self.planner.reconcile(&observed, self.knowledge);
         for (kind, drift) in &repair.drift {
             let (kind, Drift { missing, wrong, stray }) = (kind_name(*kind), *drift);
             tracing::warn!(kind, missing, wrong, stray, "drift repaired");
-            // Somebody may change the same thing again and again.
+            // Another program may make the same change repeatedly.
             let noted = self.repairs_noted.get(kind);
             if noted.is_none_or(|noted| noted.elapsed() >= REPAIRS_NOTED_EVERY) {
                 let said =

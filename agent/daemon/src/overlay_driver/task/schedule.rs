@@ -1,4 +1,4 @@
-//! When the kernel is next compared with the plan.
+//! Schedules the scans that compare the kernel with the plan.
 
 use std::time::{Duration, Instant};
 
