@@ -1,9 +1,9 @@
-//! Claims: how facts that must be unique come to be in force without a coordinator.
+//! Claims: the leaderless protocol that creates facts which must be unique.
 //!
-//! A claim is fsynced, sent to all, and in force only when every member that must accept it has.
-//! A member accepts one claim per subject (a name, overlapping pools, a network to delete, a node
-//! to forget), first come; what it accepted refuses all others until the claimant says how the
-//! claim ended.
+//! A claim is fsynced and proposed to all peers. It takes effect once every required node has
+//! accepted it. An acceptor accepts the first claim for each subject (a name, overlapping pools, a
+//! network to delete, a node to forget), and refuses conflicting claims until the claimant reports
+//! the outcome.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -40,19 +40,19 @@ pub use message::{ClaimBody, ClaimId, Origin, Reach};
 #[cfg(test)]
 pub(crate) use message::{Refusal, Verdict};
 pub use outcome::{ClaimError, Outcome};
-pub(crate) use view::{Standing, Turn, View};
+pub(crate) use view::{Standing, RotationStatus, View};
 
 /// Durations of the claim protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Timing {
-    /// After this an unfinished claim is withdrawn. Default 5 s.
+    /// An unfinished claim is withdrawn after this time. Default 5 s.
     pub(crate) timeout: Duration,
-    /// First retransmission; the later ones come after twice this. Default 200 ms.
+    /// Delay before the first retransmission; later ones wait twice as long. Default 200 ms.
     pub(crate) retransmit: Duration,
-    /// Shortest pause before a refused claim is tried again. Default 10 ms.
+    /// Minimum backoff before a refused claim is retried. Default 10 ms.
     pub(crate) pause: Duration,
-    /// When an acceptor first asks what became of a claim; doubles up to 32 times this.
-    /// Default 1 s.
+    /// Delay before an acceptor first requests a claim's outcome; doubles up to 32 times this
+    /// value. Default 1 s.
     pub(crate) inquire: Duration,
 }
 
@@ -67,36 +67,36 @@ impl Default for Timing {
     }
 }
 
-/// What claims want done.
+/// An action that the claim protocol requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub(crate) enum Output {
-    /// Durable before the outputs after it.
+    /// A write that must be durable before later outputs are executed.
     Persist(Write),
-    /// To a member, best effort; a receiver not known (yet) is skipped.
+    /// Sends a message, best effort. An unknown recipient is skipped.
     Send { to: NodeId, message: Message },
-    /// All that is known of who owns what, to the claimant of a forget that this node accepted.
+    /// Sends all ownership facts to the claimant of a `Forget` claim that this node accepted.
     Cede { to: NodeId, claim: ClaimId, answer: u64 },
-    /// To the facts. Its write belongs to the same drain.
+    /// Stores a fact. Its write is committed with the same batch of outputs.
     PutFact { kind: FactKind, subject: Vec<u8>, value: Vec<u8> },
-    /// To whoever submitted the claim.
+    /// Reports the outcome to the caller that submitted the claim.
     Decided { id: ClaimId, outcome: Outcome, asked: bool },
-    /// From now on this key opens, here too.
+    /// Starts accepting this key for decryption.
     KeepKey(Fingerprint),
-    /// The rotation to this key was withdrawn, or is done.
+    /// The rotation to this key was withdrawn or has completed.
     ReleaseKey(Fingerprint),
 }
 
-/// Why claims want to be woken.
+/// The reason for the claim protocol's next deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reason {
-    /// A claim's time is over.
+    /// A claim times out.
     Deadline,
-    /// A claim is to be sent again.
+    /// A proposal is due for retransmission.
     Retransmit,
-    /// A refused claim is to be tried again.
+    /// A refused claim is due for a retry.
     Retry,
-    /// A claimant is to be asked what became of its claim.
+    /// An acceptor is due to request a claim's outcome.
     Inquire,
 }
 
@@ -109,16 +109,16 @@ pub(crate) struct Claims {
     meta: Meta,
     leaving: bool,
     own: BTreeMap<u64, Own>,
-    /// In force, but the fact has not come back through the view yet.
+    /// Claims that have taken effect, but whose facts are not in the view yet.
     finished: BTreeMap<ClaimId, ClaimBody>,
     held: HeldClaims,
     outputs: VecDeque<Output>,
 }
 
 impl Claims {
-    /// Continues from disk: acceptances stand; claims of an earlier life are withdrawn, because
-    /// whoever asked for them waits no more. Who accepted them learns it when it inquires.
-    /// `restored` are the keys and values of `Space::Claims`.
+    /// Restores the state from the keys and values of `Space::Claims`. Acceptances remain valid.
+    /// This node's claims from an earlier boot are withdrawn, because their callers no longer wait.
+    /// Their acceptors learn this when they inquire.
     ///
     /// # Errors
     /// [`RestoreError`] when a record is damaged.
@@ -152,7 +152,7 @@ impl Claims {
         Ok(claims)
     }
 
-    /// Takes a message of an authenticated member.
+    /// Handles a message from an authenticated peer.
     pub(crate) fn handle_message(
         &mut self,
         from: NodeId,
@@ -183,7 +183,7 @@ impl Claims {
                 self.on_ceded(from, claim, (answer, part, parts), view, now);
             }
             Message::Pending { claims } => self.on_pending(claims, view, now),
-            // Nobody speaks for another's claim.
+            // Only the claimant may propose or settle a claim, or receive replies to it.
             Message::Propose { .. }
             | Message::Settled { .. }
             | Message::Accepted { .. }
@@ -193,7 +193,7 @@ impl Claims {
         }
     }
 
-    /// Tells that a member changed; `view` shows it already. A new boot is an Up, too.
+    /// Handles a membership change, which `view` already reflects. A new boot counts as `Up`.
     pub(crate) fn on_member(
         &mut self,
         node: NodeId,
@@ -207,32 +207,33 @@ impl Claims {
             }
             MemberChange::Left => self.release_of(node),
             MemberChange::Forgotten => self.complete_of(node, view),
-            // A failed claimant's claim goes on refusing others: it may have finished it.
+            // A failed claimant may have completed its claim, so the claim still blocks others.
             MemberChange::Failed => {}
         }
         self.release_forgotten(view);
         self.on_view_changed(view, now);
     }
 
-    /// Tells that the fact Definition or Deleted of a network changed; `view` shows it already.
+    /// Handles a change of a network's `Definition` or `Deleted` fact, which `view` already
+    /// reflects.
     pub(crate) fn on_fact(&mut self, network: NetworkId, view: &dyn View, now: Instant) {
         self.finished.retain(|_, body| !acceptor::is_done(&body.subject(), view));
         self.release_done(network, view);
         self.on_view_changed(view, now);
     }
 
-    /// Does what is due.
+    /// Handles expired timers.
     pub(crate) fn handle_timeout(&mut self, view: &dyn View, now: Instant) {
         self.claims_due(view, now);
         self.inquire_due(view, now);
     }
 
-    /// Says when to call [`Self::handle_timeout`], and why.
+    /// Returns when to call [`Self::handle_timeout`], and why.
     pub(crate) fn poll_timeout(&self) -> Option<(Instant, Reason)> {
         let own = self.own.values().flat_map(|own| {
             let next = match &own.phase {
                 Phase::Proposed(proposed) => (proposed.resend_at, Reason::Retransmit),
-                Phase::Resting { until, .. } => (*until, Reason::Retry),
+                Phase::Backoff { until, .. } => (*until, Reason::Retry),
             };
             [next, (own.deadline, Reason::Deadline)]
         });
@@ -240,13 +241,13 @@ impl Claims {
         own.chain(held).min()
     }
 
-    /// Gives the next output.
+    /// Returns the next output.
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// Tells whether a claim to delete `network`, own or accepted, bars attach to it and
-    /// allocation in it.
+    /// Returns whether a pending claim to delete `network`, local or accepted, blocks attachments
+    /// and allocations in it.
     pub(crate) fn is_barred(&self, network: NetworkId) -> bool {
         let held = self.held.values().map(|held| &held.record.body);
         self.open_claims()
@@ -263,7 +264,7 @@ impl Claims {
         self.outputs.extend(self.key_alone(body).map(Output::ReleaseKey));
     }
 
-    /// The key of a rotation, where no other claim needs it.
+    /// Returns a rotation's key, unless another claim needs it.
     fn key_alone(&self, body: &ClaimBody) -> Option<Fingerprint> {
         let ClaimBody::Rotate { key, .. } = body else { return None };
         (!self.needs_key(*key)).then_some(*key)
@@ -307,7 +308,7 @@ impl Claims {
     }
 }
 
-/// Says that a record of `Space::Claims` cannot be read; the key in hexadecimal.
+/// A record of `Space::Claims` cannot be decoded. Contains its key in hexadecimal.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("claim record {0} is damaged")]
 pub(crate) struct RestoreError(pub(crate) String);

@@ -1,4 +1,4 @@
-//! What a [`NetworkDb`](crate::NetworkDb) is told when it is made.
+//! Configuration of a [`NetworkDb`](crate::NetworkDb).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,29 +11,29 @@ use crate::facts::{FactKind, Join};
 use crate::keys::KeyRing;
 use crate::sync;
 
-/// Everything a database needs to know before it handles its first input.
+/// The settings that a database is created with.
 pub struct Config {
-    /// The cluster; clear in every packet.
+    /// The cluster's id, which every datagram carries unencrypted.
     pub cluster: ClusterId,
     /// This node.
     pub node: NodeId,
-    /// This start of it. Fsynced by the caller before the first output is carried out.
+    /// The current boot. The caller must fsync it before executing the first output.
     pub boot: Boot,
     /// The node's label; at most 128 bytes.
     pub name: String,
-    /// Where other members reach this one, for datagrams and for streams.
+    /// The address at which peers reach this node, for datagrams and streams.
     pub advertise: SocketAddr,
-    /// The key that the caller knows: the founder's, a token's, or the one that sealed last. Those
-    /// that came by rotations are in the store.
+    /// The key that the caller knows: the cluster's original key, a token's key, or the last
+    /// primary key. Keys from rotations are in the store.
     pub keys: KeyRing,
-    /// Every random choice comes from here: one seed, one behaviour.
-    /// Fresh entropy at each start, because nonces come from it, too.
+    /// Seeds all random choices, so behaviour is deterministic. It must be fresh entropy at each
+    /// start, because nonces are derived from it.
     pub seed: [u8; 32],
-    /// The joins of the facts of other crates. Definitions, deletes and leaves are known already.
+    /// Merge functions for other crates' facts. Definitions, deletions and removals are built in.
     pub joins: BTreeMap<FactKind, Box<dyn Join>>,
-    /// Bounds of queues, tables and packets.
+    /// Limits of queues, tables and packets.
     pub limits: Limits,
-    /// Periods and patience.
+    /// Intervals and timeouts.
     pub timing: Timing,
 }
 
@@ -49,7 +49,7 @@ impl fmt::Debug for Config {
     }
 }
 
-/// Bounds. What exceeds one is refused or dropped, counted, and put out as
+/// Limits. Anything that exceeds one is refused or dropped, counted, and reported as
 /// [`Output::Overflow`](crate::Output::Overflow).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
@@ -57,14 +57,14 @@ pub struct Limits {
     pub datagram_bytes: usize,
     /// Bytes of a stream frame; 1 MiB.
     pub frame_bytes: usize,
-    /// Members that are there or may be back; 4096. Of those who left or were forgotten as many
-    /// are known by name and address, and all by their ids.
+    /// Live and failed nodes; 4096. The name and address of as many removed nodes are kept, and the
+    /// ids of all of them.
     pub members: usize,
-    /// Streams that stand at once, before another one is refused; 1024.
+    /// Open streams above which an incoming stream is refused; 1024.
     pub incoming_streams: usize,
-    /// Bytes that wait for one peer's stream to open; 8 MiB.
+    /// Bytes queued for one peer while its stream opens; 8 MiB.
     pub stream_queue_bytes: usize,
-    /// Of tables and facts.
+    /// Limits of tables and facts.
     pub sync: sync::Limits,
 }
 
@@ -81,31 +81,31 @@ impl Default for Limits {
     }
 }
 
-/// Periods and patience.
+/// Intervals and timeouts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timing {
-    /// Between two probes of a random member; 1 s.
+    /// Interval between probes of a random peer; 1 s.
     pub probe_period: Duration,
-    /// Patience for a direct answer before others are asked to probe; 500 ms.
+    /// Timeout for a direct reply, after which other peers are asked to probe; 500 ms.
     pub probe_rtt: Duration,
-    /// How long a suspect of a small cluster has to refute; 3.5 s.
+    /// Time that a suspect has to refute the suspicion in a small cluster; 3.5 s.
     pub suspicion: Duration,
-    /// Between two hellos to a member that does not answer, at first; 500 ms.
+    /// Initial backoff between hellos to an unreachable peer; 500 ms.
     pub greet_first: Duration,
-    /// And at most; 4 s.
+    /// Maximum backoff between hellos; 4 s.
     pub greet_longest: Duration,
-    /// Patience for a stream to open and greet; 10 s.
+    /// Timeout for opening a stream and exchanging hellos; 10 s.
     pub stream_patience: Duration,
-    /// A cached stream without traffic is closed after this; 30 s.
+    /// Idle time after which a cached stream is closed; 30 s.
     pub stream_idle: Duration,
-    /// How long a leave is told to members that do not confirm it; 3 s.
+    /// How long a departing node waits for its peers' acknowledgements; 3 s.
     pub leave_patience: Duration,
-    /// A claim not accepted by then is withdrawn; 5 s.
+    /// Time after which a claim that is not accepted is withdrawn; 5 s.
     pub claim_timeout: Duration,
-    /// How long a key seals before another rotation may begin; longer than anything that was
-    /// sealed before it is on its way; 2 s.
+    /// Minimum time between key rotations; 2 s. It must exceed the time that a message encrypted
+    /// with the previous key can be in flight.
     pub key_rest: Duration,
-    /// Of dissemination and anti-entropy.
+    /// Timing of dissemination and anti-entropy.
     pub sync: sync::Timing,
 }
 

@@ -1,4 +1,4 @@
-//! The database: one machine made of membership, wire, tables and facts, and claims.
+//! The database: a state machine that combines membership, transport, tables, facts and claims.
 
 mod admission;
 mod counting;
@@ -42,16 +42,16 @@ use crate::times::Times;
 use crate::wire::outbox::Outbox;
 use crate::wire::streams::Streams;
 
-/// A member's whole database. The crate's front page has the loop that drives it, and an example.
+/// One node's database. The crate documentation describes its event loop and has an example.
 pub struct NetworkDb {
     config: Config,
     membership: Membership,
     dialer: Dialer,
     admission: Admission,
     fence: Fence,
-    /// In this life.
+    /// Whether a join was requested in this boot.
     asked_to_join: bool,
-    /// Who told this node that it is forgotten.
+    /// The peer that reported this node as forgotten or rolled back.
     told_by: Option<SocketAddr>,
     streams: Streams,
     channels: BTreeMap<NodeId, Channel>,
@@ -59,16 +59,16 @@ pub struct NetworkDb {
     sync: Sync,
     claims: Claims,
     keyring: Keyring,
-    /// It was told that a member accepts none of the ring's keys.
+    /// Whether `Output::Outdated` was emitted for the current key ring.
     outdated: bool,
-    /// A seed of the join under way accepts none of them.
+    /// Whether a seed of the current join rejected all of this node's keys.
     wrong_key: bool,
     definitions: Definitions,
     /// Networks in which this node has endpoints.
     in_use: BTreeSet<NetworkId>,
     join: Joining,
     leave: Leave,
-    /// No new node is let in.
+    /// Whether new nodes are refused.
     shut: bool,
     ready: Readiness,
     rolled_back: bool,
@@ -78,21 +78,21 @@ pub struct NetworkDb {
     counters: Counters,
 }
 
-/// Where a join stands.
+/// The state of a join.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Joining {
-    /// None was asked for, or it is over.
+    /// No join is in progress.
     Idle,
     /// Seeds are being tried.
     Trying,
-    /// All seeds failed once, and the caller knows; they are tried on.
+    /// All seeds have failed once, and this was reported. Retries continue.
     Reported,
 }
 
-/// Whether allocation and donation may begin.
+/// Whether this node may allocate addresses and transfer them to peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Readiness {
-    /// Not looked at since this start.
+    /// Not evaluated since startup.
     Unknown(Instant),
     Waiting,
     Ready,
@@ -117,7 +117,7 @@ impl std::fmt::Debug for NetworkDb {
     }
 }
 
-/// Seeds the parts apart from each other.
+/// Derives an independent random seed for each component.
 fn seeds(seed: [u8; 32]) -> [[u8; 32]; 4] {
     let mut rng = ChaCha8Rng::from_seed(seed);
     std::array::from_fn(|_| {
@@ -128,12 +128,12 @@ fn seeds(seed: [u8; 32]) -> [[u8; 32]; 4] {
 }
 
 impl NetworkDb {
-    /// Makes a database out of what an earlier start persisted (nothing, at the first).
+    /// Creates a database from the records of an earlier boot, which are empty at the first start.
     ///
-    /// Alone it is a cluster of one; [`NetworkDb::join`] makes it a member of another's.
+    /// A new database is a single-node cluster until [`NetworkDb::join`] joins another one.
     ///
     /// # Errors
-    /// [`RestoreError`] when a record does not decode. The caller's disk is at fault.
+    /// [`RestoreError`] if a stored record cannot be decoded.
     pub fn new(
         mut config: Config,
         restored: Vec<(Space, Vec<u8>, Vec<u8>)>,
@@ -205,7 +205,7 @@ impl NetworkDb {
         Ok(db)
     }
 
-    /// Tells the parts what was restored, and wants every known member greeted.
+    /// Passes the restored state to the components, and schedules a hello to every known peer.
     fn start(&mut self, now: Instant) {
         let own = self.config.node;
         let kinds = [FactKind::DEFINITION, FactKind::DELETED];
@@ -237,8 +237,8 @@ impl NetworkDb {
         self.start_keys(now);
     }
 
-    /// Joins through any of the seeds. Ends with [`Output::Joined`] or [`Output::JoinFailed`];
-    /// seeds that cannot be reached are tried on even after that was told.
+    /// Joins through any of the seeds. Ends with [`Output::Joined`] or [`Output::JoinFailed`].
+    /// Unreachable seeds are retried even after a failure was reported.
     pub fn join(&mut self, seeds: &[SocketAddr], now: Instant) {
         if seeds.is_empty() {
             let reason = JoinRefusal::Unreachable("no seed was given".to_owned());
@@ -255,7 +255,7 @@ impl NetworkDb {
         self.settle(now);
     }
 
-    /// Gives up a join of a member: it goes on with the members that it knows.
+    /// Cancels a join. The node continues with the peers that it knows.
     pub fn end_join(&mut self, now: Instant) {
         self.join = Joining::Idle;
         self.keyring.lend(None);
@@ -263,7 +263,7 @@ impl NetworkDb {
         self.settle(now);
     }
 
-    /// Does what is due, reason by reason.
+    /// Handles all expired timers.
     pub fn handle_timeout(&mut self, now: Instant) {
         let due = self.timeouts().into_iter().filter(|(at, _)| at.is_some_and(|at| at <= now));
         for (_, reason) in due.collect::<Vec<_>>() {
@@ -285,7 +285,7 @@ impl NetworkDb {
         self.settle(now);
     }
 
-    /// Says when to call [`NetworkDb::handle_timeout`] at the latest, and what for.
+    /// Returns the deadline for the next call of [`NetworkDb::handle_timeout`], and its reason.
     pub fn poll_timeout(&self) -> Option<(Instant, Reason)> {
         if self.leave == Leave::Done {
             return None;
@@ -309,7 +309,7 @@ impl NetworkDb {
         ]
     }
 
-    /// Returns the next thing to do, until there is none. Writes come first.
+    /// Returns the next output, if any. Writes come first.
     pub fn poll_output(&mut self) -> Option<Output> {
         loop {
             if let Some(write) = self.writes.pop_front() {
@@ -324,53 +324,53 @@ impl NetworkDb {
         }
     }
 
-    /// Returns the members that are there or may be back, this node included, and as many of those
-    /// who left or were forgotten, in the order of their ids. [`NetworkDb::gone`] has all of these.
+    /// Returns the live and failed nodes, including this one, and the most recently removed nodes,
+    /// sorted by id. [`NetworkDb::gone`] lists all removed nodes.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         self.membership.roster().iter()
     }
 
-    /// Returns one member. Of one that is long gone only [`NetworkDb::standing`] knows.
+    /// Returns one node. For a node removed long ago, only [`NetworkDb::standing`] has data.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.membership.roster().get(node)
     }
 
-    /// Returns everybody who ever left or was forgotten, in the order of their ids.
+    /// Returns all nodes that ever left or were forgotten, sorted by id.
     pub fn gone(&self) -> impl Iterator<Item = (NodeId, MemberState)> {
         self.membership.roster().all_gone().map(|(node, gone)| (node, gone.into()))
     }
 
-    /// Returns how a member stands.
+    /// Returns a node's state.
     pub fn standing(&self, node: NodeId) -> Option<MemberState> {
         let roster = self.membership.roster();
         let gone = roster.gone(node).map(MemberState::from);
         gone.or_else(|| roster.get(node).map(|member| member.state))
     }
 
-    /// Tells whether facts were in step with every live member once since this start.
+    /// Returns whether facts have been synchronised with every live peer since startup.
     pub fn is_ready(&self) -> bool {
         self.ready == Readiness::Ready
     }
 
-    /// Returns the counters of this start.
+    /// Returns the counters since startup.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// Returns how many of this start's last 64 probes of members there were, and how many of
-    /// them nobody answered in time. A lonely node probes nobody, and misses nothing.
+    /// Returns the number of recent probes (at most 64), and how many of them timed out. A node
+    /// without peers sends no probes.
     pub fn probes(&self) -> (u32, u32) {
         self.membership.probes()
     }
 
-    /// Returns what came of all probes of members since this start.
+    /// Returns the probe statistics since startup.
     pub fn probing(&self) -> &Probing {
         self.membership.probing()
     }
 
-    /// Returns how long this node's writes took until every member of their network had said that
-    /// it holds them. They are asked a while after a write ([`sync::Timing::confirm`]), and neither
-    /// about large bursts nor in networks of more than [`sync::Limits::push_to_all`] members.
+    /// Returns how long this node's writes took to be acknowledged by every node of their network.
+    /// Acknowledgements are requested after a delay ([`sync::Timing::confirm`]), and not for large
+    /// bursts or in networks of more than [`sync::Limits::push_to_all`] nodes.
     pub fn write_spread(&self) -> &Times {
         self.sync.write_spread()
     }
@@ -380,8 +380,8 @@ impl NetworkDb {
         self.sync.counters()
     }
 
-    /// Flushes what waits to be coalesced, before a graceful stop. Not a leave: this node's
-    /// entries stay, and the others find out by themselves that it stopped.
+    /// Flushes batched changes before a graceful stop. The node does not leave: its entries remain,
+    /// and its peers detect that it has stopped.
     pub fn shutdown(&mut self, now: Instant) {
         self.sync.flush(now);
         self.settle(now);
@@ -401,7 +401,7 @@ fn own_identity(config: &Config) -> Identity {
     Identity { node: config.node, boot: config.boot, renewal: 0, addr: config.advertise, name }
 }
 
-/// The caller's joins, and those of this crate's own facts.
+/// Returns the caller's merge functions plus those for this crate's facts.
 fn joins(config: &mut Config) -> BTreeMap<FactKind, Box<dyn Join>> {
     let mut joins = std::mem::take(&mut config.joins);
     joins.insert(FactKind::DEFINITION, Box::new(DefinitionJoin));

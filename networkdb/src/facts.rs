@@ -1,4 +1,4 @@
-//! Facts: cluster-wide, rare and durable; every member holds all of them.
+//! Facts: durable, rarely changing records that every node stores.
 
 pub(crate) mod gone;
 pub(crate) mod store;
@@ -6,18 +6,18 @@ pub(crate) mod store;
 use serde::{Deserialize, Serialize};
 use weft_api::NetworkId;
 
-/// What a fact is about. The number is on the wire and on disk: never change one, never reuse one.
+/// The kind of a fact. The numbers are sent and stored, so never change or reuse one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FactKind(pub u8);
 
 impl FactKind {
     /// A network's definition; subject: the network's id.
     pub const DEFINITION: Self = Self(1);
-    /// A deleted network; subject: the network's id. All other facts of the network end with it.
+    /// A deleted network; subject: the network's id. It drops all other facts of the network.
     pub const DELETED: Self = Self(2);
-    /// A member that left; subject: its NodeId.
+    /// A node that left; subject: its NodeId.
     pub const LEFT: Self = Self(3);
-    /// A member that was forgotten; subject: its NodeId.
+    /// A node that was forgotten; subject: its NodeId.
     pub const FORGOTTEN: Self = Self(4);
     /// Ranges of addresses or VNIs and their owners (ipam).
     pub const RANGES: Self = Self(5);
@@ -25,21 +25,21 @@ impl FactKind {
     pub const ALLOCATION: Self = Self(6);
     /// Routes and name servers of a host; subject: its NodeId.
     pub const HOST_ROUTES: Self = Self(7);
-    /// Which keys are in force, by their fingerprints; one subject.
+    /// The fingerprints of the active keys; it has a single subject.
     pub const KEYS: Self = Self(8);
-    /// Which key a member seals with; subject: its NodeId.
+    /// The key that a node encrypts with; subject: its NodeId.
     pub const KEY_USE: Self = Self(9);
-    /// At which port a host takes tunnels; subject: its NodeId.
+    /// A host's UDP tunnel port; subject: its NodeId.
     pub const TUNNEL_END: Self = Self(12);
 
-    /// What tells who owns what: ceded to the heir of a forgotten member.
+    /// The ownership facts, which are sent to the successor of a forgotten node.
     pub(crate) const CEDED: [Self; 2] = [Self::RANGES, Self::ALLOCATION];
 
-    /// What a member says of itself: worth nothing once it is gone for good.
+    /// Facts that a node publishes about itself, which are obsolete once it is removed.
     pub(crate) const OF_MEMBERS: [Self; 3] = [Self::HOST_ROUTES, Self::KEY_USE, Self::TUNNEL_END];
 }
 
-/// What a join made of two states.
+/// The result of merging two states.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Joined {
     /// The incoming state held nothing new.
@@ -48,52 +48,53 @@ pub enum Joined {
     Changed(Vec<u8>),
 }
 
-/// The bytes are no state of this kind of fact. A peer's or the caller's fault; nothing changed.
+/// The bytes from a peer or the caller are not a valid state of this kind. Nothing has changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct JoinError(pub String);
 
-/// The join of one kind of fact: stateless, commutative, associative and idempotent.
+/// The merge function of one kind of fact: stateless, commutative, associative and idempotent.
 ///
-/// A part of a state (a delta) is a state, too: joining it must be as good as joining the whole
-/// it was taken from, as far as the part goes.
+/// A partial state (a delta) is itself a valid state. For the part that it covers, merging it must
+/// have the same effect as merging the whole state.
 pub trait Join: Send + std::marker::Sync {
-    /// Joins `incoming` into `current`, where there is one.
+    /// Merges `incoming` into `current`, if there is a current state.
     ///
     /// # Errors
-    /// [`JoinError`] when the bytes are malformed; they come from a peer, so this never panics.
+    /// [`JoinError`] if the bytes are malformed. They come from a peer, so this must not panic.
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError>;
 
-    /// The network that a fact is a part of: when that is deleted the fact is dropped, and from
-    /// then on taken for known. Default: none, the fact stays for good.
+    /// Returns the network that a fact belongs to. When that network is deleted, the fact is
+    /// dropped, and later copies are treated as known. By default there is none, and the fact is
+    /// permanent.
     fn network(&self, _subject: &[u8]) -> Option<NetworkId> {
         None
     }
 
-    /// What the subjects of all parts of a network begin with, where the kind has such. Default:
-    /// none.
+    /// Returns the prefix of the subjects of a network's facts, if the kind has one. By default
+    /// there is none.
     fn parts(&self, _network: NetworkId) -> Option<Vec<u8>> {
         None
     }
 }
 
-/// Why a fact was not put. The caller is at fault and nothing has changed.
+/// The reason why the caller's fact was rejected. Nothing has changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FactError {
-    /// No join is known for this kind.
+    /// No merge function is registered for this kind.
     #[error("fact kind {0:?} is unknown")]
     Kind(FactKind),
-    /// The join refused the bytes.
+    /// The merge function rejected the bytes.
     #[error("fact is malformed: {0}")]
     Malformed(#[from] JoinError),
-    /// A bound of `Limits` would be passed.
-    #[error("{what} {size} exceeds the bound of {bound}")]
+    /// A limit in `Limits` would be exceeded.
+    #[error("{what} {size} exceeds the limit of {bound}")]
     TooLarge {
-        /// What is too large.
+        /// The item that is too large.
         what: &'static str,
-        /// How large it is.
+        /// Its size.
         size: usize,
-        /// How large it may be.
+        /// The limit.
         bound: usize,
     },
 }

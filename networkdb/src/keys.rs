@@ -1,4 +1,4 @@
-//! The cluster's keys: what they are, which are in force, and how another one comes into force.
+//! Cluster keys, the key ring, and key rotation.
 
 mod facts;
 mod keyring;
@@ -14,13 +14,13 @@ pub(crate) use facts::{RING_SUBJECT, RingJoin, RingState, UseJoin, UseState};
 pub(crate) use keyring::{Keyring, Output};
 pub(crate) use message::{KeysMessage, NamedKey};
 
-/// The nonce that only fingerprints are made with. A datagram's is random, so it is never this.
+/// The nonce reserved for fingerprints. Datagram nonces are random, so they never equal it.
 const FINGERPRINT_NONCE: [u8; 24] = *b"weft key fingerprint v01";
 
-/// The nonce that only secrets of tunnels are made with.
+/// The nonce reserved for tunnel secrets.
 const TUNNEL_NONCE: [u8; 24] = *b"weft tunnel secret   v01";
 
-/// The id that a key goes by whose id is not known.
+/// The id sent for a key whose id is unknown.
 const GUESS: u8 = 1;
 
 /// A cluster key: 32 secret bytes. Its `Debug` form does not show them.
@@ -28,7 +28,7 @@ const GUESS: u8 = 1;
 pub struct Key([u8; 32]);
 
 impl Key {
-    /// Takes the 32 bytes as they are.
+    /// Creates a key from its bytes.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
@@ -38,8 +38,8 @@ impl Key {
         &self.0
     }
 
-    /// Returns the key's public name: the first bytes of a cipher stream that is used for nothing
-    /// else. It tells nothing of the key, and two keys have one with a chance of 2^-64.
+    /// Returns the key's public identifier: the first bytes of a keystream that has no other use.
+    /// It reveals nothing about the key, and two keys collide with probability 2^-64.
     pub fn fingerprint(&self) -> Fingerprint {
         let mut bytes = [0; Fingerprint::BYTES];
         XChaCha20Poly1305::new((&self.0).into())
@@ -48,8 +48,8 @@ impl Key {
         Fingerprint(bytes)
     }
 
-    /// Returns the secret that both ends of an encrypted tunnel have of the key: a part of a cipher
-    /// stream that is used for nothing else. Nobody finds the key by it.
+    /// Derives the shared secret of encrypted tunnels from a keystream that has no other use. The
+    /// key cannot be recovered from it.
     pub fn tunnel_secret(&self) -> [u8; 32] {
         let mut bytes = [0; 32];
         XChaCha20Poly1305::new((&self.0).into())
@@ -65,14 +65,14 @@ impl fmt::Debug for Key {
     }
 }
 
-/// Names a key without telling it. Prints as 16 hexadecimal digits.
+/// Identifies a key without revealing it. Prints as 16 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Fingerprint([u8; Self::BYTES]);
 
 impl Fingerprint {
     const BYTES: usize = 8;
 
-    /// Takes the bytes as they are.
+    /// Creates a fingerprint from its bytes.
     pub const fn from_bytes(bytes: [u8; Self::BYTES]) -> Self {
         Self(bytes)
     }
@@ -98,65 +98,65 @@ impl fmt::Debug for Fingerprint {
 /// One key of a ring.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Slot {
-    /// The byte that datagrams and hellos name the key by.
+    /// The id that identifies the key in datagrams and handshakes.
     id: u8,
-    /// Whether the id is a guess, because a token does not tell it: the key is tried for every id.
+    /// Whether the id is a guess, because tokens omit it. The key is then tried for every id.
     guessed: bool,
     key: Key,
 }
 
-/// Up to three keys, each under an id byte; the first one seals, all of them open.
+/// Up to three keys, each with a one-byte id. The first encrypts, and all of them decrypt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyRing {
     slots: Vec<Slot>,
-    /// To call with, and for nothing else: an operator's word is all that speaks for it.
+    /// An unverified key from an operator, used only for outgoing streams.
     lent: Option<Key>,
 }
 
 impl KeyRing {
-    /// How many keys a ring holds: the primary, the one before it and the one that is to come.
-    /// A fourth one may be there for an instant only, where two rotations are heard of at once.
+    /// The ring's capacity: the primary, previous and next keys. A fourth key may be present
+    /// briefly during two concurrent rotations.
     pub const MAX: usize = 3;
 
-    /// Makes a ring of one key.
+    /// Creates a ring with one key.
     pub fn new(id: u8, key: Key) -> Self {
         Self { slots: vec![Slot { id, guessed: false, key }], lent: None }
     }
 
-    /// Makes a ring of the key of a token, which does not tell the key's id: it opens whatever it
-    /// can, until a member has told the cluster's ring.
+    /// Creates a ring from a token's key. Tokens omit the key id, so the key is tried for every id
+    /// until a peer sends the cluster's ring.
     pub fn of_token(id: u8, key: Key) -> Self {
         Self { slots: vec![Slot { id, guessed: true, key }], lent: None }
     }
 
-    /// Returns the key that seals, and its id.
+    /// Returns the id and the key used for encryption.
     pub fn primary(&self) -> (u8, &Key) {
         let slot = self.slots.first().expect("a ring is made with one key and never emptied");
         (slot.id, &slot.key)
     }
 
-    /// Returns all keys with their ids, the one that seals first.
+    /// Returns all keys with their ids, the primary key first.
     pub fn iter(&self) -> impl Iterator<Item = (u8, &Key)> {
         self.slots.iter().map(|slot| (slot.id, &slot.key))
     }
 
-    /// Returns the keys to call others with, one after the other until one is accepted.
+    /// Returns the keys to try, in order, when opening a stream.
     pub fn to_call_with(&self) -> impl Iterator<Item = (u8, &Key)> {
         self.iter().chain(self.lent.iter().map(|key| (GUESS, key)))
     }
 
-    /// Returns the keys that may have sealed what names this id.
+    /// Returns the keys that may decrypt a message with this key id.
     pub(crate) fn candidates(&self, id: u8) -> impl Iterator<Item = &Key> {
         self.slots.iter().filter(move |slot| slot.guessed || slot.id == id).map(|slot| &slot.key)
     }
 
-    /// Tells whether a key is in the ring.
+    /// Returns whether a key is in the ring.
     pub fn contains(&self, key: &Key) -> bool {
         self.slots.iter().any(|slot| slot.key == *key)
     }
 
-    /// Adds a key that opens and does not seal. For whoever has no [`NetworkDb`](crate::NetworkDb),
-    /// which knows by itself what is in its ring.
+    /// Adds a key for decryption only. This is for callers without a
+    /// [`NetworkDb`](crate::NetworkDb), which manages its own ring.
     pub fn add(&mut self, id: u8, key: Key) {
         self.push(Slot { id, guessed: false, key });
     }

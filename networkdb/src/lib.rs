@@ -1,17 +1,17 @@
 //! The gossip-replicated table store: a state machine without sockets, clocks, files or tasks.
 //!
-//! The loop law, for whoever drives it: call one `handle_*` (or any other method that takes
-//! `now`), drain [`NetworkDb::poll_output`] to `None`, then sleep until
-//! [`NetworkDb::poll_timeout`]. Every [`Output::Persist`] of one drain is committed in one
-//! fsynced transaction before any other output of that drain is carried out.
+//! To drive it, call one `handle_*` method (or any other method that takes `now`), call
+//! [`NetworkDb::poll_output`] until it returns `None`, then sleep until
+//! [`NetworkDb::poll_timeout`]. Commit every [`Output::Persist`] of that batch in one fsynced
+//! transaction before executing any of its other outputs.
 //!
-//! Two kinds of state spread between members: **facts**, which all hold and keep on disk (network
-//! definitions, address ranges, who left), and **entries** of tables, which belong to the node that
-//! wrote them and are held by the nodes attached to their network. What must be unique in the
-//! cluster is made by a claim that every member has to accept ([`NetworkDb::define`]). What members
-//! promise each other, and every message, is in `docs/design/protocol.md`.
+//! Nodes replicate two kinds of state. **Facts** (network definitions, address ranges, removed
+//! nodes) are stored on disk by all nodes. **Entries** of tables belong to the node that wrote
+//! them, and are replicated to the nodes attached to their network. Anything that must be unique in
+//! the cluster is created by a claim that all nodes must accept ([`NetworkDb::define`]).
+//! `docs/design/protocol.md` specifies the invariants and messages.
 //!
-//! A sole member attaches to a network, writes an entry and reads it back:
+//! A single node attaches to a network, writes an entry and reads it back:
 //!
 //! ```
 //! use std::collections::BTreeMap;
@@ -44,7 +44,7 @@
 //!         other => rest.push(other),
 //!     }
 //! }
-//! // Here `writes` are committed; then `rest` is carried out.
+//! // Commit `writes` here, then execute `rest`.
 //! assert!(!writes.is_empty());
 //! let entry = db.entry(network, "names", "www").expect("it was just written");
 //! assert_eq!(&*entry.value, b"10.1.0.2");

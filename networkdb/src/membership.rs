@@ -1,9 +1,8 @@
-//! Who belongs to the cluster and who answers: SWIM (foca) and what it lacks around it.
+//! Cluster membership and failure detection: SWIM (foca) with extensions.
 //!
-//! foca keeps membership and failure detection. Around it: our own deadlines, stretched by local
-//! health (Lifeguard); suspects are told at once and repeatedly, so that a healthy one refutes;
-//! `max_transmissions` from the cluster's size; whole member lists over streams; a table that
-//! outlives restarts; NodeIds that left stay out.
+//! This module adds timers scaled by local health (Lifeguard), immediate and repeated notification
+//! of suspects, `max_transmissions` derived from the cluster size, exchange of whole member lists
+//! on streams, a persistent member table, and the permanent exclusion of removed nodes.
 
 pub(crate) mod dialer;
 mod doubt;
@@ -28,7 +27,7 @@ use rand_chacha::ChaCha8Rng;
 use weft_api::{Boot, NodeId, Write};
 
 use crate::config::{Limits, Timing};
-use crate::membership::doubt::{ASK_PERIOD, Doubts, Ruling};
+use crate::membership::doubt::{ASK_PERIOD, Confirmations, Decision};
 use crate::membership::gone::Gone;
 use crate::membership::health::{Health, Probe};
 use crate::membership::identity::{Identity, Record, Standing, contradicts};
@@ -42,28 +41,28 @@ use crate::membership::timers::Timers;
 use crate::output::{Bound, Member, MemberState};
 use crate::wire::codec::FocaCodec;
 
-/// How often a suspect is told of a suspicion of ours, so that it refutes it in time.
+/// Interval between notifications to a node that this node suspects, so that it refutes in time.
 const BUDDY_PERIOD: Duration = Duration::from_millis(250);
 
-/// What membership wants done.
+/// An action that the membership protocol requests.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use]
 pub(crate) enum Output {
-    /// A packet of foca's for a member.
+    /// Sends a foca packet to a peer.
     Packet { to: NodeId, bytes: Vec<u8> },
-    /// A message for a member, by datagram.
-    Tell { to: NodeId, message: JoinMessage },
-    /// Durable before the outputs that follow.
+    /// Sends a message to a peer in a datagram.
+    Send { to: NodeId, message: JoinMessage },
+    /// A write that must be durable before later outputs are executed.
     Persist(Write),
     /// A member changed.
     Changed(Change),
-    /// Somebody knows a boot of this node's that this node does not.
+    /// A peer knows a boot of this node that is missing from its disk.
     RolledBack(Boot),
-    /// A bound was met.
+    /// A limit was reached.
     Overflow(Bound),
 }
 
-/// The membership protocol and the table it fills.
+/// The membership protocol and its member table.
 pub(crate) struct Membership {
     foca: Foca<Identity, FocaCodec, ChaCha8Rng, NoCustomBroadcast>,
     settings: foca::Config,
@@ -72,11 +71,11 @@ pub(crate) struct Membership {
     timers: Timers,
     health: Health,
     probing: Probing,
-    doubts: Doubts,
-    /// The incarnation of ours that was last seen suspected.
+    confirmations: Confirmations,
+    /// This node's renewal and incarnation that were last suspected.
     suspected: Option<(u32, u16)>,
     buddy_at: Option<Instant>,
-    /// Members reminded so far that others suspect them.
+    /// Number of reminders sent to nodes that only peers suspect; selects the next in round-robin.
     reminded: usize,
     outbox: Outbox,
     outputs: VecDeque<Output>,
@@ -115,20 +114,20 @@ impl Membership {
             timers: Timers::default(),
             health: Health::default(),
             probing: Probing::default(),
-            doubts: Doubts::default(),
+            confirmations: Confirmations::default(),
             suspected: None,
             buddy_at: None,
             reminded: 0,
             outbox: Outbox::default(),
             outputs: VecDeque::new(),
         };
-        for change in membership.roster.lapse() {
+        for change in membership.roster.prune() {
             membership.changed(change);
         }
         membership
     }
 
-    /// This node, as others shall see it now.
+    /// Returns this node's current identity.
     pub(crate) fn identity(&self) -> &Identity {
         self.foca.identity()
     }
@@ -137,7 +136,7 @@ impl Membership {
         &self.roster
     }
 
-    /// The member list as it goes over streams: all but those gone, this node not included.
+    /// Returns the member list sent on streams, which omits removed nodes and this node.
     pub(crate) fn list(&self) -> Vec<Record> {
         self.foca
             .iter_membership_state()
@@ -146,17 +145,17 @@ impl Membership {
             .collect()
     }
 
-    /// Members known from disk, or from somebody's disk, that were not heard since the start: the
-    /// member list does not have them.
+    /// Returns the nodes known only from this node's or a peer's disk, and not seen since startup.
+    /// The member list omits them.
     pub(crate) fn silent(&self) -> Vec<Identity> {
-        let heard: BTreeSet<NodeId> =
+        let seen: BTreeSet<NodeId> =
             self.foca.iter_membership_state().map(|member| member.id().node).collect();
         let is_silent =
-            |member: &&Member| member.state == MemberState::Failed && !heard.contains(&member.id);
+            |member: &&Member| member.state == MemberState::Failed && !seen.contains(&member.id);
         self.roster.iter().filter(is_silent).map(identity_of).collect()
     }
 
-    /// Looks for members that somebody else knows and does not hear.
+    /// Adds the nodes of a peer's `Silent` message, so that this node tries to contact them.
     pub(crate) fn look_for(&mut self, silent: Vec<Identity>) {
         for identity in silent {
             if self.roster.knows(identity.node) {
@@ -171,7 +170,7 @@ impl Membership {
         }
     }
 
-    /// Members that were forgotten, where they were last.
+    /// Returns the forgotten nodes with their last addresses.
     pub(crate) fn former(&self) -> Vec<Identity> {
         let is_former = |member: &&Member| {
             member.state == MemberState::Forgotten && !member.addr.ip().is_unspecified()
@@ -179,7 +178,7 @@ impl Membership {
         self.roster.iter().filter(is_former).map(identity_of).collect()
     }
 
-    /// Takes note of where members were that are forgotten, or will be known to be.
+    /// Records the last addresses of forgotten nodes, whose facts may not have arrived yet.
     pub(crate) fn note_former(&mut self, former: Vec<Identity>) {
         for identity in former {
             for change in self.roster.note_former(identity) {
@@ -188,20 +187,20 @@ impl Membership {
         }
     }
 
-    /// The line of a member that was not heard since the start, as the disk has it: whoever is
-    /// greeted sees that it is known.
+    /// Returns the stored record of a peer not seen since startup. It shows the recipient of a
+    /// hello that this node knows it.
     pub(crate) fn unheard_record(&self, node: NodeId) -> Option<Record> {
         let member = self.roster.get(node).filter(|_| self.record(node).is_none())?;
         Some(Record { identity: identity_of(member), incarnation: 0, standing: Standing::Alive })
     }
 
-    /// What is known of one member.
+    /// Returns foca's record of a node.
     pub(crate) fn record(&self, node: NodeId) -> Option<Record> {
         self.foca.iter_membership_state().find(|m| m.id().node == node).map(Record::from)
     }
 
-    /// Takes a packet of foca's from an authenticated member. Err: it does not decode, or speaks
-    /// for another than its sender.
+    /// Handles a foca packet from an authenticated peer. Fails if the packet cannot be decoded or
+    /// names another sender.
     pub(crate) fn handle_packet(
         &mut self,
         from: NodeId,
@@ -215,7 +214,7 @@ impl Membership {
         if self.roster.is_gone(from) {
             return Ok(());
         }
-        self.probing.hear(from, &packet.header.message, now);
+        self.probing.on_packet(from, &packet.header.message, now);
         let before = packet.updates.len();
         packet.updates.retain(|update| self.admit(update));
         let filtered;
@@ -225,26 +224,26 @@ impl Membership {
             filtered = packet.write()?;
             &filtered
         };
-        // Errors left here are packets that foca itself has no use for.
+        // Any remaining error is a packet that foca ignores.
         let _ = self.foca.handle_data(bytes, &mut self.outbox);
         self.after(now);
         Ok(())
     }
 
-    /// Takes lines of a member list from an authenticated member.
+    /// Merges member records from an authenticated peer.
     pub(crate) fn handle_records(&mut self, from: NodeId, records: Vec<Record>, now: Instant) {
-        self.doubts.on_records(from, &records);
+        self.confirmations.on_records(from, &records);
         let admitted: Vec<Record> =
             records.into_iter().filter(|record| self.admit(record)).collect();
         let known = Known::new(self.foca.iter_membership_state());
         let mut useful = Vec::new();
-        for record in admitted.into_iter().filter(|record| known.is_news(record)) {
-            // Of this node itself foca has no line.
+        for record in admitted.into_iter().filter(|record| known.is_update(record)) {
+            // foca has no record of this node itself.
             if known.is_false_death(&record) {
-                // Whoever holds it dead cannot take that back; it must come under a new renewal.
+                // `Down` is final, so forward the record and let the node take a new renewal.
                 let to = record.identity.node;
                 let message = JoinMessage::Members(vec![record]);
-                self.outputs.push_back(Output::Tell { to, message });
+                self.outputs.push_back(Output::Send { to, message });
                 continue;
             }
             useful.push(foca::Member::from(record));
@@ -257,13 +256,13 @@ impl Membership {
         }
     }
 
-    /// A refutation of what others say of us.
+    /// Returns this node's record, which refutes a suspicion.
     pub(crate) fn own_record(&self) -> Record {
-        // foca stamps its present incarnation on each packet; here only the identity counts.
+        // foca adds its current incarnation to each packet; only the identity matters here.
         Record { identity: self.identity().clone(), incarnation: 0, standing: Standing::Alive }
     }
 
-    /// Tells a member that we are here, in foca's own way.
+    /// Sends foca's `Announce` to a peer.
     pub(crate) fn announce(&mut self, node: NodeId, now: Instant) {
         if let Some(record) = self.record(node) {
             let _ = self.foca.announce(record.identity, &mut self.outbox);
@@ -271,17 +270,17 @@ impl Membership {
         }
     }
 
-    /// A member known from disk only could not be reached.
+    /// Marks a peer known only from disk as unreachable.
     pub(crate) fn set_unreachable(&mut self, node: NodeId) -> Option<Change> {
         self.roster.set_unreachable(node)
     }
 
-    /// The member left or was forgotten: for good.
+    /// Permanently removes a node that left or was forgotten.
     pub(crate) fn on_gone(&mut self, node: NodeId, gone: Gone, now: Instant) {
         if node == self.identity().node {
             return;
         }
-        // Of one without a line the protocol knows nothing, and there may be very many.
+        // foca does not know nodes without a record, and there may be very many of them.
         let record = self.roster.get(node).and_then(|_| self.record(node));
         for change in self.roster.set_gone(node, gone) {
             self.changed(change);
@@ -294,25 +293,25 @@ impl Membership {
         }
     }
 
-    /// Tells the others that this node goes for good.
+    /// Announces that this node is leaving permanently.
     pub(crate) fn leave(&mut self, now: Instant) {
         let _ = self.foca.leave_cluster(&mut self.outbox);
         self.after(now);
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
-        let patience = self.timing.probe_rtt;
+        let grace = self.timing.probe_rtt;
         let mut late = false;
         for (at, timer) in self.timers.due(now) {
-            if now.saturating_duration_since(at) > patience {
+            if now.saturating_duration_since(at) > grace {
                 late = true;
-                // We slept; what we failed to hear meanwhile may wait in the socket.
+                // The process stalled, so unread replies may be queued in the socket.
                 let waits = matches!(
                     timer,
                     Timer::ProbeRandomMember(_) | Timer::ChangeSuspectToDown { .. }
                 );
                 if waits {
-                    self.timers.schedule(now + patience, timer);
+                    self.timers.schedule(now + grace, timer);
                     continue;
                 }
             }
@@ -320,7 +319,7 @@ impl Membership {
                 let (suspect, incarnation) = (member_id.clone(), *incarnation);
                 if self.is_dead(&suspect, incarnation, now) {
                     let _ = self.foca.handle_timer(timer, &mut self.outbox);
-                    self.bring_down(suspect, incarnation);
+                    self.declare_down(suspect, incarnation);
                     self.after(now);
                 } else {
                     self.timers.schedule(now + ASK_PERIOD, timer);
@@ -343,34 +342,33 @@ impl Membership {
             self.health.worsen();
         }
         if self.buddy_at.is_some_and(|at| at <= now) {
-            self.tell_suspects(now);
+            self.notify_suspects(now);
         }
     }
 
-    /// The time of a probe is over, and foca has said what came of it.
+    /// Records the result of a probe whose period has ended.
     fn note_probe(&mut self) {
         let outcome = if self.outbox.probe_failed() { Probe::Missed } else { Probe::Answered };
         self.health.note_probe(outcome);
         self.probing.note(outcome);
         if outcome == Probe::Answered {
-            self.health.mend();
+            self.health.improve();
         }
     }
 
-    /// Returns how many of the last 64 probes there were, and how many nobody answered in time.
+    /// Returns the number of recent probes (at most 64), and how many of them timed out.
     pub(crate) fn probes(&self) -> (u32, u32) {
         self.health.probes()
     }
 
-    /// Returns what came of all of them.
+    /// Returns the statistics of all probes.
     pub(crate) const fn probing(&self) -> &Probing {
         &self.probing
     }
 
-    /// Declares a suspect dead whom foca has not: it takes no timer any more that it set before
-    /// this node last took a new renewal, and none that this node set. Such a suspicion would never
-    /// end.
-    fn bring_down(&mut self, suspect: Identity, incarnation: u16) {
+    /// Declares a suspect down if foca has not. foca ignores timers from before this node's last
+    /// renewal, and timers that it did not set, so such a suspicion would never end.
+    fn declare_down(&mut self, suspect: Identity, incarnation: u16) {
         if self.is_suspect(&suspect, incarnation) {
             let down = foca::Member::new(suspect, incarnation, foca::State::Down);
             let _ = self.foca.apply_many(std::iter::once(down), true, &mut self.outbox);
@@ -385,11 +383,10 @@ impl Membership {
         })
     }
 
-    /// Tells whether a suspicion whose time is over may end: with a death, or because it was
-    /// refuted meanwhile.
+    /// Returns whether an expired suspicion may end, because it is confirmed or was refuted.
     fn is_dead(&mut self, suspect: &Identity, incarnation: u16, now: Instant) -> bool {
         if !self.is_suspect(suspect, incarnation) {
-            self.doubts.drop_suspect(suspect.node);
+            self.confirmations.drop_suspect(suspect.node);
             return true;
         }
         let others: Vec<NodeId> = self
@@ -399,10 +396,10 @@ impl Membership {
             .map(|member| member.id().node)
             .collect();
         let time = self.settings.suspect_to_down_after;
-        match self.doubts.rule(suspect.node, &others, time, now) {
-            Ruling::Dead => true,
-            Ruling::Ask(asked) => {
-                let message = |to| Output::Tell { to, message: JoinMessage::WhoIs(suspect.node) };
+        match self.confirmations.rule(suspect.node, &others, time, now) {
+            Decision::Dead => true,
+            Decision::Ask(asked) => {
+                let message = |to| Output::Send { to, message: JoinMessage::WhoIs(suspect.node) };
                 self.outputs.extend(asked.into_iter().map(message));
                 false
             }
@@ -417,7 +414,7 @@ impl Membership {
         self.outputs.pop_front()
     }
 
-    /// Tells whether a record may go to foca; takes note of what it says about ourselves.
+    /// Returns whether to pass a record to foca, and handles records about this node.
     fn admit(&mut self, record: &Record) -> bool {
         let id = &record.identity;
         let own = self.foca.identity();
@@ -445,7 +442,7 @@ impl Membership {
         true
     }
 
-    /// Turns what foca wants into outputs and deadlines.
+    /// Converts foca's notifications, timers and packets into outputs and deadlines.
     fn after(&mut self, now: Instant) {
         let mut failed = false;
         while let Some(notification) = self.outbox.notifications.pop_front() {
@@ -456,8 +453,8 @@ impl Membership {
                 | OwnedNotification::Active
                 | OwnedNotification::Idle => self.refresh(),
                 OwnedNotification::Rejoin(_) => {
-                    // A new renewal makes foca stop its probes until it hears something new of a
-                    // member. Those that it has are there still.
+                    // After a renewal, foca stops probing until it receives a member update.
+                    // Restart it, because the known peers still exist.
                     let none = std::iter::empty();
                     let _ = self.foca.apply_many(none, false, &mut self.outbox);
                     self.refresh();
@@ -468,7 +465,7 @@ impl Membership {
                 | OwnedNotification::DataSent(_) => {}
             }
         }
-        // Stretched by the score from before this probe: one dead peer is not our trouble.
+        // Scale by the score from before this probe: one dead peer is not a local problem.
         while let Some((after, timer)) = self.outbox.timers.pop_front() {
             let after = match &timer {
                 Timer::ProbeRandomMember(_)
@@ -490,8 +487,8 @@ impl Membership {
         }
     }
 
-    /// Tells those whom we suspect, so that they answer for themselves.
-    fn tell_suspects(&mut self, now: Instant) {
+    /// Notifies the nodes that this node suspects, so that they can refute the suspicion.
+    fn notify_suspects(&mut self, now: Instant) {
         let waiting: Vec<Identity> = self.timers.suspects().cloned().collect();
         let suspects: Vec<Record> = self
             .foca
@@ -503,12 +500,12 @@ impl Membership {
         for record in suspects {
             let to = record.identity.node;
             let message = JoinMessage::Members(vec![record]);
-            self.outputs.push_back(Output::Tell { to, message });
+            self.outputs.push_back(Output::Send { to, message });
         }
     }
 
-    /// Tells one whom only others suspect, each in its turn: whoever did may be gone for good, and
-    /// then nobody else would tell it. One that does not answer fails a probe of this node's too.
+    /// Notifies one node that only peers suspect, in round-robin order, because the peer that
+    /// raised the suspicion may be gone. A dead suspect also fails this node's own probes.
     fn remind_suspect(&mut self) {
         let waiting: Vec<&Identity> = self.timers.suspects().collect();
         let suspects: Vec<Record> = self
@@ -517,16 +514,16 @@ impl Membership {
             .filter(|m| m.state() == foca::State::Suspect && !waiting.contains(&m.id()))
             .map(Record::from)
             .collect();
-        let turn = self.reminded.checked_rem(suspects.len());
-        if let Some(record) = turn.and_then(|turn| suspects.into_iter().nth(turn)) {
+        let index = self.reminded.checked_rem(suspects.len());
+        if let Some(record) = index.and_then(|index| suspects.into_iter().nth(index)) {
             self.reminded = self.reminded.wrapping_add(1);
             let to = record.identity.node;
             let message = JoinMessage::Members(vec![record]);
-            self.outputs.push_back(Output::Tell { to, message });
+            self.outputs.push_back(Output::Send { to, message });
         }
     }
 
-    /// Brings one line of the table up to date: with many members, all of them would take long.
+    /// Updates one record of the table. A full refresh is slow in a large cluster.
     fn note(&mut self, identity: Identity, standing: Standing) {
         for change in self.roster.set(&Record { identity, incarnation: 0, standing }) {
             self.changed(change);
@@ -534,7 +531,7 @@ impl Membership {
         self.adapt();
     }
 
-    /// Brings the table in line with foca's state.
+    /// Synchronises the table with foca's state.
     fn refresh(&mut self) {
         let own = self.foca.identity().clone();
         let mut changes = self.roster.set_own(&own);
@@ -549,7 +546,7 @@ impl Membership {
         self.adapt();
     }
 
-    /// How often updates are sent and how long a suspicion lasts follows the number of members.
+    /// Scales the retransmission count and the suspicion timeout with the cluster size.
     fn adapt(&mut self) {
         let wanted = swim::max_transmissions(self.foca.num_members() + 1);
         if wanted != self.settings.max_transmissions {
@@ -562,7 +559,7 @@ impl Membership {
 
     fn changed(&mut self, change: Change) {
         let node = change.node();
-        let write = if let Change::Lapsed(_) = change {
+        let write = if let Change::RecordDropped(_) = change {
             if let Some(Record { identity, .. }) = self.record(node) {
                 let _ = self.foca.handle_timer(Timer::RemoveDown(identity), &mut self.outbox);
             }
@@ -574,7 +571,7 @@ impl Membership {
         self.outputs.push_back(Output::Changed(change));
     }
 
-    /// Members that answer, this node not among them.
+    /// Returns the peers that are alive or suspect.
     pub(crate) fn alive(&self) -> impl Iterator<Item = &Member> {
         let own = self.identity().node;
         self.roster.iter().filter(move |member| {
@@ -583,7 +580,7 @@ impl Membership {
     }
 }
 
-/// A member as its line had it last.
+/// Returns a member's last known identity.
 fn identity_of(member: &Member) -> Identity {
     let Member { id, boot, name, addr, .. } = member.clone();
     Identity { node: id, boot, renewal: 0, addr, name }

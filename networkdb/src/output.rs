@@ -1,4 +1,4 @@
-//! What goes into and comes out of a [`NetworkDb`](crate::NetworkDb), as data.
+//! The inputs and outputs of a [`NetworkDb`](crate::NetworkDb).
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -13,8 +13,8 @@ use crate::sync;
 use crate::table::TableEvent;
 use crate::watch::WatchId;
 
-/// Names one stream between this node and a peer. The database names those it opens, the caller
-/// those it accepts, so the two never meet.
+/// Identifies a stream to a peer. The database numbers outgoing streams and the caller numbers
+/// incoming ones, in disjoint ranges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(u64);
 
@@ -22,7 +22,7 @@ impl StreamId {
     pub(crate) const FIRST: Self = Self(0);
     pub(crate) const LAST: Self = Self(u64::MAX);
 
-    /// Names a stream that the caller accepted; `serial` is never used twice.
+    /// Returns the id for a stream that the caller accepted. `serial` must never be reused.
     pub const fn accepted(serial: u64) -> Self {
         Self(serial.wrapping_mul(2) | 1)
     }
@@ -38,49 +38,49 @@ impl fmt::Display for StreamId {
     }
 }
 
-/// What the caller reports about streams. A stream is an authenticated, encrypted, ordered
-/// channel of frames; the caller has done its handshake.
+/// A stream event that the caller reports. A stream is an authenticated, encrypted, ordered channel
+/// of frames, whose handshake the caller has completed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StreamInput {
-    /// A peer opened a stream to us.
+    /// A peer opened a stream to this node.
     Accepted {
-        /// Made by [`StreamId::accepted`].
+        /// An id from [`StreamId::accepted`].
         stream: StreamId,
-        /// Where it comes from.
+        /// The peer's address.
         from: SocketAddr,
     },
-    /// A stream asked for by [`Output::OpenStream`] stands.
+    /// A stream requested by [`Output::OpenStream`] is open.
     Connected {
-        /// As given in the output.
+        /// The id from that output.
         stream: StreamId,
     },
-    /// One frame arrived whole.
+    /// A complete frame arrived.
     Frame {
-        /// On which stream.
+        /// The stream's id.
         stream: StreamId,
         /// Its bytes, decrypted.
         bytes: Vec<u8>,
     },
     /// The peer closed the stream, or it broke.
     Closed {
-        /// Which.
+        /// The stream's id.
         stream: StreamId,
     },
-    /// Whoever was called accepts none of this node's keys; there is no stream.
+    /// The dialled peer rejected all of this node's keys, so the stream did not open.
     KeyRefused {
-        /// Which.
+        /// The stream's id.
         stream: StreamId,
     },
     /// The stream could not be opened.
     Failed {
-        /// Which.
+        /// The stream's id.
         stream: StreamId,
-        /// Why, for people.
+        /// A human-readable reason.
         reason: String,
     },
 }
 
-/// How a member stands, as this node sees it.
+/// A member's state, as seen by this node.
 pub use weft_api::control::MemberState;
 
 /// A member of the cluster.
@@ -88,32 +88,32 @@ pub use weft_api::control::MemberState;
 pub struct Member {
     /// Its id.
     pub id: NodeId,
-    /// Its newest boot known here.
+    /// Its latest known boot.
     pub boot: Boot,
     /// Its label.
     pub name: String,
-    /// Where it is reached.
+    /// Its advertised address.
     pub addr: SocketAddr,
-    /// How it stands.
+    /// Its state.
     pub state: MemberState,
 }
 
-/// A change among the members.
+/// A membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberEvent {
-    /// Came alive, for the first time or again, or restarted (another boot).
+    /// The node joined, returned or restarted.
     Up(Member),
-    /// Does not answer any more.
+    /// The node no longer responds.
     Failed(NodeId),
-    /// Left for good.
+    /// The node left permanently.
     Left(NodeId),
-    /// Was forgotten.
+    /// The node was forgotten.
     Forgotten(NodeId),
-    /// Changed its name or address.
+    /// The node changed its name or address.
     Renamed(Member),
 }
 
-/// Why a join did not happen.
+/// The reason why a join failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum JoinRefusal {
     /// No seed could be reached.
@@ -128,63 +128,63 @@ pub enum JoinRefusal {
     /// The seed belongs to another cluster.
     #[error("the seed belongs to another cluster")]
     ForeignCluster,
-    /// The seed speaks another version of the protocol.
-    #[error("the seed speaks protocol version {theirs}, this node version {ours}")]
+    /// The seed uses another protocol version.
+    #[error("the seed uses protocol version {theirs}, but this node uses version {ours}")]
     Version {
-        /// The refusing member's.
+        /// The seed's version.
         theirs: u8,
-        /// The joiner's.
+        /// The joining node's version.
         ours: u8,
     },
     /// The member list is full.
-    #[error("the cluster has {0} members, its limit")]
+    #[error("the cluster has reached its limit of {0} nodes")]
     Full(u64),
     /// This NodeId is known with a newer boot, or with another one of the same counter.
-    #[error("this node is known in boot {}: its disk was rolled back or cloned", .0.counter)]
+    #[error("peers know boot {} of this node: its disk was rolled back or cloned", .0.counter)]
     RolledBack(Boot),
-    /// The seed accepts none of the keys that the joiner has.
+    /// The seed accepts none of the joining node's keys.
     #[error(
-        "the cluster does not accept this key: it was rotated away, or the token is not its own"
+        "the cluster does not accept this key: it was rotated out, or the token is wrong"
     )]
     WrongKey,
 }
 
-/// Who of two members missed a rotation of the key.
+/// Which of two nodes missed a key rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outdated {
-    /// This node: no other member answers it. The one named told.
+    /// This node, because no other peer responds to it. Contains the peer that rejected its keys.
     This(NodeId),
-    /// The one named: others answer this node.
+    /// The given peer, because other peers respond to this node.
     Other(NodeId),
 }
 
-/// How this node learnt that it may not go on under its NodeId.
+/// How this node detected that it must stop using its NodeId.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RolledBackBy {
-    /// Somebody knows a boot of this NodeId that this disk does not.
+    /// A peer knows a boot of this NodeId that is missing from this disk.
     Boot(Boot),
     /// A record written by this NodeId that this disk lacks.
     Record,
-    /// Not its disk: the other members forgot this NodeId.
+    /// The cluster forgot this NodeId; the disk is intact.
     Forgotten,
 }
 
-/// Why [`NetworkDb::poll_timeout`](crate::NetworkDb::poll_timeout) wants to be woken.
+/// The reason for the deadline of [`NetworkDb::poll_timeout`](crate::NetworkDb::poll_timeout).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
-    /// The first look at whether allocation may begin, right after the start.
+    /// The first readiness check after startup.
     Start,
     /// A probe, a suspicion or another timer of the membership protocol.
     Membership,
-    /// A join attempt or a lost member is due for another try.
+    /// A seed or a failed peer is due for a retry.
     Join,
-    /// A leave is to be told again, or has been told long enough.
+    /// A leave is due for retransmission, or has timed out.
     Leave,
     /// An idle stream is due to be closed.
     Streams,
     /// Dissemination or anti-entropy.
     Sync,
-    /// A claim's patience or pause.
+    /// A claim's timeout or backoff.
     Claims,
 }
 
@@ -201,7 +201,7 @@ impl Reason {
     ];
 }
 
-/// A bound that was met; what exceeded it was dropped or refused.
+/// A limit that was reached. The excess was dropped or refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Bound {
     /// [`Limits::members`](crate::Limits::members).
@@ -212,117 +212,117 @@ pub enum Bound {
     StreamQueue,
     /// [`Limits::frame_bytes`](crate::Limits::frame_bytes).
     Frame,
-    /// A bound of tables and facts.
+    /// A limit of tables and facts.
     Sync(sync::Bound),
 }
 
-/// What the database wants done or known. Data only; nothing happens until it is carried out.
+/// An action for the caller to execute, or an event. An output has no effect by itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub enum Output {
-    /// Commit this before anything else of the same drain.
+    /// Commit this before executing any other output of the same batch.
     Persist(Write),
     /// Send a datagram.
     Datagram {
-        /// To whom.
+        /// The destination.
         to: SocketAddr,
         /// At most [`Limits::datagram_bytes`](crate::Limits::datagram_bytes).
         bytes: Vec<u8>,
     },
     /// Open a stream; answer with [`StreamInput::Connected`] or [`StreamInput::Failed`].
     OpenStream {
-        /// Its name from now on.
+        /// The id of the new stream.
         stream: StreamId,
-        /// To whom.
+        /// The destination.
         to: SocketAddr,
     },
-    /// Send a frame on a stream that stands.
+    /// Send a frame on an open stream.
     StreamFrame {
-        /// Which.
+        /// The stream's id.
         stream: StreamId,
         /// At most [`Limits::frame_bytes`](crate::Limits::frame_bytes).
         bytes: Vec<u8>,
     },
-    /// Send what is queued on the stream, then close it. No further input about it is needed.
+    /// Flush the stream's queue, then close it. No further input about the stream is needed.
     CloseStream {
-        /// Which.
+        /// The stream's id.
         stream: StreamId,
     },
     /// A member changed.
     Member(MemberEvent),
-    /// A message of another part of the same agent on another node.
+    /// A message from a component of another node's agent.
     App {
         /// Its sender.
         from: NodeId,
-        /// Which part.
+        /// Identifies the component.
         channel: u8,
-        /// As it was sent.
+        /// The payload.
         bytes: Vec<u8>,
     },
-    /// The record that counts for a key changed, or its owner failed or returned. For drivers.
+    /// The winning record for a key changed, or its owner failed or returned. For drivers.
     Table(TableEvent),
-    /// What reads show changed. For one watch.
+    /// A visible entry changed. For one watch.
     Watch {
-        /// Which watch.
+        /// The watch's id.
         id: WatchId,
-        /// What it sees.
+        /// The change.
         event: TableEvent,
     },
-    /// A fact has a new state here.
+    /// A fact changed on this node.
     Fact {
         /// Its kind.
         kind: FactKind,
-        /// Which one.
+        /// Its subject.
         subject: Vec<u8>,
         /// The whole state.
         value: Vec<u8>,
     },
-    /// A claim made here ended.
+    /// A claim of this node ended.
     Claim {
-        /// As `define`, `undefine`, `forget` or `rotate_key` returned it.
+        /// The id that `define`, `undefine`, `forget` or `rotate_key` returned.
         id: ClaimId,
-        /// How.
+        /// The outcome.
         outcome: Outcome,
-        /// Whether others were asked to accept it. One that was away when it was withdrawn may hold
-        /// it until it meets this node again, and bring it into force should this node be
-        /// forgotten before: what it names for ever, its VNIs, is then not to be used again.
+        /// Whether the claim was proposed to any peer. A peer that missed the withdrawal holds the
+        /// claim until it reaches this node again, and completes it if this node is forgotten
+        /// first. The claim's VNIs must therefore never be reused.
         asked: bool,
     },
-    /// A network is in force here, however that was learnt.
+    /// A network is now defined on this node, by a local claim or by replication.
     Defined(Definition),
-    /// A network is deleted here, for ever.
+    /// A network is now permanently deleted on this node.
     Deleted(NetworkId),
-    /// Something that a person must look at.
+    /// A problem that needs an operator's attention.
     Alarm(sync::Alarm),
-    /// The join asked for succeeded; the member list is here.
+    /// The requested join succeeded, and the member list has arrived.
     Joined,
-    /// The join asked for failed; it may be asked for again.
+    /// The requested join failed. It may be requested again.
     JoinFailed {
-        /// Why.
+        /// The cause.
         reason: JoinRefusal,
     },
-    /// This node is a member no more: the leave asked for has been told to those who could hear
-    /// it, or an earlier life of this NodeId had left.
+    /// This node is no longer a member: the reachable peers were notified of its leave, or it left
+    /// in an earlier boot.
     LeftCluster,
-    /// Facts are in step with every live member: allocation and donation may begin.
+    /// Facts are synchronised with every live peer, so addresses may be allocated and transferred.
     Ready,
-    /// This disk was rolled back or cloned, or the others forgot this node: it must stop and take a
-    /// new NodeId.
+    /// The disk was rolled back or cloned, or the cluster forgot this node. The node must stop and
+    /// take a new NodeId.
     RolledBack {
-        /// How it shows.
+        /// How this was detected.
         reason: RolledBackBy,
     },
-    /// Other keys open or seal from now on. Streams are to be made with these, and those made with
-    /// a key that is not among them are to be closed.
+    /// The key ring changed. Open new streams with these keys, and close streams that were opened
+    /// with any other key.
     Keys(KeyRing),
-    /// Two members have no key in common, because one was away when keys were rotated. It has to
-    /// rejoin by token: [`NetworkDb::readmit`](crate::NetworkDb::readmit).
+    /// Two nodes share no key, because one was unreachable during rotations. That node must rejoin
+    /// with a token: [`NetworkDb::readmit`](crate::NetworkDb::readmit).
     Outdated(Outdated),
-    /// A bound was met.
+    /// A limit was reached.
     Overflow(Bound),
 }
 
-/// Events counted by cause since this start.
+/// Event counts since startup, by cause.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Datagrams that were accepted.
@@ -339,15 +339,15 @@ pub struct Counters {
     pub frame_bytes_out: u64,
     /// Datagrams and streams of another cluster.
     pub foreign_cluster: u64,
-    /// Datagrams whose seal did not open.
+    /// Datagrams that failed authentication.
     pub bad_auth: u64,
-    /// Datagrams seen before, or too old to tell.
+    /// Datagrams that were replayed, or are older than the replay window.
     pub replayed: u64,
-    /// Datagrams of or for another boot than the one known.
+    /// Datagrams from or for a boot other than the known one.
     pub stale_boot: u64,
-    /// Bytes that decode to nothing.
+    /// Datagrams and frames that could not be decoded.
     pub undecodable: u64,
-    /// Datagrams and frames above the bound.
+    /// Datagrams and frames above the size limit.
     pub too_large: u64,
     /// Datagrams of another protocol version.
     pub other_version: u64,
@@ -357,15 +357,15 @@ pub struct Counters {
     pub joins_refused: u64,
     /// Streams that could not be opened.
     pub streams_failed: u64,
-    /// Messages of members whom a claim under way would forget.
+    /// Messages ignored because a pending claim would forget their sender.
     pub from_named: u64,
 }
 
-/// Says why restored state was refused.
+/// The reason why the stored state could not be restored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
     /// A record of the store does not decode: the file is damaged or from a newer version.
-    #[error("a stored {what} record does not decode: damaged, or written by a newer version")]
+    #[error("cannot decode a stored {what} record: damaged, or written by a newer version")]
     Undecodable {
         /// Which kind of record.
         what: &'static str,

@@ -2,17 +2,20 @@
 //!
 //! Comments and tests name the rules of replication by these numbers:
 //!
-//! 1. Every write takes the next number of its owner's log, and is durable before it is sent. So
-//!    does every delete, and one that got lost is a gap that digests see.
-//! 2. The head of a log moves over no gap.
-//! 3. Tombstones go when they are old, or too many. Below the head absent means deleted.
-//! 4. A late copy of what is below the head is ignored.
-//! 5. For one key the greatest (stamp, owner) counts, live or not. Others delete their entries.
-//! 6. A failed owner's entries are hidden, not dropped. They keep merging, and are back with it.
-//! 7. Attachments say whom to send to, and decide nothing about what is true.
-//! 8. Records of owners that are not known as members are not stored.
-//! 9. Members compare hashes, and send only what differs.
-//! 10. Of many receivers some hear of the head only, and pull what does not arrive.
+//! 1. Every write, including a delete, takes the next sequence number (seq) of its owner's log, and
+//!    is durable before it is sent. A lost write is therefore a gap that digests detect.
+//! 2. The head of a log never advances across a gap.
+//! 3. Tombstones are collected when they are old or too many. Below the head, an absent record is
+//!    deleted.
+//! 4. A delayed copy of a record below the head is ignored.
+//! 5. For each key, the greatest (stamp, owner) wins, even if that owner has failed. The other
+//!    owners delete their entries.
+//! 6. A failed owner's entries are hidden, not dropped. They are still merged, and reappear when
+//!    the owner returns.
+//! 7. Attachments select the recipients of records, but do not affect their validity.
+//! 8. Records from unknown owners are not stored.
+//! 9. Nodes compare hashes, and send only the differences.
+//! 10. In large groups, some receivers get only the head, and pull the records that do not arrive.
 
 mod arcs;
 mod attachment;
@@ -55,33 +58,33 @@ use peers::Peers;
 /// The zero id stands for the cluster-wide log of attachments.
 pub(crate) const ATTACHMENTS: NetworkId = NetworkId::from_bytes([0; 16]);
 
-/// How many parts of the time that tombstones are kept pass between two collections.
+/// Number of garbage collections per tombstone retention period.
 const COLLECTIONS: u32 = 8;
 
-/// The replicated state of one node, and the talk that keeps it equal to the others'.
+/// One node's replicated state, and the protocol that synchronises it with its peers.
 pub struct Sync {
     node: NodeId,
     limits: Limits,
     timing: Timing,
     peers: Peers,
-    /// The attachments, the networks this node is attached to, and its own logs of former ones.
+    /// The attachment logs, the logs of attached networks, and this node's logs of former networks.
     replicas: BTreeMap<NetworkId, Replica>,
     attached: BTreeMap<NetworkId, BTreeSet<NodeId>>,
     facts: Store,
     watches: Watches,
     queue: push::Queue,
-    /// Networks being compared: with whom, and until when nobody else is asked.
+    /// Networks being compared: the peer, and the time until which no other peer is asked.
     exchanges: BTreeMap<NetworkId, (NodeId, Instant)>,
     fact_exchange: Option<(NodeId, Instant)>,
     /// Announced logs that have not arrived.
     pulls: BTreeMap<(NetworkId, NodeId), delta::Awaited>,
-    /// How far others have said that they hold this node's logs.
+    /// The heads of this node's logs that peers have acknowledged.
     confirmed: BTreeMap<(NetworkId, NodeId), u64>,
-    waves: BTreeMap<NetworkId, confirm::Wave>,
+    ack_states: BTreeMap<NetworkId, confirm::AckState>,
     write_spread: Times,
-    /// Where this node wrote in this round.
+    /// The networks that this node wrote to during the last round, and when.
     written: BTreeMap<NetworkId, Instant>,
-    /// Who takes part there, as was heard since.
+    /// Peers whose attachment to those networks became known after the write.
     late: Vec<(NetworkId, NodeId)>,
     next_round: Instant,
     next_collection: Instant,
@@ -92,11 +95,11 @@ pub struct Sync {
 }
 
 impl Sync {
-    /// Starts from what was persisted: lines of [`Space::Facts`] and [`Space::Logs`]; others are
-    /// passed over.
+    /// Restores the state from the records of [`Space::Facts`] and [`Space::Logs`], and ignores all
+    /// others.
     ///
     /// # Errors
-    /// [`RestoreError`] when a line cannot be read.
+    /// [`RestoreError`] if a record cannot be decoded.
     pub fn new(
         config: SyncConfig,
         restored: &[(Space, Vec<u8>, Vec<u8>)],
@@ -115,7 +118,7 @@ impl Sync {
             fact_exchange: None,
             pulls: BTreeMap::new(),
             confirmed: BTreeMap::new(),
-            waves: BTreeMap::new(),
+            ack_states: BTreeMap::new(),
             write_spread: Times::new(confirm::SPREAD_BOUNDS),
             written: BTreeMap::new(),
             late: Vec::new(),
@@ -135,7 +138,7 @@ impl Sync {
         Ok(sync)
     }
 
-    /// Tells what became of a member. A member must be told before its records are stored.
+    /// Handles a membership change. A node's records are stored only after it was reported here.
     pub fn on_member(&mut self, node: NodeId, change: MemberChange, now: Instant) {
         if node == self.node {
             return;
@@ -148,7 +151,7 @@ impl Sync {
                 }
                 let peer = self.peers.add(node);
                 peer.is_up = false;
-                // What it learns meanwhile is not here.
+                // The peer may learn new facts while it is unreachable.
                 peer.facts_synced = false;
                 self.peers.hide_later(node, now + self.timing.hide_after);
                 self.exchanges.retain(|_, (with, _)| *with != node);
@@ -156,7 +159,7 @@ impl Sync {
                     self.fact_exchange = None;
                 }
             }
-            MemberChange::Left | MemberChange::Forgotten => self.bury(node),
+            MemberChange::Left | MemberChange::Forgotten => self.remove_peer(node),
         }
     }
 
@@ -182,8 +185,8 @@ impl Sync {
         room
     }
 
-    /// A member is gone for good: its logs are dropped and refused from now on.
-    pub(crate) fn bury(&mut self, node: NodeId) {
+    /// Drops a removed node's logs, and refuses its records from now on.
+    pub(crate) fn remove_peer(&mut self, node: NodeId) {
         if node == self.node || !self.peers.remove(node) {
             return;
         }
@@ -206,11 +209,11 @@ impl Sync {
                 }
                 self.outputs.push_back(Output::Persist(coverage_removal(network, node)));
             }
-            self.tell(network, &effects);
+            self.emit_events(network, &effects);
         }
     }
 
-    /// Takes a message of a member.
+    /// Handles a message from a peer.
     pub fn handle_message(&mut self, from: NodeId, message: Message, now: Instant) {
         if self.accept(from, from) != receive::Accept::Yes {
             return;
@@ -238,7 +241,7 @@ impl Sync {
         }
     }
 
-    /// Does what is due.
+    /// Handles expired timers.
     pub fn handle_timeout(&mut self, now: Instant) {
         while let Some((due, reason)) = self.poll_timeout() {
             if due > now {
@@ -247,7 +250,7 @@ impl Sync {
             match reason {
                 Reason::Flush => self.flush_queue(now),
                 Reason::Pull => self.pull_due(now),
-                Reason::Confirm => self.wave_due(now),
+                Reason::Confirm => self.request_acks(now),
                 Reason::Round => self.round(now),
                 Reason::Hide => {
                     self.peers.due_to_hide(now).into_iter().for_each(|node| self.hide(node));
@@ -257,12 +260,12 @@ impl Sync {
         }
     }
 
-    /// Gives the next deadline and its reason.
+    /// Returns the next deadline and its reason.
     pub fn poll_timeout(&self) -> Option<(Instant, Reason)> {
         let deadlines = [
             self.queue.due().map(|due| (due, Reason::Flush)),
             self.pulls.values().map(|awaited| (awaited.due, Reason::Pull)).min(),
-            self.waves.values().map(|wave| (wave.due, Reason::Confirm)).min(),
+            self.ack_states.values().map(|acks| (acks.due, Reason::Confirm)).min(),
             Some((self.next_round, Reason::Round)),
             self.peers.next_hide().map(|due| (due, Reason::Hide)),
             Some((self.next_collection, Reason::Collect)),
@@ -270,12 +273,12 @@ impl Sync {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Gives the next output; to be called until it gives none.
+    /// Returns the next output. Call it until it returns `None`.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// Sends what waits to be coalesced now, before a stop.
+    /// Sends batched changes immediately, before a stop.
     pub fn flush(&mut self, now: Instant) {
         self.flush_queue(now);
     }
@@ -285,7 +288,7 @@ impl Sync {
         self.rolled_back = true;
     }
 
-    /// Rule 3: tombstones that are old, or too many, go.
+    /// Rule 3: collects tombstones that are old or too many.
     fn collect(&mut self, now: Instant) {
         self.next_collection = now + self.timing.keep_tombstones / COLLECTIONS;
         let since = now.checked_sub(self.timing.keep_tombstones);
@@ -303,23 +306,23 @@ impl Sync {
                 self.outputs.extend(removals.map(Output::Persist));
             }
         }
-        self.let_go();
+        self.drop_deleted_logs();
     }
 
-    /// A deleted network's logs go once their tombstones are gone: nobody writes there again.
-    fn let_go(&mut self) {
+    /// Drops a deleted network's logs once their tombstones are collected. They get no more writes.
+    fn drop_deleted_logs(&mut self) {
         let is_empty =
             |replica: &Replica| replica.logs().all(|(_, log)| log.iter().next().is_none());
         let over: Vec<NetworkId> = self
             .replicas
             .iter()
-            .filter(|(network, replica)| self.is_let_go(**network) && is_empty(replica))
+            .filter(|(network, replica)| self.is_dropped(**network) && is_empty(replica))
             .map(|(network, _)| *network)
             .collect();
         if over.is_empty() {
             return;
         }
-        // The time that this node's logs had come to stays known.
+        // Preserve the Lamport time that this node's logs had reached.
         let attachments =
             self.replicas.get(&ATTACHMENTS).and_then(|replica| replica.log(self.node));
         let none = Log::default();
@@ -337,7 +340,7 @@ impl Sync {
     pub fn watch(&mut self, filter: WatchFilter) -> WatchId {
         let (id, opened) = self.watches.open(filter, self.limits.watches);
         match opened {
-            Opened::Hears => {}
+            Opened::Active => {}
             Opened::Full => self.overflow(Bound::Watches),
         }
         id
@@ -348,7 +351,7 @@ impl Sync {
         self.watches.close(id);
     }
 
-    /// Every overflow and refusal so far.
+    /// Returns the counts of overflows and refusals.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
@@ -364,7 +367,7 @@ impl Sync {
             Bound::Watches => &mut self.counters.watch_bound,
         };
         *counter += 1;
-        // One output tells as much as a thousand would, and cannot itself overflow anything.
+        // Collapse repeated overflows, so that the output queue itself stays bounded.
         let output = Output::Overflow(bound);
         if self.outputs.back() != Some(&output) {
             self.outputs.push_back(output);

@@ -1,4 +1,4 @@
-//! Entries: what tables hold, as one log per (network, owner).
+//! Table entries, stored as one log per network and owner.
 
 pub(crate) mod durable;
 pub mod log;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use weft_api::{NetworkId, NodeId};
 
-/// One entry as reads show it: the record that counts for its key.
+/// A visible entry: the winning record for its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// The network whose table holds it.
@@ -19,37 +19,37 @@ pub struct Entry {
     pub table: Arc<str>,
     /// Its key in the table.
     pub key: Arc<str>,
-    /// What its owner wrote.
+    /// Its value.
     pub value: Arc<[u8]>,
     /// The node that wrote it.
     pub owner: NodeId,
-    /// Its place in the owner's log.
+    /// Its sequence number in the owner's log.
     pub seq: u64,
-    /// Lamport time of the write: among owners the greatest (stamp, owner) counts.
+    /// Lamport time of the write. Among owners, the greatest (stamp, owner) wins.
     pub stamp: u64,
 }
 
-/// What became of a key.
+/// The kind of change to a key.
 pub use weft_api::driver::EventType as Change;
 
 /// Why a key changed.
 ///
-/// Events of `Output::Table` without those of [`Cause::Hidden`] and [`Cause::Returned`] are exactly
-/// the changes of the record that counts, which is what a data path follows: it survives the
-/// failure of an owner's agent and ends when the owner leaves, is forgotten or is superseded.
+/// Except for [`Cause::Hidden`] and [`Cause::Returned`], the events of `Output::Table` are exactly
+/// the changes of the winning record. The data path follows these, so it survives the failure of an
+/// owner's agent, and changes when the owner leaves, is forgotten or is superseded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
     /// The owner wrote or deleted it.
     Written,
     /// The owner failed; reads hide the key, nothing is lost.
     Hidden,
-    /// The failed owner is back, and the key with it.
+    /// The failed owner returned, so the key is visible again.
     Returned,
     /// The owner left the cluster or was forgotten.
     Left,
-    /// Another owner's record counts now.
+    /// Another owner's record now wins.
     Superseded,
-    /// This node detached from the network, so it holds its tables no longer.
+    /// This node detached from the network and dropped its tables.
     Detached,
 }
 
@@ -62,25 +62,25 @@ pub struct TableEvent {
     pub table: Arc<str>,
     /// The key.
     pub key: Arc<str>,
-    /// What became of it.
+    /// The kind of change.
     pub change: Change,
-    /// Why.
+    /// The cause of the change.
     pub cause: Cause,
-    /// Owner of the record that counts now; for a delete, of the one that counted.
+    /// The owner of the winning record; for a delete, of the deleted record.
     pub owner: NodeId,
-    /// The value now; for a delete, the value that is gone.
+    /// The new value; for a delete, the deleted value.
     pub value: Arc<[u8]>,
-    /// The value before, where there was one.
+    /// The previous value, if any.
     pub prev: Option<Arc<[u8]>>,
 }
 
-/// Why a call on a table was refused. The caller is at fault and nothing has changed.
+/// The reason why a table operation was rejected. Nothing has changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TableError {
-    /// This node takes no part in the network.
+    /// This node is not attached to the network.
     #[error("network {0} not attached")]
     NotAttached(NetworkId),
-    /// A create of a key that is live.
+    /// The key to create already exists.
     #[error("entry `{key}` in table `{table}` of network {network} exists")]
     Exists {
         /// The network.
@@ -90,7 +90,7 @@ pub enum TableError {
         /// The key.
         key: String,
     },
-    /// An update or a delete of a key that is not live.
+    /// The key to update or delete does not exist.
     #[error("entry `{key}` in table `{table}` of network {network} does not exist")]
     Absent {
         /// The network.
@@ -100,7 +100,7 @@ pub enum TableError {
         /// The key.
         key: String,
     },
-    /// A delete of an entry that another node owns.
+    /// The entry to delete belongs to another node.
     #[error("entry `{key}` in table `{table}` of network {network} belongs to node {owner}")]
     NotOwner {
         /// The network.
@@ -109,26 +109,26 @@ pub enum TableError {
         table: String,
         /// The key.
         key: String,
-        /// Who may delete it.
+        /// The owner, which alone may delete it.
         owner: NodeId,
     },
-    /// A bound of `Limits` would be passed.
-    #[error("{what} {size} exceeds the bound of {bound}")]
+    /// A limit in `Limits` would be exceeded.
+    #[error("{what} {size} exceeds the limit of {bound}")]
     TooLarge {
-        /// What is too large.
+        /// The item that is too large.
         what: &'static str,
-        /// How large it is.
+        /// Its size.
         size: usize,
-        /// How large it may be.
+        /// The limit.
         bound: usize,
     },
-    /// The network is deleted, or a delete of it is under way.
+    /// The network is deleted or being deleted.
     #[error("network {0} is deleted or being deleted")]
     Deleted(NetworkId),
-    /// The zero network id names the attachments and is no network.
+    /// The zero network id is reserved for the attachment logs.
     #[error("network id {0} is reserved")]
     Reserved(NetworkId),
-    /// This node's disk was rolled back or cloned, so it writes no more under its NodeId.
-    #[error("node {0} was rolled back and writes no more under this id")]
+    /// This node's disk was rolled back or cloned, so it no longer writes under its NodeId.
+    #[error("node {0} was rolled back and can no longer write under this id")]
     RolledBack(NodeId),
 }

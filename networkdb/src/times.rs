@@ -1,19 +1,19 @@
-//! How long things took, in so few numbers that they are kept for ever.
+//! A fixed-size histogram of durations.
 
 use std::time::Duration;
 
-/// How long something took, each time since the start.
+/// A histogram of durations since startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Times {
     bounds: &'static [Duration],
-    /// How many took no longer than each bound, and longer than the one before.
+    /// The non-cumulative count for each bucket.
     within: Vec<u64>,
     count: u64,
     sum: Duration,
 }
 
 impl Times {
-    /// Nothing yet; `bounds` grow.
+    /// Creates an empty histogram. `bounds` must be ascending.
     pub(crate) fn new(bounds: &'static [Duration]) -> Self {
         Self { bounds, within: vec![0; bounds.len()], count: 0, sum: Duration::ZERO }
     }
@@ -26,7 +26,7 @@ impl Times {
         }
     }
 
-    /// Returns each bound, with how many took no longer.
+    /// Returns each bucket's upper bound with its cumulative count.
     pub fn up_to(&self) -> impl Iterator<Item = (Duration, u64)> {
         let mut sum = 0;
         self.bounds.iter().zip(&self.within).map(move |(bound, count)| {
@@ -35,12 +35,12 @@ impl Times {
         })
     }
 
-    /// Returns how many there were.
+    /// Returns the number of samples.
     pub const fn count(&self) -> u64 {
         self.count
     }
 
-    /// Returns how long all of them took together.
+    /// Returns the sum of all samples.
     pub const fn sum(&self) -> Duration {
         self.sum
     }
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_took_longer_than_all_bounds_counts_too() {
+    fn samples_above_the_last_bucket_are_counted() {
         const MS: Duration = Duration::from_millis(1);
         const BOUNDS: &[Duration] = &[MS, Duration::from_millis(10)];
         let mut times = Times::new(BOUNDS);

@@ -1,26 +1,26 @@
-//! Watches: who wants to hear of which keys.
+//! Watches: subscriptions to changes of table entries.
 
 use std::collections::BTreeMap;
 
 use weft_api::NetworkId;
 
-/// Names one watch; never reused in a process.
+/// Identifies a watch; never reused in a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WatchId(pub u64);
 
-/// Which keys a watch hears of: those that agree with every field that is given.
+/// Selects the keys that match every field that is set.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct WatchFilter {
     /// Only this network.
     pub network: Option<NetworkId>,
     /// Only this table.
     pub table: Option<String>,
-    /// Only keys that begin so.
+    /// Only keys with this prefix.
     pub key_prefix: Option<String>,
 }
 
 impl WatchFilter {
-    /// Tells whether the watch hears of this key.
+    /// Returns whether the key matches the filter.
     pub fn admits(&self, network: NetworkId, table: &str, key: &str) -> bool {
         self.network.is_none_or(|wanted| wanted == network)
             && self.table.as_deref().is_none_or(|wanted| wanted == table)
@@ -36,7 +36,7 @@ pub(crate) struct Watches {
 }
 
 impl Watches {
-    /// Opens a watch; one beyond `max` gets an id and hears nothing.
+    /// Opens a watch. A watch beyond `max` gets an id but receives no events.
     pub(crate) fn open(&mut self, filter: WatchFilter, max: usize) -> (WatchId, Opened) {
         self.last += 1;
         let id = WatchId(self.last);
@@ -44,15 +44,15 @@ impl Watches {
             return (id, Opened::Full);
         }
         self.open.insert(id, filter);
-        (id, Opened::Hears)
+        (id, Opened::Active)
     }
 
     pub(crate) fn close(&mut self, id: WatchId) {
         self.open.remove(&id);
     }
 
-    /// Who hears of this key.
-    pub(crate) fn hearing(
+    /// Returns the watches that match this key.
+    pub(crate) fn matching(
         &self,
         network: NetworkId,
         table: &str,
@@ -65,9 +65,9 @@ impl Watches {
     }
 }
 
-/// Whether a new watch hears anything.
+/// Whether a new watch receives events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Opened {
-    Hears,
+    Active,
     Full,
 }

@@ -1,4 +1,4 @@
-//! What travels between members: messages, the envelope of datagrams, the frames of streams.
+//! The wire format: messages, datagram envelopes and stream frames.
 //!
 //! A datagram is an [`envelope`] around one or more messages of one sender. A frame is the
 //! version byte and one message; the stream it travels on is authenticated by the caller.
@@ -18,7 +18,7 @@ use crate::{claims, sync};
 /// The protocol's version: the first byte of every datagram and of every frame.
 pub(crate) const VERSION: u8 = 1;
 
-/// One message between two members. The order of the variants is on the wire.
+/// A message between two nodes. The order of the variants is part of the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Message {
     /// A packet of the membership protocol (SWIM), in its own encoding.
@@ -29,7 +29,7 @@ pub(crate) enum Message {
     Sync(sync::Message),
     /// Claims.
     Claims(claims::Message),
-    /// A message of another part of the agent.
+    /// A message for another component of the agent.
     App { channel: u8, bytes: Vec<u8> },
     /// Keys. On streams only.
     Keys(KeysMessage),

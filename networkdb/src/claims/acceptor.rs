@@ -1,4 +1,4 @@
-//! The acceptor's half: what this node promised to others.
+//! The acceptor's side of the protocol: peers' claims that this node holds.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,17 +10,17 @@ use super::record::{self, HeldRecord, Promise};
 use super::view::{Standing, View};
 use super::{Claims, Output, conflict, forget, rotate};
 
-/// Claims of others held at once. More are refused.
+/// Maximum number of peers' claims held at once. Further claims are refused.
 pub(super) const MAX_HELD: usize = 1024;
 
-/// Bytes of claims in one message to a joiner: well below what one stream frame takes.
+/// Bytes of claims per message to a joining node; well below the frame limit.
 const MAX_PENDING: usize = 256 * 1024;
 
-/// Another's claim, accepted or heard of, that refuses its rivals.
+/// A peer's claim, accepted or received on joining, that blocks conflicting claims.
 #[derive(Debug, Clone)]
 pub(super) struct Held {
     pub(super) record: HeldRecord,
-    /// When the claimant is asked what became of it, should it not say so.
+    /// When to request the outcome if the claimant has not reported it.
     pub(super) inquire_at: Instant,
     pub(super) backoff: Duration,
 }
@@ -37,14 +37,14 @@ impl Claims {
         view: &dyn View,
         now: Instant,
     ) {
-        // The claimant asks again: the rest may have come, or be over, by then.
+        // No reply: by the next retransmission, missing data may have arrived or the claim ended.
         if self.is_overtaken(claim, &body) || rotate::is_early(&body, view, now) {
             return;
         }
         let refusal = if self.has_accepted(claim) {
-            // Weighed again: a refreshed answer must not vouch for a network in which a node has
-            // failed with its attachments since. The promise stands until the claimant ends it,
-            // who may have counted it already.
+            // Check again: a node may have failed since, while attached to the network. The
+            // acceptance remains until the claimant settles the claim, because the claimant may
+            // already have counted it.
             self.fact_against(&body, view)
         } else {
             self.objection(claim, &body, view)
@@ -60,7 +60,7 @@ impl Claims {
         self.send(claim.node, Message::Accepted { claim, round, subject, members });
     }
 
-    /// A joiner holds what the members hold; it vouches for a claim only when asked to.
+    /// Holds the claims that a joining node receives. It accepts them only when they are proposed.
     pub(super) fn on_pending(
         &mut self,
         claims: Vec<(ClaimId, ClaimBody)>,
@@ -72,7 +72,7 @@ impl Claims {
                 || self.held.contains_key(&claim)
                 || view.standing(claim.node) == Standing::Gone
                 || is_done(&body.subject(), view)
-                || conflict::broken_bound(&body).is_some();
+                || conflict::violated_rule(&body).is_some();
             if !skip && self.held.len() < MAX_HELD {
                 self.hold(claim, HeldRecord { promise: Promise::Heard, body }, now);
             }
@@ -88,7 +88,7 @@ impl Claims {
         }
     }
 
-    /// Lets go of the claims that made this fact.
+    /// Releases the claims whose fact for this network now exists.
     pub(super) fn release_done(&mut self, network: NetworkId, view: &dyn View) {
         self.release_where(|_, held| {
             let subject = held.record.body.subject();
@@ -96,13 +96,13 @@ impl Claims {
         });
     }
 
-    /// A node that left can neither finish its claims nor return to do so.
+    /// Releases the claims of a node that left, which can never finish them.
     pub(super) fn release_of(&mut self, claimant: NodeId) {
         self.release_where(|claim, _| claim.node == claimant);
     }
 
-    /// Asks a claimant about all that is held for it: it is back from wherever it was, or about to
-    /// leave. Tells whether anything is.
+    /// Requests the outcome of all held claims of a claimant that has returned or is about to
+    /// leave. Returns whether there are any.
     pub(crate) fn inquire_of(&mut self, claimant: NodeId, now: Instant) -> bool {
         let mut asked = Vec::new();
         for (claim, held) in self.held.iter_mut().filter(|(claim, _)| claim.node == claimant) {
@@ -133,10 +133,10 @@ impl Claims {
         }
     }
 
-    /// Lists what a joiner must hold too: every claim open or held here.
+    /// Returns the messages that send all open and held claims to a joining node.
     pub(crate) fn pending_for_joiner(&self) -> Vec<Message> {
         let own = self.open_claims().map(|(claim, body)| (claim, body.clone()));
-        // A claim that is finished in this very drain is a fact, which the joiner gets as such.
+        // A claim completed in this batch of outputs reaches the joining node as a fact.
         let held = self.held.iter().map(|(claim, held)| (*claim, held.record.body.clone()));
         let mut messages = Vec::new();
         let mut claims = Vec::new();
@@ -155,7 +155,7 @@ impl Claims {
         messages
     }
 
-    /// Finds why this node does not accept `body`, as claimed by `claim`.
+    /// Returns the reason to refuse `claim`, if any.
     pub(super) fn objection(
         &self,
         claim: ClaimId,
@@ -172,9 +172,9 @@ impl Claims {
         })
     }
 
-    /// Finds what, other than a claim, is against `body`.
+    /// Returns a reason to refuse `body` other than a conflicting claim.
     pub(super) fn fact_against(&self, body: &ClaimBody, view: &dyn View) -> Option<Refusal> {
-        if conflict::broken_bound(body).is_some() {
+        if conflict::violated_rule(body).is_some() {
             return Some(Refusal::Invalid);
         }
         match body {
@@ -187,8 +187,8 @@ impl Claims {
         }
     }
 
-    /// This node speaks for itself and for those who cannot: a live node is asked too, and knows
-    /// better than its log, which may be late here.
+    /// Reports only this node and nodes that are not live. A live node replies for itself, and the
+    /// local copy of its log may be stale.
     fn objection_to_delete(&self, network: NetworkId, view: &dyn View) -> Option<Refusal> {
         if view.is_deleted(network) {
             return Some(Refusal::Deleted);
@@ -205,13 +205,13 @@ impl Claims {
         let own = self.open_claims().chain(self.finished.iter().map(|(id, body)| (*id, body)));
         let held = self.held.iter().map(|(other, held)| (*other, &held.record.body));
         own.chain(held.filter(|(other, _)| !replaces(claim, *other)))
-            // Whoever is to be forgotten would be in the way for ever.
+            // Ignore claims by the nodes to be forgotten, which would block this one forever.
             .filter(|(other, _)| *other != claim && !forget::names(body, other.node))
             .find(|(_, other)| conflict::rivals(body, other))
             .map(|(claim, body)| Refusal::Pending { claim, body: body.clone() })
     }
 
-    /// A claimant has one claim on a subject at a time, so a lower number came late.
+    /// A claimant has one claim per subject at a time, so a lower number is a delayed message.
     fn is_overtaken(&self, claim: ClaimId, body: &ClaimBody) -> bool {
         self.held.iter().any(|(other, held)| {
             replaces(*other, claim) && conflict::rivals(body, &held.record.body)
@@ -255,7 +255,7 @@ impl Claims {
     }
 }
 
-/// Tells whether the fact that a claim is for is known here.
+/// Returns whether the fact that a claim would create is already known.
 pub(super) fn is_done(subject: &Subject, view: &dyn View) -> bool {
     match subject {
         Subject::Definition(network) => view.is_defined(*network) || view.is_deleted(*network),
@@ -265,18 +265,18 @@ pub(super) fn is_done(subject: &Subject, view: &dyn View) -> bool {
     }
 }
 
-/// A claimant opens a claim on a subject only when its earlier one there is settled.
+/// A claimant opens a claim on a subject only after settling its previous one.
 fn replaces(newer: ClaimId, older: ClaimId) -> bool {
     newer.node == older.node && newer.number > older.number
 }
 
 fn objection_to_definition(definition: &Definition, view: &dyn View) -> Option<Refusal> {
-    // Its maker may have taken the VNI from a network of the name that was there a moment ago.
+    // The claimant may have copied the VNI from a recently deleted network of the same name.
     let is_spent = definition.subnets.iter().any(|subnet| view.was_deleted_with(subnet.vni));
     if view.is_deleted(definition.id) || is_spent {
         return Some(Refusal::Deleted);
     }
-    // The one of this very name first: it may be what the claimant wants.
+    // Prefer the network with the same name: it may satisfy the claimant's request.
     view.definitions()
         .filter(|other| conflict::clash(definition, other).is_some())
         .min_by_key(|other| (other.name != definition.name, other.stamp, other.id))

@@ -1,4 +1,4 @@
-//! The claimant's half: this node's own claims.
+//! The claimant's side of the protocol: this node's own claims.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -16,26 +16,26 @@ use super::rotate;
 use super::view::{Standing, View};
 use super::{Claims, Output};
 
-/// Own claims under way at once. More are refused.
+/// Maximum number of this node's claims in progress. Further claims are refused.
 const MAX_OWN: usize = 64;
 
-/// A claim of this node, until it is decided.
+/// An undecided claim of this node.
 #[derive(Debug)]
 pub(super) struct Own {
     pub(super) body: ClaimBody,
     pub(super) deadline: Instant,
     refused: u32,
-    /// Others were asked to accept it, in any attempt.
+    /// Whether any attempt was proposed to a peer.
     asked: bool,
     pub(super) phase: Phase,
 }
 
 #[derive(Debug)]
 pub(super) enum Phase {
-    /// Sent to all, waiting for their answers.
+    /// Proposed to all peers, and waiting for their replies.
     Proposed(Proposed),
-    /// Withdrawn, because of somebody's claim; to be tried again.
-    Resting { until: Instant, node: NodeId, what: String },
+    /// Withdrawn because of a conflicting claim, and waiting for a retry.
+    Backoff { until: Instant, node: NodeId, what: String },
 }
 
 /// One attempt.
@@ -46,16 +46,16 @@ pub(super) struct Proposed {
     pub(super) resend_at: Instant,
     backoff: Duration,
     asked: BTreeSet<NodeId>,
-    /// Who accepted, in which round, and whom it held alive then.
+    /// For each acceptor, the round that it accepted and the nodes that it considered alive.
     accepted: BTreeMap<NodeId, (u32, Vec<NodeId>)>,
-    /// What acceptors of a forget told of who owns what.
+    /// Progress of each acceptor's ownership facts, for a `Forget` claim.
     ceded: BTreeMap<NodeId, Ceded>,
 }
 
 impl Proposed {
-    /// The members that must accept: those live here, and those live in an acceptor's eyes. A
-    /// member declared failed here counts only on the word of an acceptor who can still be asked,
-    /// or where the claim needs everyone.
+    /// Returns the nodes that must accept: those that this node or an acceptor considers live. A
+    /// node declared failed locally counts only if a live acceptor lists it, or if the claim needs
+    /// all nodes.
     fn required(&self, node: NodeId, body: &ClaimBody, view: &dyn View) -> BTreeSet<NodeId> {
         let mut required: BTreeSet<NodeId> = forget::asked(body, view).into_iter().collect();
         for (acceptor, (_, members)) in &self.accepted {
@@ -86,7 +86,7 @@ impl Proposed {
         }
     }
 
-    /// Acceptors to ask again, because they hold somebody alive who is declared failed here.
+    /// Returns the acceptors to ask again, because they list a node declared failed locally.
     fn outdated(&self, missing: &BTreeSet<NodeId>, view: &dyn View) -> Vec<NodeId> {
         let failed = |member: &NodeId| {
             missing.contains(member) && view.standing(*member) == Standing::Failed
@@ -97,18 +97,18 @@ impl Proposed {
 }
 
 impl Claims {
-    /// Starts a claim. Its outcome comes as [`Output::Decided`], at once or later.
+    /// Starts a claim. [`Output::Decided`] reports its outcome, immediately or later.
     pub(crate) fn submit(&mut self, body: ClaimBody, view: &dyn View, now: Instant) -> ClaimId {
         let id = ClaimId { node: self.node, number: self.meta.next };
         self.meta.next += 1;
         let body = self.stamped(body, view);
-        if let Some(error) = self.hindrance(&body, view) {
+        if let Some(error) = self.precheck(&body, view) {
             self.decide(id.number, Outcome::Refused(error), false);
             return id;
         }
         let until = rotate::not_before(&body, view).map_or(now, |until| until.max(now));
         let deadline = until + self.timing.timeout;
-        let phase = Phase::Resting { until, node: self.node, what: String::new() };
+        let phase = Phase::Backoff { until, node: self.node, what: String::new() };
         self.own.insert(id.number, Own { body, deadline, refused: 0, asked: false, phase });
         if until == now {
             self.propose(id.number, id.number, view, now);
@@ -116,7 +116,7 @@ impl Claims {
         id
     }
 
-    fn hindrance(&self, body: &ClaimBody, view: &dyn View) -> Option<ClaimError> {
+    fn precheck(&self, body: &ClaimBody, view: &dyn View) -> Option<ClaimError> {
         if self.leaving {
             return Some(ClaimError::Leaving);
         }
@@ -125,16 +125,16 @@ impl Claims {
         }
         match body {
             ClaimBody::Define { definition, .. } => {
-                conflict::broken_bound(body).map(|what| invalid(definition, what))
+                conflict::violated_rule(body).map(|what| invalid(definition, what))
             }
             ClaimBody::Delete(id) if view.is_defined(*id) && !view.is_deleted(*id) => None,
             ClaimBody::Delete(id) => Some(ClaimError::NoSuchNetwork(*id)),
-            ClaimBody::Forget { victims, reach } => self.hindrance_to_forget(victims, *reach, view),
+            ClaimBody::Forget { victims, reach } => self.precheck_forget(victims, *reach, view),
             ClaimBody::Rotate { .. } => self.is_rotating().then_some(ClaimError::Rotating),
         }
     }
 
-    /// Puts a definition after all that this node knows of.
+    /// Stamps a definition later than all known ones, and sorts the targets of a `Forget` claim.
     fn stamped(&mut self, mut body: ClaimBody, view: &dyn View) -> ClaimBody {
         match &mut body {
             ClaimBody::Define { definition, .. } => {
@@ -158,8 +158,8 @@ impl Claims {
         body
     }
 
-    /// Makes an attempt under a number of its own, so that no late message of an earlier one can
-    /// be taken for an answer to it.
+    /// Starts an attempt. Each has its own number, so that a delayed reply to an earlier attempt is
+    /// not mistaken for a reply to this one.
     fn propose(&mut self, ticket: u64, number: u64, view: &dyn View, now: Instant) {
         let Some(own) = self.own.get(&ticket) else { return };
         let body = own.body.clone();
@@ -185,7 +185,7 @@ impl Claims {
         self.advance(ticket, view, now);
     }
 
-    /// Asks whom it has not asked, or finishes when all have accepted.
+    /// Proposes to required nodes not asked yet, or completes the claim once all have accepted.
     fn advance(&mut self, ticket: u64, view: &dyn View, now: Instant) {
         let node = self.node;
         let Some((body, proposed)) = self.attempt(ticket) else { return };
@@ -239,7 +239,7 @@ impl Claims {
         self.advance(ticket, view, now);
     }
 
-    /// Takes note of one part of what an acceptor knows; its facts are joined already.
+    /// Records one part of an acceptor's ownership facts, which are already merged.
     pub(super) fn on_ceded(
         &mut self,
         from: NodeId,
@@ -273,7 +273,7 @@ impl Claims {
         }
     }
 
-    /// Tells an acceptor how a claim ended that is open no more.
+    /// Sends an acceptor the outcome of a claim that is no longer open.
     pub(super) fn settle(&mut self, to: NodeId, claim: ClaimId, subject: Subject, view: &dyn View) {
         if self.ticket(claim).is_some() {
             return;
@@ -283,15 +283,15 @@ impl Claims {
         self.send(to, Message::Settled { claim, verdict });
     }
 
-    /// Withdraws, whoever refused, and decides: joined, refused, or to be tried again.
+    /// Withdraws a refused claim, then joins the existing network, fails, or schedules a retry.
     fn refused(&mut self, ticket: u64, refusal: Refusal, view: &dyn View, now: Instant) {
         self.withdraw(ticket);
         let Some(own) = self.own.get(&ticket) else { return };
         let outcome = match (&own.body, refusal) {
             (ClaimBody::Define { definition, origins }, Refusal::InForce(other)) => {
                 if view.is_deleted(other.id) {
-                    // The refuser has not heard of the delete yet.
-                    self.rest(ticket, (other.stamp.node, other.name), 1, now);
+                    // The refusing node has not received the deletion yet.
+                    self.back_off(ticket, (other.stamp.node, other.name), 1, now);
                     return;
                 }
                 against(definition, origins, other)
@@ -300,23 +300,23 @@ impl Claims {
                 ClaimBody::Delete(_) | ClaimBody::Forget { .. } | ClaimBody::Rotate { .. },
                 Refusal::InForce(other),
             ) => {
-                self.rest(ticket, (other.stamp.node, other.name), 1, now);
+                self.back_off(ticket, (other.stamp.node, other.name), 1, now);
                 return;
             }
             (mine, Refusal::Pending { claim, body }) => {
-                let patience = if outranks((mine, ticket), (&body, claim.number)) { 1 } else { 4 };
-                self.rest(ticket, (claim.node, name(&body)), patience, now);
+                let factor = if outranks((mine, ticket), (&body, claim.number)) { 1 } else { 4 };
+                self.back_off(ticket, (claim.node, name(&body)), factor, now);
                 return;
             }
             (ClaimBody::Define { definition, .. }, Refusal::Deleted) => {
                 Outcome::Refused(ClaimError::IdUsed(definition.id))
             }
-            // Somebody else was quicker, to the same end.
+            // Another node deleted the network first.
             (ClaimBody::Delete(network), Refusal::Deleted) => Outcome::Deleted(*network),
             (body, Refusal::InUse(nodes)) => Outcome::Refused(in_use(body, nodes, view)),
             (_, Refusal::Full) => Outcome::Refused(ClaimError::Full),
             (ClaimBody::Define { definition, .. }, Refusal::Invalid) => {
-                Outcome::Refused(invalid(definition, "a member refused it"))
+                Outcome::Refused(invalid(definition, "a peer rejected it"))
             }
             (ClaimBody::Delete(network), Refusal::Invalid) => {
                 Outcome::Refused(ClaimError::NoSuchNetwork(*network))
@@ -335,7 +335,7 @@ impl Claims {
         self.decide(ticket, outcome, asked);
     }
 
-    /// What ended a claim may not have come here yet as a fact.
+    /// Stores the fact that decided a claim, which may not have been replicated here yet.
     fn adopt(&mut self, outcome: &Outcome, view: &dyn View) {
         match outcome {
             Outcome::Joined(definition) if !view.is_defined(definition.id) => {
@@ -351,18 +351,19 @@ impl Claims {
         }
     }
 
-    /// Pauses at random, so that rivals do not meet again; the one of the lower stamp less.
-    fn rest(&mut self, ticket: u64, (node, what): (NodeId, String), patience: u32, now: Instant) {
+    /// Waits a random time so that conflicting claims do not collide again. The claim with the
+    /// lower stamp waits less.
+    fn back_off(&mut self, ticket: u64, (node, what): (NodeId, String), factor: u32, now: Instant) {
         let random = self.rng.next_u64();
         let Some(own) = self.own.get_mut(&ticket) else { return };
-        let base = self.timing.pause * patience * (1 << own.refused.min(5));
+        let base = self.timing.pause * factor * (1 << own.refused.min(5));
         let micros = u64::try_from(base.as_micros()).unwrap_or(u64::MAX).max(1);
         let until = now + base + Duration::from_micros(random % micros);
         own.refused = own.refused.saturating_add(1);
-        own.phase = Phase::Resting { until, node, what };
+        own.phase = Phase::Backoff { until, node, what };
     }
 
-    /// Gives up the present attempt, on disk first, then to all who were asked.
+    /// Withdraws the current attempt: first on disk, then at all nodes that were asked.
     fn withdraw(&mut self, ticket: u64) {
         let node = self.node;
         let Some((body, proposed)) = self.attempt(ticket) else { return };
@@ -370,7 +371,7 @@ impl Claims {
         let asked = std::mem::take(&mut proposed.asked);
         if let Some(own) = self.own.get_mut(&ticket) {
             let until = own.deadline;
-            own.phase = Phase::Resting { until, node, what: name(&body) };
+            own.phase = Phase::Backoff { until, node, what: name(&body) };
         }
         self.outputs.push_back(Output::Persist(record::remove_own(number)));
         self.unbar(&body);
@@ -378,7 +379,7 @@ impl Claims {
         self.send_all(asked, &message);
     }
 
-    /// Decides what a new fact decides, and asks or finishes where the members changed.
+    /// Re-evaluates this node's claims after a change of facts or membership.
     pub(super) fn on_view_changed(&mut self, view: &dyn View, now: Instant) {
         for ticket in self.tickets() {
             let Some(own) = self.own.get(&ticket) else { continue };
@@ -401,12 +402,12 @@ impl Claims {
                 Phase::Proposed(proposed) if proposed.resend_at <= now => {
                     self.resend(ticket, view, now);
                 }
-                Phase::Resting { until, .. } if *until <= now => {
+                Phase::Backoff { until, .. } if *until <= now => {
                     let number = self.meta.next;
                     self.meta.next += 1;
                     self.propose(ticket, number, view, now);
                 }
-                Phase::Proposed(_) | Phase::Resting { .. } => {}
+                Phase::Proposed(_) | Phase::Backoff { .. } => {}
             }
         }
     }
@@ -435,13 +436,13 @@ impl Claims {
         let Some(own) = self.own.remove(&ticket) else { return };
         let error = match (missing, own.phase) {
             (Some(missing), _) => ClaimError::Unanswered { members: missing.into_iter().collect() },
-            (None, Phase::Resting { node, what, .. }) => ClaimError::Contended { node, what },
+            (None, Phase::Backoff { node, what, .. }) => ClaimError::Contended { node, what },
             (None, Phase::Proposed(_)) => ClaimError::Unanswered { members: Vec::new() },
         };
         self.decide(ticket, Outcome::Refused(error), own.asked);
     }
 
-    /// Withdraws all own claims and refuses new ones, because this node leaves the cluster.
+    /// Withdraws this node's claims and refuses new ones, because it is leaving the cluster.
     pub(crate) fn leave(&mut self) {
         self.leaving = true;
         for ticket in self.tickets() {
@@ -451,22 +452,23 @@ impl Claims {
         }
     }
 
-    /// The own claims that are proposed now: they refuse rivals as held ones do.
+    /// Returns this node's currently proposed claims. Like held claims, they block conflicting
+    /// ones.
     pub(super) fn open_claims(&self) -> impl Iterator<Item = (ClaimId, &ClaimBody)> {
         self.own.values().filter_map(|own| match &own.phase {
             Phase::Proposed(proposed) => Some((self.claim(proposed.number), &own.body)),
-            Phase::Resting { .. } => None,
+            Phase::Backoff { .. } => None,
         })
     }
 
-    /// Who has not answered the own claim on `subject`, as long as it is proposed.
+    /// Returns the nodes that have not replied to this node's proposed claim on `subject`.
     pub(super) fn unanswered(&self, subject: &Subject, view: &dyn View) -> Vec<NodeId> {
         let own = self.own.values().find(|own| own.body.subject() == *subject);
         own.map_or_else(Vec::new, |own| match &own.phase {
             Phase::Proposed(proposed) => {
                 proposed.unanswered(self.node, &own.body, view).into_iter().collect()
             }
-            Phase::Resting { .. } => Vec::new(),
+            Phase::Backoff { .. } => Vec::new(),
         })
     }
 
@@ -477,7 +479,7 @@ impl Claims {
     fn ticket(&self, claim: ClaimId) -> Option<u64> {
         let mine = |own: &Own| match &own.phase {
             Phase::Proposed(proposed) => self.claim(proposed.number) == claim,
-            Phase::Resting { .. } => false,
+            Phase::Backoff { .. } => false,
         };
         self.own.iter().find(|(_, own)| mine(own)).map(|(ticket, _)| *ticket)
     }
@@ -486,7 +488,7 @@ impl Claims {
         let own = self.own.get_mut(&ticket)?;
         match &mut own.phase {
             Phase::Proposed(proposed) => Some((&own.body, proposed)),
-            Phase::Resting { .. } => None,
+            Phase::Backoff { .. } => None,
         }
     }
 
@@ -508,7 +510,7 @@ impl Claims {
     }
 }
 
-/// Decides a definition against a network in force that is in its way.
+/// Returns the outcome for a definition that conflicts with an existing network.
 fn against(mine: &Definition, origins: &[Origin], other: Definition) -> Outcome {
     let (id, name) = (other.id, mine.name.clone());
     let error = match conflict::clash(mine, &other) {
@@ -526,7 +528,7 @@ fn against(mine: &Definition, origins: &[Origin], other: Definition) -> Outcome 
 }
 
 fn in_use(body: &ClaimBody, mut nodes: Vec<NodeId>, view: &dyn View) -> ClaimError {
-    // Only a claim to delete is refused so; a member that says it of another is at fault.
+    // Only a `Delete` claim is refused with `InUse`, unless the peer is faulty.
     let network = body.subject().network().unwrap_or(NetworkId::from_bytes([0; 16]));
     nodes.extend(view.attached(network));
     nodes.sort_unstable();
@@ -538,7 +540,7 @@ fn invalid(definition: &Definition, what: &'static str) -> ClaimError {
     ClaimError::Invalid { name: definition.name.clone(), what }
 }
 
-/// Of two rivals one rests less. Any rule serves that both see alike.
+/// Selects which of two conflicting claims backs off less. Any rule that both agree on works.
 fn outranks((mine, ticket): (&ClaimBody, u64), (other, number): (&ClaimBody, u64)) -> bool {
     match (mine, other) {
         (

@@ -1,4 +1,4 @@
-//! Which definitions exclude each other, and which are one network asked for twice.
+//! Detects conflicting definitions, and repeated requests for the same network.
 
 use ipnetwork::IpNetwork;
 use weft_api::{Definition, Subnet, Vni};
@@ -6,17 +6,17 @@ use weft_api::{Definition, Subnet, Vni};
 use super::message::{ClaimBody, Origin};
 use crate::wire::codec;
 
-/// The IPAM driver whose pools are the cluster-wide address space; a third party's driver
-/// guards its own.
+/// The IPAM driver whose pools share the cluster-wide address space. Third-party drivers check
+/// their own pools for overlap.
 const GLOBAL_IPAM: &str = "weft";
 
 const MAX_NAME: usize = 128;
-/// Nodes that one claim forgets, at most.
+/// Maximum number of nodes that one claim forgets.
 pub(super) const MAX_VICTIMS: usize = 256;
 const MAX_SUBNETS: usize = 64;
 const MAX_ENCODED: usize = 16 * 1024;
 
-/// What two definitions cannot share.
+/// A resource that two definitions cannot share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Clash {
     Id,
@@ -25,12 +25,12 @@ pub(super) enum Clash {
         mine: IpNetwork,
         other: IpNetwork,
     },
-    /// No two are handed out alike. A disk that was rolled back, or a claim that was refused and
-    /// came into force late, can bring one twice, and then packets of two networks would mix.
+    /// VNIs are allocated uniquely, but a disk rollback, or a refused claim that takes effect late,
+    /// can duplicate one. The two networks' packets would then mix.
     Vni(Vni),
 }
 
-/// Finds what keeps `mine` and `other` from being in force together.
+/// Returns the conflict that prevents `mine` and `other` from coexisting.
 pub(super) fn clash(mine: &Definition, other: &Definition) -> Option<Clash> {
     if mine.id == other.id {
         return Some(Clash::Id);
@@ -49,7 +49,7 @@ pub(super) fn clash(mine: &Definition, other: &Definition) -> Option<Clash> {
     by_pool.or(by_vni)
 }
 
-/// Tells whether at most one of two claims may succeed.
+/// Returns whether at most one of two claims may succeed.
 pub(super) fn rivals(a: &ClaimBody, b: &ClaimBody) -> bool {
     match (a, b) {
         (ClaimBody::Define { definition: a, .. }, ClaimBody::Define { definition: b, .. }) => {
@@ -59,7 +59,7 @@ pub(super) fn rivals(a: &ClaimBody, b: &ClaimBody) -> bool {
         (ClaimBody::Forget { victims: a, .. }, ClaimBody::Forget { victims: b, .. }) => {
             a.iter().any(|victim| b.contains(victim))
         }
-        // There is one ring.
+        // A cluster has only one key ring.
         (ClaimBody::Rotate { .. }, ClaimBody::Rotate { .. }) => true,
         (ClaimBody::Define { .. }, _)
         | (ClaimBody::Delete(_), _)
@@ -68,8 +68,8 @@ pub(super) fn rivals(a: &ClaimBody, b: &ClaimBody) -> bool {
     }
 }
 
-/// Tells whether whoever asked for `mine` is served by `other`, which has its name: what was
-/// asked for is the same, and what was left to Weft does not count.
+/// Returns whether `other`, which has the same name, satisfies the request for `mine`. Explicit
+/// settings must match; values that Weft chose are ignored.
 pub(super) fn same_shape(mine: &Definition, origins: &[Origin], other: &Definition) -> bool {
     let asked = |index: usize| match origins.get(index) {
         None | Some(Origin::Asked) => true,
@@ -97,39 +97,39 @@ pub(super) fn same_shape(mine: &Definition, origins: &[Origin], other: &Definiti
         && fits(true)
 }
 
-/// Finds the bound that a claim breaks.
-pub(super) fn broken_bound(body: &ClaimBody) -> Option<&'static str> {
+/// Returns the validation rule that a claim violates, if any.
+pub(super) fn violated_rule(body: &ClaimBody) -> Option<&'static str> {
     match body {
         ClaimBody::Define { definition, origins } if origins.len() <= definition.subnets.len() => {
             broken_by(definition)
         }
-        ClaimBody::Define { .. } => Some("it says of no more than its subnets who chose them"),
+        ClaimBody::Define { .. } => Some("it lists more origins than subnets"),
         ClaimBody::Delete(_) | ClaimBody::Rotate { .. } => None,
         ClaimBody::Forget { victims, .. } if !(1..=MAX_VICTIMS).contains(&victims.len()) => {
-            Some("it names 1 to 256 nodes")
+            Some("it must name 1 to 256 nodes")
         }
         ClaimBody::Forget { victims, .. } => victims
             .windows(2)
             .any(|pair| pair[0] >= pair[1])
-            .then_some("it names each node once, in order"),
+            .then_some("its nodes must be unique and sorted"),
     }
 }
 
 fn broken_by(definition: &Definition) -> Option<&'static str> {
     if definition.name.is_empty() || definition.name.len() > MAX_NAME {
-        return Some("its name has 1 to 128 bytes");
+        return Some("its name must have 1 to 128 bytes");
     }
     if definition.subnets.is_empty() || definition.subnets.len() > MAX_SUBNETS {
-        return Some("it has 1 to 64 subnets");
+        return Some("it must have 1 to 64 subnets");
     }
     if definition.subnets.iter().any(|subnet| subnet.pool.network() != subnet.pool.ip()) {
-        return Some("its pools have no host bits");
+        return Some("its pools must have no host bits set");
     }
     if overlap_within(&definition.subnets) {
-        return Some("its own pools do not overlap");
+        return Some("its pools must not overlap each other");
     }
     if codec::encode(definition).map_or(true, |bytes| bytes.len() > MAX_ENCODED) {
-        return Some("it fits 16 KiB");
+        return Some("it must not exceed 16 KiB");
     }
     None
 }
@@ -141,7 +141,7 @@ fn overlap_within(subnets: &[Subnet]) -> bool {
         .any(|(index, a)| subnets[index + 1..].iter().any(|b| overlap(a.pool, b.pool)))
 }
 
-/// The VNI is Weft's to choose, so it makes no difference.
+/// Ignores the VNI, which Weft chooses.
 fn same_subnet(a: &Subnet, b: &Subnet) -> bool {
     a.pool == b.pool && a.gateway == b.gateway && a.range == b.range && a.auxiliary == b.auxiliary
 }

@@ -1,4 +1,4 @@
-//! Definitions and tombstones as facts: how copies join, and what holds after halves merged.
+//! Network definitions and tombstones as facts: merge rules, and conflicts after a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,8 +7,8 @@ use weft_api::{Definition, NetworkId, Vni};
 use super::{conflict, record};
 use crate::facts::{FactKind, Join, JoinError, Joined};
 
-/// The value of a tombstone that says nothing more. One of a network has its VNIs behind,
-/// ascending, four bytes each, the most significant first: all else of the network is dropped.
+/// A tombstone without a payload. A network's tombstone appends its VNIs in ascending order, as
+/// four big-endian bytes each. All other data of the network is dropped.
 pub(crate) const TOMBSTONE: [u8; 1] = [1];
 
 fn tombstone(vnis: &BTreeSet<Vni>) -> Vec<u8> {
@@ -24,8 +24,8 @@ fn vnis_of(tombstone: &[u8]) -> Result<BTreeSet<Vni>, JoinError> {
     vnis.iter().map(read).collect()
 }
 
-/// Joins two definitions of one id. A definition never changes, so two that differ are a fault;
-/// every node keeps the lower of the two, so that all stay alike.
+/// Merges two definitions with the same id. Definitions never change, so a difference is a fault.
+/// Every node keeps the lower one, so that all nodes converge.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DefinitionJoin;
 
@@ -50,7 +50,7 @@ impl Join for DefinitionJoin {
     }
 }
 
-/// Joins two tombstones of one id: the VNIs of either.
+/// Merges two tombstones of a network into the union of their VNIs.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DeletedJoin;
 
@@ -64,14 +64,14 @@ impl Join for DeletedJoin {
     }
 }
 
-/// Joins two facts of one member that is gone for good: that there is one says all.
+/// Merges the facts of a removed node, which are set once and carry no data.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct GoneJoin;
 
 impl Join for GoneJoin {
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError> {
         if incoming != TOMBSTONE {
-            return Err(JoinError("not the fact of a member that is gone".to_owned()));
+            return Err(JoinError("not a node removal fact".to_owned()));
         }
         Ok(current.map_or_else(|| Joined::Changed(incoming.to_vec()), |_| Joined::Unchanged))
     }
@@ -89,36 +89,36 @@ fn decode(bytes: &[u8]) -> Result<Definition, JoinError> {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Definitions {
     defined: BTreeMap<NetworkId, Definition>,
-    /// Of those that are deleted only their VNIs are known.
+    /// Only the VNIs of deleted networks are kept.
     deleted: BTreeMap<NetworkId, BTreeSet<Vni>>,
-    /// All of these.
+    /// The VNIs of all deleted networks.
     spent: BTreeSet<Vni>,
 }
 
-/// What a fact changed in [`Definitions`].
+/// The effect of a fact on [`Definitions`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Change {
-    /// The network is in force here now.
+    /// The network is now defined on this node.
     Defined(NetworkId),
-    /// The network is deleted here now.
+    /// The network is now deleted on this node.
     Deleted(NetworkId),
-    /// Nothing: the fact is of another kind, or malformed as it is on every node alike.
+    /// No change: the fact is of another kind, or malformed, which all nodes detect alike.
     None,
 }
 
 impl Definitions {
-    /// Takes the joined value of a fact. A definition that comes after its tombstone changes
-    /// nothing: a deleted id never returns.
+    /// Applies the merged value of a fact. A definition that arrives after its tombstone is
+    /// ignored, because a deleted id is never reused.
     pub(crate) fn on_fact(&mut self, kind: FactKind, subject: &[u8], value: &[u8]) -> Change {
         let Ok(id) = subject.try_into().map(NetworkId::from_bytes) else { return Change::None };
         if kind == FactKind::DELETED {
-            let is_news = !self.is_deleted(id);
+            let is_new = !self.is_deleted(id);
             let known = self.defined.remove(&id).into_iter().flat_map(|known| known.subnets);
             let vnis = self.deleted.entry(id).or_default();
             vnis.extend(known.map(|subnet| subnet.vni));
             vnis.extend(vnis_of(value).into_iter().flatten());
             self.spent.extend(vnis.iter());
-            return if is_news { Change::Deleted(id) } else { Change::None };
+            return if is_new { Change::Deleted(id) } else { Change::None };
         }
         if kind != FactKind::DEFINITION {
             return Change::None;
@@ -132,54 +132,54 @@ impl Definitions {
         }
     }
 
-    /// Lists the networks in force and not deleted.
+    /// Lists the existing networks.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Definition> {
         self.defined.values()
     }
 
-    /// Lists the VNIs of all networks that were ever in force here, deleted ones included.
+    /// Lists the VNIs of all known networks, including deleted ones.
     pub(crate) fn vnis(&self) -> impl Iterator<Item = Vni> + '_ {
         let subnets = self.defined.values().flat_map(|definition| &definition.subnets);
         subnets.map(|subnet| subnet.vni).chain(self.spent.iter().copied())
     }
 
-    /// Tells whether a network that is deleted had the VNI.
+    /// Returns whether a deleted network had the VNI.
     pub(crate) fn was_deleted_with(&self, vni: Vni) -> bool {
         self.spent.contains(&vni)
     }
 
-    /// The tombstone of a network, with all that is to be known of it.
+    /// Returns a network's tombstone, with all its known VNIs.
     pub(crate) fn tombstone(&self, id: NetworkId) -> Vec<u8> {
         let defined = self.defined.get(&id).into_iter().flat_map(|known| &known.subnets);
         let deleted = self.deleted.get(&id).into_iter().flatten().copied();
         tombstone(&defined.map(|subnet| subnet.vni).chain(deleted).collect())
     }
 
-    /// Finds a network in force and not deleted.
+    /// Finds an existing network.
     pub(crate) fn get(&self, id: NetworkId) -> Option<&Definition> {
         self.defined.get(&id)
     }
 
-    /// Tells whether the network was ever in force here, deleted since or not.
+    /// Returns whether the network was ever defined, even if it has been deleted since.
     pub(crate) fn is_defined(&self, id: NetworkId) -> bool {
         self.defined.contains_key(&id) || self.is_deleted(id)
     }
 
-    /// Tells whether the network has its tombstone.
+    /// Returns whether the network has a tombstone.
     pub(crate) fn is_deleted(&self, id: NetworkId) -> bool {
         self.deleted.contains_key(&id)
     }
 
-    /// Finds the network that has the name: the one of the lowest stamp, where halves of a split
-    /// made two. The others are reachable by id.
+    /// Finds a network by name. If both sides of a partition defined the name, the lowest stamp
+    /// wins, and the others are accessible only by id.
     pub(crate) fn by_name(&self, name: &str) -> Option<&Definition> {
         self.iter().filter(|d| d.name == name).min_by_key(|d| (d.stamp, d.id))
     }
 
-    /// Finds the network of a lower stamp that has this one's name or overlaps a pool of it.
+    /// Finds a network with a lower stamp that has the same name or an overlapping pool.
     ///
-    /// Frozen is whoever any lower one is in the way of, itself frozen or not: so a delete can
-    /// thaw a network, and nothing but a merge can freeze one.
+    /// That network may itself be frozen. A deletion can therefore unfreeze a network, and only a
+    /// healing partition can freeze one.
     pub(crate) fn frozen_by(&self, id: NetworkId) -> Option<&Definition> {
         let mine = self.get(id)?;
         self.iter()
@@ -187,8 +187,8 @@ impl Definitions {
             .find(|other| conflict::clash(mine, other).is_some())
     }
 
-    /// Tells whether the network is frozen for new endpoints, because halves of a split both made
-    /// one of its name or pool and the other has the lower stamp.
+    /// Returns whether the network refuses new endpoints, because the other side of a partition
+    /// defined the same name or pool with a lower stamp.
     pub(crate) fn is_frozen(&self, id: NetworkId) -> bool {
         self.frozen_by(id).is_some()
     }

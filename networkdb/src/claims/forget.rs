@@ -1,8 +1,8 @@
-//! Forgetting: members that an operator asserts to be stopped for good.
+//! Claims that forget nodes, which an operator asserts have stopped permanently.
 //!
-//! Whoever accepts takes nothing more from those named and then cedes to the claimant what it knows
-//! of who owns what. So once all have accepted the claimant knows everything that the named ever
-//! gave away to anybody, and can take over the rest.
+//! An acceptor ignores further messages from the targets, and then sends its ownership facts to the
+//! claimant. Once all have accepted, the claimant knows every range that a target transferred, and
+//! can take over the rest.
 
 use std::collections::BTreeSet;
 
@@ -17,16 +17,16 @@ use super::view::{Standing, View};
 use super::{Claims, Output, definition_fact};
 use crate::facts::FactKind;
 
-/// Added to the Lamport time of a definition that was completed because its claimant was forgotten.
-/// It puts the definition behind all that were completed in the ordinary way.
+/// Set in the Lamport time of a definition that was completed because its claimant was forgotten.
+/// It orders the definition after all that were completed normally.
 const LATE: u64 = 1 << 63;
 
-/// The Lamport time without the mark of a late completion.
+/// Returns the Lamport time without the `LATE` bit.
 pub(super) fn in_time(lamport: u64) -> u64 {
     lamport & !LATE
 }
 
-/// Whether a claim would have this node forgotten.
+/// Returns whether a claim would forget `node`.
 pub(super) fn names(body: &ClaimBody, node: NodeId) -> bool {
     match body {
         ClaimBody::Define { .. } | ClaimBody::Delete(_) | ClaimBody::Rotate { .. } => false,
@@ -34,7 +34,7 @@ pub(super) fn names(body: &ClaimBody, node: NodeId) -> bool {
     }
 }
 
-/// Who must accept a claim, as far as this node's own list of members tells.
+/// Returns the nodes that must accept a claim, according to the local member list.
 pub(super) fn asked(body: &ClaimBody, view: &dyn View) -> Vec<NodeId> {
     match body {
         ClaimBody::Forget { reach: Reach::Everyone, .. }
@@ -46,7 +46,7 @@ pub(super) fn asked(body: &ClaimBody, view: &dyn View) -> Vec<NodeId> {
     }
 }
 
-/// Puts a refusal that no other kind of claim explains into words.
+/// Converts a refusal that is specific to `Forget` claims into an error.
 pub(super) fn refused(body: &ClaimBody, refusal: &Refusal) -> ClaimError {
     let Subject::Forget(nodes) = body.subject() else { return ClaimError::Full };
     if *refusal == Refusal::Gone {
@@ -55,7 +55,7 @@ pub(super) fn refused(body: &ClaimBody, refusal: &Refusal) -> ClaimError {
     ClaimError::Named { named: nodes.len(), bound: MAX_VICTIMS }
 }
 
-/// The parts of one acceptor's answer that have come.
+/// The parts of one acceptor's reply that have arrived.
 #[derive(Debug, Default)]
 pub(super) struct Ceded {
     answer: u64,
@@ -65,7 +65,8 @@ pub(super) struct Ceded {
 }
 
 impl Ceded {
-    /// Parts of different answers do not add up: a fact may be in neither's half.
+    /// Records a part. Parts of different replies are not combined, because a fact could be missing
+    /// from both sets.
     pub(super) fn take(&mut self, answer: u64, part: u32, parts: u32) {
         if (self.answer, self.parts) != (answer, parts) {
             (self.answer, self.parts) = (answer, parts);
@@ -77,38 +78,38 @@ impl Ceded {
         self.whole |= u32::try_from(self.taken.len()).is_ok_and(|taken| taken == parts);
     }
 
-    /// Whether all of one answer has come; what came later only adds to it.
+    /// Returns whether all parts of one reply have arrived. Later replies only add facts.
     pub(super) fn is_whole(&self) -> bool {
         self.whole
     }
 }
 
 impl Claims {
-    /// Tells whether a claim to forget `node`, own or another's, is under way: nothing of what it
-    /// owns is taken from it until that is withdrawn.
+    /// Returns whether any node's claim to forget `node` is pending. No ranges are accepted from
+    /// `node` until that claim is withdrawn.
     pub(crate) fn is_named(&self, node: NodeId) -> bool {
-        self.is_own_victim(node) || self.who_names(node).next().is_some()
+        self.is_own_victim(node) || self.claimants_targeting(node).next().is_some()
     }
 
-    /// Tells whether `node` is not asked about claims. One that is named by nobody but members
-    /// that are to be forgotten themselves is: all must agree to that, this node too, and the
-    /// claims that name it end with their claimants.
+    /// Returns whether `node` is excluded from the claim protocol. It still takes part if all
+    /// claims that target it come from nodes that are targets themselves. Its acceptance is needed
+    /// to forget those claimants, and their claims end with them.
     pub(crate) fn is_outside(&self, node: NodeId) -> bool {
-        self.is_own_victim(node) || !self.who_names(node).all(|by| self.is_named(by))
+        self.is_own_victim(node) || !self.claimants_targeting(node).all(|by| self.is_named(by))
     }
 
-    /// Whether an own open claim names `node`.
+    /// Returns whether an open claim of this node targets `node`.
     fn is_own_victim(&self, node: NodeId) -> bool {
         self.open_claims().any(|(_, body)| names(body, node))
     }
 
-    /// Whose claims that are held here name `node`.
-    fn who_names(&self, node: NodeId) -> impl Iterator<Item = NodeId> + '_ {
+    /// Returns the claimants of the held claims that target `node`.
+    fn claimants_targeting(&self, node: NodeId) -> impl Iterator<Item = NodeId> + '_ {
         let naming = move |held: &super::acceptor::Held| names(&held.record.body, node);
         self.held.iter().filter(move |(_, held)| naming(held)).map(|(claim, _)| claim.node)
     }
 
-    pub(super) fn hindrance_to_forget(
+    pub(super) fn precheck_forget(
         &self,
         victims: &[NodeId],
         reach: Reach,
@@ -146,7 +147,7 @@ impl Claims {
         gone.then_some(Refusal::Gone)
     }
 
-    /// Tells the claimant of a forget all that is known here, from after the acceptance.
+    /// Sends the claimant of a `Forget` claim the ownership facts known after the acceptance.
     pub(super) fn cede(&mut self, claim: ClaimId, subject: &Subject) {
         match subject {
             Subject::Definition(_) | Subject::Delete(_) | Subject::Rotate(_) => {}
@@ -167,9 +168,10 @@ impl Claims {
         }
     }
 
-    /// Ends what a forgotten claimant left open. A member that is not here may have heard that it
-    /// was in force, so it comes into force, late; but a network in use is not deleted, and who was
-    /// to be forgotten has no heir and stays, and a key that sealed nowhere here need not come.
+    /// Resolves the open claims of a forgotten claimant. An unreachable node may have seen them
+    /// take effect, so they take effect late, with exceptions. A network in use is not deleted. A
+    /// `Forget` claim is dropped, because its targets would have no successor. A rotation is
+    /// dropped, because no reachable node encrypts with its key.
     pub(super) fn complete_of(&mut self, claimant: NodeId, view: &dyn View) {
         let open: Vec<ClaimId> =
             self.held.keys().filter(|claim| claim.node == claimant).copied().collect();
@@ -192,7 +194,7 @@ impl Claims {
         }
     }
 
-    /// Lets go of the claims whose victims are all gone.
+    /// Releases the claims whose targets are all removed.
     pub(super) fn release_forgotten(&mut self, view: &dyn View) {
         let done = |body: &ClaimBody| match body.subject() {
             Subject::Definition(_) | Subject::Delete(_) | Subject::Rotate(_) => false,

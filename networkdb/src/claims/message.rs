@@ -1,4 +1,4 @@
-//! What claimants and acceptors say to each other.
+//! Messages between claimants and acceptors.
 
 use std::fmt;
 
@@ -8,12 +8,12 @@ use weft_api::{Definition, NetworkId, NodeId};
 use crate::keys::Fingerprint;
 use crate::sync::message::WireFact;
 
-/// Names one attempt of one claim; never used twice, because the number is fsynced with it.
+/// Identifies one attempt of a claim. It is never reused, because the counter is fsynced with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClaimId {
     /// The claimant.
     pub node: NodeId,
-    /// Counts the claimant's attempts, over all its lives.
+    /// Counts the claimant's attempts across restarts.
     pub number: u64,
 }
 
@@ -23,56 +23,56 @@ impl fmt::Display for ClaimId {
     }
 }
 
-/// Who chose a subnet of a definition.
+/// Whether the user or Weft chose a subnet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
-    /// The user named the pool: another pool makes it another network.
+    /// The user specified the pool, so a network with another pool does not match.
     Asked,
-    /// Weft took it from the default pools: any other would have done as well.
+    /// Weft chose it from the default pools, so any other pool also matches.
     Default,
 }
 
-/// What a claim is for.
+/// The change that a claim proposes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClaimBody {
-    /// That a network be in force.
+    /// Defines a network.
     Define {
         /// The network. Its stamp is set by the claimant's node when the claim is submitted.
         definition: Definition,
-        /// Who chose each subnet, in the order of `definition.subnets`; a missing one counts as
-        /// asked for.
+        /// The origin of each subnet, in the order of `definition.subnets`. A missing item counts
+        /// as `Asked`.
         origins: Vec<Origin>,
     },
-    /// That a network be gone for ever.
+    /// Deletes a network permanently.
     Delete(NetworkId),
-    /// That members are gone for ever, stopped for good.
+    /// Removes nodes that have stopped permanently.
     Forget {
-        /// Who; ascending, each once. Put in order when the claim is submitted.
+        /// The target nodes. They are sorted and deduplicated when the claim is submitted.
         victims: Vec<NodeId>,
-        /// Who must accept it.
+        /// The nodes that must accept the claim.
         reach: Reach,
     },
-    /// That another key seal. The key itself is no part of it.
+    /// Replaces the primary key. The claim contains only fingerprints.
     Rotate {
-        /// The key to come.
+        /// The new key.
         key: Fingerprint,
         /// Counts the cluster's rotations.
         rotation: u64,
-        /// The key that seals until then.
+        /// The current primary key.
         base: Fingerprint,
-        /// Who must accept it.
+        /// The nodes that must accept the claim.
         reach: Reach,
     },
 }
 
-/// Who must accept that members be forgotten, or that another key seal.
+/// The nodes that must accept a `Forget` or `Rotate` claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reach {
-    /// Every member that is neither forgotten nor named, failed ones included: then nobody else can
-    /// hold what the named gave away, or is left without the key.
+    /// All nodes that are neither removed nor targets, including failed nodes. No other node can
+    /// then hold a range that a target transferred, or miss the new key.
     Everyone,
-    /// Those who are not declared failed. What an absent one got from the named is not known; and
-    /// one that the key does not reach may have to rejoin by token.
+    /// The nodes that are not declared failed. Ranges that a target transferred to a failed node
+    /// are unknown, and a node that misses the new key may have to rejoin with a token.
     Present,
 }
 
@@ -87,14 +87,14 @@ impl ClaimBody {
     }
 }
 
-/// What a claim is about, in short.
+/// The object that a claim applies to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Subject {
     Definition(NetworkId),
     Delete(NetworkId),
-    /// All of them: a claim that some of these are gone for ever is another one.
+    /// All targets. A claim for a subset of them has a different subject.
     Forget(Vec<NodeId>),
-    /// The key to come.
+    /// The new key.
     Rotate(Fingerprint),
 }
 
@@ -107,53 +107,54 @@ impl Subject {
     }
 }
 
-/// Why a member does not accept a claim.
+/// The reason why an acceptor refuses a claim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Refusal {
-    /// A network in force has the name or overlaps a pool.
+    /// An existing network has the name or an overlapping pool.
     InForce(Definition),
-    /// A claim accepted earlier is about the same name, pool or network.
+    /// A previously accepted claim has the same name, pool or network.
     Pending { claim: ClaimId, body: ClaimBody },
-    /// The network was deleted; its id never returns.
+    /// The network was deleted; its id is never reused.
     Deleted,
-    /// These nodes, of which the member speaks for itself and for those not live, have attachments
-    /// or endpoints in the network.
+    /// These nodes have attachments or endpoints in the network. The acceptor lists only itself and
+    /// nodes that are not live.
     InUse(Vec<NodeId>),
-    /// The member holds as many claims as it may.
+    /// The acceptor holds the maximum number of claims.
     Full,
-    /// The definition breaks a bound, or the claimant is among those whom it would forget.
+    /// The definition is invalid, or the claimant is among its own targets.
     Invalid,
-    /// These, who are to be forgotten, answer the member or are the member.
+    /// These targets are alive according to the acceptor, or are the acceptor itself.
     Answers(Vec<NodeId>),
-    /// All who are to be forgotten are gone for good already.
+    /// All targets are already removed.
     Gone,
-    /// Another key came into force in place of the one that is claimed.
+    /// Another rotation took effect instead of this one.
     Rotated,
 }
 
-/// How a claim ended, as its claimant tells it.
+/// A claim's outcome, as reported by its claimant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Verdict {
     InForce,
     Withdrawn,
 }
 
-/// Between two nodes, about claims.
+/// A message of the claim protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// Claimant to all: accept this. Sent again, with a higher round, until answered.
+    /// Claimant to all peers: proposes the claim. Retransmitted with a higher round until answered.
     Propose { claim: ClaimId, round: u32, body: ClaimBody },
-    /// Acceptor to claimant: accepted and fsynced. `members` are those the acceptor holds alive.
+    /// Acceptor to claimant: accepted and fsynced. `members` lists the nodes it considers alive.
     Accepted { claim: ClaimId, round: u32, subject: Subject, members: Vec<NodeId> },
     /// Acceptor to claimant.
     Refused { claim: ClaimId, refusal: Refusal },
-    /// Acceptor to claimant: what became of it?
+    /// Acceptor to claimant: requests the outcome.
     Inquire { claim: ClaimId, subject: Subject },
-    /// Claimant to acceptor: it ended.
+    /// Claimant to acceptor: reports the outcome.
     Settled { claim: ClaimId, verdict: Verdict },
-    /// Member to joiner: the claims it holds.
+    /// Seed to joining node: the pending claims.
     Pending { claims: Vec<(ClaimId, ClaimBody)> },
-    /// Acceptor to the claimant of a forget: what it knows of who owns what, from after the
-    /// acceptance. In parts that only together count; `answer` tells those of two answers apart.
+    /// Acceptor to the claimant of a `Forget` claim: its ownership facts after the acceptance. They
+    /// count only when all parts have arrived; `answer` identifies the reply that a part belongs
+    /// to.
     Ceded { claim: ClaimId, answer: u64, part: u32, parts: u32, facts: Vec<WireFact> },
 }

@@ -1,4 +1,4 @@
-//! How a claim ends for whoever submitted it.
+//! The outcome of a claim, as reported to the caller.
 
 use ipnetwork::IpNetwork;
 use weft_api::{Definition, NetworkId, NodeId, Vni};
@@ -10,50 +10,50 @@ use crate::keys::Fingerprint;
 pub enum Outcome {
     /// The network is defined, in the whole cluster.
     Defined(Definition),
-    /// The network exists already, with the same name and shape: get-or-create got it.
+    /// A network with the same name and configuration already exists (get-or-create).
     Joined(Definition),
     /// The network is deleted, in the whole cluster.
     Deleted(NetworkId),
-    /// These members are forgotten, in the whole cluster, and this node is their heir.
+    /// These nodes are forgotten in the whole cluster, and this node is their successor.
     Forgotten(Vec<NodeId>),
-    /// Every member that had to has this key, and seals with it from now on.
+    /// Every required node has this key, and encrypts with it from now on.
     Rotated(Fingerprint),
     /// Nothing changed.
     Refused(ClaimError),
 }
 
-/// Says why a claim came to nothing. It was withdrawn; no state changed.
+/// The reason why a claim failed. The claim was withdrawn, and no state changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClaimError {
-    /// A network of another shape has the name. The caller's to solve.
-    #[error("network name `{name}` is taken by network {id} of another shape")]
+    /// A network with a different configuration has the name.
+    #[error("network name `{name}` is used by network {id} with different settings")]
     NameTaken {
         /// The name.
         name: String,
-        /// The network that has it.
+        /// The existing network.
         id: NetworkId,
     },
-    /// A pool overlaps one of another network (libnetwork's `ErrPoolOverlap`). The caller's to
-    /// solve, by another pool.
+    /// A pool overlaps another network's pool (libnetwork's `ErrPoolOverlap`). The caller must
+    /// choose another pool.
     #[error("pool {pool} overlaps pool {other_pool} of network `{other}`")]
     PoolOverlap {
-        /// The pool asked for.
+        /// The requested pool.
         pool: IpNetwork,
-        /// The pool in its way.
+        /// The conflicting pool.
         other_pool: IpNetwork,
-        /// The name of the network that has it.
+        /// The name of the network that has the conflicting pool.
         other: String,
     },
-    /// A network in force has a VNI of it: this node's disk is older than that network. The
-    /// caller's to solve, by another VNI.
-    #[error("VNI {vni} is network `{other}`'s")]
+    /// An existing network has one of the VNIs, because this node's disk is older than that
+    /// network. The caller must choose another VNI.
+    #[error("VNI {vni} is used by network `{other}`")]
     VniTaken {
         /// The VNI.
         vni: Vni,
-        /// The name of the network that has it.
+        /// The name of the network that has the VNI.
         other: String,
     },
-    /// The network does not exist, or exists no more.
+    /// The network does not exist, or was deleted.
     #[error("network {0} does not exist")]
     NoSuchNetwork(NetworkId),
     /// Nodes, failed ones included, have attachments or endpoints in the network.
@@ -61,74 +61,74 @@ pub enum ClaimError {
     InUse {
         /// The network.
         network: NetworkId,
-        /// Where it is in use.
+        /// The nodes that use it.
         nodes: Vec<NodeId>,
     },
-    /// A claim of another node is in the way, and did not end in time; if its claimant failed it
-    /// stays until that node returns.
-    #[error("a pending claim of node {node} on `{what}` is in the way")]
+    /// Another node's conflicting claim did not end in time. If its claimant has failed, the claim
+    /// remains until that node returns.
+    #[error("node {node} has a conflicting pending claim on `{what}`")]
     Contended {
         /// The other claimant.
         node: NodeId,
-        /// What it claims: a network's name, or its id.
+        /// The subject of its claim: a network's name or id.
         what: String,
     },
-    /// Members neither accepted nor refused in time.
+    /// Some nodes neither accepted nor refused in time.
     #[error("no answer from {}", list(.members))]
     Unanswered {
-        /// The members that did not answer.
+        /// The nodes that did not reply.
         members: Vec<NodeId>,
     },
-    /// A definition's id or VNI is in use, or was once; neither is used again.
+    /// The definition's id or VNI is or was in use. Neither is ever reused.
     #[error("the id or VNI of network {0} was used before")]
     IdUsed(NetworkId),
-    /// The definition has no name, no subnet, or breaks a bound.
-    #[error("definition of network `{name}` breaks a bound: {what}")]
+    /// The definition has no name or no subnet, or exceeds a limit.
+    #[error("invalid definition of network `{name}`: {what}")]
     Invalid {
         /// The network's name.
         name: String,
-        /// Which bound.
+        /// The rule that it violates.
         what: &'static str,
     },
-    /// Who is to be forgotten answers. The caller's to solve: a node that runs leaves by itself.
+    /// A node to be forgotten is still alive. A running node must leave instead.
     #[error("{} still answers", list(.nodes))]
     Answers {
-        /// Who answers.
+        /// The nodes that are alive.
         nodes: Vec<NodeId>,
     },
-    /// Half of the members or more are to be forgotten, and the caller does not force that.
-    #[error("{named} of {members} members are named: the others could do the same")]
+    /// The claim would forget half of the nodes or more, and the caller did not force it.
+    #[error("cannot forget {named} of {members} nodes: the remaining nodes are not a majority")]
     Half {
-        /// How many are named.
+        /// The number of targets.
         named: usize,
-        /// How many members there are, named ones included.
+        /// The number of nodes, including the targets.
         members: usize,
     },
     /// The node was never a member.
     #[error("node {0} is not a member")]
     NoSuchMember(NodeId),
-    /// All nodes named left or were forgotten before.
-    #[error("{} left or was forgotten before", list(.nodes))]
+    /// All targets have already left or been forgotten.
+    #[error("{} has already left or been forgotten", list(.nodes))]
     AlreadyGone {
-        /// Who was named.
+        /// The targets.
         nodes: Vec<NodeId>,
     },
-    /// None or too many nodes are named at once.
-    #[error("{named} nodes are named; 1 to {bound} may be")]
+    /// The claim has no targets, or too many.
+    #[error("{named} nodes were given; expected 1 to {bound}")]
     Named {
-        /// How many are.
+        /// The number of targets.
         named: usize,
-        /// How many may be.
+        /// The maximum number of targets.
         bound: usize,
     },
-    /// Another rotation was quicker: its key is in force. The caller's to look whether it serves.
-    #[error("another rotation of the key was quicker")]
+    /// Another rotation took effect first. The caller decides whether that is sufficient.
+    #[error("another key rotation completed first")]
     Rotated,
-    /// A rotation asked for at this node is under way.
-    #[error("a rotation of the key is under way at this node")]
+    /// A rotation requested on this node is in progress.
+    #[error("a key rotation is already in progress on this node")]
     Rotating,
-    /// Too many claims are under way, here or on a member.
-    #[error("too many claims are under way")]
+    /// Too many claims are in progress on this node or a peer.
+    #[error("too many claims are in progress")]
     Full,
     /// The node is leaving the cluster.
     #[error("this node is leaving")]

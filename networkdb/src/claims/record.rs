@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `m` | [`Meta`] |
 //! | `o`, number | [`ClaimBody`] of an own claim that is open |
-//! | `h`, claimant, number | [`HeldRecord`] of another's claim |
+//! | `h`, claimant, number | [`HeldRecord`] of a peer's claim |
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -14,21 +14,21 @@ use super::RestoreError;
 use super::message::{ClaimBody, ClaimId};
 use crate::wire::codec;
 
-/// What outlives every claim.
+/// Counters that persist across claims.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Meta {
     /// Number of the next attempt.
     pub(super) next: u64,
-    /// Greatest Lamport time given to an own definition.
+    /// The greatest Lamport time assigned to one of this node's definitions.
     pub(super) lamport: u64,
 }
 
-/// What a member promised, or merely heard of when it joined.
+/// Whether this node accepted a claim, or only received it on joining.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Promise {
-    /// Accepted: the claimant may count on it.
+    /// Accepted; the claimant may rely on it.
     Accepted,
-    /// Told by the member that let this node join: it refuses others, and counts for nothing yet.
+    /// Received from the seed. It blocks conflicting claims, but is not an acceptance.
     Heard,
 }
 
@@ -38,7 +38,7 @@ pub(super) struct HeldRecord {
     pub(super) body: ClaimBody,
 }
 
-/// One record, read.
+/// A decoded record.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Record {
     Meta(Meta),
@@ -47,7 +47,7 @@ pub(super) enum Record {
 }
 
 pub(super) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    codec::encode(value).expect("what is kept was bounded when it came")
+    codec::encode(value).expect("the size was checked on receipt")
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {

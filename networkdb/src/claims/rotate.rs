@@ -1,9 +1,9 @@
-//! Rotating the key: another one seals once every member that must has it.
+//! Claims that rotate the cluster key. The new key becomes primary once every required node has it.
 //!
-//! A claim names the key and does not hold it; the key goes ahead of each proposal, by stream. Who
-//! accepts opens what the key sealed from then on, and seals with the old one until the fact says
-//! that the new one is in force. So in no order of events does anybody seal with what another
-//! cannot open.
+//! The claim contains only fingerprints; the key is sent on a stream before each proposal. An
+//! acceptor decrypts with the new key from then on, but encrypts with the old key until the fact
+//! makes the new one primary. In any order of events, no node encrypts with a key that an acceptor
+//! lacks.
 
 use std::time::Instant;
 
@@ -11,35 +11,35 @@ use weft_api::NodeId;
 
 use super::acceptor::is_done;
 use super::message::{ClaimBody, ClaimId, Refusal, Subject};
-use super::view::{Turn, View};
+use super::view::{RotationStatus, View};
 use super::{Claims, Output};
 use crate::facts::FactKind;
 use crate::keys::{Fingerprint, RING_SUBJECT, RingState};
 
-/// What rotations contend for, in words.
+/// The subject of a rotation, as shown in errors.
 pub(super) const NAME: &str = "the cluster's key";
 
-/// Tells whether a rotation cannot be weighed yet: this node lacks what it builds on, or nothing
-/// says yet that what was sealed with the key before is no more on its way.
+/// Returns whether a rotation cannot be evaluated yet: this node lacks its base or its new key, or
+/// messages encrypted with the previous key may still be in flight.
 pub(super) fn is_early(body: &ClaimBody, view: &dyn View, now: Instant) -> bool {
     match body {
         ClaimBody::Define { .. } | ClaimBody::Delete(_) | ClaimBody::Forget { .. } => false,
         ClaimBody::Rotate { key, rotation, base, .. } => {
-            let rests = view.key_rested_at().is_some_and(|until| until > now);
-            match view.turn(*rotation, *key, *base) {
-                Turn::Fit => rests,
-                Turn::Early => true,
-                Turn::Done | Turn::Over => false,
+            let too_soon = view.next_rotation_at().is_some_and(|until| until > now);
+            match view.rotation_status(*rotation, *key, *base) {
+                RotationStatus::Ready => too_soon,
+                RotationStatus::Early => true,
+                RotationStatus::Done | RotationStatus::Superseded => false,
             }
         }
     }
 }
 
-/// Before this a claim is not proposed.
+/// Returns the earliest time at which the claim may be proposed.
 pub(super) fn not_before(body: &ClaimBody, view: &dyn View) -> Option<Instant> {
     match body {
         ClaimBody::Define { .. } | ClaimBody::Delete(_) | ClaimBody::Forget { .. } => None,
-        ClaimBody::Rotate { .. } => view.key_rested_at(),
+        ClaimBody::Rotate { .. } => view.next_rotation_at(),
     }
 }
 
@@ -49,14 +49,14 @@ pub(super) fn objection(
     base: Fingerprint,
     view: &dyn View,
 ) -> Option<Refusal> {
-    match view.turn(rotation, key, base) {
-        Turn::Fit | Turn::Early => None,
-        Turn::Done | Turn::Over => Some(Refusal::Rotated),
+    match view.rotation_status(rotation, key, base) {
+        RotationStatus::Ready | RotationStatus::Early => None,
+        RotationStatus::Done | RotationStatus::Superseded => Some(Refusal::Rotated),
     }
 }
 
 impl Claims {
-    /// Tells that other keys are in force; `view` shows it already.
+    /// Handles a change of the key ring, which `view` already reflects.
     pub(crate) fn on_keys(&mut self, view: &dyn View, now: Instant) {
         let done = |body: &ClaimBody| match body.subject() {
             Subject::Definition(_) | Subject::Delete(_) | Subject::Forget(_) => false,
@@ -67,12 +67,12 @@ impl Claims {
         self.on_view_changed(view, now);
     }
 
-    /// Tells whether a rotation of this node's own is under way.
+    /// Returns whether a rotation that this node started is in progress.
     pub(crate) fn is_rotating(&self) -> bool {
         self.own.values().any(|own| matches!(own.body, ClaimBody::Rotate { .. }))
     }
 
-    /// The claims to rotate that are under way here, own and others'.
+    /// Returns the pending rotation claims of this node and its peers.
     pub(crate) fn rotations(&self) -> impl Iterator<Item = (ClaimId, Fingerprint)> {
         let held = self.held.iter().map(|(claim, held)| (*claim, &held.record.body));
         self.open_claims().chain(held).filter_map(|(claim, body)| match body {
@@ -81,12 +81,12 @@ impl Claims {
         })
     }
 
-    /// Who is waited for by a rotation of this node's own.
+    /// Returns the nodes that this node's rotation is waiting for.
     pub(crate) fn waits_for(&self, key: Fingerprint, view: &dyn View) -> Vec<NodeId> {
         self.unanswered(&Subject::Rotate(key), view)
     }
 
-    /// Whether a claim that is under way here needs a key.
+    /// Returns whether a pending claim needs the key.
     pub(super) fn needs_key(&self, key: Fingerprint) -> bool {
         self.rotations().any(|(_, other)| other == key)
     }

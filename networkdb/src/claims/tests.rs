@@ -17,7 +17,7 @@ mod splits;
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
-/// Back, or under a new boot.
+/// The node returned or restarted.
 const UP: MemberChange = MemberChange::Up { boot: Boot { counter: 1, nonce: 1 } };
 
 fn network(n: u8) -> NetworkId {
@@ -45,12 +45,12 @@ fn definition(n: u8, name: &str, pool: &str) -> Definition {
     }
 }
 
-/// Asked for with this very pool.
+/// A claim with an explicit pool.
 fn asked(n: u8, name: &str, pool: &str) -> ClaimBody {
     ClaimBody::Define { definition: definition(n, name, pool), origins: vec![Origin::Asked] }
 }
 
-/// Asked for by name alone; the node that is asked took `10.128.n.0/24`.
+/// A claim by name only, for which the claimant chose `10.128.n.0/24`.
 fn by_name(n: u8, name: &str) -> ClaimBody {
     let definition = definition(n, name, &format!("10.128.{n}.0/24"));
     ClaimBody::Define { definition, origins: vec![Origin::Default] }
@@ -60,7 +60,7 @@ fn outcome(cluster: &Cluster, n: u8, claim: ClaimId) -> &Outcome {
     cluster.node(n).decided.get(&claim).expect("the claim is decided")
 }
 
-/// Which network a claim to define ended with.
+/// Returns the network that a `Define` claim resulted in.
 fn got(cluster: &Cluster, n: u8, claim: ClaimId) -> NetworkId {
     match outcome(cluster, n, claim) {
         Outcome::Defined(definition) | Outcome::Joined(definition) => definition.id,
@@ -73,7 +73,7 @@ fn got(cluster: &Cluster, n: u8, claim: ClaimId) -> NetworkId {
     }
 }
 
-/// Defines a network and waits until all know it.
+/// Defines a network and waits until all nodes know it.
 fn given(cluster: &mut Cluster, n: u8, body: ClaimBody) -> NetworkId {
     let claim = cluster.submit(n, body);
     cluster.run_for(SECOND);
@@ -81,5 +81,5 @@ fn given(cluster: &mut Cluster, n: u8, body: ClaimBody) -> NetworkId {
 }
 
 fn has(cluster: &Cluster, n: u8, network: NetworkId) -> bool {
-    cluster.node(n).world.definitions.get(network).is_some()
+    cluster.node(n).view.definitions.get(network).is_some()
 }

@@ -1,4 +1,4 @@
-//! What claims need to see of the rest of networkdb.
+//! The claim protocol's read-only view of the rest of the database.
 
 use std::time::Instant;
 
@@ -6,68 +6,68 @@ use weft_api::{Definition, NetworkId, NodeId, Vni};
 
 use crate::keys::Fingerprint;
 
-/// How a member stands in this node's eyes.
+/// A node's state, as seen locally.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Standing {
     /// Alive or suspect: not declared failed.
     Live,
     /// Declared failed.
     Failed,
-    /// Left or forgotten: it never returns.
+    /// Left or forgotten; the node never returns.
     Gone,
-    /// Never heard of.
+    /// Not in the member list.
     Unknown,
 }
 
-/// How a rotation stands in this node's eyes.
+/// How a proposed rotation relates to the local key ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Turn {
-    /// It replaces the key that seals here, and the key to come is known.
-    Fit,
-    /// This node has not heard of the key that it replaces, or not got the one to come.
+pub(crate) enum RotationStatus {
+    /// It replaces the current primary key, and the new key is known.
+    Ready,
+    /// This node does not know the base key yet, or has not received the new key.
     Early,
-    /// Its key is in force.
+    /// Its key is already in the ring.
     Done,
-    /// Another key is in force in its place.
-    Over,
+    /// Another rotation took effect instead.
+    Superseded,
 }
 
-/// The rest of networkdb, as claims read it. Given anew with each call.
+/// The state that the claim protocol reads. It is passed to each call.
 pub(crate) trait View {
-    /// Lists the members not declared failed; whether this node is among them does not matter.
-    /// A member known from disk and not yet heard of since the start counts as live.
+    /// Lists the nodes not declared failed, with or without this node. A node known from disk
+    /// counts as live until the first attempt to contact it.
     fn live(&self) -> Vec<NodeId>;
 
-    /// Lists the members that are not gone for good, failed ones and this node included.
+    /// Lists the nodes that are not removed, including failed nodes and this node.
     fn members(&self) -> Vec<NodeId>;
 
-    /// Tells how `node` stands.
+    /// Returns the state of `node`.
     fn standing(&self, node: NodeId) -> Standing;
 
-    /// Lists the networks in force and not deleted.
+    /// Lists the existing networks.
     fn definitions(&self) -> Box<dyn Iterator<Item = &Definition> + '_>;
 
-    /// Tells whether the network was ever in force here, deleted since or not.
+    /// Returns whether the network was ever defined, even if it has been deleted since.
     fn is_defined(&self, network: NetworkId) -> bool;
 
-    /// Tells whether the network has its tombstone here.
+    /// Returns whether the network has a tombstone.
     fn is_deleted(&self, network: NetworkId) -> bool;
 
-    /// Tells whether a network that is deleted had the VNI.
+    /// Returns whether a deleted network had the VNI.
     fn was_deleted_with(&self, vni: Vni) -> bool;
 
-    /// Lists the nodes attached to the network, hidden owners included, this node too.
+    /// Lists the nodes attached to the network, including hidden owners and this node.
     fn attached(&self, network: NetworkId) -> Vec<NodeId>;
 
-    /// Tells whether this node has endpoints in the network, attached or not.
+    /// Returns whether this node has endpoints in the network, attached or not.
     fn has_endpoints_here(&self, network: NetworkId) -> bool;
 
-    /// Tells how a rotation to `key`, away from `base`, stands.
-    fn turn(&self, rotation: u64, key: Fingerprint, base: Fingerprint) -> Turn;
+    /// Returns the status of a rotation from `base` to `key`.
+    fn rotation_status(&self, rotation: u64, key: Fingerprint, base: Fingerprint) -> RotationStatus;
 
-    /// Tells whether a key is in force.
+    /// Returns whether a key is in the key ring fact.
     fn is_in_force(&self, key: Fingerprint) -> bool;
 
-    /// Returns when the key that seals has done so for long enough to be replaced.
-    fn key_rested_at(&self) -> Option<Instant>;
+    /// Returns when the primary key has been in use long enough to be replaced.
+    fn next_rotation_at(&self) -> Option<Instant>;
 }

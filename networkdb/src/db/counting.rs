@@ -1,4 +1,4 @@
-//! Reads for whoever keeps a data path: the records that count, live owner or not.
+//! Queries for the data path, which needs the winning records even if their owners have failed.
 
 use weft_api::NetworkId;
 
@@ -6,23 +6,23 @@ use crate::db::NetworkDb;
 use crate::table::Entry;
 
 impl NetworkDb {
-    /// Returns the record that counts for each key of a table, those of failed owners included:
-    /// an agent that is down does not stop traffic.
+    /// Returns the winning record for each key of a table, including those of failed owners,
+    /// because a stopped agent does not stop traffic.
     pub fn walk_counting(&self, network: NetworkId, table: &str) -> Vec<Entry> {
         self.sync.walk_counting(network, table)
     }
 
-    /// Tells whether this node has live entries in a network.
+    /// Returns whether this node has live entries in a network.
     pub fn has_own_entries(&self, network: NetworkId) -> bool {
         self.sync.has_own_entries(network)
     }
 
-    /// Returns a Lamport time that is greater than that of everything this node has heard of.
+    /// Returns a Lamport time greater than any that this node has seen.
     pub fn lamport(&self) -> u64 {
         self.sync.lamport()
     }
 
-    /// Returns the networks this node takes part in.
+    /// Returns the networks that this node is attached to.
     pub fn own_attachments(&self) -> Vec<NetworkId> {
         self.sync.attachments(self.sync.node())
     }

@@ -1,4 +1,4 @@
-//! Datagrams: authenticated, decoded and handed on; and what leaves in them.
+//! Authenticates, decodes and dispatches incoming datagrams, and builds outgoing ones.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -18,7 +18,7 @@ use crate::wire::codec;
 use crate::wire::envelope::{self, End, EnvelopeError, Header, OVERHEAD};
 use crate::wire::replay::Window;
 
-/// What is kept of the datagrams to and from one peer.
+/// The replay window and send counter for one peer.
 #[derive(Debug, Default)]
 pub(super) struct Channel {
     window: Window,
@@ -26,8 +26,8 @@ pub(super) struct Channel {
 }
 
 impl NetworkDb {
-    /// Takes a datagram. One that is not authentic, not for this boot, or not new changes nothing
-    /// but a counter.
+    /// Handles a datagram. One that is not authentic, is for another boot, or is replayed only
+    /// increments a counter.
     pub fn handle_datagram(&mut self, from: SocketAddr, bytes: &[u8], now: Instant) {
         if self.leave == Leave::Done {
             return;
@@ -84,7 +84,7 @@ impl NetworkDb {
                 return None;
             };
             if matches!(message, Message::Keys(_)) {
-                // Secrets travel where a recorded packet stays closed to whoever has the key later.
+                // Keys travel only on streams, which have forward secrecy.
                 self.counters.undecodable += 1;
                 return None;
             }
@@ -103,8 +103,8 @@ impl NetworkDb {
         None
     }
 
-    /// Tells whether an authentic sender speaks in the boot that we know. Of another boot, or not
-    /// known at all, it must say hello first; we say ours.
+    /// Returns whether an authenticated sender has the boot that this node knows. For a newer boot
+    /// or an unknown node, schedules a hello instead.
     fn knows(&mut self, sender: End, from: SocketAddr, now: Instant) -> bool {
         if sender.node == self.config.node {
             return false;
@@ -125,7 +125,7 @@ impl NetworkDb {
         }
     }
 
-    /// Hands a message of an authenticated member to its part.
+    /// Passes an authenticated peer's message to its component.
     pub(super) fn dispatch(&mut self, from: NodeId, message: Message, now: Instant) {
         let leaving = message == Message::Join(JoinMessage::Leaving);
         if self.membership.roster().is_gone(from) && !leaving {
@@ -160,10 +160,10 @@ impl NetworkDb {
         match message {
             JoinMessage::Members(records) => {
                 let own = self.config.node;
-                let doubted =
+                let suspected =
                     records.iter().any(|r| r.identity.node == own && r.standing != Standing::Alive);
                 self.membership.handle_records(from, records, now);
-                if doubted {
+                if suspected {
                     self.membership.announce(from, now);
                 }
             }
@@ -184,7 +184,7 @@ impl NetworkDb {
             JoinMessage::Former(members) => self.membership.note_former(members),
             JoinMessage::Evict { plan, step } => self.on_eviction_step(from, plan, step, now),
             JoinMessage::EvictAck { id, step } => self.fence.acknowledge(from, id, step),
-            // They belong to the beginning of a stream.
+            // These are valid only at the start of a stream.
             JoinMessage::Hello { .. }
             | JoinMessage::Welcome { .. }
             | JoinMessage::Refused(_)
@@ -194,7 +194,8 @@ impl NetworkDb {
         }
     }
 
-    /// Sends a message to the same part on another node: best effort, retried by its owner.
+    /// Sends a message to the same component on another node. Delivery is best effort, so the
+    /// caller must retry.
     pub fn send(&mut self, to: NodeId, channel: u8, bytes: Vec<u8>, now: Instant) {
         self.post(to, &Message::App { channel, bytes }, Carrier::Datagram, now);
         self.dial(now);
@@ -205,7 +206,7 @@ impl NetworkDb {
         self.post_all(&[to], message, by, now);
     }
 
-    /// Encodes a message once, for all its receivers.
+    /// Sends a message to several peers, encoding it only once.
     pub(super) fn post_all(
         &mut self,
         to: &[NodeId],
@@ -235,7 +236,7 @@ impl NetworkDb {
         }
     }
 
-    /// Seals what waits for one peer; false when nothing waits for anybody.
+    /// Encrypts the queued messages for one peer. Returns false if none are queued for any peer.
     pub(super) fn seal_next(&mut self) -> bool {
         let room = self.config.limits.datagram_bytes.saturating_sub(OVERHEAD);
         let Some((node, plaintexts)) = self.outbox.take(room) else { return false };

@@ -79,7 +79,7 @@ impl NetworkDb {
         waiting
     }
 
-    /// Returns the eviction whose fence is in force on this node.
+    /// Returns the eviction whose fence is active on this node.
     pub fn unfinished_eviction(&self) -> Option<&Eviction> {
         let keys = self.keyring.state();
         self.fence.eviction.as_ref().filter(|eviction| !keys.is_retired(eviction.rotation))

@@ -1,5 +1,5 @@
-//! Forgetting members: the claim, what its acceptors cede to the heir, and how those forgotten
-//! hear of it.
+//! Forgetting nodes: the claim, the transfer of ownership facts to the successor, and the
+//! notification of forgotten nodes.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -19,35 +19,34 @@ use crate::sync::Carrier;
 use crate::sync::message::{Relay, WireFact};
 use crate::wire::Message;
 
-/// Bytes of facts in one part of what is ceded: well below what a stream's frame takes.
+/// Bytes of facts per `Ceded` message; well below the frame limit.
 const PART_BYTES: usize = 256 * 1024;
 
 impl NetworkDb {
-    /// Claims that members are gone for good: they never return under their NodeIds, their entries
-    /// and attachments go, and this node is their heir. Ends with
-    /// [`Output::Claim`](crate::Output::Claim); with
-    /// [`Outcome::Forgotten`](crate::Outcome::Forgotten) every fact that an acceptor had from
-    /// those named was given out before.
+    /// Starts a claim that forgets nodes. Their ids are never admitted again, their entries and
+    /// attachments are dropped, and this node becomes their successor. Ends with
+    /// [`Output::Claim`](crate::Output::Claim). Every fact that an acceptor had from the targets is
+    /// output before [`Outcome::Forgotten`](crate::Outcome::Forgotten).
     pub fn forget(&mut self, victims: Vec<NodeId>, reach: Reach, now: Instant) -> ClaimId {
         self.submit(ClaimBody::Forget { victims, reach }, now)
     }
 
-    /// Returns the VNIs of all networks that were ever in force here, deleted ones included.
+    /// Returns the VNIs of all known networks, including deleted ones.
     pub fn vnis(&self) -> impl Iterator<Item = Vni> + '_ {
         self.definitions.vnis()
     }
 
-    /// Tells whether a message is not to be taken, because its sender is to be forgotten.
+    /// Returns whether to ignore a message because a pending claim would forget its sender.
     pub(super) fn refuses(&self, from: NodeId, message: &Message) -> bool {
         match message {
-            // So it is seen whether it answers.
+            // These show whether the sender is alive.
             Message::Membership(_) | Message::Join(_) => false,
             Message::Claims(_) => self.claims.is_outside(from),
             Message::Sync(_) | Message::App { .. } | Message::Keys(_) => self.claims.is_named(from),
         }
     }
 
-    /// Sends all facts of who owns what, by stream, in parts.
+    /// Sends all ownership facts on a stream, in parts.
     pub(super) fn cede(&mut self, to: NodeId, claim: ClaimId, answer: u64, now: Instant) {
         let mut batches: Vec<Vec<WireFact>> = vec![Vec::new()];
         let mut bytes = 0;
@@ -59,7 +58,7 @@ impl NetworkDb {
                     batches.push(Vec::new());
                     bytes = fact.wire_len();
                 }
-                batches.last_mut().expect("there is one from the start").push(fact);
+                batches.last_mut().expect("the list is never empty").push(fact);
             }
         }
         let parts = u32::try_from(batches.len()).unwrap_or(u32::MAX);
@@ -69,7 +68,7 @@ impl NetworkDb {
         }
     }
 
-    /// Joins what was ceded to this node before its claim counts it.
+    /// Merges the facts of a `Ceded` message before the claim counts that message.
     pub(super) fn take_ceded(
         &mut self,
         mut message: claims::Message,
@@ -83,17 +82,17 @@ impl NetworkDb {
         message
     }
 
-    /// Where one that is forgotten was last. Most hear of it when they say hello to a member; one
-    /// that knows no member any more is told.
+    /// Returns the last address of a forgotten node. Most learn their state when a peer refuses
+    /// their hello, but one that knows no current node must be notified.
     pub(super) fn address_of_forgotten(&self, node: NodeId) -> Option<SocketAddr> {
         let member = self.membership.roster().get(node)?;
         let known = member.state == MemberState::Forgotten && !member.addr.ip().is_unspecified();
         known.then_some(member.addr)
     }
 
-    /// All who know where it was tell it, each so seldom that together they are as one; none that
-    /// could not let it in again.
-    pub(super) fn tells(&mut self, target: Target) -> bool {
+    /// Returns whether to dial the target now. Each of N nodes dials a forgotten node with
+    /// probability 1/N, and only while it could admit that node again.
+    pub(super) fn should_dial(&mut self, target: Target) -> bool {
         if !target.is_forgotten() {
             return true;
         }
@@ -101,8 +100,9 @@ impl NetworkDb {
         self.is_ready() && self.is_shut().is_none() && self.rng.random_range(0..members) == 0
     }
 
-    /// It may not take it, or not live to write it: it is told until another node lives there.
-    pub(super) fn tell_forgotten(&mut self, stream: StreamId, node: NodeId) {
+    /// Notifies a forgotten node. It may ignore the message or crash before storing it, so this
+    /// repeats until another node uses the address.
+    pub(super) fn notify_forgotten(&mut self, stream: StreamId, node: NodeId) {
         let by = self.membership.identity().clone();
         let roster = self.membership.roster();
         let members = roster.iter().map(|member| member.id).filter(|id| !self.is_forgotten(*id));
@@ -110,9 +110,9 @@ impl NetworkDb {
         self.put_frame(stream, &Message::Join(JoinMessage::Forgotten { by, node, members }));
     }
 
-    /// A member says that a node is forgotten, and whom it holds alive. Two halves that forgot each
-    /// other do not take each other's word.
-    pub(super) fn hear_of_own_end(
+    /// Handles a `Forgotten` message, which lists the nodes that the sender knows. The sides of a
+    /// partition that have forgotten each other ignore each other's messages.
+    pub(super) fn on_forgotten_notice(
         &mut self,
         stream: StreamId,
         by: Identity,
@@ -122,7 +122,8 @@ impl NetworkDb {
     ) {
         if node != self.config.node {
             if self.join != Joining::Idle {
-                // This may be the one that lives there now, and look for somebody to let it in.
+                // This joining node may be the forgotten one under a new id, so the sender is a
+                // seed.
                 return self.dialer.want(Target::Seed(by.addr), now);
             }
             let refusal = JoinRefusal::Unreachable("another node lives here now".to_owned());
@@ -139,8 +140,9 @@ impl NetworkDb {
         self.membership.roster().gone(node) == Some(Gone::Forgotten)
     }
 
-    /// Who told this node that it is forgotten: a member for certain, through which it may join
-    /// again. Others that it knows may be forgotten like itself, and not know it.
+    /// Returns the address of the peer that reported this node as forgotten. That peer is certainly
+    /// a member, so this node can rejoin through it. Other known peers may be forgotten too,
+    /// without knowing it.
     pub fn told_by(&self) -> Option<SocketAddr> {
         self.told_by
     }

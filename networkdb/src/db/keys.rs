@@ -1,4 +1,4 @@
-//! The cluster's keys: rotated by a claim, retired by a fact, told on streams.
+//! Cluster keys: rotation by a claim, retirement by a fact, and distribution on streams.
 
 use std::time::Instant;
 
@@ -18,59 +18,60 @@ use crate::sync::message::{Relay, WireFact};
 use crate::wire::Message;
 use crate::wire::streams::Phase;
 
-/// Members that are asked for a key that is in force and not here.
+/// Number of peers that are asked for an active key that this node lacks.
 const ASKED_FOR_KEYS: usize = 8;
 
-/// What a key is for.
+/// The role of a key in the ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyRole {
-    /// It seals, and is in new tokens.
+    /// Used for encryption, and included in new tokens.
     Primary,
-    /// It sealed before the primary, and still opens.
+    /// The previous primary key, still accepted for decryption.
     Accepted,
-    /// Members are asked to take it. It opens already, and may yet be withdrawn.
+    /// Proposed by a rotation. It is accepted for decryption, but may still be withdrawn.
     Pending,
 }
 
 /// A key of the ring, as this node knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyStatus {
-    /// Names it.
+    /// The key's fingerprint.
     pub id: Fingerprint,
-    /// What it is for.
+    /// The key's role.
     pub role: KeyRole,
-    /// The rotation that brought it; 0: the founder's.
+    /// The rotation that introduced the key; 0 for the cluster's original key.
     pub rotation: u64,
-    /// Who claims that it become the primary, where it is pending.
+    /// For a pending key, the node that proposed it.
     pub claimant: Option<NodeId>,
-    /// Of a pending key, at its claimant: who has not accepted it yet. Of the others: who has not
-    /// said yet that it seals with the primary. Ascending.
+    /// For a pending key, on its claimant: the nodes that have not accepted it yet. For other keys:
+    /// the nodes that have not confirmed that they encrypt with the primary key. Sorted.
     pub missing: Vec<NodeId>,
 }
 
-/// Why a key is not retired. Nothing has changed.
+/// The reason why a key cannot be retired. Nothing has changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RetireError {
-    /// There is none of this name. The caller's to solve.
+    /// No key has this fingerprint.
     #[error("key {0} is not in the ring")]
     Unknown(Fingerprint),
-    /// It seals. The caller's to solve, by a rotation first.
+    /// The key is the primary key. The caller must rotate it first.
     #[error("key {0} is the primary")]
     Primary(Fingerprint),
-    /// Its rotation is under way, and ends by itself.
-    #[error("key {0} is not in force yet")]
+    /// The key's rotation is still in progress.
+    #[error("key {0} is not active yet")]
     Pending(Fingerprint),
-    /// These have not said yet that they seal with the primary: they would be cut off.
-    #[error("{} members have not confirmed the primary", .0.len())]
+    /// These nodes have not confirmed that they encrypt with the primary key, and would be cut off.
+    #[error("{} nodes have not confirmed the primary key", .0.len())]
     Unconfirmed(Vec<NodeId>),
 }
 
 impl NetworkDb {
-    /// Claims that `key`, 32 fresh random bytes, seal from now on. The one that seals now goes on
-    /// to open; the one before it is retired. Ends with [`Output::Claim`]:
-    /// [`Outcome::Rotated`](crate::Outcome::Rotated) says that every member that had to has it.
+    /// Starts a claim that makes `key`, 32 fresh random bytes, the primary key. The current primary
+    /// key remains valid for decryption, and its predecessor is retired. Ends with
+    /// [`Output::Claim`]; [`Outcome::Rotated`](crate::Outcome::Rotated) means that every required
+    /// node has the key.
     ///
-    /// It begins once the present key has sealed for
+    /// The claim is proposed once the current key has been primary for
     /// [`Timing::key_rest`](crate::Timing::key_rest).
     pub fn rotate_key(&mut self, key: Key, reach: Reach, now: Instant) -> ClaimId {
         let (rotation, base) = self.keyring.state().primary();
@@ -83,10 +84,10 @@ impl NetworkDb {
         self.submit(ClaimBody::Rotate { key, rotation, base, reach }, now)
     }
 
-    /// Retires a key that was the primary once: it opens nothing any more, on any member, for ever.
+    /// Permanently retires a former primary key, so that no node accepts it.
     ///
     /// # Errors
-    /// [`RetireError`]; with [`Reach::Present`] it does not matter who has not confirmed.
+    /// [`RetireError`]. With [`Reach::Present`], missing confirmations are ignored.
     pub fn retire_key(
         &mut self,
         key: Fingerprint,
@@ -108,13 +109,13 @@ impl NetworkDb {
         if reach == Reach::Everyone && !missing.is_empty() {
             return Err(RetireError::Unconfirmed(missing));
         }
-        // The state is sound and small, so it is not refused.
+        // The state is valid and small, so this cannot fail.
         let _ = self.sync.put_fact(FactKind::KEYS, RING_SUBJECT, &state, now);
         self.settle(now);
         Ok(())
     }
 
-    /// Returns the keys that this node uses; the first one seals, and is the one for tokens.
+    /// Returns this node's keys. The first is the primary key, used for encryption and tokens.
     pub fn key_ring(&self) -> &KeyRing {
         self.keyring.ring()
     }
@@ -143,9 +144,9 @@ impl NetworkDb {
         in_force.chain(pending).collect()
     }
 
-    /// Takes a key on an operator's word, to get in touch with a cluster that rotated its keys
-    /// while this member was away. [`NetworkDb::join`] then greets it. Kept until a member has told
-    /// the ring, until [`NetworkDb::end_join`], or until the next start.
+    /// Adds a key from an operator, to reach a cluster that rotated its keys while this node was
+    /// unreachable. Call [`NetworkDb::join`] next. The key is kept until a peer sends the ring,
+    /// until [`NetworkDb::end_join`], or until a restart.
     pub fn readmit(&mut self, key: Key, now: Instant) {
         self.keyring.lend(Some(key));
         self.settle(now);
@@ -156,19 +157,20 @@ impl NetworkDb {
         parts::PartsView { membership, sync, definitions, in_use, keyring }
     }
 
-    /// Members that have not said yet that they seal with the primary.
+    /// Returns the nodes that have not confirmed that they encrypt with the primary key.
     fn unconfirmed(&self) -> Vec<NodeId> {
         let (latest, _) = self.keyring.state().primary();
         let mut members = self.view().members();
         members.retain(|node| {
-            let said = self.sync.fact(FactKind::KEY_USE, node.as_bytes());
-            let said = said.and_then(|bytes| UseState::decode(bytes).ok());
-            latest > 0 && said.is_none_or(|said| said.rotation < latest)
+            let key_use = self.sync.fact(FactKind::KEY_USE, node.as_bytes());
+            let key_use = key_use.and_then(|bytes| UseState::decode(bytes).ok());
+            latest > 0 && key_use.is_none_or(|key_use| key_use.rotation < latest)
         });
         members
     }
 
-    /// Sends the key to come ahead of a proposal; both go by stream then.
+    /// Sends the new key before a rotation proposal. Returns the transport for the proposal, which
+    /// is then the same stream.
     pub(super) fn send_key_ahead(
         &mut self,
         to: NodeId,
@@ -184,14 +186,14 @@ impl NetworkDb {
         Carrier::Stream
     }
 
-    /// Tells a peer the ring, unless it is as at the founding.
-    pub(super) fn tell_ring(&mut self, stream: StreamId) {
-        if !self.keyring.is_plain() {
+    /// Sends the key ring to a peer, unless the cluster has never rotated its key.
+    pub(super) fn send_ring(&mut self, stream: StreamId) {
+        if !self.keyring.is_unrotated() {
             self.put_frame(stream, &Message::Keys(self.keyring.message()));
         }
     }
 
-    /// Takes what a peer tells of keys; `from` is known once it has said who it is.
+    /// Handles a key message. `from` is `None` until the peer has identified itself.
     pub(super) fn on_keys_message(
         &mut self,
         from: Option<NodeId>,
@@ -199,27 +201,27 @@ impl NetworkDb {
         now: Instant,
     ) {
         match message {
-            KeysMessage::Next(named) => self.keyring.hear(vec![named]),
+            KeysMessage::Next(named) => self.keyring.receive(vec![named]),
             KeysMessage::Ring { state, keys } => {
                 let before = self.keyring.state().clone();
-                let told_keys = keys.iter().map(|named| named.key.fingerprint()).collect();
+                let peer_keys = keys.iter().map(|named| named.key.fingerprint()).collect();
                 let lacked = self.keyring.lacks_any();
-                self.keyring.hear(keys);
+                self.keyring.receive(keys);
                 let filled = lacked && !self.keyring.lacks_any();
-                let told = RingState::decode(&state).ok();
-                if told.is_some() {
+                let peer_ring = RingState::decode(&state).ok();
+                if peer_ring.is_some() {
                     let subject = RING_SUBJECT.to_vec();
                     let fact = WireFact { kind: FactKind::KEYS, subject, state };
                     self.sync.take_facts(Relay::New, vec![fact], now);
                     self.settle(now);
                 }
                 let after = self.keyring.state().clone();
-                if filled || after != before && told.is_some_and(|told| told != after) {
-                    // Two halves rotated apart: whoever could open what one of them sealed cannot
-                    // open what is sealed from now on. Some may have asked in vain before.
-                    self.tell_ring_to(usize::MAX, now);
+                if filled || after != before && peer_ring.is_some_and(|peer_ring| peer_ring != after) {
+                    // The sides of a partition rotated separately, so peers cannot decrypt with the
+                    // merged primary key. Or a missing key arrived, which peers may have requested.
+                    self.send_ring_to_peers(usize::MAX, now);
                 } else if let Some(from) = from
-                    && self.keyring.has_more_than(&told_keys)
+                    && self.keyring.has_more_than(&peer_keys)
                 {
                     let message = Message::Keys(self.keyring.message());
                     self.post(from, &message, Carrier::Stream, now);
@@ -228,7 +230,7 @@ impl NetworkDb {
         }
     }
 
-    fn tell_ring_to(&mut self, most: usize, now: Instant) {
+    fn send_ring_to_peers(&mut self, most: usize, now: Instant) {
         let mut to: Vec<NodeId> = self.membership.alive().map(|member| member.id).collect();
         to.shuffle(&mut self.rng);
         to.truncate(most);
@@ -236,7 +238,7 @@ impl NetworkDb {
         self.post_all(&to, &message, Carrier::Stream, now);
     }
 
-    /// A fact about keys has a new state.
+    /// Handles a change of the key ring fact.
     pub(super) fn on_keys_fact(&mut self, kind: FactKind, state: &[u8], now: Instant) {
         if kind != FactKind::KEYS {
             return;
@@ -246,12 +248,12 @@ impl NetworkDb {
         let view = parts::PartsView { membership, sync, definitions, in_use, keyring };
         claims.on_keys(&view, now);
         if self.keyring.lacks_any() {
-            // Whoever has what this one lacks tells it in turn.
-            self.tell_ring_to(ASKED_FOR_KEYS, now);
+            // A peer that has the missing key replies with its own ring.
+            self.send_ring_to_peers(ASKED_FOR_KEYS, now);
         }
     }
 
-    pub(super) fn carry_keys(&mut self, output: keys::Output, now: Instant) {
+    pub(super) fn route_keys(&mut self, output: keys::Output, now: Instant) {
         match output {
             keys::Output::Persist(write) => self.writes.push_back(write),
             keys::Output::Changed(ring) => {
@@ -260,34 +262,34 @@ impl NetworkDb {
             }
             keys::Output::Switched { .. } => {
                 self.streams.outdate();
-                self.say_key_use(now);
+                self.publish_key_use(now);
             }
         }
     }
 
-    /// Says for all to know which key this node seals with.
-    fn say_key_use(&mut self, now: Instant) {
+    /// Publishes this node's primary key in its `KeyUse` fact.
+    fn publish_key_use(&mut self, now: Instant) {
         let (rotation, key) = self.keyring.sealing();
         let state = UseState { rotation, key }.encode();
         let own = self.config.node;
-        // The state is sound and small, so it is not refused.
+        // The state is valid and small, so this cannot fail.
         let _ = self.sync.put_fact(FactKind::KEY_USE, own.as_bytes(), &state, now);
     }
 
-    /// Takes up what was restored: keys that no claim needs any more go.
+    /// Activates the restored keys, and discards those that no claim needs.
     pub(super) fn start_keys(&mut self, now: Instant) {
         self.keyring.refresh();
-        if !self.keyring.is_plain() {
+        if !self.keyring.is_unrotated() {
             self.outputs.push_back(Output::Keys(self.keyring.ring().clone()));
         }
-        let said = self.sync.fact(FactKind::KEY_USE, self.config.node.as_bytes());
-        if said.is_none() && self.keyring.sealing().0 > 0 {
-            self.say_key_use(now);
+        let key_use = self.sync.fact(FactKind::KEY_USE, self.config.node.as_bytes());
+        if key_use.is_none() && self.keyring.sealing().0 > 0 {
+            self.publish_key_use(now);
         }
         self.settle(now);
     }
 
-    /// Whoever was called accepts none of this node's keys.
+    /// Handles a dialled peer that rejected all of this node's keys.
     pub(super) fn on_key_refused(&mut self, stream: StreamId, now: Instant) {
         self.counters.streams_failed += 1;
         match self.streams.phase(stream) {

@@ -1,11 +1,11 @@
-//! How the parts are wired: what one puts out is what another takes in.
+//! Routes each component's outputs to the other components.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
 
 use weft_api::{Definition, NetworkId, NodeId, Vni};
 
-use crate::claims::{self, Definitions, Standing, Turn, View};
+use crate::claims::{self, Definitions, Standing, RotationStatus, View};
 use crate::db::leave::Leave;
 use crate::db::{Joining, NetworkDb, Readiness};
 use crate::facts::FactKind;
@@ -19,7 +19,7 @@ use crate::output::{Bound, MemberEvent, MemberState, Output, RolledBackBy};
 use crate::sync::{self, Carrier, MemberChange, Sync};
 use crate::wire::Message;
 
-/// The parts, as claims read them.
+/// The claim protocol's view of the components.
 pub(super) struct PartsView<'a> {
     pub(super) membership: &'a Membership,
     pub(super) sync: &'a Sync,
@@ -81,17 +81,17 @@ impl View for PartsView<'_> {
         self.in_use.contains(&network)
     }
 
-    fn turn(&self, rotation: u64, key: Fingerprint, base: Fingerprint) -> Turn {
+    fn rotation_status(&self, rotation: u64, key: Fingerprint, base: Fingerprint) -> RotationStatus {
         let state = self.keyring.state();
         let (latest, primary) = state.primary();
         if state.contains(key) {
-            Turn::Done
+            RotationStatus::Done
         } else if latest.checked_add(1) == Some(rotation) && primary == base {
-            if self.keyring.knows(key) { Turn::Fit } else { Turn::Early }
+            if self.keyring.knows(key) { RotationStatus::Ready } else { RotationStatus::Early }
         } else if latest.checked_add(1).is_some_and(|next| next < rotation) {
-            Turn::Early
+            RotationStatus::Early
         } else {
-            Turn::Over
+            RotationStatus::Superseded
         }
     }
 
@@ -99,8 +99,8 @@ impl View for PartsView<'_> {
         self.keyring.state().contains(key)
     }
 
-    fn key_rested_at(&self) -> Option<Instant> {
-        self.keyring.rested_at()
+    fn next_rotation_at(&self) -> Option<Instant> {
+        self.keyring.replaceable_at()
     }
 }
 
@@ -112,17 +112,17 @@ pub(super) fn gone_change(gone: Gone) -> MemberChange {
 }
 
 impl NetworkDb {
-    /// Carries outputs from part to part until all are quiet.
+    /// Routes outputs between the components until none are left.
     pub(super) fn settle(&mut self, now: Instant) {
         loop {
             if let Some(output) = self.membership.poll_output() {
-                self.carry_membership(output, now);
+                self.route_membership(output, now);
             } else if let Some(output) = self.sync.poll_output() {
-                self.carry_sync(output, now);
+                self.route_sync(output, now);
             } else if let Some(output) = self.claims.poll_output() {
-                self.carry_claims(output, now);
+                self.route_claims(output, now);
             } else if let Some(output) = self.keyring.poll_output() {
-                self.carry_keys(output, now);
+                self.route_keys(output, now);
             } else {
                 break;
             }
@@ -130,12 +130,12 @@ impl NetworkDb {
         self.check_ready();
     }
 
-    fn carry_membership(&mut self, output: membership::Output, now: Instant) {
+    fn route_membership(&mut self, output: membership::Output, now: Instant) {
         match output {
             membership::Output::Packet { to, bytes } => {
                 self.post(to, &Message::Membership(bytes), Carrier::Datagram, now);
             }
-            membership::Output::Tell { to, message } => {
+            membership::Output::Send { to, message } => {
                 self.post(to, &Message::Join(message), Carrier::Datagram, now);
             }
             membership::Output::Persist(write) => self.writes.push_back(write),
@@ -145,7 +145,7 @@ impl NetworkDb {
         }
     }
 
-    /// Tells everyone who must know of a member's change.
+    /// Reports a membership change to the components and the caller.
     pub(super) fn on_member(&mut self, change: Change, now: Instant) {
         let node = change.node();
         let (change, event) = match change {
@@ -184,10 +184,10 @@ impl NetworkDb {
                 self.outputs.push_back(Output::Member(MemberEvent::Renamed(member)));
                 return;
             }
-            Change::StrangerGone(_, gone) => {
-                return self.tell_claims(node, gone_change(gone), now);
+            Change::UnknownGone(_, gone) => {
+                return self.notify_claims(node, gone_change(gone), now);
             }
-            Change::Lapsed(_) => {
+            Change::RecordDropped(_) => {
                 self.channels.remove(&node);
                 return self.dialer.drop_target(Target::Forgotten(node));
             }
@@ -195,16 +195,16 @@ impl NetworkDb {
         };
         self.outputs.push_back(Output::Member(event));
         self.sync.on_member(node, change, now);
-        self.tell_claims(node, change, now);
+        self.notify_claims(node, change, now);
     }
 
-    fn tell_claims(&mut self, node: NodeId, change: MemberChange, now: Instant) {
+    fn notify_claims(&mut self, node: NodeId, change: MemberChange, now: Instant) {
         let Self { claims, membership, sync, definitions, in_use, keyring, .. } = self;
         let view = PartsView { membership, sync, definitions, in_use, keyring };
         claims.on_member(node, change, &view, now);
     }
 
-    fn carry_sync(&mut self, output: sync::Output, now: Instant) {
+    fn route_sync(&mut self, output: sync::Output, now: Instant) {
         match output {
             sync::Output::Send { to, message, carrier } => {
                 self.post_all(&to, &Message::Sync(message), carrier, now);
@@ -221,8 +221,8 @@ impl NetworkDb {
                 let message = Message::Join(JoinMessage::WhoIs(node));
                 self.post(from, &message, Carrier::Datagram, now);
             }
-            // Looked up when readiness is checked.
-            #[expect(deprecated, reason = "whoever drives `Sync` alone may wait for it")]
+            // The readiness check queries this state directly.
+            #[expect(deprecated, reason = "direct users of `Sync` may wait for it")]
             sync::Output::FactsSynced(_) => {}
             sync::Output::Alarm(alarm) => self.outputs.push_back(Output::Alarm(alarm)),
             sync::Output::Overflow(bound) => {
@@ -240,7 +240,7 @@ impl NetworkDb {
                 Some(id)
             }
             claims::DefinitionsChange::Deleted(id) => {
-                // Whoever deleted it may not have known what is known here.
+                // The node that deleted the network may not have known all its VNIs.
                 let whole = self.definitions.tombstone(id);
                 if whole != value {
                     let _ = self.sync.put_fact(kind, &subject, &whole, now);
@@ -260,7 +260,7 @@ impl NetworkDb {
         self.outputs.push_back(Output::Fact { kind, subject, value });
     }
 
-    /// A fact says that a member is gone for good.
+    /// Handles a `Left` or `Forgotten` fact.
     pub(super) fn on_gone_fact(&mut self, kind: FactKind, subject: &[u8], now: Instant) {
         let gone = match kind {
             FactKind::LEFT => Gone::Left,
@@ -274,13 +274,13 @@ impl NetworkDb {
         } else if gone == Gone::Forgotten {
             self.roll_back(RolledBackBy::Forgotten);
         } else if self.leave == Leave::None {
-            // An earlier life left: this node is a member no more.
+            // This node left in an earlier boot, so it is no longer a member.
             self.leave = Leave::Done;
             self.outputs.push_back(Output::LeftCluster);
         }
     }
 
-    fn carry_claims(&mut self, output: claims::Output, now: Instant) {
+    fn route_claims(&mut self, output: claims::Output, now: Instant) {
         match output {
             claims::Output::Persist(write) => self.writes.push_back(write),
             claims::Output::Send { to, message } => {
@@ -297,8 +297,8 @@ impl NetworkDb {
                     }
                     Ok(_) | Err(_) => value,
                 };
-                // Claims write facts that their own joins made, so they are never refused; a
-                // bound that is met is reported by the facts themselves.
+                // Claims produce only valid facts, and the fact store itself reports an exceeded
+                // limit.
                 let _ = self.sync.put_fact(kind, &subject, &value, now);
             }
             claims::Output::Decided { id, outcome, asked } => {
@@ -307,8 +307,8 @@ impl NetworkDb {
         }
     }
 
-    /// This disk was rolled back or cloned, or this node was forgotten: nothing is written under
-    /// this NodeId any more.
+    /// Stops all writes under this node id, because the disk was rolled back or cloned, or the node
+    /// was forgotten.
     pub(super) fn roll_back(&mut self, reason: RolledBackBy) {
         if !self.rolled_back {
             self.rolled_back = true;
@@ -317,14 +317,14 @@ impl NetworkDb {
         }
     }
 
-    /// Nothing is taken from a member that is to be forgotten, so it is not waited for.
+    /// Does not wait for the targets of a `Forget` claim, because their facts are ignored.
     fn check_ready(&mut self) {
-        let has_told = |node| self.sync.facts_synced(node) || self.claims.is_named(node);
+        let is_synced = |node| self.sync.facts_synced(node) || self.claims.is_named(node);
         let waits = self.ready != Readiness::Waiting
             || self.rolled_back
             || self.join != Joining::Idle
             || self.membership.roster().unheard().next().is_some()
-            || !self.membership.alive().all(|member| has_told(member.id));
+            || !self.membership.alive().all(|member| is_synced(member.id));
         if !waits {
             self.ready = Readiness::Ready;
             self.outputs.push_back(Output::Ready);

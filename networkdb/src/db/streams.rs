@@ -1,4 +1,4 @@
-//! Streams: hellos and welcomes, and what travels after them.
+//! Streams: the `Hello` and `Welcome` exchange, and the messages that follow it.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use crate::wire::streams::Phase;
 use crate::wire::{Message, VERSION};
 
 impl NetworkDb {
-    /// Takes what happened to a stream.
+    /// Handles a stream event.
     pub fn handle_stream(&mut self, input: StreamInput, now: Instant) {
         if self.leave == Leave::Done {
             return;
@@ -66,7 +66,7 @@ impl NetworkDb {
                 Target::Forgotten(node) => self.address_of_forgotten(node),
             };
             match to {
-                Some(_) if !self.tells(target) => self.put_off(target, now),
+                Some(_) if !self.should_dial(target) => self.postpone(target, now),
                 Some(to) => {
                     let stream = self.streams.open(Phase::Opening(target), now);
                     self.outputs.push_back(Output::OpenStream { stream, to });
@@ -89,7 +89,7 @@ impl NetworkDb {
         if let Some(Phase::Opening(target)) = self.streams.phase(stream) {
             self.streams.set(stream, Phase::Greeting(target), now);
             if let Target::Forgotten(node) = target {
-                return self.tell_forgotten(stream, node);
+                return self.notify_forgotten(stream, node);
             }
             let mut members = self.membership.list();
             if let Target::Node(node) = target {
@@ -105,11 +105,11 @@ impl NetworkDb {
         let Some(phase) = self.streams.phase(stream) else { return };
         if bytes.len() > self.config.limits.frame_bytes {
             self.counters.too_large += 1;
-            return self.drop_stream(stream, "a frame above the bound", now);
+            return self.drop_stream(stream, "frame too large", now);
         }
         let Some((&version, body)) = bytes.split_first() else {
             self.counters.undecodable += 1;
-            return self.drop_stream(stream, "an empty frame", now);
+            return self.drop_stream(stream, "empty frame", now);
         };
         if version != VERSION {
             self.counters.other_version += 1;
@@ -117,11 +117,11 @@ impl NetworkDb {
                 let refusal = JoinRefusal::Version { theirs: VERSION, ours: version };
                 self.put_frame(stream, &Message::Join(JoinMessage::Refused(refusal)));
             }
-            return self.drop_stream(stream, "another protocol version", now);
+            return self.drop_stream(stream, "protocol version mismatch", now);
         }
         let Ok(message) = codec::decode::<Message>(body) else {
             self.counters.undecodable += 1;
-            return self.drop_stream(stream, "an undecodable frame", now);
+            return self.drop_stream(stream, "undecodable frame", now);
         };
         self.counters.frames_in += 1;
         self.streams.touch(stream, now);
@@ -143,11 +143,11 @@ impl NetworkDb {
                 self.on_probe_reply(stream, &reply, now);
             }
             (Phase::Awaiting, Message::Join(JoinMessage::Forgotten { by, node, members })) => {
-                self.hear_of_own_end(stream, by, node, &members, now);
-                self.drop_stream(stream, "the other side says who is forgotten", now);
+                self.on_forgotten_notice(stream, by, node, &members, now);
+                self.drop_stream(stream, "received a `Forgotten` notification", now);
             }
             (Phase::Greeting(Target::Forgotten(node)), Message::Join(JoinMessage::Refused(_))) => {
-                // Another node lives there now.
+                // Another node uses that address now.
                 self.dialer.drop_target(Target::Forgotten(node));
                 let _ = self.streams.remove(stream);
                 self.outputs.push_back(Output::CloseStream { stream });
@@ -175,12 +175,12 @@ impl NetworkDb {
                 _,
             ) => {
                 self.counters.undecodable += 1;
-                self.drop_stream(stream, "no greeting", now);
+                self.drop_stream(stream, "unexpected message during the handshake", now);
             }
         }
     }
 
-    /// Decides whether whoever says hello may be a member.
+    /// Decides whether to admit the sender of a hello.
     pub(super) fn judge(
         &mut self,
         identity: &Identity,
@@ -203,7 +203,7 @@ impl NetworkDb {
         }
         let Some(member) = self.membership.roster().get(node) else {
             let knows_us = members.iter().any(|record| record.identity.node == self.config.node);
-            if knows_us && self.never_met_anybody() {
+            if knows_us && self.never_had_peers() {
                 return Err(self.met_before(identity));
             }
             if let Some(reason) = self.is_shut().filter(|_| !knows_us) {
@@ -221,20 +221,21 @@ impl NetworkDb {
         Ok(())
     }
 
-    /// A member that let nobody in yet, and did not ask to be let in.
-    fn never_met_anybody(&self) -> bool {
-        !self.asked_to_join && self.membership.roster().is_lonely()
+    /// Returns whether this node has never admitted a peer or requested a join.
+    fn never_had_peers(&self) -> bool {
+        !self.asked_to_join && self.membership.roster().is_alone()
     }
 
-    /// Somebody knows this node, which knows nobody: its disk is of before it let the first one in.
+    /// Handles a peer that knows this node although its member list is empty. The disk was rolled
+    /// back to before the first peer was admitted.
     fn met_before(&mut self, by: &Identity) -> JoinRefusal {
         self.told_by = Some(by.addr);
         self.roll_back(RolledBackBy::Record);
         JoinRefusal::Unreachable("the disk of the seed was rolled back".to_owned())
     }
 
-    /// Why no new node is let in. Whoever lets one in must be a member, and stay one until the
-    /// others know of it: else the new node is alone for ever.
+    /// Returns the reason to refuse new nodes, if any. A seed must remain a member until its peers
+    /// know the new node, which would otherwise be isolated forever.
     pub(super) fn is_shut(&self) -> Option<&'static str> {
         if self.join != Joining::Idle {
             return Some("the seed is itself about to join");
@@ -254,15 +255,15 @@ impl NetworkDb {
         let joins = members.is_empty() && self.membership.roster().get(node).is_none();
         members.push(Record { identity, incarnation: 0, standing: Standing::Alive });
         self.membership.handle_records(node, members, now);
-        // Before anything that is sealed with a key that the opener lacks.
-        self.tell_ring(stream);
+        // The ring must precede any message encrypted with a key that the initiator lacks.
+        self.send_ring(stream);
         let welcome = JoinMessage::Welcome {
             identity: self.membership.identity().clone(),
             members: self.membership.list(),
         };
         self.put_frame(stream, &Message::Join(welcome));
         self.stream_is_up(stream, node, now);
-        self.tell_silent(node, now);
+        self.send_silent(node, now);
         self.settle(now);
         if joins {
             self.introduce(node, now);
@@ -272,8 +273,8 @@ impl NetworkDb {
         }
     }
 
-    /// Tells all of a new node before it speaks to them: each that does not know it would say
-    /// hello to it, and get its whole member list.
+    /// Announces a new node to all peers before it contacts them. Otherwise each peer would open a
+    /// stream to it and exchange whole member lists.
     fn introduce(&mut self, node: NodeId, now: Instant) {
         let Some(record) = self.membership.record(node) else { return };
         let alive = self.membership.alive().map(|member| member.id);
@@ -302,17 +303,17 @@ impl NetworkDb {
         if unexpected && self.previous_address(&identity).is_some() {
             return self.drop_stream(stream, "the peer is known at another address", now);
         }
-        // Only to who spoke first to it does one that never met anybody say hello.
-        if self.never_met_anybody() {
+        // A node that never had peers sends a hello only to a node that contacted it first.
+        if self.never_had_peers() {
             let _ = self.met_before(&identity);
             return self.drop_stream(stream, "this node's disk was rolled back", now);
         }
-        // A routine stream to a live peer says nothing about the seeds of a join.
+        // A routine stream to a live peer does not complete a join.
         let routine = target == Target::Node(node) && self.membership.roster().answers(node);
-        let told = self.membership.identity().clone();
+        let sent_identity = self.membership.identity().clone();
         let was_lost = self.dialer.failed_before(Target::Node(node));
         match target {
-            // Another node lives there now; the one we looked for is lost, for the time being.
+            // Another node uses the address, so the target is unreachable for now.
             Target::Node(wanted) if wanted != node => self.on_unreachable(target, now),
             Target::Node(_) | Target::Seed(_) | Target::Forgotten(_) => {
                 self.dialer.drop_target(target);
@@ -325,13 +326,13 @@ impl NetworkDb {
         members.push(Record { identity, incarnation: 0, standing: Standing::Alive });
         self.membership.handle_records(node, members, now);
         self.settle(now);
-        if *self.membership.identity() != told {
+        if *self.membership.identity() != sent_identity {
             let own = vec![self.membership.own_record()];
             self.put_frame(stream, &Message::Join(JoinMessage::Members(own)));
         }
-        self.tell_ring(stream);
+        self.send_ring(stream);
         self.stream_is_up(stream, node, now);
-        self.tell_silent(node, now);
+        self.send_silent(node, now);
         if self.join != Joining::Idle && !routine {
             self.join = Joining::Idle;
             self.outputs.push_back(Output::Joined);
@@ -367,8 +368,8 @@ impl NetworkDb {
             | JoinRefusal::Full(_) => {}
         }
         if self.join == Joining::Idle {
-            // A member that does not let us in any more is asked again: an operator may put it
-            // right, and the caller hears of each refusal that is for good.
+            // Keep retrying a peer that refuses this node, because an operator may fix the cause.
+            // Permanent refusals are reported to the caller.
             if matches!(refusal, JoinRefusal::Left(_)) {
                 self.outputs.push_back(Output::JoinFailed { reason: refusal });
             }
@@ -386,7 +387,7 @@ impl NetworkDb {
         }
     }
 
-    /// A stream ended; what it was to reach is tried again later.
+    /// Handles the end of a stream. Its target is retried later.
     pub(super) fn on_broken(&mut self, stream: StreamId, reason: &str, now: Instant) {
         match self.streams.remove(stream) {
             Some(Phase::Opening(target) | Phase::Greeting(target)) => {
@@ -417,7 +418,7 @@ impl NetworkDb {
     }
 
     fn on_unreachable(&mut self, target: Target, now: Instant) {
-        self.put_off(target, now);
+        self.postpone(target, now);
         match target {
             Target::Node(node) => {
                 let lost = self.streams.take_queue(node).len();
@@ -425,7 +426,7 @@ impl NetworkDb {
                 if let Some(change) = self.membership.set_unreachable(node) {
                     self.on_member(change, now);
                 } else if self.membership.roster().answers(node) {
-                    // Only its messages were to go this way; it is tried again with the next one.
+                    // The stream was needed only for queued messages. The next message dials again.
                     self.dialer.drop_target(target);
                 }
             }
@@ -434,15 +435,15 @@ impl NetworkDb {
         }
     }
 
-    fn put_off(&mut self, target: Target, now: Instant) {
+    fn postpone(&mut self, target: Target, now: Instant) {
         let longest = self.config.timing.greet_longest.as_millis();
         let jitter = self.rng.random_range(0..=u64::try_from(longest).unwrap_or(u64::MAX));
         self.dialer.failed(target, Duration::from_millis(jitter), now);
     }
 
-    /// A joiner must not depend on the one that let it in: that one may know all the others from
-    /// its disk alone, and be gone before it hears them.
-    fn tell_silent(&mut self, node: NodeId, now: Instant) {
+    /// Sends the unresponsive and forgotten nodes. A seed may know its peers only from disk and
+    /// fail before reaching them, so a new node must be able to find them itself.
+    fn send_silent(&mut self, node: NodeId, now: Instant) {
         let mut silent = self.membership.silent();
         silent.retain(|identity| identity.node != node);
         if !silent.is_empty() {
@@ -476,7 +477,7 @@ impl NetworkDb {
         }
     }
 
-    /// Sends by the peer's stream, or lets the message wait for one to open.
+    /// Sends on the peer's stream, or queues the message until one opens.
     pub(super) fn stream_to(&mut self, node: NodeId, body: &[u8], now: Instant) {
         let bytes = Message::frame(body);
         if let Some(stream) = self.streams.usable(node, now) {
@@ -493,7 +494,7 @@ impl NetworkDb {
         }
     }
 
-    /// Closes streams that nobody uses, and gives up those that do not get anywhere.
+    /// Closes idle streams and those whose handshake timed out.
     pub(super) fn close_idle(&mut self, now: Instant) {
         for stream in self.streams.due(now) {
             self.drop_stream(stream, "no answer", now);

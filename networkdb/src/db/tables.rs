@@ -1,4 +1,4 @@
-//! Attachments, entries, watches and facts: calls that the tables answer.
+//! The API for attachments, entries, watches and facts.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -12,18 +12,18 @@ use crate::table::{Entry, TableError};
 use crate::watch::{WatchFilter, WatchId};
 
 impl NetworkDb {
-    /// Changes tables or facts, and goes on with what follows.
+    /// Changes tables or facts, then routes the resulting outputs.
     fn with_sync<T>(&mut self, now: Instant, change: impl FnOnce(&mut Sync) -> T) -> T {
         let result = change(&mut self.sync);
         self.settle(now);
         result
     }
 
-    /// Takes part in a network: its tables come here.
+    /// Attaches this node to a network, so that it replicates the network's tables.
     ///
     /// # Errors
-    /// [`TableError`] when a bound is met, or the network is deleted or about to be. Nothing has
-    /// changed then.
+    /// [`TableError`] if a limit is reached, or the network is deleted or being deleted. Nothing
+    /// changes.
     pub fn attach(&mut self, network: NetworkId, now: Instant) -> Result<(), TableError> {
         if self.definitions.is_deleted(network) || self.claims.is_barred(network) {
             return Err(TableError::Deleted(network));
@@ -31,31 +31,31 @@ impl NetworkDb {
         self.with_sync(now, |sync| sync.attach(network, now))
     }
 
-    /// Ends the part in a network: this node's entries there are deleted, its tables dropped.
+    /// Detaches from a network: deletes this node's entries in it and drops its tables.
     ///
     /// # Errors
-    /// [`TableError::NotAttached`] when this node takes no part. Nothing has changed then.
+    /// [`TableError::NotAttached`] if this node is not attached. Nothing changes.
     pub fn detach(&mut self, network: NetworkId, now: Instant) -> Result<(), TableError> {
         self.with_sync(now, |sync| sync.detach(network, now))
     }
 
-    /// Tells whether this node takes part in a network.
+    /// Returns whether this node is attached to a network.
     pub fn is_attached(&self, network: NetworkId) -> bool {
         self.sync.is_attached(network)
     }
 
-    /// Tells whether a network's tables are on their way: a member that takes part was asked for
-    /// them, after an attach or since they differ, and may still answer.
+    /// Returns whether a request for a network's tables is outstanding. Tables are requested after
+    /// an attach, and when they differ from a peer's.
     pub fn is_fetching(&self, network: NetworkId, now: Instant) -> bool {
         self.sync.is_fetching(network, now)
     }
 
-    /// Returns who takes part in a network, failed members included, sorted.
+    /// Returns the nodes attached to a network, including failed ones, sorted.
     pub fn attached(&self, network: NetworkId) -> Vec<NodeId> {
         self.sync.attached(network)
     }
 
-    /// Returns the networks a node takes part in, sorted.
+    /// Returns the networks that a node is attached to, sorted.
     pub fn attachments(&self, node: NodeId) -> Vec<NetworkId> {
         self.sync.attachments(node)
     }
@@ -63,7 +63,7 @@ impl NetworkDb {
     /// Creates an entry.
     ///
     /// # Errors
-    /// [`TableError`]: not attached, the key is live, or a bound. Nothing has changed then.
+    /// [`TableError`]: not attached, the key exists, or a limit is exceeded. Nothing changes.
     pub fn create_entry(
         &mut self,
         network: NetworkId,
@@ -78,7 +78,7 @@ impl NetworkDb {
     /// Updates an entry.
     ///
     /// # Errors
-    /// [`TableError`]: not attached, the key is absent, or a bound. Nothing has changed then.
+    /// [`TableError`]: not attached, the key is absent, or a limit is exceeded. Nothing changes.
     pub fn update_entry(
         &mut self,
         network: NetworkId,
@@ -93,8 +93,7 @@ impl NetworkDb {
     /// Deletes an entry.
     ///
     /// # Errors
-    /// [`TableError`]: not attached, the key is absent, or another node's. Nothing has changed
-    /// then.
+    /// [`TableError`]: not attached, the key is absent, or another node owns it. Nothing changes.
     pub fn delete_entry(
         &mut self,
         network: NetworkId,
@@ -105,7 +104,7 @@ impl NetworkDb {
         self.with_sync(now, |sync| sync.delete_entry(network, table, key, now))
     }
 
-    /// Returns the entry that reads show for a key.
+    /// Returns the visible entry for a key.
     pub fn entry(&self, network: NetworkId, table: &str, key: &str) -> Option<Entry> {
         self.sync.entry(network, table, key)
     }
@@ -120,7 +119,7 @@ impl NetworkDb {
         self.sync.tables(network)
     }
 
-    /// Opens a watch: from now on, [`Output::Watch`](crate::Output::Watch) tells what changes.
+    /// Opens a watch. [`Output::Watch`](crate::Output::Watch) reports subsequent changes.
     pub fn watch(&mut self, filter: WatchFilter) -> WatchId {
         self.sync.watch(filter)
     }
@@ -130,10 +129,10 @@ impl NetworkDb {
         self.sync.unwatch(id);
     }
 
-    /// Joins a state, or a part of one, into a fact, for the whole cluster.
+    /// Merges a full or partial state into a fact, and replicates it to all nodes.
     ///
     /// # Errors
-    /// [`FactError`]: an unknown kind, malformed bytes, or a bound. Nothing has changed then.
+    /// [`FactError`]: unknown kind, malformed bytes, or a limit is exceeded. Nothing changes.
     pub fn put_fact(
         &mut self,
         kind: FactKind,
@@ -149,12 +148,12 @@ impl NetworkDb {
         self.sync.fact(kind, subject)
     }
 
-    /// Tells whether facts were compared with a member since it came up, and are alike since.
+    /// Returns whether facts have been synchronised with a peer since it last came up.
     pub fn facts_synced(&self, node: NodeId) -> bool {
         self.sync.facts_synced(node)
     }
 
-    /// Returns all facts of a kind, subject and state, by subject.
+    /// Returns the subject and state of all facts of a kind, sorted by subject.
     pub fn facts(&self, kind: FactKind) -> impl Iterator<Item = (&[u8], &[u8])> + '_ {
         self.sync.facts(kind)
     }

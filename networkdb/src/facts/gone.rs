@@ -1,17 +1,17 @@
-//! Members who are gone for good: facts that say nothing but a NodeId. A cluster collects them
-//! for as long as it lives, so each is held in the bytes of its id.
+//! The facts of removed nodes, which contain only a NodeId. They accumulate for the lifetime of the
+//! cluster, so each is stored as just the id.
 
 use std::collections::BTreeSet;
 
 use super::FactKind;
 use crate::claims::TOMBSTONE;
 
-/// Members gone for good that may be known; further ones stay failed. 262,144.
+/// Maximum number of removed nodes: 262,144. Further nodes remain failed.
 pub(crate) const GONE_MAX: usize = 1 << 18;
 
 type Id = [u8; 16];
 
-/// The members that left, and those that were forgotten.
+/// The nodes that left or were forgotten.
 #[derive(Debug, Default)]
 pub(crate) struct Gone {
     left: BTreeSet<Id>,
@@ -19,7 +19,7 @@ pub(crate) struct Gone {
 }
 
 impl Gone {
-    /// Tells whether a fact is of this form: any other is held as it came.
+    /// Returns whether a fact has this compact form. Other facts are stored unchanged.
     pub(crate) fn takes(kind: FactKind, subject: &[u8], state: &[u8]) -> bool {
         let of_gone = kind == FactKind::LEFT || kind == FactKind::FORGOTTEN;
         of_gone && subject.len() == size_of::<Id>() && state == TOMBSTONE
@@ -33,7 +33,7 @@ impl Gone {
         }
     }
 
-    /// Keeps a fact that [`Self::takes`].
+    /// Stores a fact for which [`Self::takes`] is true.
     pub(crate) fn insert(&mut self, kind: FactKind, subject: &[u8]) {
         let Ok(id) = subject.try_into() else { return };
         if kind == FactKind::LEFT {
@@ -48,7 +48,7 @@ impl Gone {
         self.of(kind)?.contains(id).then_some(TOMBSTONE.as_slice())
     }
 
-    /// Tells whether a member is gone.
+    /// Returns whether a node is removed.
     pub(crate) fn has(&self, subject: &[u8]) -> bool {
         [FactKind::LEFT, FactKind::FORGOTTEN].iter().any(|kind| self.get(*kind, subject).is_some())
     }

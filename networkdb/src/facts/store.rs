@@ -1,4 +1,4 @@
-//! The facts one node holds, and their hashes.
+//! A node's facts and their hashes.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -11,12 +11,12 @@ use super::{FactError, FactKind, Join, Joined};
 use crate::sync::Limits;
 use crate::sync::message::WireFact;
 
-/// Into how many parts the facts fall when two nodes look for what differs.
+/// Number of hash buckets that two nodes compare to find differing facts.
 pub(crate) const BUCKETS: usize = 64;
 
 type Key = (FactKind, Box<[u8]>);
 
-/// All facts, with hashes that are kept up with every change.
+/// All facts, with incrementally updated hashes.
 pub(crate) struct Store {
     joins: BTreeMap<FactKind, Box<dyn Join>>,
     facts: BTreeMap<Key, Box<[u8]>>,
@@ -29,7 +29,7 @@ impl Store {
         Self { joins, facts: BTreeMap::new(), gone: Gone::default(), buckets: [0; BUCKETS] }
     }
 
-    /// The hash of all facts: the sum of the buckets'.
+    /// Returns the hash of all facts, which is the sum of the bucket hashes.
     pub(crate) fn root(&self) -> u64 {
         self.buckets.iter().copied().fold(0, u64::wrapping_add)
     }
@@ -58,7 +58,7 @@ impl Store {
         self.facts.iter().map(|((kind, subject), state)| (*kind, &**subject, &**state)).chain(gone)
     }
 
-    /// Joins a state; gives the write when something changed.
+    /// Merges a state. Returns the write if the fact changed.
     pub(crate) fn join(
         &mut self,
         fact: &WireFact,
@@ -68,15 +68,15 @@ impl Store {
         let join = self.joins.get(kind).ok_or(FactError::Kind(*kind))?;
         bound("subject", subject.len(), limits.subject_bytes)?;
         bound("fact", state.len(), limits.fact_bytes)?;
-        if self.is_over(*kind, subject, limits) {
+        if self.is_obsolete(*kind, subject, limits) {
             return Ok(None);
         }
         let current = self.get(*kind, subject);
-        // A tombstone makes room where its network is known.
+        // The tombstone of a known network frees space, so the limit does not apply.
         let makes_room =
             *kind == FactKind::DELETED && self.get(FactKind::DEFINITION, subject).is_some();
         if current.is_none() && Gone::takes(*kind, subject, state) {
-            bound("number of members gone", self.gone.len() + 1, GONE_MAX)?;
+            bound("number of removed nodes", self.gone.len() + 1, GONE_MAX)?;
         } else if current.is_none() && !makes_room {
             bound("number of facts", self.facts.len() + 1, limits.facts)?;
         }
@@ -91,16 +91,16 @@ impl Store {
         }
     }
 
-    /// Whether a fact is part of a deleted network, or of a member that is gone for good.
-    fn is_over(&self, kind: FactKind, subject: &[u8], limits: &Limits) -> bool {
+    /// Returns whether a fact belongs to a deleted network or a removed node.
+    fn is_obsolete(&self, kind: FactKind, subject: &[u8], limits: &Limits) -> bool {
         let of_gone = FactKind::OF_MEMBERS.contains(&kind) && self.gone.has(subject);
         of_gone && self.gone.len() > limits.owners
             || self.network_of(kind, subject).is_some_and(|network| self.is_deleted(network))
     }
 
-    /// Drops what a member that is gone said of itself, once more are gone than may be there; gives
-    /// the writes. Members of the first release drop nothing, so below that number they would be
-    /// out of step for ever; above it they let nobody in.
+    /// Drops a removed node's own facts once the removed nodes exceed the node limit, and returns
+    /// the writes. Nodes of the first release never drop them, so below that limit their hashes
+    /// would differ forever. Above it, they admit no nodes anyway.
     pub(crate) fn drop_of_gone(&mut self, node: NodeId, limits: &Limits) -> Vec<Write> {
         match self.gone.len().cmp(&(limits.owners + 1)) {
             Ordering::Less => Vec::new(),
@@ -116,7 +116,7 @@ impl Store {
         let kinds = FactKind::OF_MEMBERS.into_iter();
         let facts =
             kinds.flat_map(|kind| self.of_kind(kind).map(move |(subject, _)| (kind, subject)));
-        let over = facts.filter(|(kind, subject)| self.is_over(*kind, subject, limits));
+        let over = facts.filter(|(kind, subject)| self.is_obsolete(*kind, subject, limits));
         let over: Vec<Key> = over.map(|(kind, subject)| (kind, subject.into())).collect();
         self.remove_all(over)
     }
@@ -134,7 +134,7 @@ impl Store {
         self.joins.get(&kind).and_then(|join| join.network(subject))
     }
 
-    /// Drops all that is part of a deleted network; gives the writes.
+    /// Drops all facts of a deleted network, and returns the writes.
     pub(crate) fn drop_parts(&mut self, network: NetworkId) -> Vec<Write> {
         let mut over: Vec<Key> = Vec::new();
         for (&kind, join) in &self.joins {
@@ -148,7 +148,7 @@ impl Store {
         self.remove_all(over)
     }
 
-    /// Drops all that is over and came from disk.
+    /// Drops the obsolete facts that were loaded from disk.
     pub(crate) fn drop_left_over(&mut self, limits: &Limits) -> Vec<Write> {
         let ids =
             self.of_kind(FactKind::DELETED).filter_map(|(subject, _)| subject.try_into().ok());
@@ -169,14 +169,14 @@ impl Store {
         write
     }
 
-    /// Puts back a fact from disk.
+    /// Restores a fact from disk.
     pub(crate) fn restore(&mut self, key: &[u8], state: &[u8]) -> Option<()> {
         let (kind, subject) = key.split_first()?;
         self.set(FactKind(*kind), subject, state);
         Some(())
     }
 
-    /// (hash of the key, hash of the state) of the facts in these buckets, ascending.
+    /// Returns (key hash, state hash) for the facts in these buckets, sorted.
     pub(crate) fn digest(&self, buckets: &[u8]) -> Vec<(u64, u64)> {
         let mut items: Vec<_> = self
             .iter()
@@ -190,7 +190,7 @@ impl Store {
         items
     }
 
-    /// The facts whose keys have these hashes (ascending).
+    /// Returns the facts with these key hashes, which must be sorted.
     pub(crate) fn pick(&self, keys: &[u64]) -> Vec<WireFact> {
         self.iter()
             .filter(|(kind, subject, _)| keys.binary_search(&key_hash(*kind, subject)).is_ok())
@@ -213,7 +213,7 @@ impl Store {
         self.facts.insert((kind, subject.into()), state.into());
     }
 
-    /// The root as its definition says it: for tests of the incremental one.
+    /// Computes the root hash from scratch, to test the incremental one.
     #[cfg(test)]
     pub(crate) fn recomputed_root(&self) -> u64 {
         self.iter()
@@ -222,8 +222,8 @@ impl Store {
     }
 }
 
-/// Leaves buckets out of a digest that has too many items for a frame, from the given one on
-/// those that come last.
+/// Omits buckets from a digest that has too many items for a frame. Buckets are kept in circular
+/// order, starting at index `first`.
 pub(crate) fn cut_digest(
     buckets: &mut Vec<u8>,
     items: &mut Vec<(u64, u64)>,

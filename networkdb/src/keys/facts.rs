@@ -1,4 +1,5 @@
-//! What all members know of the keys: which are in force, and who seals with which. No secrets.
+//! Facts about keys: which keys are active, and which key each node encrypts with. They contain no
+//! secrets.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,32 +7,32 @@ use super::Fingerprint;
 use crate::facts::{Join, JoinError, Joined};
 use crate::wire::codec;
 
-/// The subject of the one fact about the ring.
+/// The subject of the key ring fact.
 pub(crate) const RING_SUBJECT: &[u8] = b"ring";
 
-/// Keys in force at once: the primary and the one before it.
+/// Number of active keys: the primary key and its predecessor.
 const IN_FORCE: usize = 2;
 
-/// How many rotations at once are believed. A member that lies must not take the last number there
-/// is, after which nobody could rotate.
+/// Maximum jump in the rotation number. Without it, a malicious node could use the highest number
+/// and prevent further rotations.
 const LEAP_MAX: u64 = 1 << 16;
 
-/// Which keys are in force.
+/// The active keys.
 ///
-/// The join takes the two latest keys of both, by (rotation, key), less those below the greater
-/// floor. Each is the maximum of a total order or of numbers, so it commutes, associates and
-/// repeats without effect; the latest key is the primary everywhere. The state with the greater
-/// floor has a key at or above it, so never none is left.
+/// The merge keeps the two greatest (rotation, key) pairs at or above the greater floor. It uses
+/// only maxima of total orders, so it is commutative, associative and idempotent, and all nodes
+/// select the same primary key. The state with the greater floor has a key at or above that floor,
+/// so the result is never empty.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RingState {
-    /// Keys of earlier rotations than this are retired for good.
+    /// Keys from rotations below this number are permanently retired.
     floor: u64,
     /// Rotation and key, ascending; the last one is the primary. One or two.
     keys: Vec<(u64, Fingerprint)>,
 }
 
 impl RingState {
-    /// The ring of a cluster that never rotated: its founder's key.
+    /// Returns the ring of a cluster that still has its original key.
     pub(crate) fn founded(key: Fingerprint) -> Self {
         Self { floor: 0, keys: vec![(0, key)] }
     }
@@ -42,7 +43,7 @@ impl RingState {
         Self { floor: 0, keys }
     }
 
-    /// The key to seal with, and the number of the rotation that brought it.
+    /// Returns the primary key and its rotation number.
     pub(crate) fn primary(&self) -> (u64, Fingerprint) {
         *self.keys.last().expect("a state has one key at least")
     }
@@ -61,7 +62,7 @@ impl RingState {
         rotation < self.floor
     }
 
-    /// The same ring with its primary alone.
+    /// Returns the ring with only its primary key.
     pub(crate) fn without_others(&self) -> Self {
         let primary = self.primary();
         Self { floor: primary.0, keys: vec![primary] }
@@ -71,7 +72,7 @@ impl RingState {
         let floor = self.floor.max(other.floor);
         let mut all = [self.keys.as_slice(), other.keys.as_slice()].concat();
         all.sort_unstable();
-        // Of one key the latest rotation counts.
+        // If a key appears twice, its latest rotation wins.
         let mut keys: Vec<(u64, Fingerprint)> = Vec::new();
         for (rotation, key) in all.into_iter().rev() {
             let known = keys.iter().any(|(_, known)| *known == key);
@@ -93,13 +94,13 @@ impl RingState {
         let distinct = state.keys.windows(2).all(|pair| pair[0].1 != pair[1].1);
         let above = state.keys.iter().all(|(rotation, _)| *rotation >= state.floor);
         if !(1..=IN_FORCE).contains(&state.keys.len()) || !ascending || !distinct || !above {
-            return Err(JoinError("a ring has one or two keys in order".to_owned()));
+            return Err(JoinError("a key ring must have one or two sorted keys".to_owned()));
         }
         Ok(state)
     }
 }
 
-/// The join of [`RingState`].
+/// The merge function of [`RingState`].
 #[derive(Debug)]
 pub(crate) struct RingJoin;
 
@@ -107,10 +108,10 @@ impl Join for RingJoin {
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError> {
         let incoming = RingState::decode(incoming)?;
         let current = current.map(RingState::decode).transpose()?;
-        // A cluster that never rotated has no fact of its ring.
+        // A cluster that has never rotated its key has no ring fact.
         let latest = current.as_ref().map_or(0, |current| current.primary().0);
         if incoming.primary().0.saturating_sub(latest) > LEAP_MAX {
-            return Err(JoinError("a ring far ahead of any that was heard of".to_owned()));
+            return Err(JoinError("the key ring's rotation is too far ahead".to_owned()));
         }
         let joined = current.as_ref().map_or_else(|| incoming.clone(), |c| c.join(&incoming));
         Ok(if current.as_ref() == Some(&joined) {
@@ -121,10 +122,10 @@ impl Join for RingJoin {
     }
 }
 
-/// Which key a member seals with, as it says itself. The join takes the greater.
+/// The key that a node reports encrypting with. The greater value wins a merge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct UseState {
-    /// The rotation that brought the key.
+    /// The rotation that introduced the key.
     pub(crate) rotation: u64,
     /// The key.
     pub(crate) key: Fingerprint,
@@ -140,7 +141,7 @@ impl UseState {
     }
 }
 
-/// The join of [`UseState`].
+/// The merge function of [`UseState`].
 #[derive(Debug)]
 pub(crate) struct UseJoin;
 

@@ -1,4 +1,4 @@
-//! The keys that this node holds: those in force, and those of rotations under way.
+//! The keys that this node holds: active keys and those of pending rotations.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -9,45 +9,45 @@ use super::{Fingerprint, Key, KeyRing, KeysMessage, NamedKey, RingState, Slot};
 use crate::output::RestoreError;
 use crate::wire::codec;
 
-/// Keys kept that no ring and no claim names yet.
+/// Maximum number of stored keys that no ring or claim refers to yet.
 const OFFERS_MAX: usize = 16;
-/// Keys taken out of one message: a ring, and the rotations that a member may hold.
+/// Maximum number of keys read from one message: a ring plus the pending rotations.
 const KEYS_TAKEN_MAX: usize = 8;
 
-/// What the keyring wants done.
+/// An action that the keyring requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub(crate) enum Output {
-    /// Durable before the outputs after it.
+    /// A write that must be durable before later outputs are executed.
     Persist(Write),
-    /// Other keys open or seal from now on.
+    /// The keys for encryption or decryption changed.
     Changed(KeyRing),
-    /// Another key seals from now on: it came with this rotation.
+    /// The primary key changed to the key of this rotation.
     Switched { rotation: u64, key: Fingerprint },
 }
 
 /// The keys of this node.
 pub(crate) struct Keyring {
-    /// Of the facts. A cluster that never rotated has none.
+    /// The key ring fact. A cluster that has never rotated has no fact, and uses its original key.
     state: RingState,
     is_fact: bool,
-    /// Every key known that is in force.
+    /// The active keys whose bytes are known.
     held: BTreeMap<Fingerprint, NamedKey>,
-    /// Keys of rotations under way, by the claims that need them.
+    /// The keys of pending rotations.
     pending: BTreeMap<Fingerprint, NamedKey>,
-    /// Keys that claims need and that have not come.
+    /// Keys that claims need but that have not arrived.
     wanted: BTreeSet<Fingerprint>,
-    /// The key of the last rotation that this node asked for.
+    /// The key of the last rotation that this node requested.
     candidate: Option<NamedKey>,
-    /// Heard of, and named by nobody yet; the oldest goes first.
+    /// Received keys that no ring or claim refers to yet. The oldest is evicted first.
     offers: VecDeque<NamedKey>,
-    /// An operator's word that this is a key of the cluster.
+    /// An unverified key that an operator supplied.
     spare: Option<Key>,
     persisted: BTreeSet<Fingerprint>,
     ring: KeyRing,
     sealing: (u64, Fingerprint),
-    rest: Duration,
-    rested_at: Option<Instant>,
+    min_interval: Duration,
+    replaceable_at: Option<Instant>,
     outputs: VecDeque<Output>,
 }
 
@@ -62,13 +62,13 @@ impl std::fmt::Debug for Keyring {
 }
 
 impl Keyring {
-    /// Takes the keys up again. `ring` is what the caller knows without the store: the founder's
-    /// key, or a token's. `state` is the fact; `rest` how long a key seals at least.
+    /// Restores the keys. `ring` is the key that the caller knows without the store: the original
+    /// key or a token's. `state` is the fact, and `rest` is the minimum time between rotations.
     pub(crate) fn new(
         ring: &KeyRing,
         restored: &[(Space, Vec<u8>, Vec<u8>)],
         state: Option<&[u8]>,
-        rest: Duration,
+        min_interval: Duration,
         now: Instant,
     ) -> Result<Self, RestoreError> {
         let damaged = || RestoreError::Undecodable { what: "key" };
@@ -90,9 +90,9 @@ impl Keyring {
             spare: None,
             persisted: BTreeSet::new(),
             ring: ring.clone(),
-            rest,
-            // What an earlier life sent under another key may be on its way.
-            rested_at: is_fact.then(|| now + rest),
+            min_interval,
+            // Messages that an earlier boot encrypted with another key may still be in flight.
+            replaceable_at: is_fact.then(|| now + min_interval),
             outputs: VecDeque::new(),
         };
         for slot in &ring.slots {
@@ -104,31 +104,31 @@ impl Keyring {
             keyring.offer(named);
         }
         keyring.take_offers();
-        keyring.ring = keyring.made(ring);
+        keyring.ring = keyring.build_ring(ring);
         Ok(keyring)
     }
 
-    /// The keys as they are used now.
+    /// Returns the keys currently in use.
     pub(crate) fn ring(&self) -> &KeyRing {
         &self.ring
     }
 
-    /// Which keys are in force.
+    /// Returns the active keys' fingerprints.
     pub(crate) fn state(&self) -> &RingState {
         &self.state
     }
 
-    /// Whether the cluster ever rotated, or is about to.
-    pub(crate) fn is_plain(&self) -> bool {
+    /// Returns whether the cluster has no completed or pending rotation.
+    pub(crate) fn is_unrotated(&self) -> bool {
         !self.is_fact && self.pending.is_empty()
     }
 
-    /// The rotation and key that this node seals with.
+    /// Returns the rotation and key that this node encrypts with.
     pub(crate) fn sealing(&self) -> (u64, Fingerprint) {
         self.sealing
     }
 
-    /// Whether the bytes of a key are here.
+    /// Returns whether this node has the key's bytes.
     pub(crate) fn knows(&self, key: Fingerprint) -> bool {
         self.named(key).is_some()
     }
@@ -139,52 +139,52 @@ impl Keyring {
         self.held.get(&key).or_else(|| self.pending.get(&key)).or(candidate).or_else(offered)
     }
 
-    /// Whether a key is in force and not here.
+    /// Returns whether this node lacks an active key.
     pub(crate) fn lacks_any(&self) -> bool {
         self.state.keys().iter().any(|(_, key)| !self.held.contains_key(key))
     }
 
-    /// Whether a key is in force and here that is not among these.
+    /// Returns whether this node has an active key that is not in `keys`.
     pub(crate) fn has_more_than(&self, keys: &BTreeSet<Fingerprint>) -> bool {
         self.is_fact && self.held.keys().any(|key| !keys.contains(key))
     }
 
-    /// When the primary has been in use for long enough that nothing sealed before it is on its
-    /// way any more; only then another rotation may begin.
-    pub(crate) fn rested_at(&self) -> Option<Instant> {
-        self.rested_at
+    /// Returns the earliest time for the next rotation, when no message encrypted with the previous
+    /// key can still be in flight.
+    pub(crate) fn replaceable_at(&self) -> Option<Instant> {
+        self.replaceable_at
     }
 
-    /// The keys of rotations under way.
+    /// Returns the keys of pending rotations.
     pub(crate) fn pending(&self) -> impl Iterator<Item = Fingerprint> {
         self.pending.keys().copied()
     }
 
-    /// What a peer needs to know, as its message.
+    /// Returns the `Ring` message for a peer.
     pub(crate) fn message(&self) -> KeysMessage {
         let state = if self.is_fact { self.state.encode() } else { Vec::new() };
         let keys = self.held.values().chain(self.pending.values()).cloned().collect();
         KeysMessage::Ring { state, keys }
     }
 
-    /// Chooses the byte that a new key goes by: one that no other key has here.
+    /// Assigns a new key an id that no other local key has.
     pub(crate) fn name(&self, key: Key) -> NamedKey {
         let used: BTreeSet<u8> =
             self.held.values().chain(self.pending.values()).map(|named| named.id).collect();
         let [first, ..] = *key.fingerprint().as_bytes();
         let ids = (0..=u8::MAX).map(|step| first.wrapping_add(step));
-        // Zero and one are what earlier formats and tokens say for want of an id.
+        // Earlier formats and tokens use 0 and 1 when the id is unknown.
         let id = ids.filter(|id| *id > 1).find(|id| !used.contains(id)).unwrap_or(first);
         NamedKey { id, key }
     }
 
-    /// Keeps a key for a rotation of this node's own.
+    /// Stores the key for a rotation that this node proposes.
     pub(crate) fn propose(&mut self, key: NamedKey) {
         self.candidate = Some(key);
     }
 
-    /// Takes note of a key that somebody told.
-    pub(crate) fn hear(&mut self, keys: Vec<NamedKey>) {
+    /// Stores keys received from a peer.
+    pub(crate) fn receive(&mut self, keys: Vec<NamedKey>) {
         for named in keys.into_iter().take(KEYS_TAKEN_MAX) {
             self.offer(named);
         }
@@ -194,7 +194,7 @@ impl Keyring {
     fn offer(&mut self, named: NamedKey) {
         let key = named.key.fingerprint();
         if let Some(held) = self.held.get_mut(&key) {
-            // A token does not tell the id of its key, a member does.
+            // Tokens omit the key id, so use the peer's.
             held.id = named.id;
         } else if self.wanted.remove(&key) {
             self.pending.insert(key, named);
@@ -207,7 +207,7 @@ impl Keyring {
         }
     }
 
-    /// A claim that is made or held here needs a key.
+    /// Retains a key that an open or held claim needs.
     pub(crate) fn keep(&mut self, key: Fingerprint) {
         match self.named(key).cloned() {
             Some(named) => drop(self.pending.insert(key, named)),
@@ -216,7 +216,7 @@ impl Keyring {
         self.refresh();
     }
 
-    /// No claim needs a key any more. If it came into force it is held as such.
+    /// Releases a key that no claim needs. It is kept if it has become active.
     pub(crate) fn release(&mut self, key: Fingerprint) {
         self.wanted.remove(&key);
         if let Some(named) = self.pending.remove(&key) {
@@ -225,18 +225,18 @@ impl Keyring {
         self.refresh();
     }
 
-    /// The fact has a new state.
+    /// Handles a change of the key ring fact.
     pub(crate) fn on_state(&mut self, bytes: &[u8], now: Instant) {
         let Ok(state) = RingState::decode(bytes) else { return };
         self.state = state;
         self.is_fact = true;
         self.spare = None;
-        self.rested_at = Some(now + self.rest);
+        self.replaceable_at = Some(now + self.min_interval);
         self.refresh();
     }
 
-    /// Takes a key to call others with on an operator's word, until a member has told the ring; or
-    /// gives it up.
+    /// Sets or clears an operator's key, which is used for outgoing streams until a peer sends the
+    /// ring.
     pub(crate) fn lend(&mut self, key: Option<Key>) {
         self.spare = key;
         self.refresh();
@@ -260,11 +260,11 @@ impl Keyring {
         RingState::decode(state).is_ok_and(|ring| ring.keys().iter().any(is_retired))
     }
 
-    /// Brings what is held, what is on disk and what is used in line with what is in force.
+    /// Reconciles the held keys, the stored keys and the ring with the fact.
     pub(crate) fn refresh(&mut self) {
         self.take_offers();
         self.write();
-        let ring = self.made(&self.ring);
+        let ring = self.build_ring(&self.ring);
         if ring != self.ring {
             self.ring = ring.clone();
             self.outputs.push_back(Output::Changed(ring));
@@ -277,7 +277,7 @@ impl Keyring {
         }
     }
 
-    /// Holds what is in force and known, and nothing else.
+    /// Holds exactly the active keys whose bytes are known.
     fn take_offers(&mut self) {
         for (_, key) in self.state.keys() {
             if !self.held.contains_key(key)
@@ -291,8 +291,8 @@ impl Keyring {
         self.offers.retain(|named| !state.contains(named.key.fingerprint()));
     }
 
-    /// The ring of the moment; `last` where no key in force is known.
-    fn made(&self, last: &KeyRing) -> KeyRing {
+    /// Builds the current ring. Falls back to `last` if no active key is known.
+    fn build_ring(&self, last: &KeyRing) -> KeyRing {
         let in_force = self.state.keys().iter().rev().filter_map(|(_, key)| self.held.get(key));
         let mut slots = in_force.chain(self.pending.values()).map(|named| Slot {
             id: named.id,
@@ -305,7 +305,7 @@ impl Keyring {
         };
         slots.for_each(|slot| ring.push(slot));
         if !self.is_fact {
-            // The id is still what the caller said of it.
+            // The id is still the one that the caller supplied.
             for slot in &mut ring.slots {
                 let same = last.slots.iter().find(|other| other.key == slot.key);
                 slot.guessed = same.is_some_and(|other| other.guessed && other.id == slot.id);
@@ -317,7 +317,7 @@ impl Keyring {
 
     fn write(&mut self) {
         let mut wanted: BTreeMap<Fingerprint, &NamedKey> = BTreeMap::new();
-        if !self.is_plain() {
+        if !self.is_unrotated() {
             wanted.extend(self.held.iter().map(|(key, named)| (*key, named)));
         }
         wanted.extend(self.pending.iter().map(|(key, named)| (*key, named)));

@@ -1,22 +1,22 @@
-//! What members say to each other about keys. On streams only: this is where secrets travel.
+//! Key distribution messages. They contain secrets, so they are sent only on streams.
 
 use serde::{Deserialize, Serialize};
 
 use super::Key;
 
-/// A key and the byte that it goes by.
+/// A key and its one-byte id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NamedKey {
     pub(crate) id: u8,
     pub(crate) key: Key,
 }
 
-/// About keys. The order of the variants is on the wire.
+/// A key distribution message. The order of the variants is part of the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum KeysMessage {
-    /// To whoever says hello, before the welcome, and back after it: the ring as a fact (empty:
-    /// never rotated), and the keys themselves, those of pending rotations included.
+    /// Sent by the responder before `Welcome`, and by the initiator after it. Contains the ring
+    /// fact (empty if never rotated) and the keys, including those of pending rotations.
     Ring { state: Vec<u8>, keys: Vec<NamedKey> },
-    /// Claimant of a rotation to a member, just before it proposes: the key to come.
+    /// The new key, which the claimant of a rotation sends just before its proposal.
     Next(NamedKey),
 }

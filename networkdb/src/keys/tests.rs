@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::facts::{Join, Joined};
 
-const REST: Duration = Duration::from_secs(2);
+const ROTATION_INTERVAL: Duration = Duration::from_secs(2);
 
 fn key(n: u8) -> Key {
     Key::from_bytes([n; 32])
@@ -21,7 +21,7 @@ fn now() -> Instant {
 }
 
 fn keyring() -> Keyring {
-    Keyring::new(&KeyRing::new(1, key(1)), &[], None, REST, now()).unwrap()
+    Keyring::new(&KeyRing::new(1, key(1)), &[], None, ROTATION_INTERVAL, now()).unwrap()
 }
 
 fn outputs(keyring: &mut Keyring) -> Vec<Output> {
@@ -37,7 +37,7 @@ fn ids(ring: &KeyRing) -> Vec<u8> {
 }
 
 #[test]
-fn a_fingerprint_is_the_same_for_ever_and_no_part_of_its_key() {
+fn fingerprints_are_stable_and_keys_are_not_printed() {
     assert_eq!(key(7).fingerprint().to_string(), "35d10fc3498cf530");
     assert_ne!(key(7).fingerprint(), key(8).fingerprint());
     let shown = format!("{:?} {:?} {:?}", key(0xab), named(0xab), KeyRing::new(1, key(0xab)));
@@ -45,10 +45,10 @@ fn a_fingerprint_is_the_same_for_ever_and_no_part_of_its_key() {
 }
 
 #[test]
-fn a_key_to_come_opens_and_does_not_seal_until_it_is_in_force() {
+fn a_pending_key_decrypts_but_does_not_encrypt() {
     let mut keyring = keyring();
-    keyring.hear(vec![named(2)]);
-    assert_eq!(ids(keyring.ring()), [1], "heard of is not held");
+    keyring.receive(vec![named(2)]);
+    assert_eq!(ids(keyring.ring()), [1], "a received key is not used yet");
     keyring.keep(key(2).fingerprint());
     assert_eq!(ids(keyring.ring()), [1, 2]);
     let put = outputs(&mut keyring);
@@ -65,41 +65,41 @@ fn a_key_to_come_opens_and_does_not_seal_until_it_is_in_force() {
 }
 
 #[test]
-fn a_key_that_was_withdrawn_opens_nothing_and_leaves_the_disk() {
+fn a_withdrawn_key_is_removed_from_ring_and_disk() {
     let mut keyring = keyring();
-    keyring.hear(vec![named(2)]);
+    keyring.receive(vec![named(2)]);
     keyring.keep(key(2).fingerprint());
     let _ = outputs(&mut keyring);
     keyring.release(key(2).fingerprint());
     assert_eq!(ids(keyring.ring()), [1]);
     let writes = outputs(&mut keyring);
     let removed = writes.iter().filter(|o| matches!(o, Output::Persist(w) if w.value.is_none()));
-    assert_eq!(removed.count(), 2, "as if nothing had been: {writes:?}");
+    assert_eq!(removed.count(), 2, "both keys are removed: {writes:?}");
 }
 
 #[test]
 fn the_third_rotation_retires_the_first_key() {
     let mut keyring = keyring();
     for n in 2..5 {
-        keyring.hear(vec![named(n)]);
+        keyring.receive(vec![named(n)]);
         keyring.keep(key(n).fingerprint());
         assert!(keyring.ring().iter().count() <= KeyRing::MAX);
         keyring.on_state(&fact(u64::from(n) - 1, n, n - 1), now());
         keyring.release(key(n).fingerprint());
         assert_eq!(ids(keyring.ring()), [n, n - 1]);
     }
-    keyring.hear(vec![named(1)]);
-    assert_eq!(ids(keyring.ring()), [4, 3], "what is retired does not come back");
+    keyring.receive(vec![named(1)]);
+    assert_eq!(ids(keyring.ring()), [4, 3], "a retired key stays retired");
 }
 
 #[test]
-fn a_restart_finds_what_was_held() {
+fn keys_survive_a_restart() {
     let mut keyring = keyring();
-    keyring.hear(vec![named(2)]);
+    keyring.receive(vec![named(2)]);
     keyring.keep(key(2).fingerprint());
     keyring.on_state(&fact(1, 2, 1), now());
     keyring.release(key(2).fingerprint());
-    keyring.hear(vec![named(3)]);
+    keyring.receive(vec![named(3)]);
     keyring.keep(key(3).fingerprint());
     let mut disk = std::collections::BTreeMap::new();
     for output in outputs(&mut keyring) {
@@ -112,11 +112,11 @@ fn a_restart_finds_what_was_held() {
     }
     let lines: Vec<_> =
         disk.into_iter().map(|(key, value)| (weft_api::Space::Keys, key, value)).collect();
-    // The caller knows the key that sealed last, or an older one.
+    // The caller knows the last primary key, or an older one.
     for known in [1, 2] {
         let ring = KeyRing::new(known, key(known));
         let state = fact(1, 2, 1);
-        let mut again = Keyring::new(&ring, &lines, Some(&state), REST, now()).unwrap();
+        let mut again = Keyring::new(&ring, &lines, Some(&state), ROTATION_INTERVAL, now()).unwrap();
         assert_eq!(ids(again.ring()), [2, 1]);
         again.keep(key(3).fingerprint());
         assert_eq!(ids(again.ring()), [2, 1, 3]);
@@ -126,15 +126,15 @@ fn a_restart_finds_what_was_held() {
         assert_eq!(outputs(&mut again).iter().filter(|o| removed(o)).count(), 1);
     }
     let damaged = [(weft_api::Space::Keys, vec![1; 8], vec![9])];
-    assert!(Keyring::new(&KeyRing::new(1, key(1)), &damaged, None, REST, now()).is_err());
+    assert!(Keyring::new(&KeyRing::new(1, key(1)), &damaged, None, ROTATION_INTERVAL, now()).is_err());
 }
 
 #[test]
-fn a_token_opens_whatever_its_key_can_until_a_member_tells_the_ring() {
+fn a_token_key_matches_any_id_until_the_ring_arrives() {
     let ring = KeyRing::of_token(1, key(9));
     assert_eq!(ring.candidates(0x55).count(), 1);
-    let mut joiner = Keyring::new(&ring, &[], None, REST, now()).unwrap();
-    joiner.hear(vec![NamedKey { id: 0x55, key: key(9) }, named(8)]);
+    let mut joiner = Keyring::new(&ring, &[], None, ROTATION_INTERVAL, now()).unwrap();
+    joiner.receive(vec![NamedKey { id: 0x55, key: key(9) }, named(8)]);
     joiner.on_state(&fact(4, 9, 8), now());
     assert_eq!(ids(joiner.ring()), [0x55, 8]);
     assert_eq!(joiner.ring().candidates(1).count(), 0);
@@ -143,7 +143,7 @@ fn a_token_opens_whatever_its_key_can_until_a_member_tells_the_ring() {
 }
 
 #[test]
-fn a_lent_key_calls_and_opens_nothing() {
+fn a_lent_key_is_used_only_for_outgoing_streams() {
     let mut keyring = keyring();
     keyring.lend(Some(key(5)));
     let called: Vec<&Key> = keyring.ring().to_call_with().map(|(_, key)| key).collect();
@@ -155,7 +155,7 @@ fn a_lent_key_calls_and_opens_nothing() {
 }
 
 #[test]
-fn a_new_key_goes_by_an_id_that_no_other_has() {
+fn a_new_key_gets_an_unused_id() {
     let mut keyring = keyring();
     for n in 2..5 {
         let new = keyring.name(key(n));
@@ -166,17 +166,17 @@ fn a_new_key_goes_by_an_id_that_no_other_has() {
 }
 
 #[test]
-fn what_is_heard_is_bounded() {
+fn received_keys_are_bounded() {
     let mut keyring = keyring();
     for n in 10..200 {
-        keyring.hear(vec![named(n)]);
+        keyring.receive(vec![named(n)]);
     }
     assert!(!keyring.knows(key(10).fingerprint()) && keyring.knows(key(199).fingerprint()));
 }
 
 fn states() -> impl Strategy<Value = RingState> {
     let keys = prop::collection::btree_map(0_u64..6, 0_u8..6, 1..=2);
-    (0_u64..4, keys).prop_filter_map("a sound state", |(floor, keys)| {
+    (0_u64..4, keys).prop_filter_map("a valid state", |(floor, keys)| {
         let keys =
             keys.into_iter().map(|(rotation, n)| (rotation, Fingerprint::from_bytes([n; 8])));
         let state = RingState::of(floor, keys.collect());
@@ -205,11 +205,11 @@ proptest! {
     }
 
     #[test]
-    fn no_ring_takes_all_rotations_there_are(first in 0..1000_u64, ahead in 1..=u64::MAX / 2) {
+    fn a_ring_cannot_exhaust_the_rotation_numbers(first in 0..1000_u64, ahead in 1..=u64::MAX / 2) {
         let ring = |rotation| RingState::of(0, vec![(rotation, key(1).fingerprint())]).encode();
         let joined = RingJoin.join(Some(&ring(first)), &ring(first + ahead));
         prop_assert_eq!(joined.is_ok(), ahead <= 1 << 16);
-        // One that never rotated has no fact.
+        // A cluster that has never rotated has no fact.
         prop_assert_eq!(RingJoin.join(None, &ring(ahead)).is_ok(), ahead <= 1 << 16);
     }
 
@@ -219,7 +219,7 @@ proptest! {
         let _ = UseJoin.join(None, &bytes);
     }
 
-    /// What one node goes through: at most three keys open, and one always seals.
+    /// In any sequence of steps, a node has one primary key and at most three keys.
     #[test]
     fn a_keyring_is_never_empty_and_never_large(
         steps in prop::collection::vec((0_u8..4, 2_u8..8), 1..60),
@@ -230,7 +230,7 @@ proptest! {
             let (rotation, primary) = keyring.state().primary();
             match (step, kept) {
                 (0, None) => {
-                    keyring.hear(vec![named(n)]);
+                    keyring.receive(vec![named(n)]);
                     if !keyring.state().contains(key(n).fingerprint()) {
                         keyring.keep(key(n).fingerprint());
                         kept = Some(n);

@@ -1,8 +1,7 @@
-//! Whom to dial, and when: seeds of a join, members known from disk, members lost, members
-//! forgotten.
+//! Schedules connections to seeds, peers known from disk, failed peers and forgotten nodes.
 //!
-//! A target is tried until it answers, for ever, with a growing pause that stays bounded: two
-//! halves of a split find back without an operator.
+//! A target is retried indefinitely with a bounded exponential backoff, so a partition heals
+//! without an operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -11,21 +10,21 @@ use std::time::{Duration, Instant};
 use weft_api::NodeId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Hellos under way at once.
-const AT_ONCE: usize = 16;
-/// And dials of members forgotten: they take no place of those who are waited for.
-const FORGOTTEN_AT_ONCE: usize = 2;
-/// Somebody forgotten is most likely gone for good: the pause grows to so many times the longest.
-const FORGOTTEN_PAUSE: u32 = 5;
+/// Maximum number of concurrent attempts.
+const MAX_CONCURRENT: usize = 16;
+/// A separate limit for forgotten nodes, so that they do not delay other targets.
+const MAX_FORGOTTEN: usize = 2;
+/// Multiplies the maximum backoff for forgotten nodes, which are unlikely to return.
+const FORGOTTEN_BACKOFF: u32 = 5;
 
-/// Whom to dial.
+/// A target to dial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Target {
-    /// An address given by an operator; who answers there is not known yet.
+    /// An address from an operator. The node behind it is not known yet.
     Seed(SocketAddr),
-    /// A member, at its last known address.
+    /// A peer, at its last known address.
     Node(NodeId),
-    /// One that is no member any more, and is told so.
+    /// A forgotten node, which is dialled to notify it.
     Forgotten(NodeId),
 }
 
@@ -37,17 +36,17 @@ impl Target {
 
 #[derive(Debug)]
 struct Attempt {
-    /// When to try next; `None` while a try is under way.
+    /// When to try next; `None` while an attempt is in progress.
     at: Option<Instant>,
     pause: Duration,
     failures: u32,
 }
 
-/// The attempts of one kind in the order of their turns, so that no dial looks at all who are away.
+/// The waiting attempts of one kind, sorted by deadline to avoid scanning all targets.
 #[derive(Debug)]
 struct Queue {
     waiting: BTreeSet<(Instant, Option<u64>, Target)>,
-    /// How many more may be dialled now.
+    /// Number of additional attempts that may start now.
     room: usize,
 }
 
@@ -60,10 +59,10 @@ impl Queue {
 /// The targets not reached yet.
 #[derive(Debug)]
 pub(crate) struct Dialer {
-    /// Gives this node an order of its own.
+    /// Seeds this node's own dialling order.
     seed: u64,
     attempts: BTreeMap<Target, Attempt>,
-    /// Of those who are waited for, and of the forgotten.
+    /// The queue for seeds and peers, and the queue for forgotten nodes.
     queues: [Queue; 2],
     first: Duration,
     longest: Duration,
@@ -73,25 +72,25 @@ impl Dialer {
     pub(crate) fn new(own: NodeId, first: Duration, longest: Duration) -> Self {
         let seed = xxh3_64_with_seed(own.as_bytes(), 0);
         let queues =
-            [AT_ONCE, FORGOTTEN_AT_ONCE].map(|room| Queue { waiting: BTreeSet::new(), room });
+            [MAX_CONCURRENT, MAX_FORGOTTEN].map(|room| Queue { waiting: BTreeSet::new(), room });
         Self { seed, attempts: BTreeMap::new(), queues, first, longest }
     }
 
-    /// Wants a target greeted, from now on.
+    /// Starts dialling a target.
     pub(crate) fn want(&mut self, target: Target, now: Instant) {
         if !self.attempts.contains_key(&target) {
             self.put(target, Attempt { at: Some(now), pause: self.first, failures: 0 });
         }
     }
 
-    /// The target answered, or is not wanted any more.
+    /// Stops dialling a target that replied or is no longer needed.
     pub(crate) fn drop_target(&mut self, target: Target) {
         self.take(target);
     }
 
-    /// The try failed; the next one comes after a pause.
+    /// Records a failed attempt, and schedules the next one after a backoff.
     pub(crate) fn failed(&mut self, target: Target, jitter: Duration, now: Instant) {
-        let factor = if target.is_forgotten() { FORGOTTEN_PAUSE } else { 1 };
+        let factor = if target.is_forgotten() { FORGOTTEN_BACKOFF } else { 1 };
         let longest = self.longest * factor;
         if let Some(mut attempt) = self.take(target) {
             attempt.failures = attempt.failures.saturating_add(1);
@@ -101,12 +100,12 @@ impl Dialer {
         }
     }
 
-    /// Tells whether a target was tried in vain.
+    /// Returns whether an attempt to reach the target has failed.
     pub(crate) fn failed_before(&self, target: Target) -> bool {
         self.attempts.get(&target).is_some_and(|attempt| attempt.failures > 0)
     }
 
-    /// Something that was lost is back, so the others may be, too: they are tried now.
+    /// Retries all failed peers now. When one returns, the others may be reachable too.
     pub(crate) fn hurry(&mut self, now: Instant) {
         let first = self.first;
         let lost = self.attempts.iter_mut().filter(|(target, _)| !target.is_forgotten());
@@ -125,12 +124,12 @@ impl Dialer {
         }
     }
 
-    /// Takes the targets that are due; each must be answered by `failed` or `drop_target`.
+    /// Starts the attempts that are due. The caller must end each with `failed` or `drop_target`.
     pub(crate) fn due(&mut self, now: Instant) -> Vec<Target> {
         let mut all = Vec::new();
         for kind in 0..self.queues.len() {
             while let Some((_, target)) = self.queues[kind].next().filter(|(at, _)| *at <= now) {
-                let attempt = self.take(target).expect("who waits has an attempt");
+                let attempt = self.take(target).expect("a queued target has an attempt");
                 self.put(target, Attempt { at: None, ..attempt });
                 all.push(target);
             }
@@ -139,7 +138,7 @@ impl Dialer {
     }
 
     fn put(&mut self, target: Target, attempt: Attempt) {
-        let place = self.turn(target);
+        let place = self.rank(target);
         let queue = &mut self.queues[usize::from(target.is_forgotten())];
         match attempt.at {
             Some(at) => drop(queue.waiting.insert((at, place, target))),
@@ -149,7 +148,7 @@ impl Dialer {
     }
 
     fn take(&mut self, target: Target) -> Option<Attempt> {
-        let (attempt, place) = (self.attempts.remove(&target)?, self.turn(target));
+        let (attempt, place) = (self.attempts.remove(&target)?, self.rank(target));
         let queue = &mut self.queues[usize::from(target.is_forgotten())];
         match attempt.at {
             Some(at) => drop(queue.waiting.remove(&(at, place, target))),
@@ -158,10 +157,9 @@ impl Dialer {
         Some(attempt)
     }
 
-    /// When a target's turn comes among those due at one instant. Each node has another order:
-    /// when all start at once, they would else all dial the same few, who answer each with all
-    /// members.
-    fn turn(&self, target: Target) -> Option<u64> {
+    /// Orders targets that are due at the same time. The order differs per node. Otherwise nodes
+    /// that start together would all dial the same few peers, which send each a whole member list.
+    fn rank(&self, target: Target) -> Option<u64> {
         match target {
             Target::Seed(_) => None,
             Target::Node(node) | Target::Forgotten(node) => {
@@ -174,9 +172,9 @@ impl Dialer {
         self.queues.iter().filter_map(Queue::next).map(|(at, _)| at).min()
     }
 
-    /// The seeds, and how often each failed.
+    /// Returns the seeds and their failure counts.
     pub(crate) fn seeds(&self) -> impl Iterator<Item = (SocketAddr, u32)> {
-        // They are the first in the order of targets.
+        // Seeds sort before all other targets.
         self.attempts.iter().map_while(|(target, attempt)| match target {
             Target::Seed(addr) => Some((*addr, attempt.failures)),
             Target::Node(_) | Target::Forgotten(_) => None,
@@ -193,7 +191,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "a test needs one instant to count from")]
-    fn a_target_is_tried_for_ever_with_a_bounded_pause() {
+    fn a_target_is_retried_indefinitely_with_a_bounded_backoff() {
         let mut now = Instant::now();
         let mut dialer = Dialer::new(OWN, SECOND, SECOND * 8);
         let target = Target::Node(NodeId::from_bytes([1; 16]));
@@ -201,7 +199,7 @@ mod tests {
         let mut pauses = Vec::new();
         for _ in 0..8 {
             assert_eq!(dialer.due(now), [target]);
-            assert_eq!(dialer.due(now), [], "under way");
+            assert_eq!(dialer.due(now), [], "in progress");
             dialer.failed(target, Duration::ZERO, now);
             let next = dialer.poll_timeout().unwrap();
             pauses.push((next - now).as_secs());
@@ -214,7 +212,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "a test needs one instant to count from")]
-    fn once_one_is_back_the_others_are_tried_at_once() {
+    fn a_returning_peer_triggers_immediate_retries_of_the_others() {
         let now = Instant::now();
         let mut dialer = Dialer::new(OWN, SECOND, SECOND * 8);
         let [back, waits, tried] =
@@ -233,13 +231,13 @@ mod tests {
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "a test needs one instant to count from")]
-    fn hellos_under_way_are_bounded() {
+    fn concurrent_attempts_are_bounded() {
         let now = Instant::now();
         let mut dialer = Dialer::new(OWN, SECOND, SECOND * 8);
         for byte in 0..100 {
             dialer.want(Target::Node(NodeId::from_bytes([byte; 16])), now);
         }
-        assert_eq!(dialer.due(now).len(), AT_ONCE);
+        assert_eq!(dialer.due(now).len(), MAX_CONCURRENT);
         assert_eq!(dialer.due(now).len(), 0);
     }
 
@@ -257,12 +255,12 @@ mod tests {
             dialer.due(now).into_iter().for_each(|target| *dialled.entry(target).or_default() += 1);
         }
         let most = dialled.values().max().copied().unwrap_or_default();
-        assert!(most <= AT_ONCE * 3, "{most} of 200 dial one");
+        assert!(most <= MAX_CONCURRENT * 3, "{most} of 200 dial one");
     }
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "a test needs one instant to count from")]
-    fn the_forgotten_take_no_place_of_the_others() {
+    fn forgotten_nodes_do_not_delay_other_targets() {
         let now = Instant::now();
         let mut dialer = Dialer::new(OWN, SECOND, SECOND * 8);
         for byte in 0..100 {
@@ -271,7 +269,7 @@ mod tests {
         let lost = Target::Node(NodeId::from_bytes([200; 16]));
         dialer.want(lost, now);
         let due = dialer.due(now);
-        assert_eq!((due[0], due.len()), (lost, 1 + FORGOTTEN_AT_ONCE));
+        assert_eq!((due[0], due.len()), (lost, 1 + MAX_FORGOTTEN));
         assert_eq!(dialer.poll_timeout(), None);
         for target in due {
             dialer.failed(target, Duration::ZERO, now);

@@ -1,10 +1,9 @@
-//! The last question before a suspect is declared dead: is it perhaps this node that hears nobody?
+//! Confirms that this node is not isolated before it declares a suspect down.
 //!
-//! When a suspicion's time is over, a node asks three others what they know of the suspect, and
-//! again and again until one answers. An answer shows that it is heard and hears; what the answer
-//! says, or a refutation that came with it, counts as always. A node that stalls or is cut off
-//! thus declares nobody dead for a while. Then it does: a suspicion lasts eight times as long at
-//! most, as with the worst local health.
+//! When a suspicion expires, the node repeatedly asks three peers for their record of the suspect,
+//! until one replies. A reply proves connectivity in both directions, and its records are merged as
+//! usual. A stalled or isolated node therefore delays declaring peers down. A suspicion lasts at
+//! most eight times its timeout, as with the worst local health score.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,67 +13,67 @@ use weft_api::NodeId;
 use crate::membership::health::Health;
 use crate::membership::identity::Record;
 
-/// How many others are asked.
+/// Number of peers asked at a time.
 const ASKED: usize = 3;
-/// Between two questions.
+/// Interval between requests.
 pub(crate) const ASK_PERIOD: Duration = Duration::from_millis(200);
 
-/// What is to be done with a suspect whose time is over.
+/// The decision about an expired suspicion.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use]
-pub(crate) enum Ruling {
-    /// It is declared dead.
+pub(crate) enum Decision {
+    /// Declare the suspect down.
     Dead,
-    /// These are asked, and the suspect's time lasts [`ASK_PERIOD`] more.
+    /// Ask these peers, and extend the suspicion by [`ASK_PERIOD`].
     Ask(Vec<NodeId>),
 }
 
 #[derive(Debug)]
-struct Doubt {
+struct Confirmation {
     until: Instant,
     answered: bool,
 }
 
-/// Suspects whose time is over.
+/// Expired suspicions that await confirmation.
 #[derive(Debug, Default)]
-pub(crate) struct Doubts {
-    doubts: BTreeMap<NodeId, Doubt>,
-    /// Asks in turn.
-    turn: usize,
+pub(crate) struct Confirmations {
+    confirmations: BTreeMap<NodeId, Confirmation>,
+    /// Round-robin position among the peers to ask.
+    cursor: usize,
 }
 
-impl Doubts {
-    /// Rules on a suspect whose time, `suspicion` of it, is over; `others` are who may be asked.
+impl Confirmations {
+    /// Decides on a suspect whose timeout `suspicion` has expired. `others` are the peers to ask.
     pub(crate) fn rule(
         &mut self,
         suspect: NodeId,
         others: &[NodeId],
         suspicion: Duration,
         now: Instant,
-    ) -> Ruling {
+    ) -> Decision {
         let until = now + suspicion * Health::WORST;
-        let doubt = self.doubts.entry(suspect).or_insert(Doubt { until, answered: false });
+        let doubt = self.confirmations.entry(suspect).or_insert(Confirmation { until, answered: false });
         if doubt.answered || doubt.until <= now || others.is_empty() {
-            self.doubts.remove(&suspect);
-            return Ruling::Dead;
+            self.confirmations.remove(&suspect);
+            return Decision::Dead;
         }
-        let asked = others.iter().cycle().skip(self.turn % others.len());
-        self.turn = self.turn.wrapping_add(ASKED);
-        Ruling::Ask(asked.take(ASKED.min(others.len())).copied().collect())
+        let asked = others.iter().cycle().skip(self.cursor % others.len());
+        self.cursor = self.cursor.wrapping_add(ASKED);
+        Decision::Ask(asked.take(ASKED.min(others.len())).copied().collect())
     }
 
-    /// Another member sent these lines: an answer about each whom they are of.
+    /// Counts records from a peer as replies about the nodes that they describe.
     pub(crate) fn on_records(&mut self, from: NodeId, records: &[Record]) {
         for record in records.iter().filter(|record| record.identity.node != from) {
-            if let Some(doubt) = self.doubts.get_mut(&record.identity.node) {
+            if let Some(doubt) = self.confirmations.get_mut(&record.identity.node) {
                 doubt.answered = true;
             }
         }
     }
 
-    /// The member is no suspect any more.
+    /// Drops the confirmation of a node that is no longer a suspect.
     pub(crate) fn drop_suspect(&mut self, node: NodeId) {
-        self.doubts.remove(&node);
+        self.confirmations.remove(&node);
     }
 }
 
@@ -91,7 +90,7 @@ mod tests {
         NodeId::from_bytes([byte; 16])
     }
 
-    fn line(of: NodeId) -> Record {
+    fn record_of(of: NodeId) -> Record {
         let addr = "10.0.0.1:7950".parse().unwrap();
         let identity =
             Identity { node: of, boot: Boot::default(), renewal: 0, addr, name: String::new() };
@@ -102,26 +101,26 @@ mod tests {
     #[expect(clippy::disallowed_methods, reason = "a test needs one instant to count from")]
     fn a_suspect_is_dead_once_another_member_answered() {
         let now = Instant::now();
-        let mut doubts = Doubts::default();
+        let mut confirmations = Confirmations::default();
         let others = [node(1), node(2), node(3), node(4)];
-        let asked = doubts.rule(node(9), &others, SUSPICION, now);
-        assert_eq!(asked, Ruling::Ask(vec![node(1), node(2), node(3)]));
-        // Neither the suspect itself nor lines about others answer the question.
-        doubts.on_records(node(9), &[line(node(9))]);
-        doubts.on_records(node(1), &[line(node(5))]);
-        let asked = doubts.rule(node(9), &others, SUSPICION, now + ASK_PERIOD);
-        assert_eq!(asked, Ruling::Ask(vec![node(4), node(1), node(2)]));
-        doubts.on_records(node(4), &[line(node(9))]);
-        assert_eq!(doubts.rule(node(9), &others, SUSPICION, now + ASK_PERIOD), Ruling::Dead);
+        let asked = confirmations.rule(node(9), &others, SUSPICION, now);
+        assert_eq!(asked, Decision::Ask(vec![node(1), node(2), node(3)]));
+        // Records from the suspect itself, or about other nodes, do not count as replies.
+        confirmations.on_records(node(9), &[record_of(node(9))]);
+        confirmations.on_records(node(1), &[record_of(node(5))]);
+        let asked = confirmations.rule(node(9), &others, SUSPICION, now + ASK_PERIOD);
+        assert_eq!(asked, Decision::Ask(vec![node(4), node(1), node(2)]));
+        confirmations.on_records(node(4), &[record_of(node(9))]);
+        assert_eq!(confirmations.rule(node(9), &others, SUSPICION, now + ASK_PERIOD), Decision::Dead);
     }
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "a test needs one instant to count from")]
-    fn a_node_that_hears_nobody_waits_for_a_bounded_time() {
+    fn an_isolated_node_waits_for_a_bounded_time() {
         let mut now = Instant::now();
         let begin = now;
-        let mut doubts = Doubts::default();
-        while doubts.rule(node(9), &[node(1)], SUSPICION, now) != Ruling::Dead {
+        let mut confirmations = Confirmations::default();
+        while confirmations.rule(node(9), &[node(1)], SUSPICION, now) != Decision::Dead {
             now += ASK_PERIOD;
         }
         assert_eq!(now - begin, SUSPICION * 7);
@@ -129,8 +128,8 @@ mod tests {
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "a test needs one instant to count from")]
-    fn where_nobody_can_be_asked_a_suspect_is_dead_at_once() {
-        let mut doubts = Doubts::default();
-        assert_eq!(doubts.rule(node(9), &[], SUSPICION, Instant::now()), Ruling::Dead);
+    fn without_other_peers_a_suspect_is_declared_down_immediately() {
+        let mut confirmations = Confirmations::default();
+        assert_eq!(confirmations.rule(node(9), &[], SUSPICION, Instant::now()), Decision::Dead);
     }
 }

@@ -35,7 +35,7 @@ impl Eviction {
     }
 }
 
-/// What each remaining node acknowledges. The order of the variants is on the wire.
+/// A step that each remaining node acknowledges. The variant order is part of the wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum EvictionStep {

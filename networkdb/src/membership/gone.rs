@@ -1,10 +1,10 @@
-//! Members that never return: the ones who left and the ones forgotten.
+//! Removed nodes: those that left or were forgotten.
 
 use serde::{Deserialize, Serialize};
 
 use crate::output::MemberState;
 
-/// How a member went for good.
+/// How a node was removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Gone {
     Left,
@@ -12,7 +12,7 @@ pub(crate) enum Gone {
 }
 
 impl Gone {
-    /// Reads it off a state.
+    /// Returns the kind of removal, if the state is one.
     pub(crate) fn of(state: MemberState) -> Option<Self> {
         match state {
             MemberState::Left => Some(Self::Left),

@@ -1,52 +1,52 @@
-//! Local health (Lifeguard): a node that is slow or badly connected trusts itself less.
+//! Local health (Lifeguard): a slow or badly connected node extends its own timeouts.
 
 use std::time::Duration;
 
-/// The score of a healthy node is 0; every sign of our own trouble adds one.
+/// A score that is 0 for a healthy node. Each sign of a local problem adds one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Health {
     score: u32,
-    /// The last probes, the newest in the lowest bit; set where nobody answered in time.
+    /// Bitmap of recent probes, the newest in the lowest bit. A set bit is a timeout.
     missed: u64,
-    /// How many bits of it there are.
+    /// Number of valid bits in `missed`.
     probes: u32,
 }
 
-/// What came of a probe.
+/// The result of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Probe {
-    /// Its target answered, itself or through others.
+    /// The target replied, directly or indirectly.
     Answered,
-    /// Nobody did.
+    /// The probe timed out.
     Missed,
 }
 
 impl Health {
-    /// The worst score, as memberlist's.
+    /// The worst score, as in memberlist.
     pub(crate) const WORST: u32 = 7;
 
-    /// A probe of ours is over.
+    /// Records the result of a probe.
     pub(crate) fn note_probe(&mut self, outcome: Probe) {
         self.missed = self.missed << 1 | u64::from(outcome == Probe::Missed);
         self.probes = (self.probes + 1).min(u64::BITS);
     }
 
-    /// Returns how many of the last probes there were, and how many nobody answered in time.
+    /// Returns the number of recent probes, and how many of them timed out.
     pub(crate) fn probes(self) -> (u32, u32) {
         (self.probes, self.missed.count_ones())
     }
 
-    /// A probe of ours failed, we were suspected, or a timer of ours came late.
+    /// Raises the score after a failed probe, a suspicion of this node, or a late timer.
     pub(crate) fn worsen(&mut self) {
         self.score = (self.score + 1).min(Self::WORST);
     }
 
-    /// A probe of ours succeeded.
-    pub(crate) fn mend(&mut self) {
+    /// Lowers the score after a successful probe.
+    pub(crate) fn improve(&mut self) {
         self.score = self.score.saturating_sub(1);
     }
 
-    /// Stretches a delay by the score.
+    /// Multiplies a delay by (score + 1).
     pub(crate) fn stretch(self, delay: Duration) -> Duration {
         delay * (self.score + 1)
     }
@@ -80,7 +80,7 @@ mod tests {
         }
         assert_eq!(health.stretch(second), second * 8);
         for _ in 0..20 {
-            health.mend();
+            health.improve();
         }
         assert_eq!(health.stretch(second), second);
     }

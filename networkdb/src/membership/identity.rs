@@ -1,15 +1,15 @@
-//! A member as the membership protocol names it.
+//! Node identities and member records of the membership protocol.
 
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Deserializer, Serialize, de};
 use weft_api::{Boot, NodeId};
 
-/// Bytes of a member's name, at most.
+/// Maximum length of a node's name, in bytes.
 pub(crate) const NAME_MAX: usize = 128;
 
-/// A node in one of its boots. `renewal` grows within a boot each time the node finds itself
-/// declared down, because the protocol cannot take a Down back from the same identity.
+/// One boot of a node. `renewal` increases each time the node learns that it was declared down,
+/// because `Down` is final for an identity.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) node: NodeId,
@@ -20,10 +20,10 @@ pub(crate) struct Identity {
     pub(crate) name: String,
 }
 
-/// Tells whether a boot that was heard of a NodeId shows that the disk which knows `own` as its
-/// newest was rolled back or cloned.
-pub(crate) fn contradicts(heard: Boot, own: Boot) -> bool {
-    heard.counter > own.counter || (heard.counter == own.counter && heard.nonce != own.nonce)
+/// Returns whether a boot reported for a node shows that the disk whose latest boot is `own` was
+/// rolled back or cloned.
+pub(crate) fn contradicts(reported: Boot, own: Boot) -> bool {
+    reported.counter > own.counter || (reported.counter == own.counter && reported.nonce != own.nonce)
 }
 
 fn bounded_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
@@ -46,15 +46,15 @@ impl foca::Identity for Identity {
         self.node
     }
 
-    /// A total order, so that all members prefer the same one of two: the newer boot, then the
-    /// newer renewal. A Down of an older boot therefore never counts against a newer one.
+    /// A total order, so that all nodes select the same identity: the newer boot, then the newer
+    /// renewal. A `Down` record of an older boot therefore never affects a newer one.
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
         let rank = |id: &Self| (id.boot, id.renewal, id.addr, id.name.clone());
         rank(self) > rank(adversary)
     }
 }
 
-/// How a member stands in the protocol.
+/// A node's SWIM state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Standing {
     Alive,
@@ -72,7 +72,7 @@ impl Standing {
     }
 }
 
-/// What one member knows of another: a line of the member list.
+/// One record of the member list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) identity: Identity,
@@ -81,7 +81,7 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// Which suspicion of its member this would be: a refutation raises one or the other.
+    /// Identifies a suspicion by renewal and incarnation. A refutation increments one of them.
     pub(crate) fn suspicion(&self) -> (u32, u16) {
         (self.identity.renewal, self.incarnation)
     }

@@ -1,4 +1,4 @@
-//! What members say to each other beside the membership protocol.
+//! Membership messages outside of SWIM.
 
 use serde::{Deserialize, Serialize};
 use weft_api::{ClusterId, NodeId};
@@ -7,50 +7,50 @@ use crate::membership::eviction::{Eviction, EvictionStep};
 use crate::membership::identity::{Identity, Record};
 use crate::output::JoinRefusal;
 
-/// Introductions, member lists and leaves. The order of the variants is on the wire.
+/// Handshakes, member lists and leaves. The order of the variants is part of the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum JoinMessage {
-    /// The first frame of whoever opened a stream.
+    /// The initiator's first frame on a stream.
     Hello {
         cluster: ClusterId,
-        /// The sender, now.
+        /// The sender's current identity.
         identity: Identity,
-        /// All it knows.
+        /// The sender's member list.
         members: Vec<Record>,
     },
-    /// The answer to a hello. From here on both ends know each other's boot.
+    /// Accepts a hello. From then on, both sides know each other's boot.
     Welcome {
-        /// The sender, now.
+        /// The sender's current identity.
         identity: Identity,
-        /// All it knows, the receiver included.
+        /// The sender's member list, including the receiver.
         members: Vec<Record>,
     },
-    /// The other answer to a hello; the stream is closed after it.
+    /// Rejects a hello. The stream is then closed.
     Refused(JoinRefusal),
-    /// Lines of the member list that the receiver needs: a suspicion or a Down of itself that it
-    /// shall refute, the refutation, or the answer to `WhoIs`.
+    /// Member records that the receiver needs: a `Suspect` or `Down` record about itself, a
+    /// refutation, or the reply to `WhoIs`.
     Members(Vec<Record>),
     /// The sender holds records of an owner it does not know as a member. As the first frame of a
     /// stream it is a probe, which the receiver answers with its own record.
     WhoIs(NodeId),
-    /// The sender leaves the cluster for good.
+    /// The sender is leaving the cluster permanently.
     Leaving,
-    /// The receiver's leave is durable at the sender.
+    /// The sender has durably stored that the receiver left.
     LeaveNoted,
-    /// Members that the sender knows from its disk alone: they do not answer it, and are in no
-    /// member list. Whoever does not know them looks for them, too.
+    /// Unresponsive nodes that the sender knows only from disk, and that its member list omits. A
+    /// receiver that does not know them tries to contact them too.
     Silent(Vec<Identity>),
-    /// The first frame of whoever opened a stream to one that is forgotten. That one closes it;
-    /// another node that lives there now says [`JoinMessage::Refused`].
+    /// The first frame on a stream to a forgotten node, which then closes the stream. If another
+    /// node uses the address, it replies with [`JoinMessage::Refused`].
     Forgotten {
         /// The sender, through which the node may join again.
         by: Identity,
-        /// Who is forgotten.
+        /// The forgotten node.
         node: NodeId,
-        /// Whom the sender knows and has not forgotten.
+        /// The nodes that the sender knows and has not forgotten.
         members: Vec<NodeId>,
     },
-    /// Members that were forgotten, as they were last: a new member knows them by the facts alone.
+    /// Forgotten nodes with their last addresses, which a new node cannot learn from the facts.
     Former(Vec<Identity>),
     /// From the node that coordinates an eviction to each remaining node, until acknowledged.
     Evict { plan: Eviction, step: EvictionStep },

@@ -1,5 +1,5 @@
-//! What of a member list is news: of a long one mostly nothing is, and foca would look up each line
-//! in all of its own.
+//! Filters a member list down to its new records. Most records of a long list are known, and foca
+//! would search its whole list for each one.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use weft_api::NodeId;
 
 use crate::membership::identity::{Identity, Record, Standing};
 
-/// The lines that foca has, by node.
+/// foca's records, indexed by node.
 pub(crate) struct Known<'a>(BTreeMap<NodeId, &'a foca::Member<Identity>>);
 
 impl<'a> Known<'a> {
@@ -15,20 +15,20 @@ impl<'a> Known<'a> {
         Self(members.map(|member| (member.id().node, member)).collect())
     }
 
-    /// Tells whether a line may change what foca knows.
-    pub(crate) fn is_news(&self, record: &Record) -> bool {
+    /// Returns whether a record may change foca's state.
+    pub(crate) fn is_update(&self, record: &Record) -> bool {
         self.same(record).is_none_or(|member| {
             member.incarnation() < record.incarnation || Standing::of(member) != record.standing
         })
     }
 
-    /// Tells whether a line holds a member down that is up under this very identity.
+    /// Returns whether a record marks as down an identity that this node considers alive.
     pub(crate) fn is_false_death(&self, record: &Record) -> bool {
         let is_up = |member: &foca::Member<Identity>| Standing::of(member) != Standing::Down;
         record.standing == Standing::Down && self.same(record).is_some_and(is_up)
     }
 
-    /// What is known of the same identity.
+    /// Returns foca's record with the same identity.
     fn same(&self, record: &Record) -> Option<&'a foca::Member<Identity>> {
         let member = self.0.get(&record.identity.node).copied();
         member.filter(|member| *member.id() == record.identity)
@@ -50,21 +50,21 @@ mod tests {
     }
 
     #[test]
-    fn only_what_foca_does_not_know_yet_is_news() {
+    fn only_records_unknown_to_foca_are_updates() {
         use Standing::{Alive, Down, Suspect};
         let known = foca::Member::from(record(2, 5, Alive));
         let known = Known::new(std::iter::once(&known));
-        let news = [
+        let updates = [
             record(1, 5, Alive),
             record(3, 0, Alive),
             record(2, 6, Alive),
             record(2, 5, Suspect),
             record(2, 4, Down),
         ];
-        assert!(news.iter().all(|record| known.is_news(record)));
-        assert!(!known.is_news(&record(2, 5, Alive)) && !known.is_news(&record(2, 4, Alive)));
-        assert!(Known::new(std::iter::empty()).is_news(&record(2, 5, Alive)));
-        let deaths = news.iter().filter(|record| known.is_false_death(record)).count();
+        assert!(updates.iter().all(|record| known.is_update(record)));
+        assert!(!known.is_update(&record(2, 5, Alive)) && !known.is_update(&record(2, 4, Alive)));
+        assert!(Known::new(std::iter::empty()).is_update(&record(2, 5, Alive)));
+        let deaths = updates.iter().filter(|record| known.is_false_death(record)).count();
         assert_eq!(deaths, 1);
     }
 }

@@ -1,4 +1,4 @@
-//! A packet of foca's, taken apart before foca sees it.
+//! Parses foca packets, so that they can be filtered before foca processes them.
 
 use bytes::BufMut;
 use foca::Codec;
@@ -11,7 +11,7 @@ use crate::wire::codec::{self, CodecError, FocaCodec};
 pub(crate) enum PacketError {
     /// It does not decode.
     Codec(CodecError),
-    /// It names another sender than the one it was authenticated for.
+    /// The header names a node other than the authenticated sender.
     OtherSender,
 }
 

@@ -1,4 +1,4 @@
-//! What came of all probes of members, for whoever keeps statistics.
+//! Probe statistics, for metrics.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use crate::membership::identity::Identity;
 use crate::times::Times;
 use crate::wire::codec;
 
-/// Up to the patience that a probe has.
+/// Histogram buckets, up to the probe timeout.
 const BOUNDS: &[Duration] = &[
     Duration::from_micros(250),
     Duration::from_micros(500),
@@ -25,16 +25,16 @@ const BOUNDS: &[Duration] = &[
     Duration::from_millis(500),
 ];
 
-/// Probes of members since this start.
+/// Statistics of the probes since startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Probing {
-    /// How many there were.
+    /// Number of probes sent.
     pub sent: u64,
-    /// How many of them nobody answered in time.
+    /// Number of probes that timed out.
     pub missed: u64,
-    /// How long targets took that answered themselves.
+    /// Round-trip times of direct replies.
     pub round_trips: Times,
-    /// The last one that was sent: to whom, which, and when.
+    /// The target, number and send time of the last probe.
     asked: Option<(NodeId, ProbeNumber, Instant)>,
 }
 
@@ -45,7 +45,7 @@ impl Default for Probing {
 }
 
 impl Probing {
-    /// A probe is over.
+    /// Counts a finished probe.
     pub(crate) const fn note(&mut self, outcome: Probe) {
         self.sent += 1;
         if matches!(outcome, Probe::Missed) {
@@ -53,7 +53,7 @@ impl Probing {
         }
     }
 
-    /// Packets go out, perhaps a question among them.
+    /// Records the send time of any ping among the outgoing packets.
     pub(crate) fn ask<'p>(
         &mut self,
         packets: impl Iterator<Item = &'p (NodeId, Vec<u8>)>,
@@ -68,8 +68,8 @@ impl Probing {
         }
     }
 
-    /// A packet came in, perhaps the answer.
-    pub(crate) fn hear(&mut self, from: NodeId, message: &Message<Identity>, now: Instant) {
+    /// Records the round-trip time if an incoming packet acknowledges the last ping.
+    pub(crate) fn on_packet(&mut self, from: NodeId, message: &Message<Identity>, now: Instant) {
         if let Message::Ack(answered) = message
             && let Some((_, _, since)) =
                 self.asked.take_if(|(to, number, _)| (*to, *number) == (from, *answered))

@@ -1,4 +1,4 @@
-//! The table of members: what foca knows now, what the disk knew, and who is gone for good.
+//! The member table, which combines foca's state, the stored nodes and the removed nodes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -18,13 +18,13 @@ pub(crate) enum Change {
     Up(NodeId, Boot),
     Failed(NodeId),
     Gone(NodeId, Gone),
-    /// The same of one that was never known here.
-    StrangerGone(NodeId, Gone),
-    /// Of one that is gone for good the id alone is known from now on.
-    Lapsed(NodeId),
-    /// Another name or address.
+    /// A node that was never known here was removed.
+    UnknownGone(NodeId, Gone),
+    /// A removed node's record was dropped; only its id is kept.
+    RecordDropped(NodeId),
+    /// The name or address changed.
     Renamed(NodeId),
-    /// This node itself: to be persisted, of no other interest.
+    /// This node's own record changed, and only needs to be persisted.
     Own(NodeId),
 }
 
@@ -34,15 +34,15 @@ impl Change {
             Self::Up(node, _)
             | Self::Failed(node)
             | Self::Gone(node, _)
-            | Self::StrangerGone(node, _)
-            | Self::Lapsed(node)
+            | Self::UnknownGone(node, _)
+            | Self::RecordDropped(node)
             | Self::Renamed(node)
             | Self::Own(node) => *node,
         }
     }
 }
 
-/// What the disk holds of a member; the key is its NodeId.
+/// A member's stored record; the key is its NodeId.
 #[derive(Debug, Serialize, Deserialize)]
 struct Stored {
     boot: Boot,
@@ -51,25 +51,25 @@ struct Stored {
     gone: Option<Gone>,
 }
 
-/// All members known, this node included. Those who are gone for good are known by their ids for as
-/// long as the cluster lives, and the last of them whole.
+/// All known nodes, including this one. The ids of removed nodes are kept forever, but only the
+/// most recently removed ones keep their records.
 #[derive(Debug)]
 pub(crate) struct Roster {
     members: BTreeMap<NodeId, Member>,
-    /// Everybody who is gone, whole or not; the facts have them, too.
+    /// All removed nodes, with or without a record. The facts also list them.
     gone: BTreeMap<NodeId, Gone>,
-    /// Whose lines are kept although they are gone, the longest gone first.
+    /// Removed nodes that still have a record, oldest first.
     last_gone: VecDeque<NodeId>,
-    /// How many members may be there, and as many of those gone are known whole.
-    most: usize,
-    /// Restored and not heard of since the start: claims and readiness count them as live.
+    /// The node limit, which also limits the records of removed nodes.
+    limit: usize,
+    /// Restored nodes not seen since startup. Claims and readiness count them as live.
     unheard: BTreeMap<NodeId, ()>,
-    /// Who is said to be forgotten, and where it was, before the fact has come.
+    /// The last identities of nodes reported as forgotten, until their facts arrive.
     former: BTreeMap<NodeId, Identity>,
 }
 
 impl Roster {
-    pub(crate) fn new(own: &Identity, mut restored: BTreeMap<NodeId, Member>, most: usize) -> Self {
+    pub(crate) fn new(own: &Identity, mut restored: BTreeMap<NodeId, Member>, limit: usize) -> Self {
         restored.remove(&own.node);
         let unheard = restored
             .values()
@@ -82,12 +82,12 @@ impl Roster {
             .collect();
         let last_gone = gone.keys().copied().collect();
         let former = BTreeMap::new();
-        let mut roster = Self { members: restored, gone, last_gone, most, unheard, former };
+        let mut roster = Self { members: restored, gone, last_gone, limit, unheard, former };
         roster.set_own(own);
         roster
     }
 
-    /// Reads what an earlier start persisted. Nobody is alive before it was heard.
+    /// Reads the stored nodes. None counts as alive until it has been seen.
     pub(crate) fn restore(
         records: &[(Space, Vec<u8>, Vec<u8>)],
     ) -> Result<BTreeMap<NodeId, Member>, RestoreError> {
@@ -107,8 +107,8 @@ impl Roster {
         Ok(members)
     }
 
-    /// The durable form of a member, where there is one. Who is gone and known by its id alone is
-    /// in the facts.
+    /// Returns the write for a node's record, if it has one. Removed nodes without a record are
+    /// stored only in the facts.
     pub(crate) fn write(&self, node: NodeId) -> Option<Write> {
         let member = self.members.get(&node)?;
         let gone = Gone::of(member.state);
@@ -117,7 +117,7 @@ impl Roster {
         Some(Write { space: Space::Members, key: node.as_bytes().to_vec(), value: Some(value) })
     }
 
-    /// What ends the durable form of a member.
+    /// Returns the write that deletes a node's record.
     pub(crate) fn removal(node: NodeId) -> Write {
         Write { space: Space::Members, key: node.as_bytes().to_vec(), value: None }
     }
@@ -130,63 +130,63 @@ impl Roster {
         self.members.values()
     }
 
-    /// How many members are there, or may be back; this node is one.
+    /// Returns the number of live and failed nodes, including this one.
     pub(crate) fn present(&self) -> usize {
         self.members.len() - self.last_gone.len()
     }
 
-    /// Tells whether there is room for one more member.
+    /// Returns whether the node limit allows another node.
     pub(crate) fn has_room(&self) -> bool {
-        self.present() < self.most
+        self.present() < self.limit
     }
 
-    /// Tells whether this node ever knew another.
-    pub(crate) fn is_lonely(&self) -> bool {
+    /// Returns whether this node has never known a peer.
+    pub(crate) fn is_alone(&self) -> bool {
         self.members.len() == 1 && self.gone.is_empty()
     }
 
-    /// Everybody who left or was forgotten, in the order of their ids.
+    /// Returns all nodes that left or were forgotten, sorted by id.
     pub(crate) fn all_gone(&self) -> impl Iterator<Item = (NodeId, Gone)> {
         self.gone.iter().map(|(node, gone)| (*node, *gone))
     }
 
-    /// How a member went for good, if it did.
+    /// Returns how a node was removed, if it was.
     pub(crate) fn gone(&self, node: NodeId) -> Option<Gone> {
         self.gone.get(&node).copied()
     }
 
-    /// Tells whether the NodeId left or was forgotten.
+    /// Returns whether the node left or was forgotten.
     pub(crate) fn is_gone(&self, node: NodeId) -> bool {
         self.gone.contains_key(&node)
     }
 
-    /// Tells whether a member is alive, or no more than suspected.
+    /// Returns whether a node is alive or suspect.
     pub(crate) fn answers(&self, node: NodeId) -> bool {
         let state = self.get(node).map(|member| member.state);
         matches!(state, Some(MemberState::Alive | MemberState::Suspect))
     }
 
-    /// Tells whether anything is known of a NodeId.
+    /// Returns whether the node has a record or is removed.
     pub(crate) fn knows(&self, node: NodeId) -> bool {
         self.members.contains_key(&node) || self.is_gone(node)
     }
 
-    /// Tells whether a member is known from disk only.
+    /// Returns whether a node is known only from disk.
     pub(crate) fn is_unheard(&self, node: NodeId) -> bool {
         self.unheard.contains_key(&node)
     }
 
-    /// Members known from disk only.
+    /// Returns the nodes known only from disk.
     pub(crate) fn unheard(&self) -> impl Iterator<Item = NodeId> {
         self.unheard.keys().copied()
     }
 
-    /// A member from disk was tried and did not answer: it has failed, as far as we can tell.
+    /// Marks a node known only from disk as failed, after an unsuccessful attempt to contact it.
     pub(crate) fn set_unreachable(&mut self, node: NodeId) -> Option<Change> {
         self.unheard.remove(&node).map(|()| Change::Failed(node))
     }
 
-    /// Puts this node's present identity in.
+    /// Stores this node's current identity.
     pub(crate) fn set_own(&mut self, own: &Identity) -> Vec<Change> {
         let member = Member {
             id: own.node,
@@ -201,7 +201,7 @@ impl Roster {
         }
     }
 
-    /// Tells whether a member is held just as foca knows it.
+    /// Returns whether a node's record matches foca's.
     pub(crate) fn agrees(&self, member: &foca::Member<Identity>) -> bool {
         let id = member.id();
         let state = match member.state() {
@@ -215,7 +215,7 @@ impl Roster {
         self.members.get(&id.node).is_some_and(agrees) && !self.unheard.contains_key(&id.node)
     }
 
-    /// Brings one member in line with what foca knows, and says what that changed.
+    /// Updates a node from foca's record, and returns the changes.
     pub(crate) fn set(&mut self, record: &Record) -> Vec<Change> {
         let Identity { node, boot, addr, name, .. } = record.identity.clone();
         let state = match record.standing {
@@ -231,7 +231,7 @@ impl Roster {
         if old == Some(&new) && !self.unheard.contains_key(&node) {
             return Vec::new();
         }
-        let heard = self.unheard.remove(&node).is_some();
+        let first_seen = self.unheard.remove(&node).is_some();
         let old = self.members.insert(node, new.clone());
         let live = |state| matches!(state, MemberState::Alive | MemberState::Suspect);
         let was_live = old.as_ref().is_some_and(|old| live(old.state));
@@ -239,16 +239,16 @@ impl Roster {
         if old.as_ref().is_some_and(|old| (&old.name, old.addr) != (&new.name, new.addr)) {
             changes.push(Change::Renamed(node));
         }
-        let reborn = old.as_ref().is_some_and(|old| old.boot != boot);
-        if live(state) && (!was_live || reborn) {
+        let restarted = old.as_ref().is_some_and(|old| old.boot != boot);
+        if live(state) && (!was_live || restarted) {
             changes.push(Change::Up(node, boot));
-        } else if !live(state) && (was_live || old.is_none() || heard) {
+        } else if !live(state) && (was_live || old.is_none() || first_seen) {
             changes.push(Change::Failed(node));
         }
         changes
     }
 
-    /// Takes note of a member that somebody else knows and does not hear.
+    /// Adds a node from a peer's `Silent` message as failed.
     pub(crate) fn adopt(&mut self, silent: Identity) -> Option<Change> {
         let Identity { node: id, boot, addr, name, .. } = silent;
         if self.knows(id) {
@@ -258,7 +258,7 @@ impl Roster {
         Some(Change::Failed(id))
     }
 
-    /// The member is gone for good. Of one never heard of the id is enough to keep it out.
+    /// Removes a node permanently. For an unknown node, the id is enough to refuse it later.
     pub(crate) fn set_gone(&mut self, node: NodeId, gone: Gone) -> Vec<Change> {
         self.unheard.remove(&node);
         if let Some(Identity { boot, addr, name, .. }) = self.former.remove(&node) {
@@ -270,33 +270,33 @@ impl Roster {
             return Vec::new();
         }
         let Some(member) = self.members.get_mut(&node) else {
-            return vec![Change::StrangerGone(node, gone)];
+            return vec![Change::UnknownGone(node, gone)];
         };
         member.state = MemberState::from(gone);
         if before.is_none() {
             self.last_gone.push_back(node);
         }
         let mut changes = vec![Change::Gone(node, gone)];
-        changes.extend(self.lapse());
+        changes.extend(self.prune());
         changes
     }
 
-    /// Lets go of the lines of those who are gone the longest, where there are too many.
-    pub(crate) fn lapse(&mut self) -> Vec<Change> {
-        let over = self.last_gone.len().saturating_sub(self.most);
+    /// Drops the oldest records of removed nodes that exceed the limit.
+    pub(crate) fn prune(&mut self) -> Vec<Change> {
+        let over = self.last_gone.len().saturating_sub(self.limit);
         let over: Vec<NodeId> = self.last_gone.drain(..over).collect();
         over.iter().for_each(|node| {
             self.members.remove(node);
         });
-        over.into_iter().map(Change::Lapsed).collect()
+        over.into_iter().map(Change::RecordDropped).collect()
     }
 
-    /// Takes note of where a forgotten member was; of one that is not known to be forgotten, until
-    /// it is.
+    /// Records a forgotten node's last address. If its fact has not arrived, the address is kept
+    /// until it does.
     pub(crate) fn note_former(&mut self, identity: Identity) -> Vec<Change> {
         let Identity { node: id, boot, addr, name, .. } = identity.clone();
         if !self.knows(id) {
-            if self.former.len() < self.most {
+            if self.former.len() < self.limit {
                 self.former.insert(id, identity);
             }
             return Vec::new();
@@ -307,7 +307,7 @@ impl Roster {
             return Vec::new();
         }
         if line.is_none() {
-            if self.last_gone.len() >= self.most {
+            if self.last_gone.len() >= self.limit {
                 return Vec::new();
             }
             self.last_gone.push_back(id);
@@ -322,7 +322,7 @@ impl Roster {
 mod tests {
     use super::*;
 
-    /// A line as the first release wrote it: boot, name, address, and that the member left.
+    /// A record in the first release's format: boot, name, address, and the state `Left`.
     const LINE: &[u8] = b"\x03\xfd\x08\x07\x06\x05\x04\x03\x02\x01\x06host-7\
         \x00\x0a\x00\x00\x07\xfb\x0e\x1f\x01\x00";
 
@@ -330,18 +330,18 @@ mod tests {
         NodeId::from_bytes([byte; 16])
     }
 
-    fn restored(gone: u8, most: usize) -> Roster {
+    fn restored(gone: u8, limit: usize) -> Roster {
         let line = |byte| (Space::Members, vec![byte; 16], LINE.to_vec());
         let lines: Vec<_> = (1..=gone).map(line).collect();
         let members = Roster::restore(&lines).unwrap();
         let addr = SocketAddr::from(([10, 0, 0, 1], 7950));
         let boot = Boot::default();
         let own = Identity { node: id(99), boot, renewal: 0, addr, name: "own".to_owned() };
-        Roster::new(&own, members, most)
+        Roster::new(&own, members, limit)
     }
 
     #[test]
-    fn lines_of_the_first_release_are_read_and_written_to_the_byte() {
+    fn records_of_the_first_release_round_trip_exactly() {
         let roster = restored(1, 4);
         let member = roster.get(id(1)).unwrap();
         assert_eq!((member.name.as_str(), member.state), ("host-7", MemberState::Left));
@@ -351,15 +351,15 @@ mod tests {
     }
 
     #[test]
-    fn of_more_members_gone_than_may_be_there_the_ids_alone_stay() {
+    fn removed_nodes_beyond_the_limit_keep_only_their_ids() {
         let mut roster = restored(6, 4);
-        assert_eq!(roster.lapse(), [Change::Lapsed(id(1)), Change::Lapsed(id(2))]);
+        assert_eq!(roster.prune(), [Change::RecordDropped(id(1)), Change::RecordDropped(id(2))]);
         assert_eq!((roster.all_gone().count(), roster.iter().count()), (6, 4 + 1));
         assert!(roster.is_gone(id(1)) && roster.get(id(1)).is_none());
         assert_eq!(roster.present(), 1);
-        let stranger = Change::StrangerGone(id(7), Gone::Left);
-        assert_eq!(roster.set_gone(id(7), Gone::Left), [stranger]);
+        let unknown = Change::UnknownGone(id(7), Gone::Left);
+        assert_eq!(roster.set_gone(id(7), Gone::Left), [unknown]);
         assert_eq!(roster.set_gone(id(7), Gone::Left), []);
-        assert_eq!(roster.lapse(), []);
+        assert_eq!(roster.prune(), []);
     }
 }

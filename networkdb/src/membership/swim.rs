@@ -10,9 +10,9 @@ use weft_api::NodeId;
 use crate::config::Timing;
 use crate::membership::identity::Identity;
 
-/// Loss that dissemination is made for.
+/// The packet loss rate that dissemination is designed for.
 const LOSS: f64 = 0.3;
-/// Chance that an update misses somebody at that loss.
+/// The probability that an update misses some node at that loss rate.
 const MISS: f64 = 1e-3;
 
 /// How often an update is sent: `(ln N + ln(1/p)) / (1 - loss)`, rounded up. foca's own presets
@@ -26,7 +26,7 @@ pub(crate) fn max_transmissions(members: usize) -> NonZeroU8 {
         .unwrap_or(NonZeroU8::MAX)
 }
 
-/// How long a suspect has to refute: grows with the logarithm of the size.
+/// Returns the suspicion timeout, which grows with the logarithm of the cluster size.
 pub(crate) fn suspicion(timing: &Timing, members: usize) -> Duration {
     let n = f64::from(u32::try_from(members.max(1)).unwrap_or(u32::MAX));
     timing.suspicion.mul_f64(n.log10().max(1.0))
@@ -46,7 +46,7 @@ pub(crate) fn settings(timing: &Timing, packet: usize, members: usize) -> foca::
         num_indirect_probes: count(3),
         max_transmissions: max_transmissions(members),
         suspect_to_down_after: suspicion(timing, members),
-        // A Down is remembered for as long as the process lives; a return has a new renewal.
+        // A `Down` record is kept until the process exits; a returning node has a new renewal.
         remove_down_after: None,
         max_packet_size: count(packet),
         notify_down_members: true,
@@ -54,9 +54,9 @@ pub(crate) fn settings(timing: &Timing, packet: usize, members: usize) -> foca::
             frequency: Duration::from_secs(30),
             num_members: count(1),
         }),
-        // Lost members are tried by stream: their boot may have changed meanwhile.
+        // Failed peers are retried on streams, because their boot may have changed.
         periodic_announce_to_down_members: None,
-        // Sends only while there are updates, so it costs nothing when all is quiet.
+        // Sends only while there are updates, so an idle cluster pays nothing.
         periodic_gossip: Some(PeriodicParams {
             frequency: Duration::from_millis(200),
             num_members: count(3),
@@ -64,7 +64,7 @@ pub(crate) fn settings(timing: &Timing, packet: usize, members: usize) -> foca::
     }
 }
 
-/// foca's runtime: a place where it leaves what it wants.
+/// foca's runtime, which collects its packets, timers and notifications.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     pub(crate) packets: VecDeque<(NodeId, Vec<u8>)>,
@@ -73,7 +73,7 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    /// Tells whether a failed probe is among the notifications.
+    /// Returns whether the notifications include a failed probe.
     pub(crate) fn probe_failed(&self) -> bool {
         self.notifications.iter().any(|n| matches!(n, OwnedNotification::ProbeFailed(..)))
     }

@@ -1,4 +1,4 @@
-//! Deadlines of the membership protocol, in our own queue.
+//! The timer queue of the membership protocol.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -7,7 +7,7 @@ use foca::Timer;
 
 use crate::membership::identity::Identity;
 
-/// What is due when.
+/// Pending timers, sorted by deadline.
 #[derive(Debug, Default)]
 pub(crate) struct Timers {
     queue: BTreeMap<(Instant, u64), Timer<Identity>>,
@@ -15,19 +15,19 @@ pub(crate) struct Timers {
 }
 
 impl Timers {
-    /// Puts a timer into the queue.
+    /// Schedules a timer.
     pub(crate) fn schedule(&mut self, at: Instant, timer: Timer<Identity>) {
         self.serial += 1;
         self.queue.insert((at, self.serial), timer);
     }
 
-    /// Says when the next one is due.
+    /// Returns the next deadline.
     pub(crate) fn next(&self) -> Option<Instant> {
         self.queue.keys().next().map(|(at, _)| *at)
     }
 
-    /// Takes all that is due, each with its deadline, in the order that the protocol wants: by
-    /// deadline when we are in time, by kind among those of one instant.
+    /// Removes and returns the expired timers with their deadlines. They are sorted by deadline and
+    /// then by kind, as the protocol requires.
     pub(crate) fn due(&mut self, now: Instant) -> Vec<(Instant, Timer<Identity>)> {
         let mut due = Vec::new();
         while let Some(entry) = self.queue.first_entry() {
@@ -41,7 +41,7 @@ impl Timers {
         due
     }
 
-    /// Tells whether a suspicion of a member by us waits for its end.
+    /// Returns the nodes for which this node has a running suspicion timer.
     pub(crate) fn suspects(&self) -> impl Iterator<Item = &Identity> {
         self.queue.values().filter_map(|timer| {
             let Timer::ChangeSuspectToDown { member_id, .. } = timer else { return None };

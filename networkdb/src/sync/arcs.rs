@@ -1,11 +1,11 @@
-//! Large groups: a change travels along arcs of the ring of its receivers.
+//! Dissemination in large groups, along arcs of the ring of receivers.
 //!
-//! Members in the order of their ids, the first after the last, are a ring. The owner of a change
-//! cuts the ring of its receivers into few arcs, and sends the change to the first member of each,
-//! with the arc's last. Who gets it cuts the rest of its arc in the same way, out of the members
-//! that it knows itself. So a thousand members are two steps away, and each gets one copy. Arcs
-//! only get shorter: it ends, whatever members know. Whom a lost packet or a dead member keeps it
-//! from gets it by relays, announcements and anti-entropy, as in small groups.
+//! The receivers, sorted by id, form a ring. The owner divides it into a few arcs, and sends the
+//! change to the first node of each arc, together with the id of the last. Each receiver divides
+//! the rest of its arc in the same way, using its own member list. A thousand nodes are reached in
+//! two steps, with one copy each. Arcs only shrink, so forwarding terminates even if member lists
+//! differ. Relays, announcements and anti-entropy cover lost packets and dead nodes, as in small
+//! groups.
 
 use std::time::Instant;
 
@@ -41,7 +41,8 @@ impl Sync {
         }
     }
 
-    /// The arc that a relayed push makes this node serve, unless it is the last there.
+    /// Returns the end of the arc that this node must forward a push to, unless it is the last
+    /// node.
     pub(crate) fn arc_of(&self, relay: Relay) -> Option<NodeId> {
         match relay {
             Relay::Arc { until } => (until != self.node).then_some(until),
@@ -49,7 +50,7 @@ impl Sync {
         }
     }
 
-    /// The members of a group from this node to `until`, in the order of the ring.
+    /// Returns the group's nodes after this one, up to `until`, in ring order.
     pub(crate) fn rest_of_arc(&self, group: Vec<NodeId>, until: NodeId) -> Vec<NodeId> {
         let mut rest: Vec<NodeId> =
             group.into_iter().filter(|node| within(self.node, *node, until)).collect();
@@ -58,7 +59,7 @@ impl Sync {
         rest
     }
 
-    /// A group as a ring that begins anywhere, so that no member is always the first.
+    /// Rotates a group to a random start, so that no node is always first.
     pub(crate) fn whole_ring(&mut self, mut group: Vec<NodeId>) -> Vec<NodeId> {
         let begin = self.peers.random(group.len() as u64);
         group.rotate_left(usize::try_from(begin).unwrap_or(0));
@@ -95,7 +96,7 @@ impl Sync {
     }
 }
 
-/// Tells whether a node comes after another on the ring, `until` at the latest.
+/// Returns whether `node` is in the interval (`after`, `until`] of the ring.
 fn within(after: NodeId, node: NodeId, until: NodeId) -> bool {
     match after.cmp(&until) {
         std::cmp::Ordering::Less => after < node && node <= until,
@@ -104,7 +105,7 @@ fn within(after: NodeId, node: NodeId, until: NodeId) -> bool {
     }
 }
 
-/// Cuts a ring to at most so many arcs of nearly one length; gives the first and the last of each.
+/// Divides a ring into at most `most` nearly equal arcs. Returns each arc's first and last node.
 fn arcs(ring: &[NodeId], most: usize) -> Vec<(NodeId, NodeId)> {
     let count = most.max(1).min(ring.len());
     let bounds = (0..count).map(|arc| (ring.len() * arc / count, ring.len() * (arc + 1) / count));
@@ -138,6 +139,6 @@ mod tests {
         let [a, b, c, d] = [1, 2, 3, 4].map(|byte| NodeId::from_bytes([byte; 16]));
         assert!(within(a, b, c) && within(a, c, c) && !within(a, d, c) && !within(a, a, c));
         assert!(within(c, d, b) && within(c, a, b) && within(c, b, b) && !within(c, c, b));
-        assert!(!within(a, b, a), "the whole ring is nobody's arc");
+        assert!(!within(a, b, a), "an arc never covers the whole ring");
     }
 }

@@ -1,4 +1,4 @@
-//! Attachments: who takes part in which network. Rule 7: a log of each node, held by all.
+//! Attachments of nodes to networks (rule 7). Each node has one log of them, which all replicate.
 
 use std::time::Instant;
 
@@ -16,7 +16,7 @@ use crate::table::{Cause, TableError};
 const TABLE: &str = "attachments";
 
 impl Sync {
-    /// Takes part in a network. Attaching twice is attaching once.
+    /// Attaches this node to a network. This is idempotent.
     ///
     /// # Errors
     /// [`TableError`]: the zero id, too many networks, or a rolled-back disk.
@@ -32,13 +32,13 @@ impl Sync {
         self.replicas.entry(network).or_insert_with(|| Replica::new(network));
         self.forget_confirmed(|of, _| of == network);
         self.write(ATTACHMENTS, key_of(network), Some(Vec::new().into()), now)?;
-        // The others are to know of it before they are asked, so that they push from then on.
+        // Announce the attachment before fetching, so that peers push any later changes.
         self.flush_queue(now);
         self.fetch(network, now);
         Ok(())
     }
 
-    /// Ends the part in a network: this node's entries are deleted, those of others let go of.
+    /// Detaches from a network: deletes this node's entries, and drops those of its peers.
     ///
     /// # Errors
     /// [`TableError`]: not attached, or a rolled-back disk.
@@ -67,27 +67,27 @@ impl Sync {
         self.write(ATTACHMENTS, key_of(network), None, now)?;
         self.exchanges.remove(&network);
         self.pulls.retain(|(of, _), _| *of != network);
-        self.waves.remove(&network);
+        self.ack_states.remove(&network);
         for owner in others {
             let replica = self.replicas.get_mut(&network);
             let effects = replica.map(|replica| replica.drop_log(owner, Cause::Detached));
-            self.tell(network, &effects.unwrap_or_default());
+            self.emit_events(network, &effects.unwrap_or_default());
         }
         self.flush_queue(now);
         Ok(())
     }
 
-    /// Tells whether this node takes part.
+    /// Returns whether this node is attached to a network.
     pub fn is_attached(&self, network: NetworkId) -> bool {
         self.takes_part(self.node, network)
     }
 
-    /// The nodes that take part in a network, failed ones included, sorted.
+    /// Returns the nodes attached to a network, including failed ones, sorted.
     pub fn attached(&self, network: NetworkId) -> Vec<NodeId> {
         self.attached.get(&network).into_iter().flatten().copied().collect()
     }
 
-    /// The networks a node takes part in, sorted.
+    /// Returns the networks that a node is attached to, sorted.
     pub fn attachments(&self, node: NodeId) -> Vec<NetworkId> {
         self.attached
             .iter()
@@ -100,7 +100,7 @@ impl Sync {
         self.attached.get(&network).is_some_and(|nodes| nodes.contains(&node))
     }
 
-    /// Keeps the list of who takes part where in step with the attachments logs.
+    /// Updates the index of attached nodes from changes to the attachment logs.
     pub(crate) fn note_attachments(&mut self, network: NetworkId, effects: &[Effect]) {
         if network != ATTACHMENTS {
             return;
@@ -122,7 +122,7 @@ impl Sync {
         }
     }
 
-    /// Makes what was learnt of another's attachments durable.
+    /// Persists changes to a peer's attachments.
     pub(crate) fn persist_attachments(&mut self, owner: NodeId, keys: &[EntryKey]) {
         let Some(log) = self.replicas.get(&ATTACHMENTS).and_then(|replica| replica.log(owner))
         else {

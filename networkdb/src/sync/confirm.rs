@@ -1,8 +1,8 @@
-//! Own records, confirmed: whom a push to all did not reach hears of it again.
+//! Acknowledgement of this node's records, which repairs lost pushes.
 //!
-//! A while after the push its owner announces its head to all that have not said that they hold
-//! it; who lacks something pulls it, who holds it says so. That goes on, with growing pauses,
-//! until all have said so, or for a bounded number of times. Then anti-entropy takes over.
+//! Shortly after a push, the owner announces its head to all peers that have not acknowledged it. A
+//! peer pulls any missing records, or acknowledges. This repeats with a backoff until all peers
+//! have acknowledged or a retry limit is reached. Anti-entropy then takes over.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,11 +14,11 @@ use super::output::Carrier;
 use super::{ATTACHMENTS, Sync};
 use crate::times::Times;
 
-/// The pause between two announcements grows to so many times the first one.
+/// The maximum interval between announcements, as a multiple of the first.
 const PAUSE_MAX: u32 = 2;
-/// Announcements in a row that bring no confirmation, at most.
+/// Maximum number of consecutive announcements without an acknowledgement.
 const TRIES_MAX: u32 = 32;
-/// Nobody is asked before the first pause is over.
+/// Histogram buckets. They start after the delay of the first announcement.
 pub(crate) const SPREAD_BOUNDS: &[Duration] = &[
     Duration::from_millis(125),
     Duration::from_millis(250),
@@ -32,28 +32,28 @@ pub(crate) const SPREAD_BOUNDS: &[Duration] = &[
 
 /// Announcements of this node's log in one network.
 #[derive(Debug)]
-pub(crate) struct Wave {
+pub(crate) struct AckState {
     pub(crate) due: Instant,
     pause: Duration,
     /// The head that was announced last.
     announced: u64,
-    /// Who had not confirmed it then.
+    /// Number of peers that had not acknowledged it then.
     behind: usize,
-    /// Announcements since somebody confirmed anything.
+    /// Announcements since the last acknowledgement.
     tries: u32,
-    /// When the oldest of the records was pushed that are to be confirmed, at the earliest.
+    /// The earliest time at which the oldest unacknowledged record may have been pushed.
     since: Instant,
     /// When the head was announced last.
     asked: Instant,
-    /// Who has not confirmed it yet.
+    /// The peers that have not acknowledged it yet.
     awaited: BTreeSet<NodeId>,
 }
 
 impl Sync {
-    /// Records were pushed to all: confirmations are looked for a while later.
+    /// Schedules a request for acknowledgements after a push to all peers.
     pub(crate) fn confirm_later(&mut self, network: NetworkId, now: Instant) {
         let pause = self.timing.confirm;
-        self.waves.entry(network).or_insert_with(|| Wave {
+        self.ack_states.entry(network).or_insert_with(|| AckState {
             due: now + pause,
             pause,
             announced: 0,
@@ -65,11 +65,11 @@ impl Sync {
         });
     }
 
-    pub(crate) fn wave_due(&mut self, now: Instant) {
+    pub(crate) fn request_acks(&mut self, now: Instant) {
         let due: Vec<NetworkId> = self
-            .waves
+            .ack_states
             .iter()
-            .filter(|(_, wave)| wave.due <= now)
+            .filter(|(_, acks)| acks.due <= now)
             .map(|(network, _)| *network)
             .collect();
         for network in due {
@@ -78,33 +78,33 @@ impl Sync {
     }
 
     fn announce_own(&mut self, network: NetworkId, now: Instant) {
-        let Some(mut wave) = self.waves.remove(&network) else { return };
+        let Some(mut acks) = self.ack_states.remove(&network) else { return };
         let head = self.own_head(network);
         let group = self.group(network, self.node);
         if group.len() > self.limits.push_to_all {
             return;
         }
         let lacks = |node: &NodeId, head: u64| self.confirmed_head(network, *node) < head;
-        let lost = group.iter().filter(|node| lacks(node, wave.announced)).count();
+        let lost = group.iter().filter(|node| lacks(node, acks.announced)).count();
         let behind: Vec<NodeId> = group.into_iter().filter(|node| lacks(node, head)).collect();
         if behind.is_empty() {
             return;
         }
-        wave.tries = if lost < wave.behind { 1 } else { wave.tries + 1 };
-        if wave.tries > TRIES_MAX {
+        acks.tries = if lost < acks.behind { 1 } else { acks.tries + 1 };
+        if acks.tries > TRIES_MAX {
             return;
         }
-        if wave.announced > 0 {
-            // Nothing was lost, there is only more: no hurry.
-            let longer = if lost == 0 { self.timing.soon } else { wave.pause * 2 };
-            wave.pause = longer.min(self.timing.confirm * PAUSE_MAX);
+        if acks.announced > 0 {
+            // If nothing was lost and there are only newer records, wait longer.
+            let longer = if lost == 0 { self.timing.soon } else { acks.pause * 2 };
+            acks.pause = longer.min(self.timing.confirm * PAUSE_MAX);
         }
-        if wave.awaited.is_empty() {
-            wave.since = wave.asked;
+        if acks.awaited.is_empty() {
+            acks.since = acks.asked;
         }
-        (wave.asked, wave.awaited) = (now, behind.iter().copied().collect());
-        (wave.due, wave.announced, wave.behind) = (now + wave.pause, head, behind.len());
-        self.waves.insert(network, wave);
+        (acks.asked, acks.awaited) = (now, behind.iter().copied().collect());
+        (acks.due, acks.announced, acks.behind) = (now + acks.pause, head, behind.len());
+        self.ack_states.insert(network, acks);
         let heads = vec![(self.node, head)];
         self.send(
             behind,
@@ -113,8 +113,8 @@ impl Sync {
         );
     }
 
-    /// Some take part in networks, as is known only now. Where this node wrote a moment ago, as
-    /// one does that has just joined, they were not among those it pushed to.
+    /// Schedules announcements to peers whose attachments just became known. They missed this
+    /// node's recent pushes, which is common right after a join.
     pub(crate) fn welcome_late(&mut self, now: Instant) {
         if !self.late.is_empty() {
             self.queue.call_at(now + self.timing.coalesce);
@@ -136,7 +136,7 @@ impl Sync {
         self.replicas.get(&network).map_or(0, |replica| replica.extent(self.node).head)
     }
 
-    /// How far a peer has said that it holds this node's log.
+    /// Returns the head of this node's log that a peer has acknowledged.
     pub(crate) fn confirmed_head(&self, network: NetworkId, peer: NodeId) -> u64 {
         self.confirmed.get(&(network, peer)).copied().unwrap_or(0)
     }
@@ -154,37 +154,37 @@ impl Sync {
             *confirmed = (*confirmed).max(*head).min(own);
         }
         let confirmed = self.confirmed_head(network, from);
-        if let Some(wave) = self.waves.get_mut(&network)
-            && confirmed >= wave.announced
-            && wave.awaited.remove(&from)
-            && wave.awaited.is_empty()
+        if let Some(acks) = self.ack_states.get_mut(&network)
+            && confirmed >= acks.announced
+            && acks.awaited.remove(&from)
+            && acks.awaited.is_empty()
         {
-            self.write_spread.note(now.saturating_duration_since(wave.since));
+            self.write_spread.note(now.saturating_duration_since(acks.since));
         }
     }
 
-    /// How long own records took until all held them.
+    /// Returns how long this node's records took to reach all peers.
     pub(crate) const fn write_spread(&self) -> &Times {
         &self.write_spread
     }
 
-    /// What a peer confirmed counts no more: it started anew, or holds the network anew.
+    /// Discards acknowledgements after a peer restarted or a network was attached again.
     pub(crate) fn forget_confirmed(&mut self, of: impl Fn(NetworkId, NodeId) -> bool) {
         self.confirmed.retain(|(network, peer), _| !of(*network, *peer));
     }
 
-    /// After a detach nobody compares this node's log of the network with it any more, yet its
-    /// last deletes must arrive: it announces its head until each attached node holds it.
-    pub(crate) fn announce_farewells(&mut self, most: usize) {
+    /// Announces this node's head in detached networks until each attached peer acknowledges it.
+    /// Anti-entropy no longer compares those logs, but their final deletes must still arrive.
+    pub(crate) fn announce_detached(&mut self, most: usize) {
         let mut due = Vec::new();
         for (network, replica) in &self.replicas {
             let head = replica.extent(self.node).head;
             if *network == ATTACHMENTS || self.is_attached(*network) || head == 0 {
                 continue;
             }
-            let takers = self.attached.get(network).into_iter().flatten();
+            let attached = self.attached.get(network).into_iter().flatten();
             due.extend(
-                takers
+                attached
                     .filter(|peer| self.peers.is_up(**peer))
                     .filter(|peer| self.confirmed_head(*network, **peer) < head)
                     .map(|peer| (*network, *peer, head)),

@@ -1,4 +1,4 @@
-//! Reads of the records that count, whether their owners answer or not: what a data path follows.
+//! Queries for the data path, which needs the winning records even if their owners have failed.
 
 use weft_api::{NetworkId, NodeId};
 
@@ -7,7 +7,7 @@ use super::entries::to_entry;
 use crate::table::Entry;
 
 impl Sync {
-    /// The record that counts for each key of a table, those of failed owners included.
+    /// Returns the winning record for each key of a table, including those of failed owners.
     pub fn walk_counting(&self, network: NetworkId, table: &str) -> Vec<Entry> {
         let Some(replica) = self.readable(network) else { return Vec::new() };
         replica
@@ -16,13 +16,13 @@ impl Sync {
             .collect()
     }
 
-    /// Tells whether this node has live entries in a network, superseded ones included.
+    /// Returns whether this node has live entries in a network, including superseded ones.
     pub fn has_own_entries(&self, network: NetworkId) -> bool {
         let log = self.replicas.get(&network).and_then(|replica| replica.log(self.node));
         log.is_some_and(|log| log.live_entries() > 0)
     }
 
-    /// This node's Lamport time: greater than that of everything it has heard of.
+    /// Returns a Lamport time greater than any that this node has seen.
     pub fn lamport(&self) -> u64 {
         self.lamport + 1
     }

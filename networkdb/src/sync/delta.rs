@@ -1,4 +1,4 @@
-//! Anti-entropy, second half: sending and asking for only what differs.
+//! Anti-entropy, second phase: sending and requesting the differences.
 
 use std::time::{Duration, Instant};
 
@@ -12,15 +12,15 @@ use crate::table::log::{Extent, Log};
 use crate::table::record::Record;
 use crate::table::replica::Replica;
 
-/// How often what was announced is pulled, until anti-entropy alone is relied on.
+/// Maximum number of pulls for an announced log. Anti-entropy then takes over.
 const PULLS_MAX: u32 = 5;
 
 /// A log that was announced and has not arrived.
 #[derive(Debug)]
 pub(crate) struct Awaited {
-    /// Who announced it.
+    /// The peer that announced it.
     pub(crate) from: NodeId,
-    /// How far.
+    /// The announced head.
     pub(crate) head: u64,
     /// When to pull.
     pub(crate) due: Instant,
@@ -29,8 +29,8 @@ pub(crate) struct Awaited {
 }
 
 impl Sync {
-    /// A peer says how far it holds all logs of a network: it gets what it lacks and is asked for
-    /// what it has more.
+    /// Handles a peer's extents of a network's logs: sends the records that the peer lacks, and
+    /// pulls those that this node lacks.
     pub(crate) fn take_heads(
         &mut self,
         from: NodeId,
@@ -65,7 +65,7 @@ impl Sync {
         }
     }
 
-    /// Some logs have grown. They may be on their way here, so they are pulled a little later.
+    /// Handles announced heads. The records may be in flight, so they are pulled after a delay.
     pub(crate) fn take_announce(
         &mut self,
         from: NodeId,
@@ -77,7 +77,8 @@ impl Sync {
         let mut held = Vec::new();
         for (owner, head) in heads {
             let theirs = Extent { head: head.min(Record::NUMBER_MAX), ..Extent::default() };
-            // What is not held here at all is as good as held: nothing of it can stay behind.
+            // Acknowledge networks that this node does not replicate, since no stale entry can
+            // remain.
             if !self.holds(network) {
                 held.push((owner, head));
             } else if self.wants(from, network, owner, &theirs).is_some() {
@@ -91,7 +92,7 @@ impl Sync {
         }
     }
 
-    /// Pulls what was announced and did not arrive.
+    /// Pulls announced records that have not arrived.
     pub(crate) fn pull_due(&mut self, now: Instant) {
         let due: Vec<_> = self
             .pulls
@@ -123,7 +124,7 @@ impl Sync {
         self.round_soon(now);
     }
 
-    /// Either half of a pull may be lost, so it is sent again, for a while.
+    /// Schedules a limited number of retries, because the pull or its reply may be lost.
     fn pull_again_later(&mut self, network: NetworkId, owner: NodeId, now: Instant) {
         let Some(awaited) = self.pulls.get_mut(&(network, owner)) else { return };
         awaited.pulled += 1;
@@ -150,7 +151,7 @@ impl Sync {
         if self.exchanges.get(&network).is_some_and(|(peer, _)| *peer == from) {
             self.exchanges.remove(&network);
         }
-        // Without progress (an owner not yet known, a full log) asking again would go on for ever.
+        // Without progress (an unknown owner, a full log), asking again would loop forever.
         if rest == Rest::More && progress && self.holds(network) {
             self.exchange(network, from, now);
         }
@@ -159,7 +160,7 @@ impl Sync {
         }
     }
 
-    /// What to ask a peer for, seen how far it holds a log.
+    /// Returns the extent to pull with, if the peer has records of a log that this node lacks.
     fn wants(
         &mut self,
         from: NodeId,
@@ -186,9 +187,9 @@ impl Sync {
         }
     }
 
-    /// Sends what the holder of these extents lacks, in messages of bounded size.
+    /// Sends the records that these extents lack, in messages of bounded size.
     fn serve(&mut self, to: NodeId, network: NetworkId, asked: Vec<(NodeId, Extent)>) {
-        // A peer that does not know that this node detached gets no half-held tables.
+        // After a detach, serve only this node's log, so that a peer never gets partial tables.
         let own_only = network != ATTACHMENTS && !self.is_attached(network);
         let piece = self.limits.stream_bytes;
         let mut batches = vec![(Vec::new(), 0)];

@@ -1,4 +1,4 @@
-//! Anti-entropy, first half: finding out what differs. Rule 9.
+//! Anti-entropy, first phase: detecting differences (rule 9).
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -10,11 +10,11 @@ use super::output::Carrier;
 use super::{ATTACHMENTS, Sync};
 use crate::table::replica::Replica;
 
-/// How many checks or announcements beyond the ordinary ones a round may send.
+/// Maximum number of extra checks or announcements per round.
 const EXTRA_CHECKS: usize = 16;
 
 impl Sync {
-    /// One round: each network this node shares with anybody is checked with somebody.
+    /// Runs one round, which checks each shared network with some peer.
     pub(crate) fn round(&mut self, now: Instant) {
         let tenth = self.timing.round / 10;
         let jitter = self.peers.random(201);
@@ -36,15 +36,15 @@ impl Sync {
         }
         let unsynced = self.peers.unsynced().into_iter().filter(|peer| !checked.contains(peer));
         unsynced.take(EXTRA_CHECKS).collect::<Vec<_>>().into_iter().for_each(|p| self.check(p));
-        self.announce_farewells(EXTRA_CHECKS);
+        self.announce_detached(EXTRA_CHECKS);
     }
 
-    /// A change makes the next round come sooner.
+    /// Brings the next round forward after a change.
     pub(crate) fn round_soon(&mut self, now: Instant) {
         self.next_round = self.next_round.min(now + self.timing.soon);
     }
 
-    /// Sends a peer one hash over all that both hold.
+    /// Sends a peer one hash of all shared state.
     pub(crate) fn check(&mut self, peer: NodeId) {
         let synced = self.peers.get(peer).is_some_and(|peer| peer.facts_synced);
         let wish = if synced { Wish::Difference } else { Wish::Word };
@@ -54,7 +54,7 @@ impl Sync {
 
     pub(crate) fn take_check(&mut self, from: NodeId, hash: u64, wish: Wish, now: Instant) {
         if hash != self.shared_hash(from) {
-            // What follows is four datagrams; if any is lost, the next round must not be far.
+            // The exchange takes four datagrams. Run the next round soon in case one is lost.
             self.round_soon(now);
             let hash_of = |network: &NetworkId| {
                 (*network, self.replicas.get(network).map_or(0, |replica| replica.hash()))
@@ -87,7 +87,7 @@ impl Sync {
         }
     }
 
-    /// Asks somebody for a whole network: after an attach.
+    /// Requests a whole network from a random attached peer, after an attach.
     pub(crate) fn fetch(&mut self, network: NetworkId, now: Instant) {
         let up: Vec<NodeId> =
             self.peers.up().filter(|node| self.takes_part(*node, network)).collect();
@@ -96,13 +96,13 @@ impl Sync {
         }
     }
 
-    /// Tells whether a peer was asked for a network's tables and may still answer.
+    /// Returns whether a request for a network's tables is outstanding.
     pub fn is_fetching(&self, network: NetworkId, now: Instant) -> bool {
         self.exchanges.get(&network).is_some_and(|(_, until)| *until > now)
     }
 
-    /// Fetches the networks of which nothing by others is held: after a start, nobody may have
-    /// been known to ask.
+    /// Fetches the networks for which this node has no peer's log. At startup, it may have known no
+    /// peer to ask.
     pub(crate) fn fetch_unheard(&mut self, now: Instant) {
         for network in self.attachments(self.node) {
             let own_only = |replica: &Replica| replica.logs().all(|(owner, _)| owner == self.node);
@@ -113,7 +113,7 @@ impl Sync {
         }
     }
 
-    /// Tells a peer how far this node holds a network's logs.
+    /// Sends a peer this node's extents of a network's logs.
     pub(crate) fn exchange(&mut self, network: NetworkId, peer: NodeId, now: Instant) {
         self.exchanges.insert(network, (peer, now + self.timing.exchange));
         let extents =
@@ -122,7 +122,7 @@ impl Sync {
         self.send(vec![peer], Message::Heads { network, extents }, carrier);
     }
 
-    /// The networks that this node and a peer both hold, sorted; the attachments always.
+    /// Returns the networks that this node and a peer share, sorted, including the attachments.
     fn shared(&self, peer: NodeId) -> Vec<NetworkId> {
         let both = |(_, nodes): &(&NetworkId, &BTreeSet<NodeId>)| {
             nodes.contains(&peer) && nodes.contains(&self.node)
@@ -139,7 +139,7 @@ impl Sync {
         hashes.fold(self.facts.root(), u64::wrapping_add)
     }
 
-    /// How a message of about so many bytes travels.
+    /// Returns the transport for a message of about this size.
     pub(crate) fn carrier(&self, bytes: usize) -> Carrier {
         if bytes > self.limits.datagram_bytes { Carrier::Stream } else { Carrier::Datagram }
     }

@@ -1,4 +1,4 @@
-//! Entries as this node's callers see them: NetworkDB's calls and rules.
+//! The API for entries, with the calls and rules of libnetwork's NetworkDB.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,14 +10,14 @@ use super::{ATTACHMENTS, Sync};
 use crate::table::durable::record_write;
 use crate::table::log::Verdict;
 use crate::table::record::{EntryKey, Record};
-use crate::table::replica::{Counted, Replica};
+use crate::table::replica::{Winner, Replica};
 use crate::table::{Entry, TableError};
 
 impl Sync {
     /// Creates an entry.
     ///
     /// # Errors
-    /// [`TableError`]: not attached, the key is live, or a bound would be passed.
+    /// [`TableError`]: not attached, the key exists, or a limit would be exceeded.
     pub fn create_entry(
         &mut self,
         network: NetworkId,
@@ -33,10 +33,10 @@ impl Sync {
         self.write(network, at, Some(value.into()), now)
     }
 
-    /// Updates an entry. Another node's entry becomes this node's: its owner deletes its own.
+    /// Updates an entry. This node takes over a peer's entry, and the peer deletes its own record.
     ///
     /// # Errors
-    /// [`TableError`]: not attached, the key is absent, or a bound would be passed.
+    /// [`TableError`]: not attached, the key is absent, or a limit would be exceeded.
     pub fn update_entry(
         &mut self,
         network: NetworkId,
@@ -69,12 +69,12 @@ impl Sync {
             return self.write(network, at, None, now);
         }
         match self.shown(network, &at) {
-            Some(Counted { owner, .. }) => Err(TableError::NotOwner { network, table, key, owner }),
+            Some(Winner { owner, .. }) => Err(TableError::NotOwner { network, table, key, owner }),
             None => Err(TableError::Absent { network, table, key }),
         }
     }
 
-    /// The entry that reads show for a key.
+    /// Returns the visible entry for a key.
     pub fn entry(&self, network: NetworkId, table: &str, key: &str) -> Option<Entry> {
         let at = EntryKey::new(table, key);
         self.readable(network)?;
@@ -102,7 +102,7 @@ impl Sync {
         names
     }
 
-    /// Writes a record of this node's own: rule 1. Durable before it is sent.
+    /// Appends a record to this node's log (rule 1). It is durable before it is sent.
     pub(crate) fn write(
         &mut self,
         network: NetworkId,
@@ -130,7 +130,7 @@ impl Sync {
         self.lamport += 1;
         self.outputs.push_back(Output::Persist(record_write(network, node, &record)));
         self.note_attachments(network, effect.as_slice());
-        self.tell(network, effect.as_slice());
+        self.emit_events(network, effect.as_slice());
         self.written.insert(network, now);
         self.push_record(network, node, record, now);
         Ok(())
@@ -163,8 +163,8 @@ impl Sync {
         log.and_then(|log| log.held(at)).is_some_and(|held| held.value.is_some())
     }
 
-    /// The record that counts, unless its owner is hidden.
-    fn shown(&self, network: NetworkId, at: &EntryKey) -> Option<Counted> {
+    /// Returns the winning record, unless its owner is hidden.
+    fn shown(&self, network: NetworkId, at: &EntryKey) -> Option<Winner> {
         let counted = self.replicas.get(&network)?.counted(at)?;
         (!self.peers.is_hidden(counted.owner)).then_some(counted)
     }
@@ -201,7 +201,7 @@ impl Sync {
     }
 }
 
-pub(crate) fn to_entry(network: NetworkId, at: &EntryKey, counted: Counted) -> Entry {
-    let Counted { owner, seq, stamp, value } = counted;
+pub(crate) fn to_entry(network: NetworkId, at: &EntryKey, counted: Winner) -> Entry {
+    let Winner { owner, seq, stamp, value } = counted;
     Entry { network, table: at.table.clone(), key: at.key.clone(), value, owner, seq, stamp }
 }

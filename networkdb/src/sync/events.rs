@@ -1,16 +1,16 @@
-//! What changes of logs mean to drivers and watches.
+//! Converts log changes into events for drivers and watches.
 
 use weft_api::{NetworkId, NodeId};
 
 use super::output::Output;
 use super::{ATTACHMENTS, Sync};
 use crate::table::record::EntryKey;
-use crate::table::replica::{Counted, Effect};
+use crate::table::replica::{Winner, Effect};
 use crate::table::{Cause, Change, TableEvent};
 
 impl Sync {
-    /// Puts out the events of some effects, in their order.
-    pub(crate) fn tell(&mut self, network: NetworkId, effects: &[Effect]) {
+    /// Emits the events for these effects, in order.
+    pub(crate) fn emit_events(&mut self, network: NetworkId, effects: &[Effect]) {
         if network == ATTACHMENTS {
             return;
         }
@@ -20,7 +20,7 @@ impl Sync {
             if let Some(event) = event(network, at, before.as_ref(), after.as_ref(), cause) {
                 self.outputs.push_back(Output::Table(event));
             }
-            let shown = |counted: &Option<Counted>| {
+            let shown = |counted: &Option<Winner>| {
                 counted.clone().filter(|counted| !self.peers.is_hidden(counted.owner))
             };
             let (seen, sees) = (shown(before), shown(after));
@@ -29,31 +29,31 @@ impl Sync {
                 _ => cause,
             };
             if let Some(event) = event(network, at, seen.as_ref(), sees.as_ref(), cause) {
-                self.tell_watches(event);
+                self.notify_watches(event);
             }
         }
     }
 
-    /// A failed owner's keys are hidden. Rule 5: no lower one replaces them.
+    /// Hides a failed owner's keys. By rule 5, records with lower stamps do not replace them.
     pub(crate) fn hide(&mut self, owner: NodeId) {
         if let Some(peer) = self.peers.get_mut(owner) {
             peer.hidden = true;
         }
         self.peers.hide_never(owner);
-        self.tell_all(owner, Cause::Hidden);
+        self.emit_all(owner, Cause::Hidden);
     }
 
-    /// A failed owner is back. Rule 6: so are its keys, at once.
+    /// Shows the keys of a returning owner immediately (rule 6).
     pub(crate) fn unhide(&mut self, owner: NodeId) {
         self.peers.hide_never(owner);
         let peer = self.peers.get_mut(owner);
         let was_hidden = peer.is_some_and(|peer| std::mem::replace(&mut peer.hidden, false));
         if was_hidden {
-            self.tell_all(owner, Cause::Returned);
+            self.emit_all(owner, Cause::Returned);
         }
     }
 
-    fn tell_all(&mut self, owner: NodeId, cause: Cause) {
+    fn emit_all(&mut self, owner: NodeId, cause: Cause) {
         let mut events = Vec::new();
         for (network, replica) in &self.replicas {
             if *network == ATTACHMENTS {
@@ -74,14 +74,14 @@ impl Sync {
         }
         for event in events {
             self.outputs.push_back(Output::Table(event.clone()));
-            self.tell_watches(event);
+            self.notify_watches(event);
         }
     }
 
-    fn tell_watches(&mut self, event: TableEvent) {
-        let hearing = self.watches.hearing(event.network, &event.table, &event.key);
-        let told = hearing.map(|id| Output::Watch { id, event: event.clone() });
-        self.outputs.extend(told);
+    fn notify_watches(&mut self, event: TableEvent) {
+        let matching = self.watches.matching(event.network, &event.table, &event.key);
+        let outputs = matching.map(|id| Output::Watch { id, event: event.clone() });
+        self.outputs.extend(outputs);
     }
 }
 
@@ -99,8 +99,8 @@ impl Effect {
 fn event(
     network: NetworkId,
     at: &EntryKey,
-    before: Option<&Counted>,
-    after: Option<&Counted>,
+    before: Option<&Winner>,
+    after: Option<&Winner>,
     cause: Cause,
 ) -> Option<TableEvent> {
     let (change, counted) = match (before, after) {

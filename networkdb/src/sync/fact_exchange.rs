@@ -1,4 +1,4 @@
-//! Facts: put, pushed, compared bucket by bucket.
+//! Writing facts, pushing them, and comparing them by hash bucket.
 
 use std::time::Instant;
 
@@ -11,18 +11,18 @@ use super::push::cut;
 use crate::facts::store::{BUCKETS, cut_digest};
 use crate::facts::{FactError, FactKind};
 
-/// Behind the buckets of a digest: further ones differ, and did not fit the frame. No bucket has
-/// this number, so a member of the first release passes over it.
+/// Ends a digest's bucket list if more buckets differ than fit in a frame. No bucket has this
+/// number, so nodes of the first release ignore it.
 const PART: u8 = u8::MAX;
 
-/// Facts that are given without having been asked for; what is asked for is given whole.
-const GIVEN_MAX: usize = 2_048;
+/// Maximum number of unrequested facts per reply. Requested facts are all sent.
+const UNREQUESTED_MAX: usize = 2_048;
 
 impl Sync {
-    /// Joins a state, or a part of one, into a fact. What changes is durable before it is sent.
+    /// Merges a full or partial state into a fact. A change is durable before it is sent.
     ///
     /// # Errors
-    /// [`FactError`]: unknown kind, malformed bytes, or a bound would be passed.
+    /// [`FactError`]: unknown kind, malformed bytes, or a limit would be exceeded.
     pub fn put_fact(
         &mut self,
         kind: FactKind,
@@ -31,13 +31,14 @@ impl Sync {
         now: Instant,
     ) -> Result<(), FactError> {
         let fact = WireFact { kind, subject: subject.to_vec(), state: delta.to_vec() };
-        if self.join_fact(&fact)? == News::Changed {
+        if self.join_fact(&fact)? == MergeResult::Changed {
             self.push_own_fact(fact, now);
         }
         Ok(())
     }
 
-    /// Joins a whole fact and keeps it for whoever asks; nobody is told before [`Self::tell_fact`].
+    /// Merges a whole fact and serves it on request, but does not push it until
+    /// [`Self::tell_fact`].
     ///
     /// # Errors
     /// As [`Self::put_fact`].
@@ -51,7 +52,7 @@ impl Sync {
         Ok(())
     }
 
-    /// Tells all of a fact that was kept.
+    /// Pushes a stored fact to all peers.
     pub fn tell_fact(&mut self, kind: FactKind, subject: &[u8], now: Instant) {
         if let Some(state) = self.facts.get(kind, subject).map(<[u8]>::to_vec) {
             self.push_own_fact(WireFact { kind, subject: subject.to_vec(), state }, now);
@@ -68,7 +69,7 @@ impl Sync {
         self.facts.of_kind(kind)
     }
 
-    /// Whether all the facts that a member had are held, since this node's start and its coming up.
+    /// Returns whether facts were synchronised with a peer since both nodes last came up.
     pub fn facts_synced(&self, node: NodeId) -> bool {
         self.peers.get(node).is_some_and(|peer| peer.facts_synced)
     }
@@ -76,11 +77,11 @@ impl Sync {
     pub(crate) fn take_facts(&mut self, relay: Relay, facts: Vec<WireFact>, now: Instant) {
         for fact in facts {
             match self.join_fact(&fact) {
-                Ok(news) => {
+                Ok(result) => {
                     if let Some(until) = self.arc_of(relay) {
                         self.pass_fact(until, fact.clone(), now);
                     }
-                    if news == News::Changed && relay != Relay::Never {
+                    if result == MergeResult::Changed && relay != Relay::Never {
                         self.relay_fact(fact, now);
                     }
                 }
@@ -92,8 +93,8 @@ impl Sync {
         }
     }
 
-    fn join_fact(&mut self, fact: &WireFact) -> Result<News, FactError> {
-        let Some(write) = self.facts.join(fact, &self.limits)? else { return Ok(News::Known) };
+    fn join_fact(&mut self, fact: &WireFact) -> Result<MergeResult, FactError> {
+        let Some(write) = self.facts.join(fact, &self.limits)? else { return Ok(MergeResult::Unchanged) };
         let state = write.value.clone().unwrap_or_default();
         let WireFact { kind, subject, .. } = fact;
         self.outputs.push_back(Output::Persist(write));
@@ -105,17 +106,17 @@ impl Sync {
         if let Some(node) = member_gone(*kind, subject) {
             let own = self.facts.drop_of_gone(node, &self.limits);
             self.outputs.extend(own.into_iter().map(Output::Persist));
-            self.bury(node);
+            self.remove_peer(node);
         }
-        Ok(News::Changed)
+        Ok(MergeResult::Changed)
     }
 
-    /// A peer's root hash, when the one over all differed.
+    /// Compares a peer's root hash of the facts, after the combined hash differed.
     pub(crate) fn compare_facts(&mut self, from: NodeId, root: u64, now: Instant) {
         if root == self.facts.root() {
             return self.mark_synced(from);
         }
-        // One exchange at a time: after it, most others turn out equal.
+        // Run one exchange at a time: afterwards, most other peers turn out to match.
         if self.fact_exchange.is_some_and(|(_, until)| until > now) {
             return;
         }
@@ -139,7 +140,7 @@ impl Sync {
         }
         let mut items = self.facts.digest(&buckets);
         if items.len() > self.limits.facts {
-            // From anywhere on, so that what two members never agree on does not hide the others.
+            // Start at a random bucket, so that a permanent difference does not hide the others.
             let first = self.peers.random(buckets.len() as u64);
             let first = usize::try_from(first).unwrap_or(0);
             cut_digest(&mut buckets, &mut items, first, self.limits.facts);
@@ -149,7 +150,7 @@ impl Sync {
         self.send(vec![from], Message::FactDigest { buckets, items }, carrier);
     }
 
-    /// The peer gets what it lacks or holds otherwise, and is asked for the same.
+    /// Sends the facts that the peer lacks or has in another state, and requests the reverse.
     pub(crate) fn take_digest(&mut self, from: NodeId, buckets: &[u8], theirs: &[(u64, u64)]) {
         let ascending = theirs.windows(2).all(|pair| pair[0].0 < pair[1].0);
         if !ascending || buckets.windows(2).any(|pair| pair[0] >= pair[1]) {
@@ -170,15 +171,15 @@ impl Sync {
         self.send_facts(from, &give, pull, rest);
     }
 
-    /// Leaves of very many facts some, anywhere among them: a newcomer is given to by all members
-    /// at once, and fetches the most from one. Tells whether these are all.
+    /// Reduces a long list of facts to a random slice, because all peers send to a new node at
+    /// once, and it fetches most facts from one. Returns whether the list is complete.
     fn share(&mut self, give: &mut Vec<u64>) -> bool {
-        if give.len() <= GIVEN_MAX {
+        if give.len() <= UNREQUESTED_MAX {
             return true;
         }
         let first = usize::try_from(self.peers.random(give.len() as u64)).unwrap_or(0);
         give.rotate_left(first);
-        give.truncate(GIVEN_MAX);
+        give.truncate(UNREQUESTED_MAX);
         give.sort_unstable();
         false
     }
@@ -202,11 +203,11 @@ impl Sync {
         }
     }
 
-    /// Of an exchange about a part of the buckets the last answer says `More` too: neither side is
-    /// in step then, and the next round compares what still differs.
+    /// After a partial digest, the last reply also has `More`. Neither side then considers itself
+    /// synchronised, and the next round compares the remaining buckets.
     fn send_facts(&mut self, to: NodeId, keys: &[u64], pull: Vec<u64>, rest: Rest) {
         let mut facts = self.facts.pick(keys);
-        // Nothing is taken any more from one that is gone, so what it knows comes first.
+        // Send removal facts last, because the receiver accepts nothing more from a removed node.
         facts.sort_by_key(|fact| member_gone(fact.kind, &fact.subject).is_some());
         if rest == Rest::More {
             facts.retain(|fact| member_gone(fact.kind, &fact.subject) != Some(self.node));
@@ -236,26 +237,26 @@ impl Sync {
     pub(crate) fn mark_synced(&mut self, node: NodeId) {
         let Some(peer) = self.peers.get_mut(node) else { return };
         if !std::mem::replace(&mut peer.facts_synced, true) {
-            #[expect(deprecated, reason = "it is told until it goes")]
+            #[expect(deprecated, reason = "emitted until it is removed")]
             self.outputs.push_back(Output::FactsSynced(node));
         }
     }
 }
 
-/// Whether a join changed anything.
+/// Whether a merge changed a fact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum News {
+enum MergeResult {
     Changed,
-    Known,
+    Unchanged,
 }
 
-/// The network that a fact says is deleted.
+/// Returns the network that a `Deleted` fact refers to.
 fn network_deleted(kind: FactKind, subject: &[u8]) -> Option<NetworkId> {
     let network = NetworkId::from_bytes(subject.try_into().ok()?);
     (kind == FactKind::DELETED).then_some(network)
 }
 
-/// The member that a fact says is gone for good.
+/// Returns the node that a `Left` or `Forgotten` fact refers to.
 pub(crate) fn member_gone(kind: FactKind, subject: &[u8]) -> Option<NodeId> {
     let node = NodeId::from_bytes(subject.try_into().ok()?);
     (kind == FactKind::LEFT || kind == FactKind::FORGOTTEN).then_some(node)

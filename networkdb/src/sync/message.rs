@@ -1,4 +1,4 @@
-//! What nodes tell each other about tables and facts.
+//! Messages that replicate tables and facts.
 
 use serde::{Deserialize, Serialize};
 use weft_api::{NetworkId, NodeId};
@@ -10,76 +10,77 @@ use crate::table::record::Record;
 /// A message of one node's `Sync` to another's.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// Records pushed because they are new.
+    /// New records.
     Push {
-        /// Of which network; zero for attachments.
+        /// The network; zero for attachments.
         network: NetworkId,
-        /// Whether the receiver passes on what is new to it.
+        /// Whether the receiver relays the records that are new to it.
         relay: Relay,
-        /// By owner.
+        /// The records, grouped by owner.
         logs: Vec<Pushed>,
     },
-    /// Facts pushed because they are new.
+    /// New facts.
     PushFacts {
-        /// Whether the receiver passes on what is new to it.
+        /// Whether the receiver relays the facts that are new to it.
         relay: Relay,
         /// The facts, or the parts of them that are new.
         facts: Vec<WireFact>,
     },
-    /// One hash over all the two nodes share and the facts. Answered when it differs, or on wish.
+    /// One hash of the facts and all shared logs. It is answered if it differs, or on request.
     Check {
         /// The sum of `facts` and of the hashes of the shared networks.
         hash: u64,
-        /// Whether agreement, too, is to be answered.
+        /// Whether to reply to a match too.
         wish: Wish,
     },
-    /// Answers a check that agreed.
+    /// The reply to a check that matched.
     Same,
-    /// Answers a check that differed: each hash by itself.
+    /// The reply to a check that differed, with separate hashes.
     Hashes {
         /// Root hash of the facts.
         facts: u64,
         /// Hash of each network the two share.
         networks: Vec<(NetworkId, u64)>,
     },
-    /// All logs of one network, as far as the sender holds them. Answered by what it lacks
-    /// ([`Message::Deltas`]) and a [`Message::Pull`] of what it has more.
+    /// The sender's extents of all logs of one network. The receiver replies with the records that
+    /// the sender lacks ([`Message::Deltas`]), and a [`Message::Pull`] for those that it lacks
+    /// itself.
     Heads {
         /// The network; zero for attachments.
         network: NetworkId,
         /// Sorted by owner.
         extents: Vec<(NodeId, Extent)>,
     },
-    /// Some logs have grown; who lacks them pulls.
+    /// The heads of logs that have grown. A receiver that lacks the records pulls them.
     Announce {
         /// The network; zero for attachments.
         network: NetworkId,
         /// Owner and head.
         heads: Vec<(NodeId, u64)>,
-        /// Whether holding them already is to be answered, by [`Message::Held`].
+        /// Whether a receiver that has the records replies with [`Message::Held`].
         wish: Wish,
     },
-    /// Answers an announcement of what is held already.
+    /// Acknowledges announced heads that the sender already has.
     Held {
         /// The network.
         network: NetworkId,
         /// Owner and head.
         heads: Vec<(NodeId, u64)>,
     },
-    /// Asks for what the sender lacks of these logs.
+    /// Requests the parts of these logs that the sender lacks.
     Pull {
         /// The network; zero for attachments.
         network: NetworkId,
-        /// As far as the sender holds them.
+        /// The sender's extent of each log.
         extents: Vec<(NodeId, Extent)>,
     },
-    /// Parts of logs, complete in their spans.
+    /// Parts of logs, each complete for its interval.
     Deltas {
         /// The network; zero for attachments.
         network: NetworkId,
         /// In the order to apply them.
         deltas: Vec<Delta>,
-        /// Whether the answer was cut short, so that the receiver asks again.
+        /// Whether the reply was truncated, so that the receiver must ask again.
         rest: Rest,
     },
     /// The hashes of the facts by bucket.
@@ -100,73 +101,73 @@ pub enum Message {
         facts: Vec<WireFact>,
         /// Whether more of them follow.
         rest: Rest,
-        /// What the sender wants in turn: hashes of keys.
+        /// The key hashes of the facts that the sender requests.
         pull: Vec<u64>,
     },
 }
 
-/// Whether, and how, a receiver passes on what it gets.
+/// Whether and how a receiver relays a push.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Relay {
-    /// It does.
+    /// Relay the items that are new to the receiver.
     New,
-    /// It does not.
+    /// Do not relay.
     Never,
-    /// It does, and it sends what it got, new or not, to the members after itself: to the first of
-    /// each part of its arc.
+    /// Relay new items. Also divide the rest of the arc, and forward all items, new or not, to the
+    /// first node of each part.
     Arc {
         /// The last member of the arc, in the order of the ring of ids.
         until: NodeId,
     },
 }
 
-/// Whether good news is to be answered.
+/// When the receiver of a check or an announcement must reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wish {
-    /// Only a difference is answered.
+    /// Reply only if the state differs.
     Difference,
-    /// Agreement is answered, too.
+    /// Reply even if the state matches.
     Word,
 }
 
-/// Whether an answer is whole.
+/// Whether a reply is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rest {
     /// Nothing follows.
     Nothing,
-    /// More follows, or has to be asked for.
+    /// More follows, or must be requested.
     More,
 }
 
 /// New records of one owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pushed {
-    /// Whose log they are of.
+    /// The log's owner.
     pub owner: NodeId,
     /// The records, in any order.
     pub records: Vec<Record>,
 }
 
-/// A span (from, to] of a log, complete: what it does not list is superseded in the log.
+/// A complete interval (from, to] of a log. Records that it omits are superseded in the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delta {
-    /// Whose log.
+    /// The log's owner.
     pub owner: NodeId,
     /// The sender's head.
     pub head: u64,
     /// The sender's gc floor.
     pub floor: u64,
-    /// The span begins after this.
+    /// The start of the interval, exclusive.
     pub from: u64,
-    /// The span ends with this.
+    /// The end of the interval, inclusive.
     pub to: u64,
-    /// What absence from the list means.
+    /// How to interpret omitted records.
     pub kind: DeltaKind,
-    /// The records whose seq is in the span, ascending.
+    /// The records whose seq is in the interval, ascending.
     pub records: Vec<Record>,
 }
 
-/// What absence from a delta's list means.
+/// How to interpret records that a delta omits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeltaKind {
     /// Superseded by a record of the log that is listed or comes later.
@@ -179,9 +180,9 @@ pub enum DeltaKind {
 /// A fact, or a part of one, on the wire.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireFact {
-    /// What it is about.
+    /// The fact's kind.
     pub kind: FactKind,
-    /// Which one.
+    /// Its subject.
     pub subject: Vec<u8>,
     /// Its state.
     pub state: Vec<u8>,

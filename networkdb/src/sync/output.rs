@@ -1,4 +1,4 @@
-//! What a `Sync` puts out, and what it is told of members.
+//! The outputs of a `Sync`, and the membership changes that it receives.
 
 use weft_api::{Boot, NetworkId, NodeId, Write};
 
@@ -7,7 +7,7 @@ use crate::facts::FactKind;
 use crate::table::TableEvent;
 use crate::watch::WatchId;
 
-/// What is to be done or known.
+/// An action for the caller to execute, or an event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub enum Output {
@@ -15,50 +15,50 @@ pub enum Output {
     Send {
         /// The receivers; never empty, never this node.
         to: Vec<NodeId>,
-        /// What to send.
+        /// The message.
         message: Message,
-        /// How.
+        /// The transport.
         carrier: Carrier,
     },
-    /// Make a change durable, before the outputs that follow are carried out.
+    /// Make a change durable before executing later outputs.
     Persist(Write),
-    /// The record that counts for a key changed, or its owner failed or returned. For drivers.
+    /// The winning record for a key changed, or its owner failed or returned. For drivers.
     Table(TableEvent),
-    /// What reads show changed. For one watch.
+    /// A visible entry changed. For one watch.
     Watch {
-        /// Which watch.
+        /// The watch's id.
         id: WatchId,
-        /// What it sees.
+        /// The change.
         event: TableEvent,
     },
-    /// A fact has a new state here.
+    /// A fact changed on this node.
     Fact {
         /// Its kind.
         kind: FactKind,
-        /// Which one.
+        /// Its subject.
         subject: Vec<u8>,
         /// The whole state.
         state: Vec<u8>,
     },
-    /// A record by an unknown member arrived: ask `from` who `node` is.
+    /// A record from an unknown owner arrived. Request the member record of `node` from `from`.
     PullMember {
         /// The unknown member.
         node: NodeId,
-        /// Who sent its record.
+        /// The peer that sent the record.
         from: NodeId,
     },
-    /// All facts that the node had, this one has: since its last start and that node's coming up.
+    /// Facts were synchronised with this peer, for the first time since both nodes last came up.
     #[deprecated(note = "ask `Sync::facts_synced`")]
     FactsSynced(NodeId),
-    /// Something that a person must look at.
+    /// A problem that needs an operator's attention.
     Alarm(Alarm),
-    /// A bound was hit; anti-entropy or the caller repairs what was dropped.
+    /// A limit was reached. Anti-entropy or the caller repairs the loss.
     Overflow(Bound),
     /// A peer holds a record by this node that its own disk lacks: rolled back or cloned.
     OwnRecordUnknown,
 }
 
-/// How a message travels.
+/// The transport for a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Carrier {
     /// In a datagram; it may be lost.
@@ -67,21 +67,21 @@ pub enum Carrier {
     Stream,
 }
 
-/// What a person must look at.
+/// A problem that needs an operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Alarm {
-    /// One place in a log holds two records: two nodes write under one NodeId.
+    /// Two different records have the same seq in a log, so two nodes write under one NodeId.
     DuplicateIdentity {
-        /// Whose log.
+        /// The log's owner.
         owner: NodeId,
-        /// Of which network; zero for attachments.
+        /// The network; zero for attachments.
         network: NetworkId,
-        /// The place.
+        /// The duplicated sequence number.
         seq: u64,
     },
 }
 
-/// The bounds of `Limits`, by name.
+/// Identifies a limit in `Limits`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Bound {
     /// Size of a record's table name, key or value.
@@ -100,7 +100,7 @@ pub enum Bound {
     Watches,
 }
 
-/// Counts of what was refused or dropped, by cause.
+/// Counts of refused or dropped items, by cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
     /// Records refused for their size or numbers.
@@ -111,7 +111,7 @@ pub struct Counters {
     pub gap_bound: u64,
     /// Members refused because there are too many.
     pub owner_bound: u64,
-    /// Pushes dropped because too much waited.
+    /// Pushes dropped because the queue was full.
     pub push_queue_bound: u64,
     /// Facts refused for size or number.
     pub fact_bound: u64,
@@ -121,7 +121,7 @@ pub struct Counters {
     pub unknown_owner: u64,
     /// Records of members that left or were forgotten, refused.
     pub gone_owner: u64,
-    /// Facts that their join refused, or of an unknown kind.
+    /// Facts that are malformed or of an unknown kind.
     pub malformed_fact: u64,
     /// Messages that no correct peer sends.
     pub malformed_message: u64,
@@ -131,7 +131,7 @@ pub struct Counters {
     pub records_in: u64,
 }
 
-/// What became of a member.
+/// A membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberChange {
     /// It is alive (again, or in a new boot).
@@ -141,7 +141,7 @@ pub enum MemberChange {
     },
     /// It failed; it may come back.
     Failed,
-    /// It left for good.
+    /// It left permanently.
     Left,
     /// It was forgotten.
     Forgotten,
@@ -150,21 +150,21 @@ pub enum MemberChange {
 /// Why `handle_timeout` is to be called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
-    /// Changes waited long enough for company.
+    /// The batching delay has ended.
     Flush,
     /// Announced records did not arrive.
     Pull,
-    /// Confirmations of own records are looked for.
+    /// Acknowledgements of this node's records are due to be requested.
     Confirm,
     /// A round of anti-entropy.
     Round,
     /// A failed member's entries are to be hidden.
     Hide,
-    /// Tombstones are old enough to go.
+    /// Tombstones are due for garbage collection.
     Collect,
 }
 
-/// What was persisted cannot be read; nothing was started.
+/// The stored state cannot be decoded; nothing was started.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
     /// A record of a log.

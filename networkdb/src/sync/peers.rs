@@ -1,4 +1,4 @@
-//! What this node knows of the others: who is there, who is hidden, who is gone.
+//! The replication state of peers: which are up, hidden or removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -11,7 +11,7 @@ use weft_api::NodeId;
 /// One member.
 #[derive(Debug, Clone)]
 pub(crate) struct Peer {
-    /// It answers; else it failed, or is only known from disk so far.
+    /// False if the peer has failed, or is known only from disk so far.
     pub(crate) is_up: bool,
     /// Failed for so long that reads hide its entries.
     pub(crate) hidden: bool,
@@ -25,12 +25,12 @@ pub(crate) struct Peers {
     known: BTreeMap<NodeId, Peer>,
     /// Failed members that are to be hidden, and when.
     to_hide: BTreeMap<NodeId, Instant>,
-    /// The same by time: the next is asked for after every input.
+    /// The same, sorted by time, because the next deadline is queried after every input.
     by_time: BTreeSet<(Instant, NodeId)>,
-    /// Members that left or were forgotten. Only grows, and grows the same everywhere.
+    /// Nodes that left or were forgotten. The set only grows, and converges on all nodes.
     ///
-    /// `crdts::VClock` is not used for coverage: it holds neither ranges above a head nor the
-    /// zero of "I hold nothing of this log".
+    /// `crdts::VClock` is not used for coverage, because it can represent neither ranges above a
+    /// head nor an empty log.
     gone: GSet<NodeId>,
     rng: ChaCha8Rng,
 }
@@ -58,18 +58,18 @@ impl Peers {
         self.known.len()
     }
 
-    /// Makes a member known, if it is not.
+    /// Adds a peer unless it is already known.
     pub(crate) fn add(&mut self, node: NodeId) -> &mut Peer {
         self.known.entry(node).or_insert(Peer { is_up: false, hidden: false, facts_synced: false })
     }
 
-    /// A member is gone for good. Tells whether that is news.
+    /// Removes a peer permanently. Returns false if it was already removed.
     pub(crate) fn remove(&mut self, node: NodeId) -> bool {
         self.known.remove(&node);
         self.hide_never(node);
-        let news = !self.gone.contains(&node);
+        let is_new = !self.gone.contains(&node);
         self.gone.insert(node);
-        news
+        is_new
     }
 
     pub(crate) fn is_gone(&self, node: NodeId) -> bool {
@@ -97,14 +97,14 @@ impl Peers {
         self.by_time.first().map(|(at, _)| *at)
     }
 
-    /// A member failed; it is hidden at a time, unless it is already or will be earlier.
+    /// Schedules hiding a failed peer, unless it is already hidden or scheduled.
     pub(crate) fn hide_later(&mut self, node: NodeId, at: Instant) {
         if !self.is_hidden(node) {
             self.by_time.insert((*self.to_hide.entry(node).or_insert(at), node));
         }
     }
 
-    /// A member returned, or is hidden now.
+    /// Cancels the hiding of a peer that has returned or is now hidden.
     pub(crate) fn hide_never(&mut self, node: NodeId) {
         if let Some(at) = self.to_hide.remove(&node) {
             self.by_time.remove(&(at, node));

@@ -1,4 +1,4 @@
-//! Push on change: what waits to be sent, to whom, and how.
+//! Pushing changes: batching, and the choice of recipients and transport.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -10,10 +10,10 @@ use super::output::{Bound, Carrier, Output};
 use super::{ATTACHMENTS, Sync};
 use crate::table::record::Record;
 
-/// How many others a receiver passes a new record on to.
+/// Number of peers that a receiver relays a new record to.
 const RELAYS: usize = 2;
 
-/// Changes that wait for company.
+/// Changes that wait to be sent in a batch.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     records: BTreeMap<(NetworkId, NodeId), Vec<Record>>,
@@ -24,8 +24,8 @@ pub(crate) struct Queue {
     relayed_facts: Vec<WireFact>,
     bytes: usize,
     due: Option<Instant>,
-    /// Until when what comes waits for company, because something was just sent.
-    rests_until: Option<Instant>,
+    /// The end of the batching interval that follows the last send.
+    batch_until: Option<Instant>,
 }
 
 impl Queue {
@@ -33,20 +33,20 @@ impl Queue {
         self.due
     }
 
-    /// What waits goes at once, or with all that follows soon after what went last.
+    /// Schedules a flush immediately, or at the end of the current batching interval.
     pub(crate) fn call(&mut self, now: Instant) {
-        let at = self.rests_until.map_or(now, |until| until.max(now));
+        let at = self.batch_until.map_or(now, |until| until.max(now));
         self.due.get_or_insert(at);
     }
 
-    /// What waits goes then. Facts do: with them a new key comes into force, and what is sealed by
-    /// it is not to overtake it on its way to others.
+    /// Schedules a flush at `then`. Facts use this delay because they can activate a new key, and
+    /// messages encrypted with that key must not overtake it.
     pub(crate) fn call_at(&mut self, then: Instant) {
         self.due.get_or_insert(then);
     }
 }
 
-/// Whose change it is.
+/// The origin of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Source {
     Own,
@@ -54,7 +54,7 @@ enum Source {
 }
 
 impl Sync {
-    /// Queues a record that is new here, the node's own or another's.
+    /// Queues a new record, written locally or received from a peer.
     pub(crate) fn push_record(
         &mut self,
         network: NetworkId,
@@ -92,10 +92,10 @@ impl Sync {
         true
     }
 
-    /// Sends all that waits.
+    /// Sends all queued changes.
     pub(crate) fn flush_queue(&mut self, now: Instant) {
-        let rests_until = Some(now + self.timing.coalesce);
-        let queue = std::mem::replace(&mut self.queue, Queue { rests_until, ..Queue::default() });
+        let batch_until = Some(now + self.timing.coalesce);
+        let queue = std::mem::replace(&mut self.queue, Queue { batch_until, ..Queue::default() });
         for ((network, owner, until), records) in queue.record_arcs {
             let ring = self.rest_of_arc(self.group(network, owner), until);
             let batches = self.batches(records);
@@ -130,7 +130,7 @@ impl Sync {
         let batches = self.batches(records);
         match (own, small) {
             (true, true) => {
-                // Streams lose nothing, so among few nodes a burst needs no relays.
+                // Streams are reliable, so a burst in a small group needs no relays.
                 let burst = bytes > self.limits.burst_bytes;
                 let relay = if burst { Relay::Never } else { Relay::New };
                 self.push_batches(&group, network, owner, relay, batches);
@@ -167,7 +167,7 @@ impl Sync {
         }
     }
 
-    /// Rule 10: some hear of the head only, and pull what does not arrive.
+    /// Rule 10: some peers receive only the head, and pull the records that do not arrive.
     fn announce_to_few(&mut self, group: Vec<NodeId>, network: NetworkId, owner: NodeId) {
         let head = self.replicas.get(&network).map_or(0, |replica| replica.extent(owner).head);
         let few = fanout(group.len());
@@ -207,7 +207,7 @@ impl Sync {
         cut(records, piece, carrier, Record::wire_len)
     }
 
-    /// How so many bytes travel, and in pieces of which size.
+    /// Returns the transport and batch size for this many bytes.
     pub(crate) fn carriage(&self, bytes: usize) -> (Carrier, usize) {
         if bytes <= self.limits.burst_bytes {
             (Carrier::Datagram, self.limits.datagram_bytes)
@@ -216,7 +216,7 @@ impl Sync {
         }
     }
 
-    /// Who is to hear of a change: the members that are up and take part, but its owner.
+    /// Returns the recipients of a change: the attached peers that are up, except its owner.
     pub(crate) fn group(&self, network: NetworkId, owner: NodeId) -> Vec<NodeId> {
         let takes_part = |node: &NodeId| {
             *node != owner && (network == ATTACHMENTS || self.takes_part(*node, network))
@@ -237,7 +237,7 @@ fn fanout(group: usize) -> usize {
     (bits as usize * 9).div_ceil(10)
 }
 
-/// Cuts items to batches of at most `piece` bytes; what is larger by itself goes by stream.
+/// Splits items into batches of at most `piece` bytes. A larger item is sent alone on a stream.
 pub(crate) fn cut<T>(
     items: Vec<T>,
     piece: usize,
@@ -249,8 +249,8 @@ pub(crate) fn cut<T>(
     for item in items {
         let len = size(&item);
         if bytes > 0 && bytes + len > piece {
-            let way = if bytes > piece { Carrier::Stream } else { carrier };
-            batches.push((std::mem::take(&mut open), way));
+            let transport = if bytes > piece { Carrier::Stream } else { carrier };
+            batches.push((std::mem::take(&mut open), transport));
             bytes = 0;
         }
         bytes += len;

@@ -1,4 +1,4 @@
-//! Records that arrive: who may have written them, what they change.
+//! Validates and merges incoming records.
 
 use std::time::Instant;
 
@@ -11,7 +11,7 @@ use crate::table::log::{Extent, Verdict};
 use crate::table::record::{EntryKey, Record};
 use crate::table::replica::{Effect, Replica};
 
-/// Whether records of an owner are taken.
+/// Whether an owner's records are accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Accept {
     Yes,
@@ -21,7 +21,7 @@ pub(crate) enum Accept {
 }
 
 impl Sync {
-    /// Rule 8: records of the gone are refused, of the unknown not stored.
+    /// Rule 8: records from removed or unknown owners are not stored.
     pub(crate) fn accept(&mut self, owner: NodeId, from: NodeId) -> Accept {
         if owner == self.node {
             return Accept::Own;
@@ -38,7 +38,8 @@ impl Sync {
         Accept::Yes
     }
 
-    /// Whether this node holds the network's logs. Never whether their owner is attached: rule 7.
+    /// Returns whether this node replicates a network. By rule 7, the owner's attachment is
+    /// irrelevant.
     pub(crate) fn holds(&self, network: NetworkId) -> bool {
         network == ATTACHMENTS || self.is_attached(network)
     }
@@ -83,7 +84,7 @@ impl Sync {
                     self.lamport = self.lamport.max(record.stamp);
                     changed.push(record.at.clone());
                     self.note_attachments(network, effect.as_slice());
-                    self.tell(network, effect.as_slice());
+                    self.emit_events(network, effect.as_slice());
                     if relay != Relay::Never {
                         self.push_record(network, owner, record.clone(), now);
                     }
@@ -105,7 +106,7 @@ impl Sync {
         self.settle(network, owner, changed, now);
     }
 
-    /// After a log changed: durable, superseded entries yielded, waiting pulls answered.
+    /// After a log changed: persists it, clears satisfied pulls, and deletes superseded entries.
     fn settle(&mut self, network: NetworkId, owner: NodeId, changed: Vec<EntryKey>, now: Instant) {
         if network == ATTACHMENTS {
             self.persist_attachments(owner, &changed);
@@ -147,14 +148,14 @@ impl Sync {
             self.alarm_duplicate(network, delta.owner, seq);
         }
         self.note_attachments(network, &applied.effects);
-        self.tell(network, &applied.effects);
+        self.emit_events(network, &applied.effects);
         let keys = applied.effects.into_iter().map(|Effect { at, .. }| at).collect();
         self.settle(network, delta.owner, keys, now);
     }
 
     /// A record by this node that its disk lacks means that the disk was rolled back or cloned.
     fn check_own(&mut self, network: NetworkId, record: &Record) {
-        if self.is_let_go(network) {
+        if self.is_dropped(network) {
             return;
         }
         let replica = self.replicas.get(&network);
@@ -169,15 +170,15 @@ impl Sync {
         }
     }
 
-    /// Whether the logs of a network may have been let go of, because it is deleted. What a member
-    /// that was away still has of them says nothing of this node's disk.
-    pub(crate) fn is_let_go(&self, network: NetworkId) -> bool {
+    /// Returns whether a network is deleted, so that its logs may have been dropped. Records that a
+    /// previously unreachable peer still has are then no evidence of a rollback.
+    pub(crate) fn is_dropped(&self, network: NetworkId) -> bool {
         !self.holds(network) && self.facts.is_deleted(network)
     }
 
-    /// The same for an extent of this node's log that a peer says it holds.
+    /// Detects a rollback from the extent of this node's log that a peer reports.
     pub(crate) fn check_own_extent(&mut self, network: NetworkId, theirs: &Extent) {
-        if self.is_let_go(network) {
+        if self.is_dropped(network) {
             return;
         }
         let own = self.replicas.get(&network).map(|replica| replica.extent(self.node));

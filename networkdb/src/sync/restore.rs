@@ -1,4 +1,4 @@
-//! From disk: facts, this node's logs, everyone's attachments.
+//! Restores the facts, this node's logs and all nodes' attachments from disk.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -79,7 +79,7 @@ impl Sync {
         let mut log = Log::restore(coverage.extent, coverage.floor);
         let stamps = records.iter().map(|record| record.stamp);
         self.lamport = stamps.fold(self.lamport.max(coverage.lamport), u64::max);
-        // This node's own log has no gaps, so its records say how far it goes.
+        // This node's own log has no gaps, so its newest record gives its head.
         let newest = records.iter().map(|record| record.seq).max().unwrap_or(0);
         if own && newest > log.extent().head {
             log.cover(1, newest);

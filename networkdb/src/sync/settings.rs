@@ -1,4 +1,4 @@
-//! Configuration: seed, joins, bounds and times.
+//! Configuration: random seed, merge functions, limits and timing.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,17 +8,17 @@ use weft_api::NodeId;
 
 use crate::facts::{FactKind, Join};
 
-/// What a [`super::Sync`] is made of.
+/// The configuration of a [`super::Sync`].
 pub struct SyncConfig {
     /// This node.
     pub node: NodeId,
     /// Seeds the choice of peers.
     pub seed: [u8; 32],
-    /// Bounds.
+    /// Size limits.
     pub limits: Limits,
-    /// Times.
+    /// Intervals and timeouts.
     pub timing: Timing,
-    /// The join of each kind of fact; facts of other kinds are refused.
+    /// The merge function for each kind of fact. Facts of other kinds are refused.
     pub joins: BTreeMap<FactKind, Box<dyn Join>>,
 }
 
@@ -28,7 +28,7 @@ impl fmt::Debug for SyncConfig {
     }
 }
 
-/// Bounds of all that can grow. They are equal on every node: what one accepts, all can hold.
+/// Size limits. They must be equal on all nodes, so that all can store anything that one accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
     /// Bytes of a table's name. Default 64.
@@ -41,34 +41,34 @@ pub struct Limits {
     pub entries_per_log: usize,
     /// Bytes of keys and values of one owner in one network. Default 16 MiB.
     pub bytes_per_log: usize,
-    /// Tombstones kept for one log; beyond, the oldest go early. Default 4,096.
+    /// Tombstones per log, beyond which the oldest are collected early. Default 4,096.
     pub tombstones_per_log: usize,
     /// Gaps above the head of one log; records that would open more are dropped. Default 256.
     pub gaps_per_log: usize,
     /// Networks this node can be attached to at once. Default 1,024.
     pub networks: usize,
-    /// Members known at once, those who are gone for good not among them. Default 4,096.
+    /// Known nodes, excluding removed ones. Default 4,096.
     pub owners: usize,
-    /// Bytes that wait to be coalesced; beyond, anti-entropy delivers. Default 4 MiB.
+    /// Bytes in the push queue. Anti-entropy delivers any excess. Default 4 MiB.
     pub push_queue_bytes: usize,
     /// Payload of a message in a datagram, in bytes. Default 1,100.
     pub datagram_bytes: usize,
     /// Payload of a message on a stream, in bytes. Default 256 KiB.
     pub stream_bytes: usize,
-    /// A burst of more bytes goes by stream. Default 16 KiB.
+    /// A burst above this many bytes is sent on a stream. Default 16 KiB.
     pub burst_bytes: usize,
-    /// Bytes of one answer to a pull; the rest is asked for again. Default 2 MiB.
+    /// Bytes of one reply to a pull; the rest is requested again. Default 2 MiB.
     pub answer_bytes: usize,
-    /// Facts known at once, those of members who are gone for good not among them. Default 49,152:
-    /// a digest of as many (18 bytes each) fits a frame.
+    /// Stored facts, excluding those of removed nodes. Default 49,152, so that a full digest (18
+    /// bytes per fact) fits in a frame.
     pub facts: usize,
     /// Bytes of a fact's subject. Default 256.
     pub subject_bytes: usize,
     /// Bytes of a fact's state. Default 512 KiB.
     pub fact_bytes: usize,
-    /// Watches open at once; a watch beyond hears nothing. Default 1,024.
+    /// Open watches. Further watches receive no events. Default 1,024.
     pub watches: usize,
-    /// Attached nodes up to which an owner pushes to all of them. Default 32.
+    /// Maximum number of attached peers that an owner pushes to directly. Default 32.
     pub push_to_all: usize,
 }
 
@@ -98,24 +98,23 @@ impl Default for Limits {
     }
 }
 
-/// Times.
+/// Intervals and timeouts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timing {
-    /// How long after records were sent the next ones wait for company, and facts always do.
-    /// Default 2 ms.
+    /// How long records are batched after a send. Facts always wait this long. Default 2 ms.
     pub coalesce: Duration,
-    /// Between two rounds of anti-entropy, less or more a tenth. Default 1 s.
+    /// Interval between anti-entropy rounds, with 10% jitter. Default 1 s.
     pub round: Duration,
-    /// How long after a change the next round comes at the latest. Default 300 ms.
+    /// Maximum delay from a change to the next round. Default 300 ms.
     pub soon: Duration,
     /// How long an announced head may take to arrive before it is pulled. Default 15 ms.
     pub pull_after: Duration,
-    /// Between two pulls of what was announced, doubling. Default 150 ms, at first.
+    /// Initial interval between pulls of announced records; it doubles. Default 150 ms.
     pub pull_again: Duration,
-    /// How long after a push to all its owner asks who does not hold it. Default 100 ms.
+    /// Delay after a push until the owner requests acknowledgements. Default 100 ms.
     pub confirm: Duration,
-    /// How long an exchange may take before another peer is asked: less than the pause between
-    /// rounds while out of step, so that a lost answer costs one such pause. Default 250 ms.
+    /// Timeout of an exchange, after which another peer is asked. It is shorter than `soon`, so
+    /// that a lost reply costs only one round. Default 250 ms.
     pub exchange: Duration,
     /// How long after a member failed its entries are hidden. Default 5 s.
     pub hide_after: Duration,

@@ -1,4 +1,4 @@
-//! A cluster of `Sync`s on a virtual clock, and what must hold of it.
+//! Tests of a cluster of `Sync`s in virtual time.
 
 mod cluster;
 mod deleted;

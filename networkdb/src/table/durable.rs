@@ -1,4 +1,4 @@
-//! Logs on disk: one write a record, and a line of coverage a log where records do not say it.
+//! The disk format of logs: one row per record, plus a coverage row per log where needed.
 
 use weft_api::{NetworkId, NodeId, Space, Write};
 
@@ -9,19 +9,19 @@ use super::record::{EntryKey, Record};
 const RECORD: u8 = b'R';
 const COVERAGE: u8 = b'C';
 
-/// One line of `Space::Logs`.
+/// One row of `Space::Logs`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Line {
     Record(NetworkId, NodeId, Record),
     Coverage(NetworkId, NodeId, Coverage),
 }
 
-/// What the records of a log do not say by themselves.
+/// A log's metadata that cannot be derived from its records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Coverage {
     pub(crate) extent: Extent,
     pub(crate) floor: u64,
-    /// The Lamport time of this node, where the log is its own.
+    /// This node's Lamport time, if it owns the log.
     pub(crate) lamport: u64,
 }
 
@@ -72,7 +72,7 @@ fn record_key(network: NetworkId, owner: NodeId, at: &EntryKey) -> Vec<u8> {
     key
 }
 
-/// Reads one line; `None` when it is malformed.
+/// Decodes one row. Returns `None` if it is malformed.
 pub(crate) fn read(key: &[u8], value: &[u8]) -> Option<Line> {
     let (kind, rest) = key.split_first()?;
     let (network, rest) = rest.split_first_chunk::<16>()?;

@@ -1,4 +1,4 @@
-//! One owner's log in one network: how far it is held, and what in it still counts.
+//! One owner's log in one network: the received extent, and the current record for each key.
 //!
 //! Invariant: for every seq at or below `head` (or in `above`) the record is held, or a later one
 //! of the log supersedes it, or it was a tombstone at or below `floor`. So, at or below the head,
@@ -17,22 +17,22 @@ use crate::sync::Limits;
 use crate::sync::message::{Delta, DeltaKind};
 use crate::sync::output::Bound;
 
-/// How far a log is held.
+/// The sequence numbers of a log that a node has received.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Extent {
-    /// Everything up to here.
+    /// All numbers up to and including this one.
     pub head: u64,
-    /// And these above it.
+    /// The ranges received above `head`.
     pub above: Ranges,
 }
 
 impl Extent {
-    /// Tells whether `seq` is held.
+    /// Returns whether `seq` is included.
     pub fn covers(&self, seq: u64) -> bool {
         seq <= self.head || self.above.contains(seq)
     }
 
-    /// Tells whether all that `other` holds is held.
+    /// Returns whether this extent includes all of `other`.
     pub fn includes(&self, other: &Self) -> bool {
         let holds = |first, last| {
             last <= self.head || self.above.spans(u64::max(first, self.head + 1), last)
@@ -40,13 +40,13 @@ impl Extent {
         holds(1, other.head) && other.above.iter().all(|(first, last)| holds(first, last))
     }
 
-    /// Tells whether nothing is held.
+    /// Returns whether the extent is empty.
     pub fn is_empty(&self) -> bool {
         self.head == 0 && self.above.is_empty()
     }
 }
 
-/// What is held for one key.
+/// The stored record for one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Held {
     pub(crate) seq: u64,
@@ -54,20 +54,20 @@ pub(crate) struct Held {
     pub(crate) value: Option<Arc<[u8]>>,
 }
 
-/// What became of a record that arrived.
+/// The classification of an incoming record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// It was not known.
     New,
     /// It was known, or superseded.
     Stale,
-    /// Another record stands in its place.
+    /// A different record has the same seq.
     Conflict,
-    /// There is no room for it.
+    /// Storing it would exceed a limit.
     Full(Bound),
 }
 
-/// How far a series of map deltas has come.
+/// The progress of a series of map deltas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Series {
     from: NodeId,
@@ -81,7 +81,7 @@ pub(crate) struct Log {
     extent: Extent,
     floor: u64,
     live: BTreeMap<EntryKey, Held>,
-    graves: BTreeMap<u64, (EntryKey, Instant)>,
+    tombstones: BTreeMap<u64, (EntryKey, Instant)>,
     bytes: usize,
     series: Option<Series>,
 }
@@ -103,16 +103,16 @@ impl Log {
         self.live.get(at)
     }
 
-    /// All that is held, tombstones included.
+    /// Returns all records, including tombstones.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&EntryKey, &Held)> {
         self.live.iter()
     }
 
     pub(crate) fn live_entries(&self) -> usize {
-        self.live.len() - self.graves.len()
+        self.live.len() - self.tombstones.len()
     }
 
-    /// Tells whether one more record fits. Deletes always do: tombstones are collected.
+    /// Checks that one more record fits. Deletes always fit, because tombstones are collected.
     pub(crate) fn room(&self, record: &Record, limits: &Limits) -> Result<(), Bound> {
         let adds = record.value.is_some()
             && self.live.get(&record.at).is_none_or(|held| held.value.is_none());
@@ -128,7 +128,7 @@ impl Log {
         Ok(())
     }
 
-    /// Judges a single record without taking it: rules 2 and 4.
+    /// Classifies a record without storing it (rules 2 and 4).
     pub(crate) fn judge(&self, record: &Record, limits: &Limits) -> Verdict {
         if self.extent.covers(record.seq) {
             let differs = self.live.get(&record.at).is_some_and(|held| {
@@ -142,7 +142,7 @@ impl Log {
         }
     }
 
-    /// Holds a record; the newest seq wins per key.
+    /// Stores a record; the newest seq wins per key.
     pub(crate) fn hold(&mut self, record: Record, now: Instant) {
         if self.live.get(&record.at).is_some_and(|held| held.seq >= record.seq) {
             return;
@@ -150,28 +150,28 @@ impl Log {
         self.remove(&record.at);
         self.bytes += record.wire_len();
         if record.value.is_none() {
-            self.graves.insert(record.seq, (record.at.clone(), now));
+            self.tombstones.insert(record.seq, (record.at.clone(), now));
         }
         let held = Held { seq: record.seq, stamp: record.stamp, value: record.value };
         self.live.insert(record.at, held);
     }
 
-    /// Lets go of what is held for a key.
+    /// Removes the record for a key.
     pub(crate) fn remove(&mut self, at: &EntryKey) {
         if let Some(held) = self.live.remove(at) {
-            self.graves.remove(&held.seq);
+            self.tombstones.remove(&held.seq);
             self.bytes -= to_record(at, &held).wire_len();
         }
     }
 
-    /// Counts `first..=last` as held.
+    /// Adds `first..=last` to the extent.
     pub(crate) fn cover(&mut self, first: u64, last: u64) {
         self.extent.above.insert(first, last);
         self.extent.head = self.extent.above.absorb(self.extent.head);
     }
 
-    /// Tells whether a delta may be applied: rule 3. Map deltas are applied as one series, and one
-    /// that is older than what is held says nothing.
+    /// Returns whether a delta may be applied (rule 3). Map deltas are applied as one series, and
+    /// are ignored if their head is older than the local one.
     pub(crate) fn admit(&mut self, from: NodeId, delta: &Delta) -> bool {
         match delta.kind {
             DeltaKind::Since => delta.to > self.extent.head,
@@ -189,12 +189,13 @@ impl Log {
         }
     }
 
-    /// Ends a series that cannot be taken whole: what follows it would claim too much.
+    /// Aborts a series that cannot be applied completely. Its later deltas would overstate the
+    /// extent.
     pub(crate) fn abort_series(&mut self) {
         self.series = None;
     }
 
-    /// The keys that a map delta says are gone.
+    /// Returns the keys that a map delta deletes.
     pub(crate) fn doomed(&self, delta: &Delta) -> Vec<EntryKey> {
         let in_span = |seq| delta.from < seq && seq <= delta.to;
         let listed = |seq| delta.records.binary_search_by_key(&seq, |record| record.seq).is_ok();
@@ -205,7 +206,7 @@ impl Log {
             .collect()
     }
 
-    /// Counts a delta's span as held, after its records are.
+    /// Adds a delta's interval to the extent, after its records are stored.
     pub(crate) fn finish(&mut self, delta: &Delta, to: u64) {
         match delta.kind {
             DeltaKind::Since => self.cover(delta.from + 1, to),
@@ -220,9 +221,9 @@ impl Log {
     /// floor. Returns their keys.
     pub(crate) fn collect(&mut self, keep_since: Option<Instant>, max: usize) -> Vec<EntryKey> {
         let mut dropped = Vec::new();
-        while let Some((&seq, (at, buried))) = self.graves.first_key_value() {
-            let old = keep_since.is_some_and(|since| *buried <= since);
-            if seq > self.extent.head || !(old || self.graves.len() > max) {
+        while let Some((&seq, (at, deleted_at))) = self.tombstones.first_key_value() {
+            let old = keep_since.is_some_and(|since| *deleted_at <= since);
+            if seq > self.extent.head || !(old || self.tombstones.len() > max) {
                 break;
             }
             let at = at.clone();
@@ -233,8 +234,8 @@ impl Log {
         dropped
     }
 
-    /// What a holder of `theirs` lacks, cut to pieces of about `piece` bytes. What is above the
-    /// head goes as spans, too: their owner may never come back to close the gap below them.
+    /// Returns the records that `theirs` lacks, in deltas of about `piece` bytes. Ranges above the
+    /// head are included, because their owner may never return to close the gap below them.
     pub(crate) fn deltas(&self, owner: NodeId, theirs: &Extent, piece: usize) -> Vec<Delta> {
         let Extent { head, .. } = self.extent;
         let mut deltas = Vec::new();
@@ -262,7 +263,7 @@ impl Log {
         deltas
     }
 
-    /// Fills a blank delta with the records of its span, opening another when it is large.
+    /// Fills a blank delta with the records of its interval, and splits it if it is too large.
     fn fill(&self, blank: Delta, piece: usize, deltas: &mut Vec<Delta>) {
         let span = blank.from + 1..=blank.to;
         let mut held: Vec<_> =

@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 pub struct Ranges(Vec<(u64, u64)>);
 
 impl Ranges {
-    /// Tells whether `seq` is in the set.
+    /// Returns whether `seq` is in the set.
     pub fn contains(&self, seq: u64) -> bool {
         let after = self.0.partition_point(|&(first, _)| first <= seq);
         after > 0 && self.0[after - 1].1 >= seq
     }
 
-    /// Tells whether all of `first..=last` is in the set.
+    /// Returns whether all of `first..=last` is in the set.
     pub(crate) fn spans(&self, first: u64, last: u64) -> bool {
         let after = self.0.partition_point(|&(start, _)| start <= first);
         after > 0 && self.0[after - 1].1 >= last
@@ -33,7 +33,7 @@ impl Ranges {
         self.0.splice(start..stop, [merged]);
     }
 
-    /// Takes away what is at or next to `head` and returns the head that results.
+    /// Removes the ranges that overlap or adjoin `head`, and returns the new head.
     pub(crate) fn absorb(&mut self, mut head: u64) -> u64 {
         let mut taken = 0;
         for &(first, last) in &self.0 {
@@ -52,17 +52,17 @@ impl Ranges {
         self.0.len()
     }
 
-    /// Tells whether nothing is in the set.
+    /// Returns whether the set is empty.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Gives the ranges.
+    /// Returns the ranges.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.0.iter().copied()
     }
 
-    /// Tells whether ranges from the wire are what this type promises.
+    /// Returns whether ranges from the wire satisfy this type's invariant.
     pub(crate) fn is_canonical(&self) -> bool {
         self.0.iter().all(|&(first, last)| first <= last)
             && self.0.windows(2).all(|pair| pair[0].1.saturating_add(1) < pair[1].0)
@@ -79,7 +79,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ranges_are_the_set_of_what_was_inserted(
+        fn ranges_match_a_reference_set(
             spans in proptest::collection::vec((1u64..60, 0u64..6), 0..20),
         ) {
             let mut ranges = Ranges::default();

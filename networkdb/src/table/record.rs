@@ -14,20 +14,20 @@ pub struct EntryKey {
 }
 
 impl EntryKey {
-    /// Makes a key of its two texts.
+    /// Creates a key from a table name and a key in that table.
     pub fn new(table: &str, key: &str) -> Self {
         Self { table: table.into(), key: key.into() }
     }
 }
 
-/// What an owner wrote, once: a value, or that the key is deleted.
+/// One write by an owner: a value or a deletion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Its place in the owner's log, from 1.
+    /// Its sequence number in the owner's log, starting at 1.
     pub seq: u64,
     /// Lamport time of the write.
     pub stamp: u64,
-    /// Of which key.
+    /// The table and key.
     pub at: EntryKey,
     /// `None` is a tombstone.
     pub value: Option<Arc<[u8]>>,

@@ -1,4 +1,4 @@
-//! All logs of one network, and which record counts for each key.
+//! All logs of one network, and the winning record for each key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,27 +14,27 @@ use crate::sync::Limits;
 use crate::sync::message::{Delta, DeltaKind};
 use crate::sync::output::Bound;
 
-/// The record that counts for a key.
+/// The winning record for a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Counted {
+pub(crate) struct Winner {
     pub(crate) owner: NodeId,
     pub(crate) seq: u64,
     pub(crate) stamp: u64,
     pub(crate) value: Arc<[u8]>,
 }
 
-/// What a change of one owner's log did to one key.
+/// The effect of a change in one owner's log on one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Effect {
-    /// Whose log changed.
+    /// The owner of the log that changed.
     pub(crate) by: NodeId,
     pub(crate) at: EntryKey,
-    pub(crate) before: Option<Counted>,
-    pub(crate) after: Option<Counted>,
+    pub(crate) before: Option<Winner>,
+    pub(crate) after: Option<Winner>,
     pub(crate) cause: Cause,
 }
 
-/// What became of a delta.
+/// The result of applying a delta.
 #[derive(Debug, Default)]
 pub(crate) struct Applied {
     pub(crate) effects: Vec<Effect>,
@@ -47,7 +47,7 @@ pub(crate) struct Applied {
 pub(crate) struct Replica {
     network: NetworkId,
     logs: BTreeMap<NodeId, Log>,
-    /// Live records only: stamp and owner of each there is for a key, ascending.
+    /// The stamp and owner of each live record of a key, ascending.
     owners: BTreeMap<EntryKey, Vec<(u64, NodeId)>>,
     names: BTreeSet<Arc<str>>,
     hash: u64,
@@ -64,7 +64,7 @@ impl Replica {
         }
     }
 
-    /// The sum of the hashes of (owner, extent): kept up with every change, in any order.
+    /// Returns the sum of the hashes of (owner, extent). It is incremental and order-independent.
     pub(crate) fn hash(&self) -> u64 {
         self.hash
     }
@@ -102,14 +102,14 @@ impl Replica {
         self.owners.range(first..).map(|(at, _)| at).take_while(move |at| at.table == last)
     }
 
-    /// Rule 5: the greatest (stamp, owner) counts.
-    pub(crate) fn counted(&self, at: &EntryKey) -> Option<Counted> {
+    /// Rule 5: the greatest (stamp, owner) wins.
+    pub(crate) fn counted(&self, at: &EntryKey) -> Option<Winner> {
         let &(stamp, owner) = self.owners.get(at)?.last()?;
         let held = self.logs.get(&owner)?.held(at)?;
-        Some(Counted { owner, seq: held.seq, stamp, value: held.value.clone()? })
+        Some(Winner { owner, seq: held.seq, stamp, value: held.value.clone()? })
     }
 
-    /// Puts back a log from disk.
+    /// Restores a log from disk.
     pub(crate) fn restore(&mut self, owner: NodeId, log: Log) {
         self.alter(owner, |slot| *slot = log);
         let live: Vec<(EntryKey, u64)> = self.logs[&owner]
@@ -192,7 +192,7 @@ impl Replica {
         applied
     }
 
-    /// Lets go of a log and its coverage with it: rule 7.
+    /// Drops a log and its coverage (rule 7).
     pub(crate) fn drop_log(&mut self, owner: NodeId, cause: Cause) -> Vec<Effect> {
         let Some(log) = self.logs.get(&owner) else { return Vec::new() };
         let keys: Vec<EntryKey> = log.iter().map(|(at, _)| at.clone()).collect();
@@ -205,7 +205,7 @@ impl Replica {
         effects
     }
 
-    /// Drops tombstones. Gives the keys whose tombstones went, by owner.
+    /// Collects tombstones, and returns their keys by owner.
     pub(crate) fn collect(
         &mut self,
         keep_since: Option<Instant>,
@@ -224,7 +224,7 @@ impl Replica {
         self.hash = self.hash.wrapping_sub(before).wrapping_add(self.term(owner));
     }
 
-    /// Changes what one log holds for one key, and says what that does to the key.
+    /// Changes one log's record for a key, and returns the effect on that key.
     fn touch(
         &mut self,
         owner: NodeId,
@@ -258,7 +258,7 @@ impl Replica {
         }
     }
 
-    /// A deleted record is owned by nobody already.
+    /// Removes a record from the owner index. Tombstones are not indexed.
     fn disown(&mut self, at: &EntryKey, record: (u64, NodeId)) {
         let Some(owners) = self.owners.get_mut(at) else { return };
         if let Ok(place) = owners.binary_search(&record) {
@@ -273,7 +273,7 @@ impl Replica {
         self.logs.get(&owner).map_or(0, |log| term(self.network, owner, log.extent()))
     }
 
-    /// One text for all records of a table.
+    /// Interns the table name, so that all records of a table share one string.
     fn share_name(&mut self, record: &mut Record) {
         match self.names.get(&record.at.table) {
             Some(name) => record.at.table = name.clone(),
@@ -283,7 +283,7 @@ impl Replica {
         }
     }
 
-    /// The hash as its definition says it: for tests of the incremental one.
+    /// Computes the hash from scratch, to test the incremental one.
     #[cfg(test)]
     pub(crate) fn recomputed_hash(&self) -> u64 {
         self.extents()

@@ -1,5 +1,5 @@
-//! The one place that knows how a value becomes bytes: bincode 2, standard configuration
-//! (little endian, variable-length integers), with a limit on what is read.
+//! The serialisation of all values: bincode 2 in its standard configuration (little endian,
+//! variable-length integers), with a read limit.
 
 use bincode::config::{Configuration, Limit, LittleEndian, Varint};
 use bytes::{Buf, BufMut};
@@ -7,13 +7,13 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::membership::identity::Identity;
 
-/// No value that is read may claim more bytes than this.
+/// Maximum size of a decoded value, in bytes.
 const LIMIT: usize = 2 << 20;
 
 const CONFIG: Configuration<LittleEndian, Varint, Limit<LIMIT>> =
     bincode::config::standard().with_limit::<LIMIT>();
 
-/// Bytes that are no value of the type asked for.
+/// The bytes are not a valid value of the requested type.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("undecodable: {0}")]
 pub(crate) struct CodecError(String);
@@ -23,7 +23,7 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
     bincode::serde::encode_to_vec(value, CONFIG).map_err(|e| CodecError(e.to_string()))
 }
 
-/// Decodes a value that fills `bytes` to the last one.
+/// Decodes a value, and rejects trailing bytes.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     let (value, used) = decode_prefix(bytes)?;
     if used == bytes.len() {
@@ -33,7 +33,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError>
     }
 }
 
-/// Decodes a value from the front of `bytes` and says how many bytes it took.
+/// Decodes a value from the start of `bytes`, and returns it with its encoded length.
 pub(crate) fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), CodecError> {
     bincode::serde::decode_from_slice(bytes, CONFIG).map_err(|e| CodecError(e.to_string()))
 }
@@ -44,7 +44,7 @@ pub(crate) struct FocaCodec;
 
 fn put<T: Serialize>(value: &T, mut buf: impl BufMut) -> Result<(), CodecError> {
     let bytes = encode(value)?;
-    // foca takes an error as "this packet is full"; put_slice would panic instead.
+    // foca treats an error as "this packet is full"; `put_slice` would panic instead.
     if bytes.len() > buf.remaining_mut() {
         return Err(CodecError("the packet is full".to_owned()));
     }

@@ -12,8 +12,9 @@
 //! | 24 | nonce |
 //! | .. | XChaCha20-Poly1305 ciphertext, 16 bytes longer than its plaintext |
 //!
-//! Associated data: everything before the ciphertext, then the receiver's NodeId and boot. So a
-//! datagram opens for one receiver, in one of its boots, and names its sender and its boot.
+//! The associated data is everything before the ciphertext, then the receiver's NodeId and boot.
+//! Only that boot of that receiver can decrypt the datagram, and the sender and its boot are
+//! authenticated.
 
 use chacha20poly1305::aead::{AeadInPlace, KeyInit};
 use chacha20poly1305::{Tag, XChaCha20Poly1305, XNonce};
@@ -44,7 +45,7 @@ impl End {
     }
 }
 
-/// The clear part of a datagram, read and not yet believed.
+/// The unencrypted header of a datagram, before authentication.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) cluster: ClusterId,
@@ -54,24 +55,24 @@ pub(crate) struct Header {
     pub(crate) nonce: [u8; 24],
 }
 
-/// Why a datagram is none of ours.
+/// The reason why a datagram is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EnvelopeError {
-    /// Too short, or of no kind known.
+    /// Too short, or of an unknown kind.
     Malformed,
     /// Another protocol version.
     OtherVersion,
-    /// The seal does not open under any key of the ring for this receiver.
+    /// Authentication failed with every key of the ring.
     BadAuth,
 }
 
-/// Reads 16 bytes at `at`; the caller has checked the length.
+/// Reads `N` bytes at `at`.
 fn array<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..at + N)?.try_into().ok()
 }
 
 impl Header {
-    /// Reads the clear part.
+    /// Parses the unencrypted header.
     pub(crate) fn read(bytes: &[u8]) -> Result<Self, EnvelopeError> {
         match bytes.first() {
             Some(&VERSION) => {}
@@ -112,7 +113,7 @@ impl Header {
     }
 }
 
-/// Seals a plaintext for one receiver. `header.key_id` is set to the ring's primary.
+/// Encrypts a plaintext for one receiver. `header.key_id` is set to the ring's primary.
 pub(crate) fn seal(keys: &KeyRing, mut header: Header, to: End, plaintext: &[u8]) -> Vec<u8> {
     let (key_id, key) = keys.primary();
     header.key_id = key_id;
@@ -134,7 +135,7 @@ pub(crate) fn seal(keys: &KeyRing, mut header: Header, to: End, plaintext: &[u8]
     bytes
 }
 
-/// Opens a datagram whose header was read from the same bytes.
+/// Decrypts a datagram whose header was read from the same bytes.
 pub(crate) fn open(
     keys: &KeyRing,
     header: &Header,

@@ -1,4 +1,4 @@
-//! Messages that wait for the end of a drain, so that those for one peer share datagrams.
+//! Queues messages until the end of a batch of outputs, so that those for one peer share datagrams.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Which datagrams of a sender were seen.
+//! Replay protection: a sliding window of each sender's datagram counters.
 
 use weft_api::Boot;
 
@@ -16,7 +16,7 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// Takes note of a counter; false when it was seen before or is too old to tell.
+    /// Records a counter. Returns false if it was seen before or is older than the window.
     pub(crate) fn take(&mut self, boot: Boot, counter: u64) -> bool {
         if self.boot != boot {
             *self = Self { boot, ..Self::default() };
@@ -25,13 +25,13 @@ impl Window {
         if above > self.top {
             let from = self.top.max(above.saturating_sub(WIDTH));
             for passed in from..above {
-                self.set(passed, Seen::No);
+                self.set(passed, Received::No);
             }
             self.top = above;
         } else if self.top - above >= WIDTH || self.is_set(counter) {
             return false;
         }
-        self.set(counter, Seen::Yes);
+        self.set(counter, Received::Yes);
         true
     }
 
@@ -45,17 +45,17 @@ impl Window {
         self.seen[word] & bit != 0
     }
 
-    fn set(&mut self, counter: u64, seen: Seen) {
+    fn set(&mut self, counter: u64, seen: Received) {
         let (word, bit) = Self::place(counter);
         match seen {
-            Seen::Yes => self.seen[word] |= bit,
-            Seen::No => self.seen[word] &= !bit,
+            Received::Yes => self.seen[word] |= bit,
+            Received::No => self.seen[word] &= !bit,
         }
     }
 }
 
 #[derive(Clone, Copy)]
-enum Seen {
+enum Received {
     Yes,
     No,
 }
@@ -71,7 +71,7 @@ mod tests {
     const BOOT: Boot = Boot { counter: 1, nonce: 1 };
 
     #[test]
-    fn a_datagram_is_taken_once_in_any_order() {
+    fn a_datagram_is_accepted_once_in_any_order() {
         let mut window = Window::default();
         for counter in [0, 5, 3, 4, 1, 2, 1000] {
             assert!(window.take(BOOT, counter), "{counter}");
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_older_than_the_window_is_refused() {
+    fn a_counter_older_than_the_window_is_refused() {
         let mut window = Window::default();
         assert!(window.take(BOOT, WIDTH + 10));
         assert!(!window.take(BOOT, 10));
@@ -103,7 +103,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_is_taken_twice(counters in prop::collection::vec(0_u64..4000, 0..500)) {
+        fn no_counter_is_accepted_twice(counters in prop::collection::vec(0_u64..4000, 0..500)) {
             let mut window = Window::default();
             let mut taken = BTreeSet::new();
             for counter in counters {

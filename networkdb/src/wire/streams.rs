@@ -8,14 +8,14 @@ use weft_api::NodeId;
 use crate::membership::dialer::Target;
 use crate::output::StreamId;
 
-/// How far a stream has come.
+/// The state of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Asked for; the caller has not answered.
+    /// Requested; the caller has not reported the result yet.
     Opening(Target),
-    /// It stands, our hello is out.
+    /// Connected, and this node has sent its hello.
     Greeting(Target),
-    /// Accepted; the hello has not come.
+    /// Accepted; the hello has not arrived.
     Awaiting,
     /// Accepted; the answer to the hello waits for a probe.
     Held,
@@ -29,7 +29,7 @@ pub(crate) enum Phase {
 pub(crate) struct Stream {
     pub(crate) phase: Phase,
     last: Instant,
-    /// Made with a key that seals no more: nothing new goes this way.
+    /// Opened with a key that is no longer primary, so it carries no new messages.
     stale: bool,
 }
 
@@ -40,36 +40,36 @@ struct Queue {
     bytes: usize,
 }
 
-/// All streams, and what waits for one.
+/// All streams, and the frames that wait for one.
 #[derive(Debug)]
 pub(crate) struct Streams {
     streams: BTreeMap<StreamId, Stream>,
-    /// When each is idle for too long, or has got nowhere.
+    /// Each stream's idle or handshake deadline.
     deadlines: BTreeSet<(Instant, StreamId)>,
-    /// Those that stand, by peer.
+    /// The established streams, by peer.
     peers: BTreeSet<(NodeId, StreamId)>,
     queues: BTreeMap<NodeId, Queue>,
     opened: u64,
-    patience: Duration,
+    open_timeout: Duration,
     idle: Duration,
     queue_max: usize,
 }
 
 impl Streams {
-    pub(crate) fn new(patience: Duration, idle: Duration, queue_max: usize) -> Self {
+    pub(crate) fn new(open_timeout: Duration, idle: Duration, queue_max: usize) -> Self {
         Self {
             streams: BTreeMap::new(),
             deadlines: BTreeSet::new(),
             peers: BTreeSet::new(),
             queues: BTreeMap::new(),
             opened: 0,
-            patience,
+            open_timeout,
             idle,
             queue_max,
         }
     }
 
-    /// Names a stream that is to be opened.
+    /// Registers an outgoing stream, and returns its id.
     pub(crate) fn open(&mut self, phase: Phase, now: Instant) -> StreamId {
         self.opened += 1;
         let id = StreamId::opened(self.opened);
@@ -77,7 +77,7 @@ impl Streams {
         id
     }
 
-    /// Takes note of an accepted stream; false when there are too many.
+    /// Registers an accepted stream. Returns false if there are too many.
     pub(crate) fn accept(&mut self, id: StreamId, most: usize, now: Instant) -> bool {
         if self.streams.len() >= most || self.streams.contains_key(&id) {
             return false;
@@ -90,14 +90,14 @@ impl Streams {
         self.streams.get(&id).map(|stream| stream.phase)
     }
 
-    /// Moves a stream on.
+    /// Sets a stream's phase.
     pub(crate) fn set(&mut self, id: StreamId, phase: Phase, now: Instant) {
         if let Some(Stream { stale, .. }) = self.take(id) {
             self.put(id, Stream { phase, last: now, stale });
         }
     }
 
-    /// Traffic on a stream keeps it.
+    /// Resets a stream's idle timer.
     pub(crate) fn touch(&mut self, id: StreamId, now: Instant) {
         if let Some(phase) = self.phase(id) {
             self.set(id, phase, now);
@@ -108,7 +108,7 @@ impl Streams {
         self.take(id).map(|stream| stream.phase)
     }
 
-    /// A stream to a peer that the peer will not close in the next moment.
+    /// Returns a stream to a peer that is not close to its idle timeout.
     pub(crate) fn usable(&self, node: NodeId, now: Instant) -> Option<StreamId> {
         let fresh = |stream: &Stream| {
             !stream.stale && now.saturating_duration_since(stream.last) < self.idle * 2 / 3
@@ -118,14 +118,14 @@ impl Streams {
         ids.find(|id| self.streams.get(id).is_some_and(fresh))
     }
 
-    /// Lets nothing new go by the streams that stand. They are read on, until they are idle.
+    /// Stops sending new messages on the existing streams. They are still read until they are idle.
     pub(crate) fn outdate(&mut self) {
         for stream in self.streams.values_mut() {
             stream.stale = true;
         }
     }
 
-    /// Lets a frame wait for a stream to its peer; false when the queue is full.
+    /// Queues a frame until a stream to the peer opens. Returns false if the queue is full.
     pub(crate) fn enqueue(&mut self, node: NodeId, frame: Vec<u8>) -> bool {
         let queue = self.queues.entry(node).or_default();
         if queue.bytes + frame.len() > self.queue_max {
@@ -136,7 +136,7 @@ impl Streams {
         true
     }
 
-    /// Takes all that waits for a peer.
+    /// Removes and returns a peer's queued frames.
     pub(crate) fn take_queue(&mut self, node: NodeId) -> VecDeque<Vec<u8>> {
         self.queues.remove(&node).unwrap_or_default().frames
     }
@@ -165,15 +165,15 @@ impl Streams {
     fn deadline(&self, stream: &Stream) -> Instant {
         match stream.phase {
             Phase::Opening(_) | Phase::Greeting(_) | Phase::Awaiting | Phase::Held => {
-                stream.last + self.patience
+                stream.last + self.open_timeout
             }
             // Ends before the hello that waits for it times out.
-            Phase::Probing => stream.last + self.patience * 2 / 3,
+            Phase::Probing => stream.last + self.open_timeout * 2 / 3,
             Phase::Up(_) => stream.last + self.idle,
         }
     }
 
-    /// The streams whose time is over.
+    /// Returns the streams that have timed out.
     pub(crate) fn due(&self, now: Instant) -> Vec<StreamId> {
         self.deadlines.range(..=(now, StreamId::LAST)).map(|(_, id)| *id).collect()
     }

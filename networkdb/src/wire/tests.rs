@@ -1,4 +1,4 @@
-//! Golden bytes: what version 1 of each message looks like, and must for ever.
+//! Golden tests: the version 1 encoding of each message, which must never change.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -158,7 +158,7 @@ fn claims_messages() -> Vec<claims::Message> {
     all
 }
 
-/// Appended to the fixture when they came.
+/// The key rotation messages, whose position in the fixture must not change.
 fn rotation_messages() -> Vec<Message> {
     use claims::{Refusal, Subject};
     let claim = ClaimId { node: NODE, number: 3 };
@@ -237,7 +237,7 @@ fn messages_of_version_1_have_their_golden_bytes() {
 }
 
 #[test]
-fn every_message_survives_its_bytes() {
+fn every_message_round_trips() {
     for message in samples() {
         let bytes = codec::encode(&message).unwrap();
         assert_eq!(codec::decode::<Message>(&bytes).unwrap(), message);

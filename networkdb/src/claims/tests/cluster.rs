@@ -10,7 +10,7 @@ use weft_api::{Definition, NetworkId, NodeId, Vni, Write};
 use super::UP;
 use crate::claims::definition_fact::{Change, DefinitionJoin, Definitions, DeletedJoin};
 use crate::claims::{
-    ClaimBody, ClaimId, Claims, MemberChange, Message, Outcome, Output, Standing, Timing, Turn,
+    ClaimBody, ClaimId, Claims, MemberChange, Message, Outcome, Output, Standing, Timing, RotationStatus,
     View, record,
 };
 use crate::facts::{FactKind, Join, Joined};
@@ -18,21 +18,21 @@ use crate::keys::{Fingerprint, RingJoin, RingState};
 
 type FactKey = (FactKind, Vec<u8>);
 
-/// What a node knows of the rest: everything of it is durable.
+/// A node's view of the rest of the database. All of it is durable.
 #[derive(Default)]
-pub(super) struct World {
+pub(super) struct TestView {
     pub(super) members: BTreeMap<NodeId, Standing>,
     pub(super) definitions: Definitions,
     pub(super) attached: BTreeMap<NetworkId, BTreeSet<NodeId>>,
     facts: BTreeMap<FactKey, Vec<u8>>,
-    /// The first rotation's key, once it is in force.
+    /// The first rotation's key, once it has taken effect.
     pub(super) rotated: Option<Fingerprint>,
-    /// A node that has not got the key to come.
+    /// New keys that this node has not received.
     pub(super) lacks_key: BTreeSet<Fingerprint>,
     pub(super) kept: BTreeSet<Fingerprint>,
 }
 
-impl View for World {
+impl View for TestView {
     fn live(&self) -> Vec<NodeId> {
         let live = self.members.iter().filter(|(_, standing)| **standing == Standing::Live);
         live.map(|(node, _)| *node).collect()
@@ -71,12 +71,12 @@ impl View for World {
         false
     }
 
-    fn turn(&self, _: u64, key: Fingerprint, _: Fingerprint) -> Turn {
+    fn rotation_status(&self, _: u64, key: Fingerprint, _: Fingerprint) -> RotationStatus {
         match self.rotated {
-            None if self.lacks_key.contains(&key) => Turn::Early,
-            None => Turn::Fit,
-            Some(rotated) if rotated == key => Turn::Done,
-            Some(_) => Turn::Over,
+            None if self.lacks_key.contains(&key) => RotationStatus::Early,
+            None => RotationStatus::Ready,
+            Some(rotated) if rotated == key => RotationStatus::Done,
+            Some(_) => RotationStatus::Superseded,
         }
     }
 
@@ -84,12 +84,12 @@ impl View for World {
         self.rotated == Some(key)
     }
 
-    fn key_rested_at(&self) -> Option<Instant> {
+    fn next_rotation_at(&self) -> Option<Instant> {
         None
     }
 }
 
-impl World {
+impl TestView {
     fn join(&mut self, (kind, subject): &FactKey, value: &[u8]) -> Change {
         let key = (*kind, subject.clone());
         let current = self.facts.get(&key).map(Vec::as_slice);
@@ -100,7 +100,7 @@ impl World {
         } else {
             DeletedJoin.join(current, value)
         };
-        match joined.expect("only sound facts are made here") {
+        match joined.expect("tests create only valid facts") {
             Joined::Unchanged => Change::None,
             Joined::Changed(bytes) => {
                 let change = self.definitions.on_fact(*kind, subject, &bytes);
@@ -113,10 +113,10 @@ impl World {
 
 pub(super) struct Node {
     pub(super) claims: Option<Claims>,
-    pub(super) world: World,
+    pub(super) view: TestView,
     pub(super) disk: BTreeMap<Vec<u8>, Vec<u8>>,
     pub(super) decided: BTreeMap<ClaimId, Outcome>,
-    lives: u8,
+    boots: u8,
 }
 
 enum Event {
@@ -125,12 +125,12 @@ enum Event {
     Attach { to: NodeId, node: NodeId, network: NetworkId },
 }
 
-/// Knobs, in percent.
+/// Fault rates, in percent.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Faults {
     pub(super) loss: u64,
     pub(super) duplicate: u64,
-    /// Packets take 1 ms and up to this more.
+    /// Maximum delay added to a packet's base latency of 1 ms.
     pub(super) jitter_ms: u64,
 }
 
@@ -170,15 +170,15 @@ impl Cluster {
         };
         for n in 1..=size {
             let members = (1..=size).map(|other| (id(other), Standing::Live)).collect();
-            let world = World { members, ..World::default() };
-            cluster.add(n, world);
+            let view = TestView { members, ..TestView::default() };
+            cluster.add(n, view);
         }
         cluster
     }
 
-    pub(super) fn add(&mut self, n: u8, world: World) {
+    pub(super) fn add(&mut self, n: u8, view: TestView) {
         let node =
-            Node { claims: None, world, disk: BTreeMap::new(), decided: BTreeMap::new(), lives: 0 };
+            Node { claims: None, view, disk: BTreeMap::new(), decided: BTreeMap::new(), boots: 0 };
         self.nodes.insert(id(n), node);
         self.start(n);
     }
@@ -186,12 +186,12 @@ impl Cluster {
     pub(super) fn start(&mut self, n: u8) {
         let now = self.now;
         let node = self.node_mut(n);
-        node.lives += 1;
+        node.boots += 1;
         let restored = node.disk.iter().map(|(key, value)| (key.as_slice(), value.as_slice()));
-        let claims = Claims::new(id(n), [n ^ node.lives; 32], Timing::default(), restored, now);
+        let claims = Claims::new(id(n), [n ^ node.boots; 32], Timing::default(), restored, now);
         node.claims = Some(claims.expect("the disk holds what was written"));
-        node.world.kept.clear();
-        // Whoever waited for these is gone, and a claim that was never sent left no number.
+        node.view.kept.clear();
+        // Their callers are gone, and the number of a claim that was never sent may be reused.
         node.decided.clear();
         self.drain(id(n));
     }
@@ -200,7 +200,7 @@ impl Cluster {
         self.node_mut(n).claims = None;
     }
 
-    /// The node dies in its next drain, between the fsync and the first packet.
+    /// Crashes the node in its next batch of outputs, between the fsync and the first packet.
     pub(super) fn crash_after_next_fsync(&mut self, n: u8) {
         self.crash_after_fsync.insert(id(n));
     }
@@ -219,7 +219,7 @@ impl Cluster {
 
     pub(super) fn submit(&mut self, n: u8, body: ClaimBody) -> ClaimId {
         let claim = self
-            .with(id(n), |claims, world, now| claims.submit(body, world, now))
+            .with(id(n), |claims, view, now| claims.submit(body, view, now))
             .expect("the node is up");
         self.drain(id(n));
         claim
@@ -227,8 +227,8 @@ impl Cluster {
 
     pub(super) fn submit_two(&mut self, n: u8, a: ClaimBody, b: ClaimBody) -> (ClaimId, ClaimId) {
         let claims = self
-            .with(id(n), |claims, world, now| {
-                (claims.submit(a, world, now), claims.submit(b, world, now))
+            .with(id(n), |claims, view, now| {
+                (claims.submit(a, view, now), claims.submit(b, view, now))
             })
             .expect("the node is up");
         self.drain(id(n));
@@ -240,17 +240,17 @@ impl Cluster {
         self.drain(id(n));
     }
 
-    /// Hands a message over now.
+    /// Delivers a message immediately.
     pub(super) fn deliver(&mut self, from: u8, to: u8, message: Message) {
         let bytes = record::encode(&message);
-        self.happen(Event::Packet { from: id(from), to: id(to), bytes });
+        self.process_event(Event::Packet { from: id(from), to: id(to), bytes });
     }
 
-    /// A new node joins through `via`, whose members it learns; the others hear of it later.
+    /// Joins a new node through `via`, whose member list it copies. Other nodes learn of it later.
     pub(super) fn join(&mut self, n: u8, via: u8) {
-        let mut world = World { members: self.node(via).world.members.clone(), ..World::default() };
-        world.members.insert(id(via), Standing::Live);
-        self.add(n, world);
+        let mut view = TestView { members: self.node(via).view.members.clone(), ..TestView::default() };
+        view.members.insert(id(via), Standing::Live);
+        self.add(n, view);
         let pending = self.with(id(via), |claims, _, _| claims.pending_for_joiner());
         for message in pending.expect("the member is up") {
             self.deliver(via, n, message);
@@ -262,15 +262,15 @@ impl Cluster {
         self.crash_after_fsync.clear();
     }
 
-    /// `observer` learns of `n`.
+    /// Reports a membership change of `n` to `observer`.
     pub(super) fn declare(&mut self, observer: u8, n: u8, change: MemberChange) {
         let standing = match change {
             MemberChange::Up { .. } => Standing::Live,
             MemberChange::Failed => Standing::Failed,
             MemberChange::Left | MemberChange::Forgotten => Standing::Gone,
         };
-        self.node_mut(observer).world.members.insert(id(n), standing);
-        self.with(id(observer), |claims, world, now| claims.on_member(id(n), change, world, now));
+        self.node_mut(observer).view.members.insert(id(n), standing);
+        self.with(id(observer), |claims, view, now| claims.on_member(id(n), change, view, now));
         self.drain(id(observer));
     }
 
@@ -299,28 +299,28 @@ impl Cluster {
         self.cut.clear();
     }
 
-    /// Attaches as the database would: not where barred, deleted or unknown.
+    /// Attaches like the database, which refuses networks that are barred, deleted or unknown.
     pub(super) fn attach(&mut self, n: u8, network: NetworkId) -> bool {
         let node = self.nodes.get_mut(&id(n)).expect("the test made the node");
         let Some(claims) = &node.claims else { return false };
-        if claims.is_barred(network) || node.world.definitions.get(network).is_none() {
+        if claims.is_barred(network) || node.view.definitions.get(network).is_none() {
             return false;
         }
-        node.world.attached.entry(network).or_default().insert(id(n));
+        node.view.attached.entry(network).or_default().insert(id(n));
         for to in self.nodes.keys().copied().collect::<Vec<_>>() {
             self.enqueue(Event::Attach { to, node: id(n), network });
         }
         true
     }
 
-    /// Whether a node lets nobody attach to a network, which is being deleted.
+    /// Returns whether a node blocks attachments to a network because it is being deleted.
     pub(super) fn bars(&self, n: u8, network: NetworkId) -> bool {
         self.node(n).claims.as_ref().is_some_and(|claims| claims.is_barred(network))
     }
 
     pub(super) fn detach(&mut self, n: u8, network: NetworkId) {
         for node in self.nodes.values_mut() {
-            node.world.attached.entry(network).or_default().remove(&id(n));
+            node.view.attached.entry(network).or_default().remove(&id(n));
         }
     }
 
@@ -330,18 +330,18 @@ impl Cluster {
         while self.step(end) {
             self.check();
             steps += 1;
-            assert!(steps < 200_000, "the claims never come to rest");
+            assert!(steps < 200_000, "the claims never settle");
         }
         self.now = end;
     }
 
-    /// At no time two networks in force that exclude each other, whoever knows of them.
-    /// Not so where halves are cut apart; such tests look for themselves.
+    /// Asserts that no two conflicting networks exist, across all nodes. Skipped after a partition;
+    /// those tests make their own assertions.
     fn check(&self) {
         if self.was_cut {
             return;
         }
-        let all: Vec<&Definitions> = self.nodes.values().map(|n| &n.world.definitions).collect();
+        let all: Vec<&Definitions> = self.nodes.values().map(|n| &n.view.definitions).collect();
         let deleted = |id: NetworkId| all.iter().any(|known| known.is_deleted(id));
         let live: BTreeMap<NetworkId, &Definition> = all
             .iter()
@@ -375,21 +375,21 @@ impl Cluster {
             self.sync();
         } else if packet.is_some_and(|packet| packet <= at) {
             let (_, event) = self.queue.pop_first().expect("it was seen above");
-            self.happen(event);
+            self.process_event(event);
         } else if let Some((_, node)) = timer {
-            self.with(node, |claims, world, now| claims.handle_timeout(world, now));
+            self.with(node, |claims, view, now| claims.handle_timeout(view, now));
             self.drain(node);
         }
         true
     }
 
-    fn happen(&mut self, event: Event) {
+    fn process_event(&mut self, event: Event) {
         match event {
             Event::Packet { from, to, bytes } => {
                 let message: Message = record::decode(&bytes).expect("it was encoded here");
-                self.with(to, |claims, world, now| {
+                self.with(to, |claims, view, now| {
                     if !claims.is_outside(from) {
-                        claims.handle_message(from, message, world, now);
+                        claims.handle_message(from, message, view, now);
                     }
                 });
                 self.drain(to);
@@ -397,20 +397,20 @@ impl Cluster {
             Event::Fact { to, key, value, .. } => self.learn(to, &key, &value),
             Event::Attach { to, node, network } => {
                 let state = self.nodes.get_mut(&to).expect("nodes stay");
-                state.world.attached.entry(network).or_default().insert(node);
+                state.view.attached.entry(network).or_default().insert(node);
             }
         }
     }
 
-    /// Anti-entropy: what a push lost, this brings.
+    /// Simulates anti-entropy, which repairs lost pushes.
     fn sync(&mut self) {
         let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
         for (from, to) in nodes.iter().flat_map(|a| nodes.iter().map(move |b| (*a, *b))) {
             let up = self.nodes[&from].claims.is_some() && !self.cut.contains(&(from, to));
-            if from == to || !up || self.nodes[&from].world.facts == self.nodes[&to].world.facts {
+            if from == to || !up || self.nodes[&from].view.facts == self.nodes[&to].view.facts {
                 continue;
             }
-            for (key, value) in self.nodes[&from].world.facts.clone() {
+            for (key, value) in self.nodes[&from].view.facts.clone() {
                 self.enqueue(Event::Fact { from, to, key, value });
             }
         }
@@ -421,9 +421,9 @@ impl Cluster {
         if state.claims.is_none() {
             return;
         }
-        match state.world.join(key, value) {
+        match state.view.join(key, value) {
             Change::Defined(network) | Change::Deleted(network) => {
-                self.with(node, |claims, world, now| claims.on_fact(network, world, now));
+                self.with(node, |claims, view, now| claims.on_fact(network, view, now));
                 for to in self.nodes.keys().copied().filter(|to| *to != node).collect::<Vec<_>>() {
                     let (key, value) = (key.clone(), value.to_vec());
                     self.enqueue(Event::Fact { from: node, to, key, value });
@@ -436,10 +436,10 @@ impl Cluster {
         }
     }
 
-    /// What the database makes of the fact that a member was forgotten.
+    /// Simulates the database's handling of a `Forgotten` fact.
     fn forgotten(&mut self, node: NodeId, key: &FactKey, value: &[u8]) {
         let victim = NodeId::from_bytes(key.1.as_slice().try_into().expect("a node's id"));
-        if self.nodes[&node].world.standing(victim) == Standing::Gone || victim == node {
+        if self.nodes[&node].view.standing(victim) == Standing::Gone || victim == node {
             return;
         }
         self.declare(node.as_bytes()[0], victim.as_bytes()[0], MemberChange::Forgotten);
@@ -448,14 +448,14 @@ impl Cluster {
         }
     }
 
-    /// What the database makes of the fact that a key is in force.
+    /// Simulates the database's handling of a key ring fact.
     fn rotated(&mut self, node: NodeId, key: &FactKey, value: &[u8]) {
         let (_, primary) = RingState::decode(value).expect("a ring").primary();
         let state = self.nodes.get_mut(&node).expect("nodes stay");
-        if state.world.rotated.replace(primary) == Some(primary) {
+        if state.view.rotated.replace(primary) == Some(primary) {
             return;
         }
-        self.with(node, |claims, world, now| claims.on_keys(world, now));
+        self.with(node, |claims, view, now| claims.on_keys(view, now));
         for to in self.nodes.keys().copied().filter(|to| *to != node).collect::<Vec<_>>() {
             self.enqueue(Event::Fact { from: node, to, key: key.clone(), value: value.to_vec() });
         }
@@ -465,14 +465,14 @@ impl Cluster {
     fn with<R>(
         &mut self,
         node: NodeId,
-        call: impl FnOnce(&mut Claims, &World, Instant) -> R,
+        call: impl FnOnce(&mut Claims, &TestView, Instant) -> R,
     ) -> Option<R> {
         let now = self.now;
         let state = self.nodes.get_mut(&node)?;
-        Some(call(state.claims.as_mut()?, &state.world, now))
+        Some(call(state.claims.as_mut()?, &state.view, now))
     }
 
-    /// What the shell does: all writes of the drain, facts too, then the rest.
+    /// Executes a batch of outputs like the agent: all writes and facts first, then the rest.
     fn drain(&mut self, node: NodeId) {
         let mut rest = Vec::new();
         let mut facts = Vec::new();
@@ -495,20 +495,20 @@ impl Cluster {
         }
         if self.crash_after_fsync.remove(&node) {
             for (key, value) in facts {
-                state.world.join(&key, &value);
+                state.view.join(&key, &value);
             }
             state.claims = None;
             return;
         }
         for output in rest {
-            self.carry_out(node, output);
+            self.execute(node, output);
         }
         for (key, value) in facts {
             self.learn(node, &key, &value);
         }
     }
 
-    fn carry_out(&mut self, node: NodeId, output: Output) {
+    fn execute(&mut self, node: NodeId, output: Output) {
         let state = self.nodes.get_mut(&node).expect("nodes stay");
         match output {
             Output::Decided { id, outcome, .. } => {
@@ -520,11 +520,11 @@ impl Cluster {
                 for part in 0..2 {
                     let facts = Vec::new();
                     let message = Message::Ceded { claim, answer, part, parts: 2, facts };
-                    self.carry_out(node, Output::Send { to, message });
+                    self.execute(node, Output::Send { to, message });
                 }
             }
-            Output::KeepKey(key) => assert!(state.world.kept.insert(key)),
-            Output::ReleaseKey(key) => assert!(state.world.kept.remove(&key)),
+            Output::KeepKey(key) => assert!(state.view.kept.insert(key)),
+            Output::ReleaseKey(key) => assert!(state.view.kept.remove(&key)),
             Output::Send { to, message } => {
                 let bytes = record::encode(&message);
                 self.sent.push((node, to, message));
@@ -536,7 +536,7 @@ impl Cluster {
                 }
             }
             Output::Persist(_) | Output::PutFact { .. } => {
-                unreachable!("the drain has taken these")
+                unreachable!("`drain` has handled these")
             }
         }
     }
@@ -566,7 +566,7 @@ impl Cluster {
 
 const SYNC: Duration = Duration::from_millis(100);
 
-#[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere; only sums count")]
+#[expect(clippy::disallowed_methods, reason = "virtual time needs an arbitrary origin")]
 fn start() -> Instant {
     Instant::now()
 }

@@ -11,7 +11,7 @@ fn an_acceptor_that_crashes_between_fsync_and_send_keeps_its_promise() {
     assert!(!cluster.is_up(3));
     cluster.start(3);
     assert!(cluster.node(3).disk.keys().any(|key| key[0] == b'h'));
-    // Its rival meets the promise on node 3's disk, and the claimant's retransmission the answer.
+    // The acceptance on node 3's disk blocks a rival, and the retransmission gets a reply.
     let rival = cluster.submit(3, by_name(2, "blue"));
     cluster.run_for(SECOND);
     assert_eq!(got(&cluster, 1, claim), network(1));
@@ -30,7 +30,7 @@ fn a_claimant_that_restarts_withdraws() {
     cluster.start(1);
     cluster.declare_to_all(1, UP);
     cluster.run_for(SECOND);
-    assert!(!cluster.node(1).decided.contains_key(&claim), "whoever asked is gone");
+    assert!(!cluster.node(1).decided.contains_key(&claim), "the caller is gone");
     assert!((1..=3).all(|n| !has(&cluster, n, network(1))));
     assert_eq!(given(&mut cluster, 2, by_name(2, "blue")), network(2));
 }
@@ -45,7 +45,7 @@ fn a_claim_number_is_not_used_again_after_a_restart() {
     cluster.heal();
     let after = cluster.submit(1, by_name(2, "blue"));
     assert!(after.number > before.number);
-    // A late copy of the old claim's proposal does not pass for the new one.
+    // A delayed copy of the old proposal is not mistaken for the new one.
     let late = Message::Propose { claim: before, round: 0, body: by_name(1, "blue") };
     cluster.deliver(1, 2, late);
     cluster.run_for(SECOND);
@@ -54,7 +54,7 @@ fn a_claim_number_is_not_used_again_after_a_restart() {
 }
 
 #[test]
-fn a_claim_that_is_in_force_on_the_claimants_disk_alone_is_in_force() {
+fn a_claim_committed_only_on_the_claimants_disk_takes_effect() {
     let mut cluster = Cluster::new(3, 1);
     cluster.submit(1, by_name(1, "blue"));
     cluster.run_for(MS);
@@ -97,8 +97,8 @@ fn a_failed_claimants_claim_refuses_others_until_it_returns_or_leaves() {
 }
 
 #[test]
-fn a_joiner_amid_a_claim_refuses_its_rivals_too() {
-    // Node 1 claims; node 2 accepts, node 3 does not hear. Node 4 joins through node 2.
+fn a_node_that_joins_during_a_claim_refuses_conflicting_claims() {
+    // Node 2 accepts node 1's claim, and node 3 does not receive it. Node 4 joins through node 2.
     let mut cluster = Cluster::new(3, 1);
     cluster.cut(&[1], &[3]);
     let claim = cluster.submit(1, by_name(1, "blue"));
@@ -112,18 +112,18 @@ fn a_joiner_amid_a_claim_refuses_its_rivals_too() {
     cluster.heal();
     cluster.declare(1, 4, UP);
     cluster.run_for(3 * SECOND);
-    assert_eq!(got(&cluster, 1, claim), network(1), "the joiner vouches for it once asked");
+    assert_eq!(got(&cluster, 1, claim), network(1), "the joiner accepts once it is asked");
     assert_eq!(got(&cluster, 4, rival), network(1));
 }
 
 #[test]
 fn an_acceptance_names_members_the_claimant_does_not_know_and_waits_for_them() {
-    // Node 4 joined through node 2 and has a network of the name in force with it; node 1 has
-    // heard of neither.
+    // Node 4 joined through node 2 and shares a network of that name with it. Node 1 knows neither
+    // the node nor the network.
     let mut cluster = Cluster::new(2, 1);
     cluster.join(4, 2);
     cluster.run_for(100 * MS);
-    cluster.node_mut(1).world.members.remove(&id(4));
+    cluster.node_mut(1).view.members.remove(&id(4));
     cluster.cut(&[4], &[1]);
     let claim = cluster.submit(1, by_name(1, "blue"));
     cluster.run_for(SECOND);
@@ -140,7 +140,7 @@ fn an_acceptance_names_members_the_claimant_does_not_know_and_waits_for_them() {
 }
 
 #[test]
-fn a_returned_member_amid_a_claim_must_accept_it_too() {
+fn a_node_that_returns_during_a_claim_must_accept_it() {
     let mut cluster = Cluster::new(3, 1);
     cluster.crash(3);
     cluster.declare_to_all(3, MemberChange::Failed);

@@ -45,7 +45,7 @@ fn two_simultaneous_creates_of_one_name_give_one_network() {
 }
 
 #[test]
-fn of_two_raced_overlapping_pools_one_is_in_force_and_the_other_names_it() {
+fn only_one_of_two_concurrent_overlapping_pools_is_defined() {
     for seed in 0..50 {
         let mut cluster = Cluster::new(3, seed);
         cluster.faults.jitter_ms = 5;
@@ -92,7 +92,7 @@ fn create_by_name_is_get_or_create_whatever_pool_was_chosen_by_default() {
 }
 
 #[test]
-fn another_shape_of_one_name_is_refused_with_the_name_taken() {
+fn same_name_with_another_configuration_is_refused() {
     let mut cluster = Cluster::new(2, 1);
     given(&mut cluster, 1, by_name(1, "blue"));
     let mut internal = definition(3, "blue", "10.128.9.0/24");
@@ -107,7 +107,7 @@ fn another_shape_of_one_name_is_refused_with_the_name_taken() {
 }
 
 #[test]
-fn shape_is_what_was_asked_for_and_not_what_was_chosen() {
+fn configurations_are_compared_by_explicit_settings_only() {
     let one = definition(1, "blue", "10.1.0.0/16");
     let mut dual = one.clone();
     dual.subnets.push(definition(1, "blue", "fd00::/64").subnets.remove(0));
@@ -174,7 +174,7 @@ fn lost_duplicated_and_reordered_messages_only_cost_time() {
 }
 
 #[test]
-fn a_claim_that_is_not_answered_is_withdrawn_and_names_who_did_not_answer() {
+fn an_unanswered_claim_is_withdrawn_and_lists_the_silent_nodes() {
     let mut cluster = Cluster::new(3, 1);
     cluster.crash(3);
     let claim = cluster.submit(1, by_name(1, "blue"));
@@ -187,7 +187,7 @@ fn a_claim_that_is_not_answered_is_withdrawn_and_names_who_did_not_answer() {
 }
 
 #[test]
-fn a_claim_ends_as_soon_as_whoever_is_missing_is_declared_failed() {
+fn a_claim_completes_once_the_silent_node_is_declared_failed() {
     let mut cluster = Cluster::new(3, 1);
     cluster.crash(3);
     let claim = cluster.submit(1, by_name(1, "blue"));
@@ -199,7 +199,7 @@ fn a_claim_ends_as_soon_as_whoever_is_missing_is_declared_failed() {
 }
 
 #[test]
-fn a_late_proposal_of_a_withdrawn_claim_is_let_go_again() {
+fn a_late_proposal_of_a_withdrawn_claim_is_released() {
     let mut cluster = Cluster::new(3, 1);
     cluster.cut_one_way(1, 3);
     let claim = cluster.submit(1, by_name(1, "blue"));
@@ -216,7 +216,7 @@ fn a_late_proposal_of_a_withdrawn_claim_is_let_go_again() {
 }
 
 #[test]
-fn nobody_speaks_for_anothers_claim() {
+fn only_the_claimant_may_propose_or_settle_a_claim() {
     let mut cluster = Cluster::new(3, 1);
     let claim = ClaimId { node: id(1), number: 7 };
     cluster.deliver(2, 3, Message::Propose { claim, round: 0, body: by_name(1, "blue") });
@@ -229,7 +229,7 @@ fn nobody_speaks_for_anothers_claim() {
 }
 
 #[test]
-fn a_definition_that_breaks_a_bound_is_refused_by_its_own_node_and_by_others() {
+fn claimant_and_acceptors_refuse_an_invalid_definition() {
     let mut cluster = Cluster::new(2, 1);
     let no_subnet = Definition { subnets: vec![], ..definition(1, "blue", "10.1.0.0/16") };
     let twice = Definition {
@@ -282,11 +282,11 @@ fn a_leaving_node_withdraws_and_claims_no_more() {
 }
 
 #[test]
-fn of_two_networks_with_one_vni_the_second_is_refused_by_whoever_knows_the_first() {
+fn a_duplicate_vni_is_refused() {
     let mut cluster = Cluster::new(3, 1);
     let blue = given(&mut cluster, 1, asked(1, "blue", "10.1.0.0/16"));
     cluster.run_for(SECOND);
-    // As from a disk that is older than blue.
+    // Simulates a disk that is older than network `blue`.
     let mut twice = definition(2, "red", "10.2.0.0/16");
     twice.subnets[0].vni = definition(1, "blue", "10.1.0.0/16").subnets[0].vni;
     let vni = twice.subnets[0].vni;
@@ -295,5 +295,5 @@ fn of_two_networks_with_one_vni_the_second_is_refused_by_whoever_knows_the_first
     cluster.run_for(SECOND);
     let error = ClaimError::VniTaken { vni, other: "blue".to_owned() };
     assert_eq!(outcome(&cluster, 2, claim), &Outcome::Refused(error));
-    assert!((1..=3).all(|n| !cluster.node(n).world.definitions.is_frozen(blue)));
+    assert!((1..=3).all(|n| !cluster.node(n).view.definitions.is_frozen(blue)));
 }

@@ -14,7 +14,7 @@ fn a_delete_frees_name_and_pool_for_all_and_the_id_never_returns() {
     let claim = cluster.submit(2, ClaimBody::Delete(blue));
     cluster.run_for(2 * MS);
     assert_eq!(outcome(&cluster, 2, claim), &Outcome::Deleted(blue));
-    // At once, on a node that may not know of the delete yet.
+    // Immediately, before all nodes know of the deletion.
     let again = cluster.submit(2, asked(2, "blue", "10.1.0.0/16"));
     cluster.run_for(SECOND);
     assert_eq!(got(&cluster, 2, again), network(2));
@@ -33,7 +33,7 @@ fn a_network_that_is_not_there_cannot_be_deleted() {
 }
 
 #[test]
-fn two_simultaneous_deletes_both_end_well() {
+fn two_simultaneous_deletes_both_succeed() {
     for seed in 0..30 {
         let mut cluster = Cluster::new(3, seed);
         cluster.faults.jitter_ms = 5;
@@ -79,17 +79,17 @@ fn a_delete_is_refused_for_the_attachment_of_a_failed_node() {
 
 #[test]
 fn a_node_that_fails_while_it_is_asked_still_keeps_its_network() {
-    // Only node 2 knows of the attachment; it accepts while node 3 is alive to speak for itself.
+    // Only node 2 knows of the attachment. It accepts while it expects node 3 to reply itself.
     let mut cluster = Cluster::new(3, 1);
     let blue = given(&mut cluster, 1, by_name(1, "blue"));
     cluster.crash(3);
-    cluster.node_mut(2).world.attached.entry(blue).or_default().insert(id(3));
+    cluster.node_mut(2).view.attached.entry(blue).or_default().insert(id(3));
     let claim = cluster.submit(1, ClaimBody::Delete(blue));
     cluster.run_for(100 * MS);
     assert!(cluster.bars(2, blue), "accepted");
     cluster.declare(1, 3, MemberChange::Failed);
     cluster.run_for(100 * MS);
-    assert!(!cluster.node(1).decided.contains_key(&claim), "node 2 holds node 3 alive");
+    assert!(!cluster.node(1).decided.contains_key(&claim), "node 2 considers node 3 alive");
     cluster.declare(2, 3, MemberChange::Failed);
     cluster.run_for(3 * SECOND);
     assert_eq!(outcome(&cluster, 1, claim), &in_use(1, &[3]));
@@ -116,7 +116,7 @@ fn of_a_delete_and_an_attach_that_race_one_wins() {
 }
 
 #[test]
-fn a_bar_survives_a_restart_of_the_acceptor() {
+fn a_pending_delete_blocks_attachments_after_the_acceptor_restarts() {
     let mut cluster = Cluster::new(3, 1);
     let blue = given(&mut cluster, 1, by_name(1, "blue"));
     cluster.cut_one_way(1, 3);
@@ -128,5 +128,5 @@ fn a_bar_survives_a_restart_of_the_acceptor() {
     assert!(cluster.attach(3, blue), "node 3 was never asked");
     cluster.heal();
     cluster.run_for(6 * SECOND);
-    assert!(cluster.attach(2, blue), "and the delete came to nothing");
+    assert!(cluster.attach(2, blue), "the delete was withdrawn");
 }

@@ -1,4 +1,4 @@
-//! Members are forgotten by those who are left.
+//! Tests of `Forget` claims.
 
 use super::cluster::{Cluster, Faults, id};
 use super::*;
@@ -8,18 +8,18 @@ fn forget(victims: &[u8], reach: Reach) -> ClaimBody {
     ClaimBody::Forget { victims: victims.iter().map(|n| id(*n)).collect(), reach }
 }
 
-/// Node `n` stops for good, and the others see that.
+/// Stops node `n` permanently; all others declare it failed.
 fn stop(cluster: &mut Cluster, n: u8) {
     cluster.crash(n);
     cluster.declare_to_all(n, MemberChange::Failed);
 }
 
 fn is_gone(cluster: &Cluster, observer: u8, n: u8) -> bool {
-    cluster.node(observer).world.members[&id(n)] == Standing::Gone
+    cluster.node(observer).view.members[&id(n)] == Standing::Gone
 }
 
 #[test]
-fn a_stopped_member_is_forgotten_by_all_who_are_left() {
+fn all_remaining_nodes_forget_a_stopped_node() {
     let mut cluster = Cluster::new(4, 1);
     stop(&mut cluster, 4);
     let claim = cluster.submit(1, forget(&[4], Reach::Everyone));
@@ -31,20 +31,20 @@ fn a_stopped_member_is_forgotten_by_all_who_are_left() {
 }
 
 #[test]
-fn an_acceptance_counts_only_with_all_that_was_ceded() {
+fn an_acceptance_counts_only_with_all_ownership_facts() {
     let mut cluster = Cluster::new(3, 1);
     stop(&mut cluster, 3);
     cluster.cut_one_way(2, 1);
     let claim = cluster.submit(1, forget(&[3], Reach::Everyone));
     cluster.run_for(MS * 3);
     cluster.heal();
-    let said: Vec<Message> = cluster.sent.iter().map(|(_, _, m)| m.clone()).collect();
+    let sent: Vec<Message> = cluster.sent.iter().map(|(_, _, m)| m.clone()).collect();
     let is_ceded = |m: &&Message| matches!(m, Message::Ceded { .. });
-    for message in said.iter().filter(|m| matches!(m, Message::Accepted { .. })) {
+    for message in sent.iter().filter(|m| matches!(m, Message::Accepted { .. })) {
         cluster.deliver(2, 1, message.clone());
     }
     assert!(cluster.node(1).decided.is_empty(), "accepted, and nothing ceded");
-    let parts: Vec<&Message> = said.iter().filter(is_ceded).collect();
+    let parts: Vec<&Message> = sent.iter().filter(is_ceded).collect();
     cluster.deliver(2, 1, parts[0].clone());
     cluster.deliver(2, 1, parts[0].clone());
     assert!(cluster.node(1).decided.is_empty(), "half of it ceded, twice");
@@ -63,8 +63,8 @@ fn parts_of_two_answers_do_not_add_up() {
         let facts = Vec::new();
         Message::Ceded { claim, answer, part, parts: 2, facts }
     };
-    let mut said = cluster.sent.iter().map(|(_, _, message)| message);
-    let accepted = said.rfind(|m| matches!(m, Message::Accepted { .. })).unwrap().clone();
+    let mut sent = cluster.sent.iter().map(|(_, _, message)| message);
+    let accepted = sent.rfind(|m| matches!(m, Message::Accepted { .. })).unwrap().clone();
     cluster.deliver(2, 1, accepted);
     cluster.deliver(2, 1, ceded(7, 0));
     cluster.deliver(2, 1, ceded(8, 1));
@@ -106,7 +106,7 @@ fn half_of_the_members_are_forgotten_by_force_only() {
 }
 
 #[test]
-fn who_answers_any_acceptor_is_not_forgotten() {
+fn a_node_that_any_acceptor_sees_alive_is_not_forgotten() {
     let mut cluster = Cluster::new(4, 1);
     cluster.declare(1, 4, MemberChange::Failed);
     cluster.declare(2, 4, MemberChange::Failed);
@@ -136,7 +136,7 @@ fn a_victim_that_comes_back_in_time_is_not_forgotten() {
 }
 
 #[test]
-fn what_cannot_be_forgotten_is_told_at_once() {
+fn invalid_targets_are_refused_immediately() {
     let mut cluster = Cluster::new(3, 1);
     cluster.declare_to_all(3, MemberChange::Left);
     let refused = |cluster: &mut Cluster, victims: &[u8]| {
@@ -156,7 +156,7 @@ fn what_cannot_be_forgotten_is_told_at_once() {
 }
 
 #[test]
-fn two_claims_on_one_victim_do_not_both_make_an_heir() {
+fn two_claims_on_one_target_give_at_most_one_successor() {
     for seed in 0..20 {
         let mut cluster = Cluster::new(4, seed);
         cluster.faults = Faults { loss: 20, duplicate: 20, jitter_ms: 20 };
@@ -164,10 +164,10 @@ fn two_claims_on_one_victim_do_not_both_make_an_heir() {
         let one = cluster.submit(1, forget(&[4], Reach::Everyone));
         let two = cluster.submit(2, forget(&[4], Reach::Everyone));
         cluster.run_for(12 * SECOND);
-        let heirs = [(1, one), (2, two)]
+        let successors = [(1, one), (2, two)]
             .into_iter()
             .filter(|(n, claim)| *outcome(&cluster, *n, *claim) == Outcome::Forgotten(vec![id(4)]));
-        assert!(heirs.count() <= 1, "seed {seed}");
+        assert!(successors.count() <= 1, "seed {seed}");
         let gone = (1..=3).filter(|n| is_gone(&cluster, *n, 4)).count();
         assert!(gone == 0 || gone == 3, "seed {seed}");
     }
@@ -215,13 +215,13 @@ fn a_forgotten_claimants_definition_completes_behind_all_others() {
     cluster.submit(1, forget(&[4], Reach::Everyone));
     cluster.run_for(SECOND);
     let late = |n: u8| {
-        cluster.node(n).world.definitions.by_name("blue").map(|definition| definition.stamp)
+        cluster.node(n).view.definitions.by_name("blue").map(|definition| definition.stamp)
     };
     assert!((1..=3).all(|n| late(n).is_some()));
     let claim = cluster.submit(1, by_name(2, "red"));
     cluster.run_for(SECOND);
     let Outcome::Defined(red) = outcome(&cluster, 1, claim) else { panic!("not defined") };
-    let blue = cluster.node(1).world.definitions.by_name("blue").unwrap();
+    let blue = cluster.node(1).view.definitions.by_name("blue").unwrap();
     assert!(red.stamp < blue.stamp, "an ordinary one is ahead, also a later one");
 }
 
@@ -236,11 +236,11 @@ fn a_forgotten_claimants_delete_spares_a_network_in_use() {
         cluster.run_for(MS * 50);
         stop(&mut cluster, 4);
         if let Some(n) = in_use {
-            // As one that joined since and was never asked.
-            let world = &mut cluster.node_mut(n).world;
-            world.attached.entry(network(1)).or_default().insert(id(n));
-            let world = &mut cluster.node_mut(1).world;
-            world.attached.entry(network(1)).or_default().insert(id(n));
+            // Simulates a node that joined later and never received the proposal.
+            let view = &mut cluster.node_mut(n).view;
+            view.attached.entry(network(1)).or_default().insert(id(n));
+            let view = &mut cluster.node_mut(1).view;
+            view.attached.entry(network(1)).or_default().insert(id(n));
         }
         cluster.submit(1, forget(&[4], Reach::Everyone));
         cluster.run_for(SECOND);
@@ -250,7 +250,7 @@ fn a_forgotten_claimants_delete_spares_a_network_in_use() {
 }
 
 #[test]
-fn a_failed_claimant_that_is_to_be_forgotten_is_not_in_the_way() {
+fn a_targets_own_claim_does_not_block_forgetting_it() {
     let mut cluster = Cluster::new(5, 1);
     stop(&mut cluster, 5);
     cluster.cut(&[4], &[3]);
@@ -275,7 +275,7 @@ fn a_forget_that_lost_its_claimant_ends_with_it_although_its_victim_is_back() {
     cluster.declare(4, 1, MemberChange::Failed);
     let is_named = |cluster: &Cluster| cluster.node(2).claims.as_ref().unwrap().is_named(id(4));
     assert!(is_named(&cluster), "its claimant may have all it needs");
-    // Until all have agreed, none of its ranges is taken either.
+    // Its ranges are not accepted either until all nodes have agreed.
     cluster.cut(&[2], &[3]);
     let claim = cluster.submit(2, forget(&[1], Reach::Everyone));
     for _ in 0..60 {

@@ -12,15 +12,15 @@ fn propose(cluster: &mut Cluster, claim: ClaimId, body: ClaimBody) {
     cluster.deliver(from, 2, Message::Propose { claim, round: 0, body });
 }
 
-/// What node 2 said last.
+/// Returns the last message, which node 2 must have sent.
 fn answer(cluster: &Cluster) -> &Message {
-    let (from, _, message) = cluster.sent.last().expect("something was said");
+    let (from, _, message) = cluster.sent.last().expect("a message was sent");
     assert_eq!(*from, id(2));
     message
 }
 
 #[test]
-fn an_inquiry_brings_a_fact_that_did_not_come_by_itself() {
+fn an_inquiry_recovers_a_lost_fact() {
     let mut cluster = Cluster::new(2, 1);
     let open = cluster.submit(1, by_name(1, "blue"));
     cluster.run_for(MS);
@@ -36,7 +36,7 @@ fn an_inquiry_brings_a_fact_that_did_not_come_by_itself() {
 }
 
 #[test]
-fn of_two_rivals_a_joiner_heard_of_it_vouches_for_neither() {
+fn a_joiner_that_holds_two_conflicting_claims_accepts_neither() {
     let mut cluster = Cluster::new(3, 1);
     let (one, three) = (claim(1, 0), claim(3, 0));
     let claims = vec![(one, by_name(1, "blue")), (three, by_name(3, "blue"))];
@@ -53,18 +53,18 @@ fn of_two_rivals_a_joiner_heard_of_it_vouches_for_neither() {
 fn a_claimants_newer_claim_takes_the_place_of_its_older_one() {
     let mut cluster = Cluster::new(3, 1);
     propose(&mut cluster, claim(1, 4), by_name(1, "blue"));
-    // The withdrawal of the former was lost.
+    // The withdrawal of the first claim was lost.
     propose(&mut cluster, claim(1, 5), by_name(1, "blue"));
     assert!(matches!(answer(&cluster), Message::Accepted { claim, .. } if claim.number == 5));
-    let said = cluster.sent.len();
+    let sent = cluster.sent.len();
     propose(&mut cluster, claim(1, 4), by_name(1, "blue"));
-    assert_eq!(cluster.sent.len(), said, "a late copy of the former says nothing");
+    assert_eq!(cluster.sent.len(), sent, "a late copy of the first is ignored");
     cluster.deliver(1, 2, Message::Settled { claim: claim(1, 5), verdict: Verdict::Withdrawn });
     assert_eq!(cluster.node(2).disk.len(), 0);
 }
 
 #[test]
-fn a_refusal_by_a_network_known_to_be_deleted_is_only_late() {
+fn a_refusal_that_cites_a_deleted_network_is_retried() {
     let mut cluster = Cluster::new(3, 1);
     let blue = given(&mut cluster, 1, asked(1, "blue", "10.1.0.0/16"));
     let deleted = cluster.submit(2, ClaimBody::Delete(blue));
@@ -95,8 +95,8 @@ fn an_attachment_that_turns_up_while_others_accept_stops_the_delete() {
     cluster.declare_to_all(3, MemberChange::Failed);
     let delete = cluster.submit(1, ClaimBody::Delete(blue));
     cluster.run_for(MS);
-    // The log of node 3, brought by anti-entropy.
-    cluster.node_mut(1).world.attached.entry(blue).or_default().insert(id(3));
+    // Simulates node 3's log arriving by anti-entropy.
+    cluster.node_mut(1).view.attached.entry(blue).or_default().insert(id(3));
     cluster.run_for(SECOND);
     let error = ClaimError::InUse { network: blue, nodes: vec![id(3)] };
     assert_eq!(outcome(&cluster, 1, delete), &Outcome::Refused(error));

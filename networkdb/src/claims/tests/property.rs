@@ -24,7 +24,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// One node at a time may be down; it is declared failed, and comes back.
+/// Declares the crashed node failed and restarts it. At most one node is down at a time.
 fn revive(cluster: &mut Cluster) {
     if let Some(down) = (1..=4).find(|n| !cluster.is_up(*n)) {
         cluster.declare_to_all(down, MemberChange::Failed);
@@ -46,7 +46,7 @@ fn take(cluster: &mut Cluster, step: Step, serial: u8) {
         }
         Step::Delete { node, pick } if cluster.is_up(node) => {
             let known: Vec<NetworkId> =
-                cluster.node(node).world.definitions.iter().map(|d| d.id).collect();
+                cluster.node(node).view.definitions.iter().map(|d| d.id).collect();
             if !known.is_empty() {
                 let network = known[usize::from(pick) % known.len()];
                 cluster.submit(node, ClaimBody::Delete(network));
@@ -69,9 +69,9 @@ fn take(cluster: &mut Cluster, step: Step, serial: u8) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
-    /// The cluster looks for two networks that exclude each other after each event.
+    /// The test cluster checks for conflicting networks after each event.
     #[test]
-    fn without_a_split_no_two_networks_in_force_exclude_each_other(
+    fn networks_never_conflict_without_a_partition(
         seed in any::<u64>(),
         steps in prop::collection::vec(step(), 1..40),
         loss in 0..30u64,
@@ -88,7 +88,7 @@ proptest! {
         cluster.faults = Faults::default();
         cluster.run_for(90 * SECOND);
         let ids = |n: u8| -> Vec<NetworkId> {
-            cluster.node(n).world.definitions.iter().map(|d| d.id).collect()
+            cluster.node(n).view.definitions.iter().map(|d| d.id).collect()
         };
         for n in 1..=4 {
             let node = cluster.node(n);
@@ -132,7 +132,7 @@ fn the_same_seed_gives_the_same_messages() {
 }
 
 #[test]
-fn each_reason_to_wake_is_given_and_its_timeout_passes() {
+fn every_timer_fires() {
     let mut seen = std::collections::BTreeSet::new();
     let mut cluster = Cluster::new(3, 5);
     cluster.cut(&[1], &[3]);

@@ -1,4 +1,4 @@
-//! The key is rotated once every member that must has it.
+//! Tests of `Rotate` claims.
 
 use super::cluster::{Cluster, Faults, id};
 use super::*;
@@ -14,17 +14,17 @@ fn rotate(n: u8, reach: Reach) -> ClaimBody {
 }
 
 fn rotated(cluster: &Cluster, n: u8) -> Option<Fingerprint> {
-    cluster.node(n).world.rotated
+    cluster.node(n).view.rotated
 }
 
 #[test]
-fn a_key_that_all_have_is_in_force_with_all() {
+fn a_rotation_takes_effect_on_all_nodes() {
     let mut cluster = Cluster::new(5, 1);
     let claim = cluster.submit(1, rotate(9, Reach::Everyone));
     cluster.run_for(SECOND);
     assert_eq!(*outcome(&cluster, 1, claim), Outcome::Rotated(key(9)));
     assert!((1..=5).all(|n| rotated(&cluster, n) == Some(key(9))));
-    assert!((1..=5).all(|n| cluster.node(n).world.kept.is_empty()), "no claim needs it any more");
+    assert!((1..=5).all(|n| cluster.node(n).view.kept.is_empty()), "no claim needs it any more");
 }
 
 #[test]
@@ -35,14 +35,14 @@ fn a_sole_member_rotates_at_once() {
 }
 
 #[test]
-fn who_has_not_got_the_key_does_not_accept_and_is_asked_again() {
+fn a_node_accepts_a_rotation_only_once_it_has_the_key() {
     let mut cluster = Cluster::new(3, 1);
-    cluster.node_mut(3).world.lacks_key.insert(key(9));
+    cluster.node_mut(3).view.lacks_key.insert(key(9));
     let claim = cluster.submit(1, rotate(9, Reach::Everyone));
     cluster.run_for(SECOND);
     assert!(cluster.node(1).decided.is_empty(), "3 lacks it");
     assert!((1..=3).all(|n| rotated(&cluster, n).is_none()));
-    cluster.node_mut(3).world.lacks_key.clear();
+    cluster.node_mut(3).view.lacks_key.clear();
     cluster.run_for(SECOND);
     assert_eq!(*outcome(&cluster, 1, claim), Outcome::Rotated(key(9)));
 }
@@ -56,14 +56,14 @@ fn a_failed_member_must_accept_too_unless_it_is_forced() {
     cluster.run_for(SECOND * 6);
     let unanswered = ClaimError::Unanswered { members: vec![id(3)] };
     assert_eq!(*outcome(&cluster, 1, claim), Outcome::Refused(unanswered));
-    assert!((1..=2).all(|n| cluster.node(n).world.kept.is_empty()), "withdrawn everywhere");
+    assert!((1..=2).all(|n| cluster.node(n).view.kept.is_empty()), "withdrawn everywhere");
     let claim = cluster.submit(1, rotate(9, Reach::Present));
     cluster.run_for(SECOND);
     assert_eq!(*outcome(&cluster, 1, claim), Outcome::Rotated(key(9)));
 }
 
 #[test]
-fn of_two_rotations_at_once_one_is_in_force_and_the_other_is_refused_by_name() {
+fn only_one_of_two_concurrent_rotations_takes_effect() {
     for seed in 0..50 {
         let mut cluster = Cluster::new(4, seed);
         cluster.faults = Faults { loss: 20, duplicate: 10, jitter_ms: 30 };
@@ -78,12 +78,12 @@ fn of_two_rotations_at_once_one_is_in_force_and_the_other_is_refused_by_name() {
         assert_eq!(**lost, Outcome::Refused(ClaimError::Rotated), "seed {seed}");
         let keys: Vec<_> = (1..=4).map(|n| rotated(&cluster, n)).collect();
         assert!(keys.iter().all(|key| key.is_some() && *key == keys[0]), "seed {seed}: {keys:?}");
-        assert!((1..=4).all(|n| cluster.node(n).world.kept.is_empty()), "seed {seed}");
+        assert!((1..=4).all(|n| cluster.node(n).view.kept.is_empty()), "seed {seed}");
     }
 }
 
 #[test]
-fn two_rotations_of_one_node_are_told_apart() {
+fn a_second_concurrent_rotation_on_one_node_is_refused() {
     let mut cluster = Cluster::new(2, 1);
     let (first, second) =
         cluster.submit_two(1, rotate(8, Reach::Everyone), rotate(9, Reach::Everyone));
@@ -98,21 +98,21 @@ fn a_claimant_that_crashes_withdraws_and_the_next_rotation_goes_through() {
     cluster.cut_one_way(3, 1);
     cluster.submit(1, rotate(8, Reach::Everyone));
     cluster.run_for(MS * 50);
-    assert!(cluster.node(2).world.kept.contains(&key(8)));
+    assert!(cluster.node(2).view.kept.contains(&key(8)));
     cluster.crash(1);
     cluster.heal();
     cluster.run_for(SECOND);
     cluster.start(1);
     cluster.declare_to_all(1, UP);
     cluster.run_for(SECOND);
-    assert!((1..=3).all(|n| cluster.node(n).world.kept.is_empty()), "withdrawn everywhere");
+    assert!((1..=3).all(|n| cluster.node(n).view.kept.is_empty()), "withdrawn everywhere");
     let claim = cluster.submit(2, rotate(9, Reach::Everyone));
     cluster.run_for(SECOND);
     assert_eq!(*outcome(&cluster, 2, claim), Outcome::Rotated(key(9)));
 }
 
 #[test]
-fn a_claimant_that_crashes_once_it_is_in_force_has_told_its_disk() {
+fn a_committed_rotation_survives_a_crash_of_the_claimant() {
     let mut cluster = Cluster::new(2, 1);
     let claim = cluster.submit(1, rotate(9, Reach::Everyone));
     assert!(!cluster.node(1).decided.contains_key(&claim));
@@ -120,13 +120,13 @@ fn a_claimant_that_crashes_once_it_is_in_force_has_told_its_disk() {
     cluster.run_for(SECOND);
     assert!(!cluster.is_up(1));
     assert_eq!(rotated(&cluster, 2), None);
-    assert!(cluster.node(2).world.kept.contains(&key(9)), "2 goes on to open it");
-    cluster.node_mut(1).world.rotated = Some(key(9));
+    assert!(cluster.node(2).view.kept.contains(&key(9)), "node 2 still accepts the key");
+    cluster.node_mut(1).view.rotated = Some(key(9));
     cluster.start(1);
     cluster.declare(2, 1, UP);
     cluster.run_for(SECOND);
     assert_eq!(rotated(&cluster, 2), Some(key(9)));
-    assert!(cluster.node(2).world.kept.is_empty());
+    assert!(cluster.node(2).view.kept.is_empty());
 }
 
 #[test]
@@ -137,25 +137,25 @@ fn an_acceptor_that_crashes_after_its_promise_keeps_the_key() {
     cluster.run_for(MS * 100);
     assert!(!cluster.is_up(3));
     cluster.start(3);
-    assert!(cluster.node(3).world.kept.contains(&key(9)), "taken up from disk");
+    assert!(cluster.node(3).view.kept.contains(&key(9)), "restored from disk");
     cluster.run_for(SECOND);
     assert_eq!(*outcome(&cluster, 1, claim), Outcome::Rotated(key(9)));
     assert!((1..=3).all(|n| rotated(&cluster, n) == Some(key(9))));
 }
 
 #[test]
-fn a_joiner_holds_the_key_of_a_rotation_under_way() {
+fn a_joiner_holds_the_key_of_a_pending_rotation() {
     let mut cluster = Cluster::new(3, 1);
     cluster.cut_one_way(3, 1);
     let claim = cluster.submit(1, rotate(9, Reach::Everyone));
     cluster.run_for(MS * 50);
     cluster.join(4, 2);
-    assert!(cluster.node(4).world.kept.contains(&key(9)));
+    assert!(cluster.node(4).view.kept.contains(&key(9)));
     cluster.heal();
     cluster.run_for(SECOND * 2);
     assert_eq!(*outcome(&cluster, 1, claim), Outcome::Rotated(key(9)));
     assert_eq!(rotated(&cluster, 4), Some(key(9)));
-    assert!(cluster.node(4).world.kept.is_empty());
+    assert!(cluster.node(4).view.kept.is_empty());
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn a_rotation_of_a_forgotten_claimant_ends() {
         outcome(&cluster, 2, claim),
         Outcome::Refused(ClaimError::Contended { node, .. }) if *node == id(1)
     );
-    assert!(contended, "a failed claimant's claim goes on refusing others");
+    assert!(contended, "a failed claimant's claim still blocks others");
     cluster.declare_to_all(1, MemberChange::Forgotten);
     let claim = cluster.submit(2, rotate(9, Reach::Everyone));
     cluster.run_for(SECOND);

@@ -4,8 +4,8 @@ use crate::claims::MemberChange;
 use crate::claims::definition_fact::{DefinitionJoin, Definitions, DeletedJoin, encode};
 use crate::facts::{FactKind, Join, Joined};
 
-/// Halves {1, 2} and {3, 4} that declared each other failed.
-fn split() -> Cluster {
+/// Returns a partitioned cluster whose sides {1, 2} and {3, 4} have declared each other failed.
+fn partitioned() -> Cluster {
     let mut cluster = Cluster::new(4, 1);
     cluster.cut(&[1, 2], &[3, 4]);
     for (a, b) in [(1, 3), (1, 4), (2, 3), (2, 4)] {
@@ -24,14 +24,14 @@ fn merge(cluster: &mut Cluster) {
 }
 
 #[test]
-fn halves_of_a_split_both_succeed_and_the_merge_freezes_the_higher_stamp_everywhere() {
-    let mut cluster = split();
+fn a_healed_partition_freezes_the_conflicting_network_with_the_higher_stamp() {
+    let mut cluster = partitioned();
     let left = given(&mut cluster, 1, asked(1, "blue", "10.1.0.0/16"));
     let right = given(&mut cluster, 3, asked(2, "blue", "10.2.0.0/16"));
     let pool = given(&mut cluster, 4, asked(3, "red", "10.1.0.0/24"));
     merge(&mut cluster);
     for n in 1..=4 {
-        let known = &cluster.node(n).world.definitions;
+        let known = &cluster.node(n).view.definitions;
         assert_eq!(known.by_name("blue").unwrap().id, left, "node {n}");
         assert!(!known.is_frozen(left), "node {n}");
         assert!(known.is_frozen(right) && known.get(right).is_some(), "node {n}");
@@ -41,8 +41,8 @@ fn halves_of_a_split_both_succeed_and_the_merge_freezes_the_higher_stamp_everywh
 }
 
 #[test]
-fn of_two_networks_that_came_to_one_vni_one_is_frozen() {
-    let mut cluster = split();
+fn one_of_two_networks_with_the_same_vni_is_frozen() {
+    let mut cluster = partitioned();
     let left = given(&mut cluster, 1, asked(1, "blue", "10.1.0.0/16"));
     let mut twice = definition(2, "red", "10.2.0.0/16");
     twice.subnets[0].vni = definition(1, "blue", "10.1.0.0/16").subnets[0].vni;
@@ -50,13 +50,13 @@ fn of_two_networks_that_came_to_one_vni_one_is_frozen() {
     let right = given(&mut cluster, 3, body);
     merge(&mut cluster);
     for n in 1..=4 {
-        let known = &cluster.node(n).world.definitions;
+        let known = &cluster.node(n).view.definitions;
         assert!(!known.is_frozen(left) && known.is_frozen(right), "node {n}");
     }
 }
 
 #[test]
-fn a_tombstone_keeps_the_vnis_of_whoever_knew_them() {
+fn tombstones_merge_their_vnis() {
     let [one, two] = [1, 2].map(|n| definition(n, "blue", "10.1.0.0/16").subnets[0].vni.get());
     let value = |vnis: &[u32]| {
         let vnis = vnis.iter().flat_map(|vni| vni.to_be_bytes());
@@ -69,7 +69,7 @@ fn a_tombstone_keeps_the_vnis_of_whoever_knew_them() {
     for malformed in [&[1, 0][..], &[2], &[1, 0, 0, 0, 0]] {
         assert!(DeletedJoin.join(None, malformed).is_err(), "{malformed:?}");
     }
-    // Who deletes without knowing what it was is told by whoever knows.
+    // A node that knew the definition adds its VNIs to an empty tombstone.
     let mut known = Definitions::default();
     let blue = definition(1, "blue", "10.1.0.0/16");
     known.on_fact(FactKind::DEFINITION, blue.id.as_bytes(), &encode(&blue));
@@ -79,8 +79,8 @@ fn a_tombstone_keeps_the_vnis_of_whoever_knew_them() {
 }
 
 #[test]
-fn a_delete_thaws_the_other_network_of_the_name() {
-    let mut cluster = split();
+fn a_delete_unfreezes_the_network_with_the_same_name() {
+    let mut cluster = partitioned();
     let left = given(&mut cluster, 1, asked(1, "blue", "10.1.0.0/16"));
     let right = given(&mut cluster, 3, asked(2, "blue", "10.2.0.0/16"));
     merge(&mut cluster);
@@ -88,15 +88,15 @@ fn a_delete_thaws_the_other_network_of_the_name() {
     cluster.run_for(SECOND);
     assert_eq!(outcome(&cluster, 4, claim), &Outcome::Deleted(left));
     for n in 1..=4 {
-        let known = &cluster.node(n).world.definitions;
+        let known = &cluster.node(n).view.definitions;
         assert_eq!(known.by_name("blue").unwrap().id, right);
         assert!(!known.is_frozen(right));
     }
 }
 
 #[test]
-fn a_claim_cut_off_in_the_middle_is_not_finished_against_the_other_half() {
-    // Node 1 has asked all; then the split, in which the other half defines the name.
+fn a_claim_interrupted_by_a_partition_yields_to_the_other_side() {
+    // Node 1 proposes during a partition, in which the other side defines the same name.
     let mut cluster = Cluster::new(4, 1);
     cluster.cut(&[1, 2], &[3, 4]);
     let claim = cluster.submit(1, by_name(1, "blue"));
@@ -107,7 +107,7 @@ fn a_claim_cut_off_in_the_middle_is_not_finished_against_the_other_half() {
     let right = given(&mut cluster, 3, by_name(3, "blue"));
     merge(&mut cluster);
     assert_eq!(got(&cluster, 1, claim), right);
-    assert!((1..=4).all(|n| !cluster.node(n).world.definitions.is_frozen(right)));
+    assert!((1..=4).all(|n| !cluster.node(n).view.definitions.is_frozen(right)));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! A cluster on a virtual clock: messages take time, get lost, links are cut, disks survive.
+//! A test cluster in virtual time, with latency, loss, cut links and persistent disks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use crate::facts::{FactKind, Join, JoinError, Joined};
 use crate::sync::*;
 use crate::table::{Entry, TableEvent};
 
-/// The join of sets of bytes: sorted, without repeats.
+/// Merges sorted sets of bytes by union.
 pub(crate) struct Union;
 
 impl Join for Union {
@@ -25,7 +25,7 @@ impl Join for Union {
     }
 }
 
-/// The same, of facts that are parts of a network, with whose id their subjects begin.
+/// Like `Union`, for facts that belong to a network. Their subjects begin with its id.
 pub(crate) struct Part;
 
 pub(crate) const PART: FactKind = FactKind(98);
@@ -72,7 +72,7 @@ pub(crate) fn epoch() -> Instant {
 
 type Disk = BTreeMap<(Space, Vec<u8>), Vec<u8>>;
 
-/// One node: the machine, its disk, and what it put out.
+/// One node: its state machine, disk and recorded outputs.
 pub(crate) struct Node {
     pub(crate) sync: Sync,
     pub(crate) disk: Disk,
@@ -83,14 +83,14 @@ pub(crate) struct Node {
     pub(crate) pushed: usize,
 }
 
-/// All nodes, the messages under way, the clock.
+/// All nodes, the messages in flight, and the clock.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     pub(crate) now: Instant,
-    flying: BTreeMap<(Instant, u64), (usize, usize, Message)>,
+    in_flight: BTreeMap<(Instant, u64), (usize, usize, Message)>,
     cut: BTreeSet<(usize, usize)>,
     count: u64,
-    dice: u64,
+    rng: u64,
     /// Per cent of datagrams that are lost.
     pub(crate) loss: u64,
     pub(crate) configure: fn(usize) -> SyncConfig,
@@ -108,10 +108,10 @@ impl Cluster {
         let mut cluster = Self {
             nodes: nodes.collect(),
             now,
-            flying: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             cut: BTreeSet::new(),
             count: 0,
-            dice: 0x9e37_79b9_7f4a_7c15,
+            rng: 0x9e37_79b9_7f4a_7c15,
             loss: 0,
             configure,
         };
@@ -123,7 +123,7 @@ impl Cluster {
         cluster
     }
 
-    /// `count` nodes attached to [`NET`], all quiet.
+    /// Returns `count` nodes that are attached to [`NET`] and have converged.
     pub(crate) fn attached(count: usize) -> Self {
         let mut cluster = Self::of(count);
         for index in 0..count {
@@ -134,7 +134,7 @@ impl Cluster {
     }
 
     pub(crate) fn seed(&mut self, seed: u64) {
-        self.dice ^= seed.wrapping_mul(0xff51_afd7_ed55_8ccd);
+        self.rng ^= seed.wrapping_mul(0xff51_afd7_ed55_8ccd);
     }
 
     pub(crate) fn attach(&mut self, index: usize) {
@@ -178,16 +178,16 @@ impl Cluster {
 
     pub(crate) fn up(&mut self, at: usize, about: usize) {
         if at != about {
-            self.tell(at, about, MemberChange::Up { boot: Boot::default() });
+            self.declare(at, about, MemberChange::Up { boot: Boot::default() });
         }
     }
 
-    pub(crate) fn tell(&mut self, at: usize, about: usize, change: MemberChange) {
+    pub(crate) fn declare(&mut self, at: usize, about: usize, change: MemberChange) {
         self.nodes[at].sync.on_member(id(about), change, self.now);
         self.drain(at);
     }
 
-    /// Cuts every link of a node, both ways; `heal` mends it.
+    /// Cuts every link of a node in both directions, until `heal`.
     pub(crate) fn isolate(&mut self, index: usize) {
         for other in 0..self.nodes.len() {
             self.cut.insert((index, other));
@@ -217,38 +217,38 @@ impl Cluster {
         }
     }
 
-    /// Loses all that is under way.
-    pub(crate) fn lose_flying(&mut self) {
-        self.flying.clear();
+    /// Drops all messages in flight.
+    pub(crate) fn drop_in_flight(&mut self) {
+        self.in_flight.clear();
     }
 
-    /// Hands a node a message as if from another, at once.
+    /// Delivers a message immediately.
     pub(crate) fn deliver(&mut self, from: usize, to: usize, message: Message) {
         self.nodes[to].sync.handle_message(id(from), message, self.now);
         self.drain(to);
     }
 
-    /// Carries out what a node has put out.
+    /// Executes a node's outputs.
     pub(crate) fn tick(&mut self, index: usize) {
         self.drain(index);
     }
 
-    /// One node asks another whether they are equal.
+    /// Sends a `Check` from one node to another.
     pub(crate) fn check(&mut self, index: usize, other: usize) {
         self.nodes[index].sync.check(id(other));
         self.drain(index);
     }
 
-    /// Lets so many milliseconds pass.
+    /// Advances the clock by `millis` milliseconds.
     pub(crate) fn run(&mut self, millis: u64) {
         let end = self.now + Duration::from_millis(millis);
         loop {
-            let flight = self.flying.keys().next().map(|(at, _)| *at);
+            let flight = self.in_flight.keys().next().map(|(at, _)| *at);
             let timers = self.nodes.iter().filter_map(|node| node.sync.poll_timeout());
             let next = timers.map(|(at, _)| at).chain(flight).min();
             let Some(next) = next.filter(|next| *next <= end) else { break };
             self.now = self.now.max(next);
-            while let Some(first) = self.flying.first_entry() {
+            while let Some(first) = self.in_flight.first_entry() {
                 if first.key().0 > self.now {
                     break;
                 }
@@ -287,7 +287,7 @@ impl Cluster {
                 }
                 Output::Table(event) => self.nodes[index].events.push(event),
                 Output::Watch { id, event } => self.nodes[index].watched.push((id, event)),
-                #[expect(deprecated, reason = "it is told until it goes")]
+                #[expect(deprecated, reason = "emitted until it is removed")]
                 other @ (Output::Fact { .. }
                 | Output::FactsSynced(_)
                 | Output::PullMember { .. }
@@ -301,7 +301,7 @@ impl Cluster {
     fn launch(&mut self, from: usize, to: &[NodeId], message: &Message, carrier: Carrier) {
         for node in to {
             let to = usize::from(node.as_bytes()[0]) - 1;
-            assert_ne!(to, from, "nobody sends to itself");
+            assert_ne!(to, from, "a node must not send to itself");
             self.nodes[from].sent += 1;
             if matches!(message, Message::Push { .. }) {
                 self.nodes[from].pushed += 1;
@@ -312,18 +312,18 @@ impl Cluster {
             }
             let late = Duration::from_micros(200 + if self.loss > 0 { roll % 5_000 } else { 0 });
             self.count += 1;
-            self.flying.insert((self.now + late, self.count), (from, to, message.clone()));
+            self.in_flight.insert((self.now + late, self.count), (from, to, message.clone()));
         }
     }
 
     pub(crate) fn roll(&mut self) -> u64 {
-        self.dice ^= self.dice << 13;
-        self.dice ^= self.dice >> 7;
-        self.dice ^= self.dice << 17;
-        self.dice >> 11
+        self.rng ^= self.rng << 13;
+        self.rng ^= self.rng >> 7;
+        self.rng ^= self.rng << 17;
+        self.rng >> 11
     }
 
-    /// All nodes hold the same facts, attachments and, where attached, entries.
+    /// Asserts that all nodes have the same facts, attachments and, if attached, entries.
     pub(crate) fn assert_equal(&self) {
         let first = &self.nodes[0].sync;
         for (index, node) in self.nodes.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! What is left of a network that is deleted: its tombstone.
+//! Tests that only the tombstone of a deleted network remains.
 
 use weft_api::{NetworkId, Space};
 
@@ -7,7 +7,7 @@ use super::faults::eager_collection;
 use crate::facts::FactKind;
 use crate::sync::*;
 
-/// The subject of a part of [`NET`].
+/// Returns the subject of a fact that belongs to [`NET`].
 fn part(number: u8) -> Vec<u8> {
     [NET.as_bytes().as_slice(), &[number]].concat()
 }
@@ -24,14 +24,14 @@ fn delete(cluster: &mut Cluster, node: usize) {
 }
 
 #[test]
-fn all_parts_of_a_network_end_with_it_on_every_node_and_do_not_return() {
+fn facts_of_a_deleted_network_are_dropped_permanently_on_every_node() {
     let mut cluster = Cluster::of(3);
     cluster.run(100);
     cluster.put(0, PART, &part(1), &[1]);
     let other = NetworkId::from_bytes([8; 16]);
     cluster.put(0, PART, other.as_bytes(), &[1]);
     cluster.run(50);
-    // One is away, and learns more of the network instead of its end.
+    // An isolated node misses the deletion, and adds another fact to the network.
     cluster.isolate(2);
     cluster.put(2, PART, &part(2), &[2]);
     delete(&mut cluster, 0);
@@ -51,7 +51,7 @@ fn all_parts_of_a_network_end_with_it_on_every_node_and_do_not_return() {
 }
 
 #[test]
-fn parts_that_an_older_disk_still_has_go_at_the_start() {
+fn facts_of_a_deleted_network_are_dropped_at_startup() {
     let mut cluster = Cluster::of(1);
     delete(&mut cluster, 0);
     let key = [&[PART.0], part(1).as_slice()].concat();
@@ -63,7 +63,7 @@ fn parts_that_an_older_disk_still_has_go_at_the_start() {
 }
 
 #[test]
-fn the_logs_of_a_deleted_network_go_and_what_another_still_has_of_them_is_no_alarm() {
+fn logs_of_a_deleted_network_are_dropped_without_a_rollback_alarm() {
     let mut cluster = Cluster::with(2, eager_collection);
     (0..2).for_each(|index| cluster.attach(index));
     cluster.create(0, "a", "1");
@@ -80,8 +80,8 @@ fn the_logs_of_a_deleted_network_go_and_what_another_still_has_of_them_is_no_ala
     assert_eq!(of_net(&cluster), 0);
     let lamport = cluster.nodes[0].sync.lamport;
     cluster.restart(0);
-    assert!(cluster.nodes[0].sync.lamport >= lamport, "the time of the log is kept");
-    assert!(cluster.nodes[1].sync.replicas[&NET].log(id(0)).is_some(), "the other was away");
+    assert!(cluster.nodes[0].sync.lamport >= lamport, "the Lamport time is preserved");
+    assert!(cluster.nodes[1].sync.replicas[&NET].log(id(0)).is_some(), "node 1 was isolated");
     cluster.heal();
     cluster.run(5_000);
     let alarmed = |output: &Output| matches!(output, Output::OwnRecordUnknown);

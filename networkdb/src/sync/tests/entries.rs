@@ -15,7 +15,7 @@ fn a_write_is_everywhere_within_coalescing_and_one_flight() {
 }
 
 #[test]
-fn a_lone_write_goes_at_once_and_those_right_after_it_go_together() {
+fn the_first_write_is_sent_immediately_and_the_next_are_batched() {
     let mut cluster = Cluster::attached(2);
     let pushed = |cluster: &Cluster| cluster.nodes[0].pushed;
     let before = pushed(&cluster);
@@ -26,7 +26,7 @@ fn a_lone_write_goes_at_once_and_those_right_after_it_go_together() {
         cluster.create(0, &format!("next-{number}"), "v");
         cluster.run(0);
     }
-    assert_eq!(pushed(&cluster) - before, 1, "they wait for each other");
+    assert_eq!(pushed(&cluster) - before, 1, "later writes are batched");
     cluster.run(3);
     assert_eq!(pushed(&cluster) - before, 2, "in one message");
     assert_eq!(cluster.walk(1).len(), 6);
@@ -62,7 +62,7 @@ fn a_network_that_is_not_attached_is_neither_read_nor_written() {
 }
 
 #[test]
-fn what_exceeds_a_bound_is_refused_and_nothing_changes() {
+fn a_write_that_exceeds_a_limit_changes_nothing() {
     let mut cluster = Cluster::with(1, |index| {
         let mut config = super::cluster::config(index);
         config.limits.entries_per_log = 2;
@@ -88,7 +88,7 @@ fn what_exceeds_a_bound_is_refused_and_nothing_changes() {
 }
 
 #[test]
-fn events_tell_create_update_delete_with_the_value_before() {
+fn events_include_the_previous_value() {
     let mut cluster = Cluster::attached(2);
     cluster.create(0, "k", "1");
     cluster.run(10);
@@ -97,7 +97,7 @@ fn events_tell_create_update_delete_with_the_value_before() {
     cluster.delete(0, "k");
     cluster.run(10);
     for node in &cluster.nodes {
-        let told: Vec<_> = node
+        let events: Vec<_> = node
             .events
             .iter()
             .map(|e| (e.change, e.cause, e.value.to_vec(), e.prev.as_ref().map(|p| p.to_vec())))
@@ -105,7 +105,7 @@ fn events_tell_create_update_delete_with_the_value_before() {
         let one = b"1".to_vec();
         let two = b"2".to_vec();
         assert_eq!(
-            told,
+            events,
             [
                 (Change::Create, Cause::Written, one.clone(), None),
                 (Change::Update, Cause::Written, two.clone(), Some(one)),
@@ -116,7 +116,7 @@ fn events_tell_create_update_delete_with_the_value_before() {
 }
 
 #[test]
-fn a_watch_hears_only_what_its_filter_admits() {
+fn a_watch_receives_only_matching_events() {
     let mut cluster = Cluster::attached(2);
     let filter = |prefix: &str| WatchFilter {
         network: Some(NET),
@@ -130,9 +130,9 @@ fn a_watch_hears_only_what_its_filter_admits() {
     cluster.create(0, "a1", "");
     cluster.create(0, "b1", "");
     cluster.run(10);
-    let heard: Vec<_> =
+    let received: Vec<_> =
         cluster.nodes[1].watched.iter().map(|(id, event)| (*id, &*event.key)).collect();
-    assert_eq!(heard, [(a, "a1"), (all, "a1"), (all, "b1")]);
+    assert_eq!(received, [(a, "a1"), (all, "a1"), (all, "b1")]);
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn a_thousand_entries_written_at_once_are_everywhere_in_a_tenth_of_a_second() {
 }
 
 #[test]
-fn lost_datagrams_are_made_good() {
+fn lost_datagrams_are_recovered() {
     let mut cluster = Cluster::attached(4);
     cluster.loss = 20;
     for index in 0..100 {
@@ -183,14 +183,14 @@ fn above_the_bound_a_node_pushes_to_few_and_all_still_get_it() {
 }
 
 #[test]
-fn a_node_that_attaches_is_fetching_until_the_tables_are_there_or_nobody_answers() {
+fn an_attaching_node_fetches_until_the_tables_arrive_or_it_times_out() {
     let mut cluster = Cluster::of(3);
     cluster.attach(0);
     cluster.create(0, "k", "v");
     cluster.run(3_000);
     let is_fetching =
         |cluster: &Cluster, index: usize| cluster.nodes[index].sync.is_fetching(NET, cluster.now);
-    assert!(!is_fetching(&cluster, 0), "nobody else was there to ask");
+    assert!(!is_fetching(&cluster, 0), "no other node was attached");
     cluster.attach(1);
     assert!(is_fetching(&cluster, 1));
     let before = cluster.now;
@@ -221,7 +221,7 @@ fn a_record_too_large_for_a_datagram_goes_by_stream() {
 }
 
 #[test]
-fn a_full_push_queue_is_told_and_anti_entropy_delivers() {
+fn a_full_push_queue_is_reported_and_anti_entropy_delivers() {
     let mut cluster = Cluster::with(2, |index| {
         let mut config = super::cluster::config(index);
         config.limits.push_queue_bytes = 200;
@@ -240,7 +240,7 @@ fn a_full_push_queue_is_told_and_anti_entropy_delivers() {
 fn every_reason_has_its_deadline() {
     let mut cluster = Cluster::attached(3);
     let mut seen = std::collections::BTreeSet::new();
-    cluster.tell(0, 2, MemberChange::Failed);
+    cluster.declare(0, 2, MemberChange::Failed);
     cluster.create(0, "k", "v");
     let heads = vec![(id(1), 5)];
     let message = Message::Announce { network: NET, heads, wish: message::Wish::Difference };

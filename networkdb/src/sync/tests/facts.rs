@@ -1,4 +1,4 @@
-//! Facts: pushed, compared, kept.
+//! Tests of the replication and storage of facts.
 
 use std::time::Duration;
 
@@ -56,7 +56,7 @@ fn many_facts_reach_a_newcomer_and_then_it_is_synced_with_everybody() {
 }
 
 #[test]
-fn synced_is_told_again_after_a_restart_and_facts_survive_it() {
+fn facts_survive_a_restart_and_are_synced_again() {
     let mut cluster = Cluster::of(2);
     cluster.put(0, KIND, b"s", &[1]);
     cluster.run(2_000);
@@ -65,9 +65,9 @@ fn synced_is_told_again_after_a_restart_and_facts_survive_it() {
     assert!(!cluster.nodes[1].sync.facts_synced(id(0)));
     cluster.run(1_500);
     assert!(cluster.nodes[1].sync.facts_synced(id(0)));
-    #[expect(deprecated, reason = "it is told until it goes")]
-    let told = Output::FactsSynced(id(0));
-    assert!(cluster.nodes[1].others.contains(&told));
+    #[expect(deprecated, reason = "emitted until it is removed")]
+    let synced = Output::FactsSynced(id(0));
+    assert!(cluster.nodes[1].others.contains(&synced));
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn malformed_facts_change_nothing_and_are_counted() {
 }
 
 #[test]
-fn facts_beyond_their_bound_are_refused_and_told() {
+fn facts_beyond_the_limit_are_refused_and_reported() {
     let mut cluster = Cluster::with(2, |index| {
         let mut config = config(index);
         config.limits.facts = if index == 0 { 100 } else { 1 };
@@ -99,7 +99,7 @@ fn facts_beyond_their_bound_are_refused_and_told() {
 }
 
 #[test]
-fn a_member_that_left_takes_its_entries_along_and_never_returns() {
+fn entries_of_a_node_that_left_are_dropped_permanently() {
     let mut cluster = Cluster::attached(3);
     cluster.create(2, "k", "v");
     cluster.run(10);
@@ -128,7 +128,7 @@ fn facts_of_a_failed_member_stay() {
     cluster.put(1, KIND, b"s", &[1]);
     cluster.run(100);
     cluster.isolate(1);
-    cluster.tell(0, 1, MemberChange::Failed);
+    cluster.declare(0, 1, MemberChange::Failed);
     cluster.run(u64::try_from(Duration::from_secs(60).as_millis()).unwrap());
     assert_eq!(cluster.nodes[0].sync.fact(KIND, b"s"), Some([1].as_slice()));
 }

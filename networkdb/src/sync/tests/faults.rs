@@ -1,4 +1,4 @@
-//! The schedules that would break rules 1 to 4 of replication: one log.
+//! Tests of replication rules 1 to 4, which concern a single log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +40,7 @@ pub(crate) fn since(owner: NodeId, span: (u64, u64), records: Vec<Record>) -> Me
     Message::Deltas { network: NET, deltas, rest: Rest::Nothing }
 }
 
-/// Node 0 alone with the memory of node 1's log: messages are handed to it by hand.
+/// Returns a cluster whose node 0 is isolated, so that the test controls all its messages.
 pub(crate) fn listener() -> Cluster {
     let mut cluster = Cluster::of(3);
     cluster.attach(0);
@@ -59,7 +59,7 @@ fn collect_now(cluster: &mut Cluster, index: usize) {
     while sync.poll_output().is_some() {}
 }
 
-/// Makes every node collect by bound, at the next collection.
+/// Makes every node drop all tombstones at the next collection.
 pub(crate) fn eager_collection(index: usize) -> SyncConfig {
     let mut config = config(index);
     config.limits.tombstones_per_log = 0;
@@ -129,7 +129,7 @@ fn rule_1_a_restart_after_the_newest_tombstone_was_collected_reuses_no_seq() {
     cluster.restart(0);
     cluster.create(0, "b", "2");
     cluster.run(10);
-    assert_eq!(cluster.value(1, "b").as_deref(), Some("2"), "seq 3 is news to the other");
+    assert_eq!(cluster.value(1, "b").as_deref(), Some("2"), "seq 3 is new to node 1");
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn rule_2_the_head_does_not_move_over_a_gap() {
     let mut cluster = listener();
     cluster.deliver(1, 0, push(id(1), vec![record(1, "a", Some("1")), record(3, "c", Some("3"))]));
     assert_eq!(extent(&cluster, 0, 1).head, 1);
-    assert_eq!(cluster.value(0, "c").as_deref(), Some("3"), "it counts all the same");
+    assert_eq!(cluster.value(0, "c").as_deref(), Some("3"), "it is visible anyway");
     cluster.deliver(1, 0, push(id(1), vec![record(2, "b", Some("2"))]));
     assert_eq!(extent(&cluster, 0, 1), Extent { head: 3, ..Extent::default() });
 }
@@ -176,20 +176,20 @@ fn rule_2_a_span_that_begins_above_the_head_leaves_the_gap_open() {
 }
 
 #[test]
-fn rule_2_a_gap_that_a_dead_owner_left_spreads_what_is_above_it() {
+fn rule_2_records_above_a_dead_owners_gap_are_replicated() {
     let mut cluster = Cluster::attached(3);
     let lone = push(id(2), vec![record(9, "k", Some("v"))]);
     cluster.isolate(2);
     cluster.deliver(1, 0, lone);
-    cluster.tell(0, 2, MemberChange::Failed);
-    cluster.tell(1, 2, MemberChange::Failed);
+    cluster.declare(0, 2, MemberChange::Failed);
+    cluster.declare(1, 2, MemberChange::Failed);
     cluster.run(2_500);
     assert_eq!(extent(&cluster, 1, 2), extent(&cluster, 0, 2));
     assert_eq!(cluster.value(1, "k").as_deref(), Some("v"));
 }
 
 #[test]
-fn rule_2_too_many_gaps_are_told_and_closed_by_a_delta() {
+fn rule_2_too_many_gaps_are_reported_and_closed_by_a_delta() {
     let mut cluster = listener();
     let gaps = cluster.nodes[0].sync.limits.gaps_per_log as u64;
     let many: Vec<_> = (1..=gaps + 5).map(|n| record(2 * n, &n.to_string(), Some(""))).collect();
@@ -201,7 +201,7 @@ fn rule_2_too_many_gaps_are_told_and_closed_by_a_delta() {
     assert_eq!(cluster.walk(0).len(), many.len());
 }
 
-// Rules 3 and 4: tombstones go, and nothing comes back.
+// Rules 3 and 4: tombstones are collected, and deleted entries never reappear.
 
 #[test]
 fn rule_3_a_stale_node_returning_after_collection_resurrects_nothing() {
@@ -216,7 +216,7 @@ fn rule_3_a_stale_node_returning_after_collection_resurrects_nothing() {
     cluster.run(10_000);
     for index in 0..2 {
         let log = cluster.nodes[index].sync.replicas[&NET].log(id(0)).unwrap();
-        assert!(log.floor() > 2, "tombstones went");
+        assert!(log.floor() > 2, "tombstones were collected");
     }
     assert!(cluster.value(2, "dead").is_some());
     cluster.heal();
@@ -238,18 +238,18 @@ fn rule_3_tombstones_above_the_head_are_kept() {
 }
 
 #[test]
-fn rule_3_a_map_older_than_what_is_held_is_ignored() {
+fn rule_3_a_map_older_than_the_head_is_ignored() {
     let mut cluster = listener();
     let log: Vec<_> = (1..=6).map(|seq| record(seq, &seq.to_string(), Some(""))).collect();
     cluster.deliver(1, 0, since(id(1), (0, 6), log));
     cluster.deliver(2, 0, map(id(1), 4, 4, (0, 4), vec![record(1, "1", Some(""))]));
-    assert_eq!(cluster.walk(0).len(), 6, "reordered: the map of head 4 says nothing at head 6");
+    assert_eq!(cluster.walk(0).len(), 6, "a map of head 4 is ignored at head 6");
     cluster.deliver(2, 0, map(id(1), 7, 7, (0, 7), vec![record(1, "1", Some(""))]));
     assert_eq!(cluster.walk(0).len(), 1);
 }
 
 #[test]
-fn rule_3_a_map_does_not_bring_back_what_was_absent_below_the_head() {
+fn rule_3_a_map_does_not_resurrect_records_below_the_head() {
     let mut cluster = listener();
     let log = vec![record(1, "a", Some("")), record(2, "b", Some("")), record(3, "b", None)];
     cluster.deliver(1, 0, push(id(1), log));
@@ -269,7 +269,7 @@ fn rule_3_a_map_in_pieces_counts_only_as_one_series() {
     cluster.deliver(1, 0, map(id(1), 9, 7, (0, 5), vec![record(4, "a", Some(""))]));
     cluster.deliver(2, 0, map(id(1), 9, 7, (5, 9), tail.clone()));
     assert_eq!(extent(&cluster, 0, 1).head, 5, "nor is another node's tail");
-    // Between two pieces: a late packet of a seq that the map says is dead.
+    // Between two pieces, deliver delayed records that the map marks as deleted.
     cluster.deliver(1, 0, push(id(1), vec![record(3, "dead", Some("late"))]));
     cluster.deliver(1, 0, push(id(1), vec![record(7, "dead too", Some("late"))]));
     cluster.deliver(1, 0, map(id(1), 9, 7, (5, 9), tail));

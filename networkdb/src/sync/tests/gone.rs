@@ -1,4 +1,4 @@
-//! Members who are gone for good, in numbers that all other facts never reach.
+//! Tests with far more removed nodes than the limit for other facts.
 
 use super::cluster::{Cluster, config, id};
 use crate::facts::FactKind;
@@ -6,7 +6,7 @@ use crate::sync::*;
 
 const GONE: u16 = 1_000;
 
-/// Bounds that so many are far above.
+/// Returns a configuration with limits far below `GONE`.
 fn small(index: usize) -> SyncConfig {
     let mut config = config(index);
     config.limits.facts = 150;
@@ -14,18 +14,18 @@ fn small(index: usize) -> SyncConfig {
     config
 }
 
-fn stranger(number: u16) -> NodeId {
+fn unknown_node(number: u16) -> NodeId {
     let mut bytes = [0xee; 16];
     bytes[..2].copy_from_slice(&number.to_be_bytes());
     NodeId::from_bytes(bytes)
 }
 
 fn leave(cluster: &mut Cluster, number: u16) {
-    cluster.put(0, FactKind::LEFT, stranger(number).as_bytes(), &[1]);
+    cluster.put(0, FactKind::LEFT, unknown_node(number).as_bytes(), &[1]);
 }
 
 #[test]
-fn more_members_gone_than_fit_a_frame_are_told_in_parts() {
+fn removal_facts_that_exceed_a_frame_are_sent_in_parts() {
     let mut cluster = Cluster::with(3, small);
     cluster.isolate(2);
     (0..GONE).for_each(|number| leave(&mut cluster, number));
@@ -38,7 +38,7 @@ fn more_members_gone_than_fit_a_frame_are_told_in_parts() {
         panic!("no digest but {digest:?}");
     };
     assert!((100..=150).contains(&items.len()), "{} items", items.len());
-    assert_eq!(buckets.last(), Some(&u8::MAX), "it says that it is a part");
+    assert_eq!(buckets.last(), Some(&u8::MAX), "the digest is marked as partial");
 
     cluster.heal();
     cluster.deliver(0, 2, Message::FactDigest { buckets, items });
@@ -46,7 +46,7 @@ fn more_members_gone_than_fit_a_frame_are_told_in_parts() {
         cluster.run(10);
         let sync = &cluster.nodes[2].sync;
         let has_all = sync.facts(FactKind::LEFT).count() == usize::from(GONE);
-        assert!(has_all || !sync.facts_synced(id(0)), "in step before it has all");
+        assert!(has_all || !sync.facts_synced(id(0)), "synced before it has all facts");
     }
     assert!(cluster.nodes[2].sync.facts_synced(id(0)));
     cluster.assert_equal();
@@ -63,7 +63,7 @@ fn a_newcomer_that_asks_for_many_gets_them_part_by_part() {
     (0..GONE).for_each(|number| leave(&mut cluster, number));
     cluster.run(1_000);
     cluster.heal();
-    // Each time it asks with what it has, and is in step only once nothing differs.
+    // Each request carries the current buckets. The node is synchronised once none differ.
     for _ in 0..40 {
         let buckets = cluster.nodes[1].sync.facts.buckets().to_vec();
         cluster.deliver(1, 0, Message::FactBuckets { buckets });
@@ -74,31 +74,31 @@ fn a_newcomer_that_asks_for_many_gets_them_part_by_part() {
 }
 
 #[test]
-fn what_the_gone_said_of_themselves_goes_once_they_are_many() {
+fn facts_of_removed_nodes_are_dropped_above_the_limit() {
     for kind in [FactKind::HOST_ROUTES, FactKind::KEY_USE, FactKind::TUNNEL_END] {
-        goes_once_they_are_many(kind);
+        assert_dropped_above_the_limit(kind);
     }
 }
 
-fn goes_once_they_are_many(kind: FactKind) {
+fn assert_dropped_above_the_limit(kind: FactKind) {
     let mut cluster = Cluster::with(2, small);
-    let said = |cluster: &Cluster, index: usize| cluster.nodes[index].sync.facts(kind).count();
+    let stored = |cluster: &Cluster, index: usize| cluster.nodes[index].sync.facts(kind).count();
     for number in 0..20 {
-        cluster.put(0, kind, stranger(number).as_bytes(), &[7]);
+        cluster.put(0, kind, unknown_node(number).as_bytes(), &[7]);
     }
     (0..10).for_each(|number| leave(&mut cluster, number));
     cluster.run(100);
-    assert_eq!((said(&cluster, 0), said(&cluster, 1)), (20, 20));
+    assert_eq!((stored(&cluster, 0), stored(&cluster, 1)), (20, 20));
 
     leave(&mut cluster, 10);
     cluster.run(100);
-    assert_eq!((said(&cluster, 0), said(&cluster, 1)), (9, 9));
+    assert_eq!((stored(&cluster, 0), stored(&cluster, 1)), (9, 9));
     leave(&mut cluster, 11);
-    cluster.put(1, kind, stranger(3).as_bytes(), &[8]);
+    cluster.put(1, kind, unknown_node(3).as_bytes(), &[8]);
     cluster.run(100);
-    assert_eq!((said(&cluster, 0), said(&cluster, 1)), (8, 8));
+    assert_eq!((stored(&cluster, 0), stored(&cluster, 1)), (8, 8));
     cluster.restart(1);
-    assert_eq!(said(&cluster, 1), 8);
+    assert_eq!(stored(&cluster, 1), 8);
     cluster.run(1_000);
     cluster.assert_equal();
 }

@@ -1,4 +1,4 @@
-//! The schedules that would break rules 5 to 9 of replication: owners, attachments, digests.
+//! Tests of replication rules 5 to 9: owners, attachments and digests.
 
 use weft_api::{NetworkId, NodeId};
 
@@ -9,7 +9,7 @@ use crate::table::log::Extent;
 use crate::table::record::Record;
 use crate::table::{Cause, Change};
 
-// Rule 5: for one key the greatest (stamp, owner) counts.
+// Rule 5: for each key, the greatest (stamp, owner) wins.
 
 #[test]
 fn rule_5_a_superseded_owner_deletes_its_entry() {
@@ -53,7 +53,7 @@ fn rule_5_a_failed_owner_is_hidden_after_a_grace_and_no_lower_one_replaces_it() 
     cluster.deliver(2, 0, push(id(2), vec![record(1, "k", Some("high"))]));
     let low = vec![Record { stamp: 1, ..record(1, "k", Some("low")) }];
     cluster.deliver(1, 0, push(id(1), low));
-    cluster.tell(0, 2, MemberChange::Failed);
+    cluster.declare(0, 2, MemberChange::Failed);
     cluster.run(4_900);
     assert_eq!(cluster.value(0, "k").as_deref(), Some("high"), "within the grace");
     cluster.run(200);
@@ -67,7 +67,7 @@ fn rule_5_a_hidden_key_can_be_created_by_another_and_its_owner_yields_on_return(
     cluster.create(2, "k", "of 2");
     cluster.run(10);
     cluster.isolate(2);
-    (0..2).for_each(|index| cluster.tell(index, 2, MemberChange::Failed));
+    (0..2).for_each(|index| cluster.declare(index, 2, MemberChange::Failed));
     cluster.run(6_000);
     cluster.create(0, "k", "of 0");
     cluster.run(10);
@@ -81,14 +81,14 @@ fn rule_5_a_hidden_key_can_be_created_by_another_and_its_owner_yields_on_return(
     assert_eq!(log.live_entries(), 0, "2 deleted its superseded entry");
 }
 
-// Rule 6: hidden is not dropped.
+// Rule 6: hidden entries are not dropped.
 
 #[test]
 fn rule_6_a_failed_owners_entries_keep_merging_and_are_back_at_once() {
     let mut cluster = listener();
     let watch = cluster.nodes[0].sync.watch(WatchFilter::default());
     cluster.deliver(1, 0, push(id(1), vec![record(1, "a", Some("1"))]));
-    cluster.tell(0, 1, MemberChange::Failed);
+    cluster.declare(0, 1, MemberChange::Failed);
     cluster.run(6_000);
     cluster.deliver(2, 0, push(id(1), vec![record(2, "b", Some("2")), record(3, "a", None)]));
     assert_eq!(cluster.walk(0).len(), 0);
@@ -104,7 +104,7 @@ fn rule_6_a_failed_owners_entries_keep_merging_and_are_back_at_once() {
     assert_eq!(
         data_path,
         [(Change::Create, "a"), (Change::Create, "b"), (Change::Delete, "a")],
-        "without Hidden and Returned, events are what a data path follows"
+        "the data path follows all events except Hidden and Returned"
     );
     let seen: Vec<_> = node
         .watched
@@ -119,17 +119,17 @@ fn rule_6_a_failed_owners_entries_keep_merging_and_are_back_at_once() {
             (Change::Delete, Cause::Hidden, "a"),
             (Change::Create, Cause::Returned, "b"),
         ],
-        "a watch sees what reads show"
+        "a watch follows the visible entries"
     );
 }
 
 #[test]
-fn rule_6_the_data_path_hears_when_a_hidden_owner_leaves() {
+fn rule_6_the_data_path_is_notified_when_a_hidden_owner_leaves() {
     let mut cluster = listener();
     cluster.deliver(1, 0, push(id(1), vec![record(1, "a", Some("1"))]));
-    cluster.tell(0, 1, MemberChange::Failed);
+    cluster.declare(0, 1, MemberChange::Failed);
     cluster.run(6_000);
-    cluster.tell(0, 1, MemberChange::Forgotten);
+    cluster.declare(0, 1, MemberChange::Forgotten);
     let last = cluster.nodes[0].events.last().unwrap();
     assert_eq!((last.change, last.cause), (Change::Delete, Cause::Left));
 }
@@ -139,14 +139,14 @@ fn rule_6_a_short_failure_is_not_seen() {
     let mut cluster = Cluster::attached(2);
     cluster.create(1, "k", "v");
     cluster.run(10);
-    cluster.tell(0, 1, MemberChange::Failed);
+    cluster.declare(0, 1, MemberChange::Failed);
     cluster.run(1_000);
     cluster.up(0, 1);
     cluster.run(10_000);
     assert_eq!(cluster.nodes[0].events.len(), 1);
 }
 
-// Rule 7: attachments route, and decide nothing.
+// Rule 7: attachments select recipients, but do not affect validity.
 
 #[test]
 fn rule_7_a_record_is_accepted_before_its_owners_attachment_is_known() {
@@ -168,14 +168,14 @@ fn rule_7_an_attaching_node_gets_the_tables_at_once() {
 }
 
 #[test]
-fn rule_7_a_node_that_attaches_before_it_knows_who_else_is_there_gets_the_tables_soon() {
+fn rule_7_a_node_that_attaches_before_it_knows_its_peers_gets_the_tables_soon() {
     let mut cluster = Cluster::of(3);
     cluster.isolate(2);
     (0..2).for_each(|index| cluster.attach(index));
     cluster.create(0, "k", "v");
     cluster.run(2_000);
     cluster.attach(2);
-    cluster.lose_flying();
+    cluster.drop_in_flight();
     cluster.heal();
     cluster.up(2, 0);
     cluster.run(10);
@@ -220,7 +220,7 @@ fn rule_7_deletes_of_a_detach_arrive_though_every_packet_was_lost() {
     cluster.create(0, "k", "v");
     cluster.run(10);
     cluster.detach(0);
-    cluster.lose_flying();
+    cluster.drop_in_flight();
     cluster.run(3_500);
     for index in 1..3 {
         assert_eq!(cluster.value(index, "k"), None, "node {index}");
@@ -253,19 +253,19 @@ fn rule_7_attachments_of_others_survive_a_restart() {
     assert_eq!(cluster.nodes[0].sync.attached(NET), [id(0), id(1), id(2)]);
 }
 
-// Rule 8: records of the unknown are not stored.
+// Rule 8: records from unknown owners are not stored.
 
 #[test]
 fn rule_8_an_unknown_owners_record_waits_until_its_member_is_known() {
     let mut cluster = Cluster::attached(3);
-    let stranger = NodeId::from_bytes([99; 16]);
-    cluster.deliver(1, 0, push(stranger, vec![record(1, "k", Some("v"))]));
+    let unknown = NodeId::from_bytes([99; 16]);
+    cluster.deliver(1, 0, push(unknown, vec![record(1, "k", Some("v"))]));
     assert_eq!(cluster.value(0, "k"), None);
-    let pull = Output::PullMember { node: stranger, from: id(1) };
+    let pull = Output::PullMember { node: unknown, from: id(1) };
     assert!(cluster.nodes[0].others.contains(&pull));
     let now = cluster.now;
-    cluster.nodes[0].sync.on_member(stranger, MemberChange::Failed, now);
-    cluster.deliver(1, 0, push(stranger, vec![record(1, "k", Some("v"))]));
+    cluster.nodes[0].sync.on_member(unknown, MemberChange::Failed, now);
+    cluster.deliver(1, 0, push(unknown, vec![record(1, "k", Some("v"))]));
     assert_eq!(cluster.value(0, "k").as_deref(), Some("v"));
 }
 
@@ -276,13 +276,13 @@ fn rule_8_owners_are_bounded() {
         config.limits.owners = 1;
         config
     });
-    let stranger = NodeId::from_bytes([99; 16]);
+    let unknown = NodeId::from_bytes([99; 16]);
     let now = cluster.now;
-    cluster.nodes[0].sync.on_member(stranger, MemberChange::Failed, now);
+    cluster.nodes[0].sync.on_member(unknown, MemberChange::Failed, now);
     assert_eq!(cluster.nodes[0].sync.poll_output(), Some(Output::Overflow(Bound::Owners)));
 }
 
-// Rule 9: what differs is found, and only that is sent.
+// Rule 9: nodes detect differences, and send only those.
 
 #[test]
 fn rule_9_a_quiet_cluster_sends_one_check_a_node_and_round() {
@@ -309,7 +309,7 @@ fn rule_9_a_lost_push_is_repaired_within_two_seconds() {
 }
 
 #[test]
-fn rule_9_both_halves_of_a_split_merge() {
+fn rule_9_both_sides_of_a_partition_converge() {
     let mut cluster = Cluster::attached(4);
     for (a, b) in [(0, 2), (0, 3), (1, 2), (1, 3)] {
         cluster.cut(a, b);
@@ -350,7 +350,7 @@ fn a_rolled_back_disk_is_noticed_and_writes_no_more() {
 }
 
 #[test]
-fn two_records_in_one_place_of_a_log_are_an_alarm() {
+fn two_records_with_the_same_seq_raise_an_alarm() {
     let mut cluster = listener();
     cluster.deliver(1, 0, push(id(1), vec![record(1, "k", Some("v"))]));
     cluster.deliver(2, 0, push(id(1), vec![record(1, "k", Some("w"))]));
@@ -362,11 +362,11 @@ fn two_records_in_one_place_of_a_log_are_an_alarm() {
 // Hostile or damaged messages change no state.
 
 #[test]
-fn senseless_messages_are_counted_and_change_nothing() {
+fn malformed_messages_are_counted_and_change_nothing() {
     let mut cluster = listener();
     let owner = id(1);
     let before = cluster.nodes[0].sync.replicas[&NET].hash();
-    let senseless = [
+    let malformed = [
         push(owner, vec![record(0, "k", Some("v")), record(u64::MAX, "k", Some("v"))]),
         push(owner, vec![record(1, &"k".repeat(300), None)]),
         since(owner, (5, 3), vec![]),
@@ -378,8 +378,8 @@ fn senseless_messages_are_counted_and_change_nothing() {
         Message::FactDigest { buckets: vec![200, 1], items: vec![] },
         Message::Heads { network: NET, extents: vec![(id(2), Extent::default()); 2] },
     ];
-    let count = senseless.len();
-    senseless.into_iter().for_each(|message| cluster.deliver(1, 0, message));
+    let count = malformed.len();
+    malformed.into_iter().for_each(|message| cluster.deliver(1, 0, message));
     assert_eq!(cluster.nodes[0].sync.replicas[&NET].hash(), before);
     let counters = *cluster.nodes[0].sync.counters();
     assert!(counters.malformed_message + counters.record_bound >= count as u64);

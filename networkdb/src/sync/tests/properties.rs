@@ -1,4 +1,4 @@
-//! The laws of the merge, and convergence after any schedule.
+//! Property tests of the merge rules, and of convergence after any schedule.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -12,9 +12,9 @@ use crate::sync::message::Rest;
 use crate::sync::{Limits, Message, Output};
 use crate::table::log::{Extent, Verdict};
 use crate::table::record::{EntryKey, Record};
-use crate::table::replica::{Counted, Replica};
+use crate::table::replica::{Winner, Replica};
 
-/// What an owner wrote: for each seq a key and whether it lives.
+/// An owner's writes: for each seq, a key and whether it is live or a tombstone.
 type Script = Vec<(u8, bool)>;
 
 fn records(script: &Script) -> Vec<Record> {
@@ -26,7 +26,7 @@ fn records(script: &Script) -> Vec<Record> {
     script.iter().enumerate().map(write).collect()
 }
 
-type State = (u64, Vec<(NodeId, Extent)>, Vec<(EntryKey, Option<Counted>)>);
+type State = (u64, Vec<(NodeId, Extent)>, Vec<(EntryKey, Option<Winner>)>);
 
 fn state(replica: &Replica) -> State {
     assert_eq!(replica.hash(), replica.recomputed_hash());
@@ -112,12 +112,12 @@ proptest! {
         prop_assert_eq!(state(&again), state(&once));
     }
 
-    /// Holders that collect their tombstones at different times, an asker that stopped listening
-    /// at some point, and late packets between the pieces: all end where the owner is.
+    /// All replicas converge on the owner's state, despite tombstone collection at different times,
+    /// a requester with a partial log, and delayed packets between deltas.
     #[test]
     fn no_collection_and_no_late_packet_resurrects_anything(
         script in proptest::collection::vec((0u8..6, any::<bool>()), 1..40),
-        heard in 0usize..40,
+        received in 0usize..40,
         holder_at in 0usize..40,
         collect_at in 0usize..40,
         late in proptest::collection::vec(0usize..40, 0..6),
@@ -135,7 +135,7 @@ proptest! {
         let mut holder = upto(holder_at);
         sync(&owner, &mut holder, piece, now);
         holder.collect(None, 0);
-        let mut asker = upto(heard);
+        let mut asker = upto(received);
         let extent = asker.extent(id(0));
         let deltas = holder.log(id(0)).map(|log| log.deltas(id(0), &extent, piece));
         let mut late = late.into_iter();
@@ -163,7 +163,7 @@ enum Step {
     Isolate(usize),
     Heal,
     Restart(usize),
-    LoseFlying,
+    DropInFlight,
     Run(u64),
 }
 
@@ -180,7 +180,7 @@ fn step(nodes: usize) -> impl Strategy<Value = Step> {
         1 => node.clone().prop_map(Step::Isolate),
         1 => Just(Step::Heal),
         1 => node.prop_map(Step::Restart),
-        1 => Just(Step::LoseFlying),
+        1 => Just(Step::DropInFlight),
         5 => (1u64..1_500).prop_map(Step::Run),
     ]
 }
@@ -192,7 +192,7 @@ fn take(cluster: &mut Cluster, step: Step) {
         call(&mut cluster.nodes[node].sync);
         cluster.tick(node);
     };
-    // Calls may be refused: the schedule does not know what is live.
+    // Calls may fail, because the schedule does not track which keys exist.
     match step {
         Step::Create(n, k) => sync(cluster, n, &|sync| {
             let _ = sync.create_entry(NET, "t", &key(k), vec![k], now);
@@ -214,7 +214,7 @@ fn take(cluster: &mut Cluster, step: Step) {
         Step::Isolate(n) => cluster.isolate(n),
         Step::Heal => cluster.heal(),
         Step::Restart(n) => cluster.restart(n),
-        Step::LoseFlying => cluster.lose_flying(),
+        Step::DropInFlight => cluster.drop_in_flight(),
         Step::Run(millis) => cluster.run(millis),
     }
 }
@@ -242,9 +242,9 @@ proptest! {
         cluster.loss = 0;
         cluster.run(6_000);
         cluster.assert_equal();
-        let told: Vec<_> = cluster.nodes.iter().flat_map(|node| &node.others).collect();
+        let outputs: Vec<_> = cluster.nodes.iter().flat_map(|node| &node.others).collect();
         let bad = |output: &&&Output| matches!(output, Output::Alarm(_) | Output::OwnRecordUnknown);
-        prop_assert!(told.iter().find(bad).is_none());
+        prop_assert!(outputs.iter().find(bad).is_none());
     }
 
     #[test]
@@ -262,14 +262,15 @@ proptest! {
         (0..2).for_each(|index| take(&mut cluster, Step::Attach(index)));
         cluster.heal();
         cluster.loss = 0;
-        cluster.lose_flying();
+        cluster.drop_in_flight();
         for index in 0..2 {
             cluster.nodes[index].sync.flush(cluster.now);
             cluster.tick(index);
         }
-        cluster.lose_flying();
+        cluster.drop_in_flight();
         cluster.check(0, 1);
-        // Attachments, then what they allow, then what was superseded by it: within one second.
+        // Attachments, then their logs, then the deletes of superseded entries converge in a
+        // second.
         cluster.run(1_400);
         cluster.assert_equal();
     }

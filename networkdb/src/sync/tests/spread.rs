@@ -1,10 +1,10 @@
-//! How long writes take until all hold them, as their owner hears of it.
+//! Tests of the time until all peers acknowledge a write, as measured by its owner.
 
 use std::time::Duration;
 
 use super::cluster::Cluster;
 
-/// Writes on a node, and what it heard of since: how many were confirmed, and how late the last.
+/// Writes on node 0, and returns the number and total latency of the new measurements.
 fn spread(cluster: &mut Cluster, key: &str, then: impl Fn(&mut Cluster)) -> (u64, Duration) {
     let before = cluster.nodes[0].sync.write_spread().clone();
     cluster.create(0, key, "1");
@@ -14,7 +14,7 @@ fn spread(cluster: &mut Cluster, key: &str, then: impl Fn(&mut Cluster)) -> (u64
 }
 
 #[test]
-fn a_write_has_spread_when_the_last_member_says_that_it_holds_it() {
+fn write_latency_ends_with_the_last_acknowledgement() {
     let mut cluster = Cluster::attached(4);
     let (count, took) = spread(&mut cluster, "a", |cluster| cluster.run(500));
     assert_eq!(count, 1);
@@ -26,6 +26,6 @@ fn a_write_has_spread_when_the_last_member_says_that_it_holds_it() {
         cluster.heal();
         cluster.run(3_000);
     });
-    assert_eq!(count, 1, "it is one write, however often it was asked for");
+    assert_eq!(count, 1, "retries do not count the write again");
     assert!((2_000..3_500).contains(&took.as_millis()), "{took:?}");
 }

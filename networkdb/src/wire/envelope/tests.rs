@@ -20,7 +20,7 @@ fn ring() -> KeyRing {
 }
 
 #[test]
-fn what_is_sealed_opens_for_its_receiver() {
+fn the_receiver_can_decrypt_a_datagram() {
     let bytes = seal(&ring(), header(), end(2), b"hello");
     assert_eq!(bytes.len(), OVERHEAD + 5);
     let read = Header::read(&bytes).unwrap();
@@ -30,12 +30,12 @@ fn what_is_sealed_opens_for_its_receiver() {
 }
 
 #[test]
-fn another_receiver_or_another_boot_of_it_cannot_open() {
+fn another_receiver_or_boot_cannot_decrypt() {
     let bytes = seal(&ring(), header(), end(2), b"hello");
     let read = Header::read(&bytes).unwrap();
     assert_eq!(open(&ring(), &read, end(3), &bytes), Err(EnvelopeError::BadAuth));
-    let reborn = End { boot: Boot { counter: 4, nonce: 77 }, ..end(2) };
-    assert_eq!(open(&ring(), &read, reborn, &bytes), Err(EnvelopeError::BadAuth));
+    let restarted = End { boot: Boot { counter: 4, nonce: 77 }, ..end(2) };
+    assert_eq!(open(&ring(), &read, restarted, &bytes), Err(EnvelopeError::BadAuth));
 }
 
 #[test]
@@ -50,15 +50,15 @@ fn every_flipped_bit_is_noticed() {
 }
 
 #[test]
-fn an_older_key_of_the_ring_still_opens() {
+fn an_older_key_of_the_ring_still_decrypts() {
     let old = ring();
     let bytes = seal(&old, header(), end(2), b"hello");
     let mut ring = KeyRing::new(2, Key::from_bytes([8; 32]));
     ring.add(1, Key::from_bytes([7; 32]));
     let read = Header::read(&bytes).unwrap();
     assert_eq!(open(&ring, &read, end(2), &bytes).unwrap(), b"hello");
-    let strangers = KeyRing::new(3, Key::from_bytes([7; 32]));
-    assert_eq!(open(&strangers, &read, end(2), &bytes), Err(EnvelopeError::BadAuth));
+    let other_ring = KeyRing::new(3, Key::from_bytes([7; 32]));
+    assert_eq!(open(&other_ring, &read, end(2), &bytes), Err(EnvelopeError::BadAuth));
 }
 
 #[test]
