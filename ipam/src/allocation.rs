@@ -1,8 +1,8 @@
 //! Allocations without an endpoint: the fact of kind 6.
 //!
-//! The owner of the address writes them, and while it is away a Swarm leader that replays. The
-//! generation grows with each allocation, and a release names the generation it ends, so a late
-//! release ends no later allocation.
+//! The address's owner writes the fact. While the owner is unreachable, a Swarm leader that replays
+//! an allocation may write it too. Each allocation increments the generation, and a release
+//! specifies the generation that it ends, so a delayed release cannot end a later allocation.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,10 +10,10 @@ use crate::codec;
 use crate::ranges::JoinError;
 use crate::request::Purpose;
 
-/// The longest name of an auxiliary address, in bytes.
+/// The maximum length of an auxiliary address's name, in bytes.
 pub(crate) const NAME_BYTES_MAX: usize = 128;
 
-/// What an address without an endpoint is for.
+/// The purpose of an allocation without an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Kind {
     Gateway,
@@ -21,9 +21,9 @@ pub(crate) enum Kind {
     Swarm,
 }
 
-/// The state of one address. The order is that of the join: a later generation, then its release,
-/// then (never, while owners are single and leaders replay what was allocated) the greater kind;
-/// dropped with its network last.
+/// The state of one address. The derived order is the merge order: generation, then the released
+/// flag, then the kind. The kind never decides as long as each address has one owner and leaders
+/// replay only real allocations. `Dropped` (the network was deleted) overrides all other states.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Allocation {
     Live { generation: u64, released: bool, kind: Kind },
@@ -31,7 +31,7 @@ pub(crate) enum Allocation {
 }
 
 impl Kind {
-    /// `None` for an endpoint, whose address is its node's own affair.
+    /// Returns `None` for an endpoint, whose address is recorded only on its own node.
     pub(crate) fn of(purpose: &Purpose) -> Option<Self> {
         match purpose {
             Purpose::Endpoint(_) => None,
@@ -41,7 +41,7 @@ impl Kind {
         }
     }
 
-    /// Whether its name, if it has one, is within bounds.
+    /// Whether the name, if there is one, is within the length limit.
     pub(crate) fn is_valid(&self) -> bool {
         match self {
             Self::Gateway | Self::Swarm => true,
@@ -51,7 +51,7 @@ impl Kind {
 }
 
 impl Allocation {
-    /// What holds the address, if anything does.
+    /// The kind of the allocation, unless it is released or dropped.
     pub(crate) fn held(&self) -> Option<&Kind> {
         match self {
             Self::Live { released: false, kind, .. } => Some(kind),
@@ -80,11 +80,11 @@ impl Allocation {
     }
 }
 
-/// Joins two states of one allocation without an endpoint: the later one counts; `None` means that
-/// `incoming` adds nothing.
+/// Merges two states of an allocation without an endpoint. The later state wins. Returns `None` if
+/// `incoming` changes nothing.
 ///
 /// # Errors
-/// When either does not decode.
+/// Either state cannot be decoded.
 pub fn join_allocations(
     current: Option<&[u8]>,
     incoming: &[u8],
@@ -120,7 +120,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn joins_commute_associate_and_repeat_without_effect(
+        fn merge_is_commutative_associative_and_idempotent(
             a in states(), b in states(), c in states(),
         ) {
             let (a, b, c) = (a.encode(), b.encode(), c.encode());
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_of_any_length_is_not_a_name() {
+    fn overlong_auxiliary_name_is_rejected() {
         let kind = Kind::Auxiliary("x".repeat(NAME_BYTES_MAX + 1));
         let bytes = Allocation::Live { generation: 1, released: false, kind }.encode();
         assert_eq!(join_allocations(None, &bytes), Err(JoinError("allocation")));

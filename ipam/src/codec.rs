@@ -1,8 +1,8 @@
-//! The one place that turns values into bytes: bincode 2, standard configuration, bounded.
+//! All serialisation in this crate: bincode 2 with the standard configuration and a size limit.
 
 use serde::{Serialize, de::DeserializeOwned};
 
-/// The most bytes one value may ask for: a /16 owned address by address takes a tenth of it.
+/// The size limit for decoding a value. A /16 with one interval per address needs a tenth of it.
 const BYTES_MAX: usize = 8 << 20;
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
@@ -10,7 +10,7 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
         .expect("plain data always encodes")
 }
 
-/// `None` when the bytes are not exactly one value.
+/// Returns `None` unless the bytes are exactly one value.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let config = bincode::config::standard().with_limit::<BYTES_MAX>();
     let (value, used) = bincode::serde::decode_from_slice(bytes, config).ok()?;

@@ -1,36 +1,36 @@
-//! Why a request fails. The first nine are libnetwork's well-known errors (package `ipamapi`).
+//! Request errors. The first nine are libnetwork's well-known errors (package `ipamapi`).
 
 use std::fmt;
 use std::time::Duration;
 
 use weft_api::NodeId;
 
-/// Why addresses are short, for the text behind `no available addresses on this pool`.
+/// The causes of a shortage, appended to `no available addresses on this pool`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Shortage {
-    /// Owners of parts of the pool that are not alive and so could not be asked.
+    /// Owners of parts of the pool that were not queried because they are not alive.
     pub away: Vec<NodeId>,
-    /// Live owners that did not answer in time.
+    /// Live owners that did not respond in time.
     pub silent: Vec<NodeId>,
-    /// Default pools of this node that were released and rest before they are used again.
+    /// The number of this node's released default pools that are still in their reuse delay.
     pub resting: u128,
 }
 
 impl Shortage {
-    /// Tells it with nodes as `name` calls them; empty where there is nothing to tell.
+    /// Describes the shortage, formatting nodes with `name`. Empty if no cause is known.
     pub fn tell(&self, name: impl Fn(&NodeId) -> String) -> String {
         let list = |nodes: &[NodeId]| nodes.iter().map(&name).collect::<Vec<_>>().join(", ");
-        let mut told = String::new();
+        let mut text = String::new();
         if !self.away.is_empty() {
-            told += &format!("; owners of other parts of it are away: {}", list(&self.away));
+            text += &format!("; owners of other ranges are unreachable: {}", list(&self.away));
         }
         if !self.silent.is_empty() {
-            told += &format!("; owners that did not answer: {}", list(&self.silent));
+            text += &format!("; owners that did not answer: {}", list(&self.silent));
         }
         if self.resting > 0 {
-            told += &format!("; {} released on this node rest before reuse", self.resting);
+            text += &format!("; {} on this node are in their reuse delay", self.resting);
         }
-        told
+        text
     }
 }
 
@@ -40,10 +40,10 @@ impl fmt::Display for Shortage {
     }
 }
 
-/// Why a request was not granted. No state has changed then.
+/// The reason that a request failed. A failed request changes no state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// `ErrInvalidAddressSpace` (invalid parameter): not a space this node serves.
+    /// `ErrInvalidAddressSpace` (invalid parameter): this node does not serve the space.
     #[error("invalid address space")]
     InvalidAddressSpace,
     /// `ErrInvalidPool` (invalid parameter).
@@ -52,13 +52,13 @@ pub enum Error {
     /// `ErrInvalidSubPool` (invalid parameter): the sub-pool is not inside the pool.
     #[error("invalid address subpool")]
     InvalidSubPool,
-    /// `ErrNoAvailableIPs` (unavailable): nobody reachable has a free one.
+    /// `ErrNoAvailableIPs` (unavailable): no reachable node has a free address.
     #[error("no available addresses on this pool{0}")]
     NoAvailableIps(Shortage),
     /// `ErrNoIPReturned` (unavailable): the owner granted something else.
     #[error("no address returned")]
     NoIpReturned,
-    /// `ErrIPAlreadyAllocated` (forbidden): bound to something else.
+    /// `ErrIPAlreadyAllocated` (forbidden): the address is allocated for another purpose.
     #[error("Address already in use")]
     IpAlreadyAllocated,
     /// `ErrIPOutOfRange` (invalid parameter).
@@ -67,48 +67,49 @@ pub enum Error {
     /// `ErrPoolOverlap` (forbidden).
     #[error("Pool overlaps with other one on this address space")]
     PoolOverlap,
-    /// `ErrBadPool` (invalid parameter): no such pool is known here.
+    /// `ErrBadPool` (invalid parameter): this node does not know the pool.
     #[error("address space does not contain specified address pool")]
     BadPool,
-    /// `ErrIPAlreadyAllocated` too: released lately, it rests. Of addresses only an owner of an
-    /// earlier release says so; who names one that nothing has gets it.
-    #[error("Address already in use: it was released and rests for {} more", seconds(*.0))]
+    /// Also `ErrIPAlreadyAllocated`: the value is in its reuse delay. For addresses, only owners
+    /// that run an older release return this; newer ones grant an explicit request for an unused
+    /// address.
+    #[error("Address already in use: it was released, and its reuse delay ends in {}", seconds(*.0))]
     Resting(Duration),
-    /// Unavailable: the owner of the wanted address cannot be asked.
-    #[error("the owner of {address} ({}) is away", owner.short())]
+    /// Unavailable: the owner of the requested address is unreachable.
+    #[error("the owner of {address} ({}) is unreachable", owner.short())]
     OwnerAway {
-        /// What was asked for: an address or a VNI.
+        /// The requested address or VNI.
         address: String,
-        /// Who owns it.
+        /// The unreachable owner.
         owner: NodeId,
     },
-    /// Unavailable: the wanted address is in nobody's range as far as this node knows.
+    /// Unavailable: this node knows no range that contains the requested address.
     #[error("the owner of {0} is not known yet")]
     OwnerUnknown(String),
     /// Invalid parameter: the name of an auxiliary address is longer than 128 bytes.
     #[error("the name of an auxiliary address has {0} bytes; 128 are allowed")]
     LongName(usize),
-    /// Unavailable: facts are not yet synced with every live member since this start.
+    /// Unavailable: this node has not synced facts with every live member since it started.
     #[error("not ready: the cluster's facts are not yet synced with every live member")]
     NotReady,
-    /// Unavailable: this node hands its ranges over and leaves.
+    /// Unavailable: this node is handing over its ranges to leave the cluster.
     #[error("this node is leaving the cluster")]
     Leaving,
-    /// Unavailable: this node's disk lacks what it once wrote; it must take a new identity.
-    #[error("this node's disk was rolled back; it allocates nothing until it has a new identity")]
+    /// Unavailable: this node's disk has lost earlier writes, so the node needs a new identity.
+    #[error("this node's disk was rolled back; it cannot allocate until it has a new identity")]
     RolledBack,
-    /// Unavailable: the bound on waiting requests is reached.
-    #[error("too many requests wait for addresses")]
+    /// Unavailable: the limit on waiting requests is reached.
+    #[error("too many address requests are pending")]
     Busy,
-    /// Unavailable: every default pool (or VNI) that could be had is taken, or overlaps a route or
-    /// name server of a live host.
+    /// Unavailable: every obtainable default pool (or VNI) is taken, or overlaps a route or name
+    /// server of a live host.
     #[error("no free default pool or VNI is left{0}")]
     NoMoreBlocks(Shortage),
 }
 
 impl Error {
-    /// Tells whether the same request may be granted later, or of another pool: what libnetwork
-    /// calls unavailable.
+    /// Whether the same request may succeed later or in another pool. libnetwork calls such errors
+    /// unavailable.
     pub const fn may_pass(&self) -> bool {
         match self {
             Self::NoAvailableIps(_)
@@ -133,19 +134,19 @@ impl Error {
     }
 }
 
-/// Why durable state could not be taken up again.
+/// The reason that durable state could not be restored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
-    /// A record of ours does not decode: the store is damaged or newer than this program.
+    /// A record cannot be decoded: the store is damaged or newer than this program.
     #[error("ipam record {key} is damaged or newer than this program")]
     Record {
-        /// Its key, hexadecimal.
+        /// The record's key, in hexadecimal.
         key: String,
     },
-    /// A fact does not decode.
+    /// A fact cannot be decoded.
     #[error("ipam fact {subject} is damaged or newer than this program")]
     Fact {
-        /// Its subject, hexadecimal.
+        /// The fact's subject, in hexadecimal.
         subject: String,
     },
 }

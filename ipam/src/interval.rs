@@ -1,8 +1,8 @@
-//! Maps from intervals of integers to values, kept canonical: no two neighbours carry one value.
+//! Maps from integer intervals to values. Adjacent intervals with equal values are always merged.
 
 use std::collections::BTreeMap;
 
-/// What an interval map holds where it holds anything.
+/// A map from disjoint, inclusive intervals to values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct IntervalMap<V> {
     spans: BTreeMap<u128, (u128, V)>,
@@ -30,7 +30,7 @@ impl<V: Clone + Eq> IntervalMap<V> {
         self.spans.is_empty()
     }
 
-    /// How many integers have a value; saturates.
+    /// The number of integers that have a value. Saturates.
     pub(crate) fn total(&self) -> u128 {
         self.iter().map(|(low, high, _)| width(low, high)).fold(0, u128::saturating_add)
     }
@@ -40,10 +40,10 @@ impl<V: Clone + Eq> IntervalMap<V> {
         (*high >= at).then_some(value)
     }
 
-    /// The intervals that lie in `low..=high`, cut to it.
+    /// The intervals that overlap `low..=high`, clipped to it.
     pub(crate) fn within(&self, low: u128, high: u128) -> impl Iterator<Item = (u128, u128, &V)> {
         let start = self.start_of(low).unwrap_or(low);
-        // An inverted interval holds nothing; the map's own range would panic on it.
+        // An inverted interval is empty, and `BTreeMap::range` would panic on it.
         let end = high.max(start);
         self.spans
             .range(start..=end)
@@ -74,7 +74,7 @@ impl<V: Clone + Eq> IntervalMap<V> {
         self.spans.insert(first, (last, value));
     }
 
-    /// Takes the values of `low..=high` away.
+    /// Removes the values of `low..=high`.
     pub(crate) fn clear(&mut self, low: u128, high: u128) {
         if low > high {
             return;
@@ -110,7 +110,7 @@ impl<V: Clone + Eq> IntervalMap<V> {
     }
 }
 
-/// How many integers lie in `low..=high`; saturates.
+/// The number of integers in `low..=high`. Saturates.
 pub(crate) fn width(low: u128, high: u128) -> u128 {
     (high - low).saturating_add(1)
 }
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn the_greatest_integer_is_an_ordinary_one() {
+    fn u128_max_is_handled_like_any_integer() {
         let mut set = IntervalSet::default();
         set.set(0, u128::MAX, ());
         assert_eq!(set.total(), u128::MAX);

@@ -1,15 +1,15 @@
 //! Cluster-wide allocation of addresses, pool blocks and VNIs, without a coordinator.
 //!
-//! Each address of a space ([`Space`]) has one owner at a time, and only the owner gives it out or
-//! gives it away. [`Ipam`] is a pure state machine: one `handle_*`, `on_*` or request, drain
-//! [`Ipam::poll_output`] to `None`, sleep until [`Ipam::poll_timeout`].
+//! Each address of a space ([`Space`]) has one owner at a time, and only the owner allocates or
+//! transfers it. [`Ipam`] is a pure state machine: call one `handle_*`, `on_*` or request method,
+//! drain [`Ipam::poll_output`] until it returns `None`, then sleep until [`Ipam::poll_timeout`].
 //!
-//! Durability law: [`Output::Persist`] and [`Output::Fact`] come before the outputs that rest on
-//! them. The shell puts each fact into the replicated facts during the drain, commits all writes of
-//! the drain (those of the facts included) in one transaction, and only then carries out
-//! [`Output::Message`], [`Output::Done`] and the rest.
+//! Durability rule: [`Output::Persist`] and [`Output::Fact`] precede the outputs that depend on
+//! them. The caller merges each fact into the replicated facts during the drain, and commits all
+//! writes of the drain, including the facts, in one transaction. Only then does it act on
+//! [`Output::Message`], [`Output::Done`] and the other outputs.
 //!
-//! The first node of a cluster founds it and gives an endpoint an address:
+//! The first node of a cluster creates a network and allocates an address for an endpoint:
 //!
 //! ```
 //! use std::collections::BTreeMap;

@@ -24,34 +24,34 @@ use crate::codec;
 use crate::interval::width;
 use crate::message::{Message, TransferId};
 use crate::output::{Output, Reason};
-use crate::pool::{Cause, Pool, Rest};
+use crate::pool::{Cause, Pool, ReuseDelay};
 use crate::record::Donation;
 use crate::space::Space;
 
 use asks::{Ask, Target};
 use holds::Hold;
-use leaving::Leaver;
+use leaving::DepartingPeer;
 use releases::Release;
 use requests::Waiting;
 use transfers::Transfer;
 
-/// The most intervals a space may have before its owners give nothing more away.
+/// Owners stop donating from a space that has more intervals than this.
 const SPANS_MAX: usize = 1 << 17;
 
-/// Who this node is, and its times.
+/// This node's identity and timeouts.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// Orders equals: whom to ask first, who gets a gift.
+    /// Breaks ties when choosing a donor or the receiver of a transfer.
     pub seed: [u8; 32],
-    /// How long a released address rests before anybody may be given it. Who names it has it at
-    /// once. Default 60 s.
+    /// The reuse delay: the time before a released address is assigned automatically again.
+    /// Explicit requests ignore it. Default 60 s.
     pub rest: Duration,
-    /// How long a request may wait for others. Default 10 s.
+    /// How long a request may wait for other nodes. Default 10 s.
     pub request_timeout: Duration,
-    /// How long one owner may take to answer before it is asked again, and after three times
-    /// another one. Default 500 ms.
+    /// How long to wait for an owner's response before retrying. After three attempts, the next
+    /// owner is tried. Default 500 ms.
     pub ask_timeout: Duration,
     /// How long a leave may take. Default 10 s.
     pub leave_timeout: Duration,
@@ -71,69 +71,68 @@ impl Config {
     }
 }
 
-/// One line of `weft ipam ls`: what one node owns of one space.
+/// One line of `weft ipam ls`: one node's share of one space.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holding {
-    /// Which space.
+    /// The address space.
     pub space: Space,
-    /// Who owns.
+    /// The owning node.
     pub owner: NodeId,
-    /// How many integers it owns.
+    /// The number of integers that the node owns.
     pub owned: u128,
-    /// In how many intervals.
+    /// The number of intervals that they form.
     pub intervals: usize,
-    /// What this node has bound, is free to give, and lets rest; `None` for the holdings of others,
-    /// whose use of them only they know.
+    /// The usage of this node's share. `None` for peers, whose usage is not replicated.
     pub local: Option<Local>,
 }
 
-/// The state of this node's own part of a space.
+/// The usage of this node's share of a space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Local {
-    /// Bound to something.
+    /// The number of allocated values.
     pub used: u128,
-    /// Free at this time.
+    /// The number of free values.
     pub free: u128,
-    /// Released and resting.
+    /// The number of released values in their reuse delay.
     pub resting: u128,
 }
 
-/// What went wrong so far, by cause.
+/// Error counters, by cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
-    /// Messages and facts that did not decode.
+    /// Messages and facts that could not be decoded.
     pub malformed: u64,
-    /// Requests refused because too many wait.
+    /// Requests refused because too many were waiting.
     pub busy: u64,
-    /// Asks that a live owner left unanswered three times.
+    /// Range requests that a live owner did not answer in three attempts.
     pub unanswered: u64,
-    /// Donations refused because a space is in too many pieces.
+    /// Donations refused because the space is too fragmented.
     pub fragmented: u64,
-    /// Rounds of asking not begun because too many are under way.
+    /// Range requests not sent because too many were in progress.
     pub asks_full: u64,
 }
 
-/// What this node may do.
+/// The lifecycle phase, which determines the operations that are allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Facts are not synced yet: neither allocate nor donate.
+    /// Facts are not synced yet, so the node neither allocates nor donates.
     Starting,
     Ready,
-    /// Leaving as soon as it is ready; done at the latest at `until`.
+    /// Leaves as soon as it is ready, or at `until` at the latest.
     Unready {
         until: Instant,
     },
-    /// Handing over; done at the latest at `until`.
+    /// Handing over its ranges, until `until` at the latest.
     Leaving {
         until: Instant,
     },
-    /// Handed over.
+    /// The handover has ended.
     Left,
-    /// The disk was rolled back: this identity writes nothing any more.
+    /// The disk was rolled back, so this identity must not write again.
     Stopped,
 }
 
-/// Allocation for one node of a cluster.
+/// The allocator of one node.
 #[derive(Debug)]
 pub struct Ipam {
     config: Config,
@@ -142,34 +141,34 @@ pub struct Ipam {
     pools: BTreeMap<Space, Pool>,
     definitions: BTreeMap<NetworkId, Definition>,
     deleted: BTreeSet<NetworkId>,
-    /// Forgotten members whose heir this node is. Durable.
+    /// Forgotten members whose successor is this node. Durable.
     inherited: BTreeSet<NodeId>,
-    /// Live members but this node.
+    /// Live members other than this node.
     alive: BTreeSet<NodeId>,
     boot: u64,
     serial: u64,
     stamp: u64,
-    /// In the order of their arrival; one timeout for all, so also of their deadlines.
+    /// Keyed by arrival order. All requests have the same timeout, so this is deadline order too.
     waiting: BTreeMap<u64, Waiting>,
     arrivals: u64,
     asks: BTreeMap<Target, Ask>,
     donations: BTreeMap<NodeId, BTreeMap<TransferId, Donation>>,
     transfers: BTreeMap<TransferId, Transfer>,
-    /// Members that died while this node left, before they had its ranges.
+    /// Members that failed during this node's leave before acknowledging its handover.
     unacknowledged: BTreeSet<NodeId>,
-    /// To whom this node, which leaves, has said farewell.
-    said_farewell: BTreeSet<NodeId>,
-    /// Others that leave.
-    leavers: BTreeMap<NodeId, Leaver>,
+    /// Peers to which this departing node has sent its final `Leave`.
+    final_leave_sent: BTreeSet<NodeId>,
+    /// Peers that are leaving.
+    departing: BTreeMap<NodeId, DepartingPeer>,
     releases: BTreeMap<(Space, u128), Release>,
-    /// One rest time for all, so in the order of their ends.
-    rests: VecDeque<(Instant, Space, u128, u128)>,
+    /// Sorted by expiry, because all reuse delays have the same length.
+    reuse_delays: VecDeque<(Instant, Space, u128, u128)>,
     counters: Counters,
     out: VecDeque<Output>,
 }
 
 impl Ipam {
-    /// Takes a message of another node's machine. Malformed ones are counted and change nothing.
+    /// Handles a message from a peer's allocator. Malformed messages are counted and ignored.
     pub fn handle_message(&mut self, from: NodeId, bytes: &[u8], now: Instant) {
         let Some(message) = codec::decode::<Message>(bytes) else {
             self.counters.malformed += 1;
@@ -179,15 +178,15 @@ impl Ipam {
             Message::Ask { id, subject, want } => {
                 self.on_ask(from, id, &subject, want, &[], now);
             }
-            // One that is gone, or is being forgotten, gets nothing.
+            // A requester that has failed or is being forgotten gets no ranges.
             Message::Pass { asker, .. } if !self.alive.contains(&asker) => {}
             Message::Pass { asker, id, subject, want, tried } => {
                 self.on_ask(asker, id, &subject, want, &tried, now);
             }
             Message::Grant { id, subject, delta } => self.on_grant(id, &subject, &delta, now),
             Message::Refuse { id, subject, refusal, delta, passed } => {
-                let told = (delta.as_deref(), passed);
-                self.on_refuse(from, id, &subject, refusal, told, now);
+                let details = (delta.as_deref(), passed);
+                self.on_refuse(from, id, &subject, refusal, details, now);
             }
             Message::Transfer { id, subject, delta, rested } => {
                 self.on_transfer(from, id, &subject, &delta, &rested, now);
@@ -205,10 +204,10 @@ impl Ipam {
         }
     }
 
-    /// Hears who is alive; this node may be among them or not.
+    /// Sets the live members. The list may or may not include this node.
     pub fn on_members(&mut self, alive: &[NodeId], now: Instant) {
         self.alive = alive.iter().copied().filter(|&node| node != self.node).collect();
-        self.said_farewell = self.said_farewell.intersection(&self.alive).copied().collect();
+        self.final_leave_sent = self.final_leave_sent.intersection(&self.alive).copied().collect();
         self.forget_receivers(now);
         self.advance_asks_of_the_dead(now);
         self.drive_releases(now);
@@ -216,7 +215,7 @@ impl Ipam {
         self.top_up(now);
     }
 
-    /// Facts are synced with every live member since this start: allocation may begin.
+    /// Enables allocation. Call it once facts are synced with every live member since startup.
     pub fn on_ready(&mut self, now: Instant) {
         match self.phase {
             Phase::Starting => self.phase = Phase::Ready,
@@ -226,13 +225,13 @@ impl Ipam {
             }
             Phase::Ready | Phase::Leaving { .. } | Phase::Left | Phase::Stopped => return,
         }
-        self.found_pending(now);
+        self.init_pending_networks(now);
         self.drive_releases(now);
         self.retry_held(now);
         self.top_up(now);
     }
 
-    /// Who owns how much of what, for people.
+    /// Each owner's share of each space, for display.
     pub fn holdings(&self) -> Vec<Holding> {
         let mut holdings = Vec::new();
         for pool in self.pools.values() {
@@ -246,7 +245,7 @@ impl Ipam {
                 let local = (owner == self.node).then(|| Local {
                     used: pool.used_total(),
                     free: pool.free_total(),
-                    resting: pool.rest_total(low, high),
+                    resting: pool.delayed_total(low, high),
                 });
                 holdings.push(Holding { space: pool.space, owner, owned, intervals, local });
             }
@@ -254,12 +253,12 @@ impl Ipam {
         holdings
     }
 
-    /// What went wrong so far.
+    /// The error counters.
     pub fn counters(&self) -> Counters {
         self.counters
     }
 
-    /// The next thing to do; drain to `None` after each input.
+    /// The next output. Drain until `None` after each input.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.out.pop_front()
     }
@@ -274,7 +273,7 @@ impl Ipam {
         [
             (self.waiting.values().next().map(|w| w.deadline), Reason::Deadline),
             (self.asks.values().map(|ask| ask.next).min(), Reason::Ask),
-            (self.rests.front().map(|rest| rest.0), Reason::Rest),
+            (self.reuse_delays.front().map(|rest| rest.0), Reason::Rest),
             (top_up, Reason::TopUp),
             (self.transfers.values().map(|t| t.next).min(), Reason::Transfer),
             (self.releases.values().map(|r| r.next).min(), Reason::Release),
@@ -285,13 +284,13 @@ impl Ipam {
         .min()
     }
 
-    /// Does what is due.
+    /// Handles all expired timers.
     pub fn handle_timeout(&mut self, now: Instant) {
         while let Some((_, reason)) = self.poll_timeout().filter(|(at, _)| *at <= now) {
             match reason {
                 Reason::Deadline => self.give_up_waiting(now),
                 Reason::Ask => self.repeat_asks(now),
-                Reason::Rest => self.end_rests(now),
+                Reason::Rest => self.end_reuse_delays(now),
                 Reason::TopUp => self.top_up_again(now),
                 Reason::Transfer => self.repeat_transfers(now),
                 Reason::Release => self.repeat_releases(now),
@@ -300,7 +299,7 @@ impl Ipam {
         }
     }
 
-    // ---- shared by the parts
+    // ---- helpers for the submodules
 
     fn send(&mut self, to: NodeId, message: &Message) {
         self.out.push_back(Output::Message { to, bytes: codec::encode(message) });
@@ -311,7 +310,7 @@ impl Ipam {
         TransferId { boot: self.boot, serial: self.serial }
     }
 
-    /// The space, made where it is not known yet; `None` when its network is deleted.
+    /// The space's pool, created on first use. `None` if its network is deleted.
     fn pool_mut(&mut self, space: Space) -> Option<&mut Pool> {
         if let Space::Subnet { network, .. } = space
             && self.deleted.contains(&network)
@@ -326,27 +325,27 @@ impl Ipam {
         self.pools.get_mut(&space)
     }
 
-    fn start_rest(&mut self, space: Space, low: u128, high: u128, cause: Cause, now: Instant) {
+    fn start_reuse_delay(&mut self, space: Space, low: u128, high: u128, cause: Cause, now: Instant) {
         let until = now + self.config.rest;
         if let Some(pool) = self.pools.get_mut(&space) {
-            pool.start_rest(low, high, Rest { until, cause }, &mut self.out);
-            self.rests.push_back((until, space, low, high));
+            pool.start_reuse_delay(low, high, ReuseDelay { until, cause }, &mut self.out);
+            self.reuse_delays.push_back((until, space, low, high));
         }
     }
 
-    fn end_rests(&mut self, now: Instant) {
-        while let Some(&(until, space, low, high)) = self.rests.front() {
+    fn end_reuse_delays(&mut self, now: Instant) {
+        while let Some(&(until, space, low, high)) = self.reuse_delays.front() {
             if until > now {
                 return;
             }
-            self.rests.pop_front();
+            self.reuse_delays.pop_front();
             if let Some(pool) = self.pools.get_mut(&space) {
-                pool.end_rest(low, high, now, &mut self.out);
+                pool.end_reuse_delay(low, high, now, &mut self.out);
             }
         }
     }
 
-    /// Orders nodes that are otherwise equal: the same on each call, different from node to node.
+    /// A tie-breaker between peers. It is stable across calls, but differs from node to node.
     fn weight(&self, space: &Space, node: NodeId) -> u64 {
         let bytes = self.config.seed.iter().chain(node.as_bytes()).copied();
         let hash = bytes.chain(space.subject()).fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {

@@ -1,28 +1,28 @@
-//! What machines of different nodes say to each other.
+//! Messages between the allocators of different nodes.
 
 use serde::{Deserialize, Serialize};
 use weft_api::NodeId;
 
 use crate::allocation::Kind;
 
-/// Names a request for a donation, a gift or a hand-over: unique for its maker for ever, because
-/// the boot count is durable.
+/// Identifies an ask, an initial transfer or a handover. A node never repeats an id, because its
+/// boot count is durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct TransferId {
     pub(crate) boot: u64,
     pub(crate) serial: u64,
 }
 
-/// One message.
+/// An IPAM message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// Please give me some.
+    /// Requests ranges from an owner.
     Ask { id: TransferId, subject: Vec<u8>, want: AskWant },
-    /// Yours, by the delta. All of it has rested, but for a single address that was asked for by
-    /// name, or when nobody had a free one.
+    /// Transfers the ranges in `delta`. They need no reuse delay, except for a single address that
+    /// was requested explicitly or because no owner had a free address.
     Grant { id: TransferId, subject: Vec<u8>, delta: Vec<u8> },
-    /// No. `delta` tells who owns what was asked for where it is not the sender; `passed` to whom
-    /// the sender passed the ask on, who answers in its place.
+    /// Refuses a request. `delta` contains the actual owner, if that is not the sender. `passed` is
+    /// the owner to which the sender forwarded the ask, and which responds instead.
     Refuse {
         id: TransferId,
         subject: Vec<u8>,
@@ -30,77 +30,79 @@ pub(crate) enum Message {
         delta: Option<Vec<u8>>,
         passed: Option<NodeId>,
     },
-    /// Unasked for: a gift at a network's birth, or the ranges of a node that leaves. `rested`
-    /// lists the parts that need no rest.
+    /// An unsolicited transfer: an initial range of a new network, or a departing node's ranges.
+    /// `rested` lists the parts that need no reuse delay.
     Transfer { id: TransferId, subject: Vec<u8>, delta: Vec<u8>, rested: Vec<(u128, u128)> },
-    /// The transfer is durable here.
+    /// Acknowledges that the transfer is durable.
     Received { id: TransferId },
-    /// The allocation of this generation, in a range of yours, is over.
+    /// Asks the owner to release this generation of an allocation.
     Release { subject: Vec<u8>, at: u128, generation: u64 },
-    /// Please hold this address of yours for this kind. `after` is the last generation of its fact
-    /// that the sender knows, and knows to be over: a copy that comes late asks for nothing.
+    /// Asks the owner to allocate an address. `after` is the last generation that the sender knows
+    /// to be released, so a delayed duplicate allocates nothing.
     Hold { id: TransferId, subject: Vec<u8>, at: u128, kind: Kind, terms: Terms, after: u64 },
-    /// Answers a hold: the state of the address's fact, of a generation after the one named. It is
-    /// held for the kind asked, or released, and then the sender of the hold asks anew.
+    /// The response to `Hold`: the fact's state, with a generation later than `after`. The address
+    /// is either allocated as requested, or released, in which case the requester sends a new
+    /// `Hold`.
     Held { id: TransferId, subject: Vec<u8>, state: Vec<u8> },
-    /// The sender leaves: please give it nothing more. `last`: it has handed over all that it knew
-    /// of as its own, and asks for the farewell.
+    /// Asks the receiver to stop transferring ranges to the departing sender. With `last`, the
+    /// sender has handed over all its known ranges and requests `Farewell`.
     Leave { id: TransferId, last: bool },
-    /// Answers the last word of a leave: for each space, by its subject, the delta of all that the
-    /// sender holds for the leaver's.
+    /// The response to the final `Leave`. Lists, by subject, the marks that still name the
+    /// departing node.
     Farewell { id: TransferId, yours: Vec<(Vec<u8>, Vec<u8>)> },
-    /// Another asks so. Those who had nothing, who are named, pass it on.
+    /// Forwards an ask on behalf of `asker`. `tried` lists the owners that could not satisfy it.
     Pass { asker: NodeId, id: TransferId, subject: Vec<u8>, want: AskWant, tried: Vec<NodeId> },
 }
 
-/// What is asked for.
+/// The content of an ask.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AskWant {
-    /// This one and no other.
+    /// One specific integer.
     Exact(u128),
-    /// A block out of these intervals.
+    /// A range from these intervals.
     Block {
         ranges: Vec<(u128, u128)>,
-        /// How many requests wait.
+        /// The number of waiting requests.
         need: u64,
-        /// How much the last grant gave the asker; zero at first. The greatest number says that
-        /// nobody has a free one: one that rests will do.
+        /// The size of the requester's last grant, initially zero. `u128::MAX` means that no owner
+        /// has a free address, so an address in its reuse delay is acceptable.
         last: u128,
         urgency: Urgency,
     },
 }
 
-/// How an address is to be held.
+/// The type of a `Hold` request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Terms {
-    /// As a new allocation.
+    /// A new allocation.
     Exact,
-    /// As one that a Swarm leader had. The owner is asked until it answers or dies.
+    /// A Swarm leader's earlier allocation. The request is retried until the owner responds or
+    /// fails.
     Replay,
 }
 
-/// How much the donor may give away.
+/// Determines how much the donor may transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Urgency {
-    /// To its last one: somebody waits.
+    /// A request is waiting, so the donor may transfer its last address.
     Waiting,
-    /// Only what leaves the donor well above low water, or two low nodes would pass one block
-    /// to and fro for ever.
+    /// The donor must stay well above its low-water mark. Otherwise, two nodes that are both low
+    /// would pass one block back and forth forever.
     TopUp,
 }
 
-/// Why not.
+/// The reason for a refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Refusal {
-    /// Nothing free there.
+    /// Nothing is free in the requested intervals.
     None,
-    /// That address is bound.
+    /// The address is allocated.
     InUse,
-    /// That address rests for so many milliseconds more.
+    /// The address's reuse delay lasts this many more milliseconds.
     Resting(u64),
-    /// That address is somebody else's.
+    /// The address has another owner.
     NotOwner,
-    /// Not ready, leaving or stopped.
+    /// The sender is not ready, is leaving, or has stopped.
     NotReady,
 }
 

@@ -1,4 +1,4 @@
-//! What the machine wants done.
+//! The outputs of the state machine.
 
 use weft_api::{NodeId, Write};
 
@@ -10,104 +10,105 @@ use crate::space::Space;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum FactKind {
-    /// Who owns which part of a space. Subject: the space.
+    /// The owners of a space's ranges. Subject: the space.
     Ranges = 5,
     /// An allocation without an endpoint. Subject: the space and the address.
     Allocation = 6,
 }
 
-/// One thing to do. The order matters: see the durability law at the crate's head.
+/// An action for the caller. The order matters: see the durability rule in the crate documentation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub enum Output {
-    /// Write it, in one transaction with all of this drain.
+    /// A record to write, in one transaction with all other writes of this drain.
     Persist(Write),
-    /// Put it into the replicated facts, in the same transaction.
+    /// A fact to merge into the replicated facts, in the same transaction.
     Fact {
-        /// Which kind; the number is networkdb's.
+        /// The fact's kind, numbered as in networkdb.
         kind: FactKind,
         /// The fact's subject.
         subject: Vec<u8>,
-        /// A partial state to join.
+        /// A partial state to merge.
         delta: Vec<u8>,
     },
-    /// Send it to `to`; best effort.
+    /// A message to send on a best-effort basis.
     Message {
-        /// The receiver, whose `handle_message` takes it.
+        /// The receiver, which passes the message to `handle_message`.
         to: NodeId,
-        /// Opaque.
+        /// The opaque payload.
         bytes: Vec<u8>,
     },
-    /// The answer to a request.
+    /// The completion of a request.
     Done {
-        /// Which request.
+        /// The request's ticket.
         ticket: Ticket,
-        /// The answer.
+        /// The request's result.
         result: Result<Granted, Error>,
     },
-    /// Something an operator must hear of.
+    /// A condition that must be reported to the operator.
     Alarm(Alarm),
-    /// All ranges are handed over, or the time for it is over.
+    /// All ranges are handed over, or the leave has timed out.
     LeaveDone {
         /// Live members that have not acknowledged.
         unacknowledged: Vec<NodeId>,
     },
 }
 
-/// What should never happen.
+/// A violation of the ownership invariants.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Alarm {
-    /// One version of an address with two owners: two nodes share an identity.
+    /// One version of an address has two owners, so two nodes share an identity.
     #[error("{space:?} from {first} has version {version} of both {one} and {other}")]
     TwoOwners {
-        /// Where.
+        /// The affected space.
         space: Space,
         /// First integer of the interval.
         first: u128,
-        /// The version both have.
+        /// The version that both marks have.
         version: u64,
         /// One owner.
         one: NodeId,
-        /// The other.
+        /// The other owner.
         other: NodeId,
     },
-    /// An heir took over what a forgotten member had given to this node, which was away when the
-    /// member was forgotten by force. Endpoints that have addresses there keep them.
-    #[error("{space:?} from {first} was taken over by {heir}, the heir of a forgotten member")]
+    /// A successor took over a range that a forgotten member had transferred to this node, which
+    /// was unreachable when the member was forcibly forgotten. Endpoints keep their addresses in
+    /// the range.
+    #[error("{space:?} from {first} was taken over by {heir}, the successor of a forgotten member")]
     TakenOver {
-        /// Where.
+        /// The affected space.
         space: Space,
         /// First integer of the interval.
         first: u128,
-        /// The heir.
+        /// The successor.
         heir: NodeId,
     },
-    /// Somebody wrote as this node what this node never wrote: its disk was rolled back or cloned.
-    /// It has stopped to allocate and donate.
+    /// A peer has a write from this node that is missing from its disk, so the disk was rolled back
+    /// or cloned. The node has stopped allocating and donating.
     #[error("{space:?} from {first} was given away by this node, whose disk does not know it")]
     RolledBack {
-        /// Where.
+        /// The affected space.
         space: Space,
         /// First integer of the interval.
         first: u128,
     },
 }
 
-/// Why [`crate::Ipam::handle_timeout`] wants to be called.
+/// The reason for calling [`crate::Ipam::handle_timeout`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
-    /// A request has waited long enough.
+    /// A waiting request times out.
     Deadline,
-    /// An owner that was asked has not answered.
+    /// An owner has not responded to an ask.
     Ask,
-    /// Released addresses have rested.
+    /// A reuse delay ends.
     Rest,
-    /// VNIs or default pools are low and asking may help again.
+    /// VNIs or default pools are low, and the top-up can be retried.
     TopUp,
-    /// A hand-over or a gift is not yet acknowledged.
+    /// A handover or an initial transfer is not yet acknowledged.
     Transfer,
-    /// A release that its owner has not yet carried out.
+    /// An owner has not yet performed a release.
     Release,
-    /// Time to leave is over.
+    /// The leave times out.
     Leave,
 }

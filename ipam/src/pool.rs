@@ -1,4 +1,4 @@
-//! One space as this node sees it: everyone's ranges, and what is free in its own.
+//! This node's view of one space: the ranges of all owners, and the free parts of its own.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -12,49 +12,50 @@ use crate::ranges::{Change, Mark, encode_marks, merge};
 use crate::record::{Bound, Cursor, Key};
 use crate::space::Space;
 
-/// Why an address of ours rests.
+/// The reason for a reuse delay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// It was in use until lately, or may have been: after a boot nobody knows better.
+    /// The address was recently in use, or may have been, which a restarted node cannot rule out.
     Released,
-    /// It came to this node, which does not know whether it has rested.
+    /// The address was transferred to this node, which does not know when it was last used.
     Gained,
 }
 
-/// A rest that is under way.
+/// A reuse delay in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Rest {
+pub(crate) struct ReuseDelay {
     pub(crate) until: Instant,
     pub(crate) cause: Cause,
 }
 
-/// One space.
+/// The state of one space.
 #[derive(Debug)]
 pub(crate) struct Pool {
     pub(crate) space: Space,
     node: NodeId,
     pub(crate) marks: IntervalMap<Mark>,
-    /// Ours and rested. Durable: what is ours and not in it rests anew after a boot.
+    /// Owned values whose reuse delay has passed. Durable; all other owned values start a new delay
+    /// after a restart.
     settled: IntervalSet,
-    /// Taken VNIs and blocks. Durable.
+    /// Allocated VNIs and blocks. Durable.
     spent: IntervalSet,
-    /// VNIs and blocks that networks in force use, whoever took them.
+    /// VNIs and blocks that active networks use, regardless of which node allocated them.
     blocked: IntervalSet,
     endpoints: BTreeMap<u128, Bound>,
     by_endpoint: BTreeMap<EndpointId, u128>,
     allocations: BTreeMap<u128, Allocation>,
-    rest: IntervalMap<Rest>,
-    /// What may be given out now: always `ours ∩ settled ∩ usable` less all that is bound.
+    rest: IntervalMap<ReuseDelay>,
+    /// The allocatable values: always `ours ∩ settled ∩ usable`, minus all bound values.
     free: IntervalSet,
-    /// The last one given out, for serial order.
+    /// The last allocated address, for serial order.
     cursor: Option<Cursor>,
-    /// How much the last grant gave.
+    /// The size of the last grant.
     pub(crate) last_grant: u128,
-    /// No top-up is asked for before.
+    /// The earliest time for the next top-up.
     pub(crate) top_up_after: Option<Instant>,
 }
 
-/// Which of the two durable sets.
+/// Selects one of the two durable sets.
 #[derive(Debug, Clone, Copy)]
 enum Set {
     Settled,
@@ -91,7 +92,7 @@ impl Pool {
         self.free.get(at).is_some()
     }
 
-    pub(crate) fn resting(&self, at: u128) -> Option<Rest> {
+    pub(crate) fn resting(&self, at: u128) -> Option<ReuseDelay> {
         self.rest.get(at).copied()
     }
 
@@ -115,17 +116,17 @@ impl Pool {
         self.allocations.iter().map(|(&at, allocation)| (at, allocation))
     }
 
-    /// What holds an address without an endpoint.
+    /// The kind of the address's allocation without an endpoint, if it has one.
     pub(crate) fn held(&self, at: u128) -> Option<&Kind> {
         self.allocation(at).and_then(Allocation::held)
     }
 
-    /// The last generation known of an address; zero before the first.
+    /// The last known generation of an address, or zero if it was never allocated.
     pub(crate) fn generation(&self, at: u128) -> u64 {
         self.allocation(at).map_or(0, Allocation::generation)
     }
 
-    /// Where a gateway or a named auxiliary address is; a Swarm address has no one place.
+    /// The address of the gateway or of a named auxiliary. `None` for Swarm, which has many.
     pub(crate) fn of_kind(&self, kind: &Kind) -> Option<u128> {
         match kind {
             Kind::Swarm => None,
@@ -143,7 +144,7 @@ impl Pool {
         self.free.first_in(low, high)
     }
 
-    /// The next free one after the last given out, from the start again behind the end.
+    /// The next free address after the last allocated one, wrapping around at the end.
     pub(crate) fn next_free(&self, low: u128, high: u128) -> Option<u128> {
         match self.cursor.map(|cursor| cursor.at).filter(|c| (low..high).contains(c)) {
             Some(c) => self.free.first_in(c + 1, high).or_else(|| self.free.first_in(low, c)),
@@ -155,26 +156,26 @@ impl Pool {
         self.free.total()
     }
 
-    pub(crate) fn rest_total(&self, low: u128, high: u128) -> u128 {
+    pub(crate) fn delayed_total(&self, low: u128, high: u128) -> u128 {
         self.rest.within(low, high).map(|(l, h, _)| width(l, h)).fold(0, u128::saturating_add)
     }
 
-    /// Of what rests in some intervals and nothing has, the one that has rested longest.
-    pub(crate) fn longest_rested(&self, ranges: &[(u128, u128)]) -> Option<u128> {
+    /// The unused address in `ranges` that has been in its reuse delay longest.
+    pub(crate) fn oldest_delayed(&self, ranges: &[(u128, u128)]) -> Option<u128> {
         let (first, last) = self.space.usable();
         let cut = ranges.iter().map(|&(low, high)| (low.max(first), high.min(last)));
-        let rests = cut.flat_map(|(low, high)| self.rest.within(low, high));
-        let open = rests.filter_map(|(l, h, rest)| Some((rest.until, self.unbound_in(l, h)?)));
+        let reuse_delays = cut.flat_map(|(low, high)| self.rest.within(low, high));
+        let open = reuse_delays.filter_map(|(l, h, rest)| Some((rest.until, self.unbound_in(l, h)?)));
         open.min().map(|(_, at)| at)
     }
 
-    /// Whether whoever names an address of this node's may have it: nothing has it, though it may
-    /// rest.
+    /// Whether an explicit request can get a local address: it is unused, though possibly in its
+    /// reuse delay.
     pub(crate) fn is_open(&self, at: u128) -> bool {
         self.is_free(at) || (self.resting(at).is_some() && !self.is_bound(at))
     }
 
-    /// Whether an endpoint of this node or an allocation of the cluster has an address.
+    /// Whether a local endpoint or a cluster-wide allocation uses an address.
     pub(crate) fn is_bound(&self, at: u128) -> bool {
         self.endpoints.contains_key(&at) || self.held(at).is_some()
     }
@@ -195,7 +196,7 @@ impl Pool {
         self.spent.total().saturating_add((self.endpoints.len() + held.count()) as u128)
     }
 
-    /// Blocks that were taken and that no network in force uses.
+    /// Allocated blocks that no active network uses.
     pub(crate) fn pending(&self) -> Vec<u128> {
         let mut left = self.spent.clone();
         for (low, high, ()) in self.blocked.iter() {
@@ -208,8 +209,8 @@ impl Pool {
         self.spent.get(at).is_some()
     }
 
-    /// What this node may hand over when it leaves: all of its own but what an endpoint still
-    /// holds and the VNIs that were ever taken, which nobody may take again.
+    /// The ranges to hand over when this node leaves. They exclude the addresses of endpoints, and
+    /// VNIs that were ever allocated, which must not be reused.
     pub(crate) fn leaving(&self) -> IntervalSet {
         let mut pieces = IntervalSet::default();
         for (low, high, mark) in self.marks.iter() {
@@ -244,7 +245,7 @@ impl Pool {
         self.restore_cursor(Cursor { at, stamp: bound.stamp });
     }
 
-    /// Moves the cursor on; the order of calls does not matter.
+    /// Advances the cursor. The order of calls does not matter.
     pub(crate) fn restore_cursor(&mut self, cursor: Cursor) {
         if self.cursor.is_none_or(|last| last.stamp < cursor.stamp) {
             self.cursor = Some(cursor);
@@ -255,29 +256,30 @@ impl Pool {
         self.allocations.insert(at, allocation);
     }
 
-    /// Ends the restoring: what is ours and not settled rests, all of it. Returns what does.
+    /// Completes the restore. Starts the reuse delay for all owned ranges that are not settled, and
+    /// returns them.
     pub(crate) fn restored(&mut self, until: Instant) -> Vec<(u128, u128)> {
-        let mut unrested = IntervalSet::default();
+        let mut unsettled = IntervalSet::default();
         for (low, high, mark) in self.marks.iter() {
             if mark.owner == self.node {
-                unrested.set(low, high, ());
+                unsettled.set(low, high, ());
             }
         }
         for (low, high, ()) in self.settled.iter() {
-            unrested.clear(low, high);
+            unsettled.clear(low, high);
         }
-        for (low, high, ()) in unrested.iter() {
-            self.rest.set(low, high, Rest { until, cause: Cause::Released });
+        for (low, high, ()) in unsettled.iter() {
+            self.rest.set(low, high, ReuseDelay { until, cause: Cause::Released });
         }
         let (low, high) = self.space.bounds();
         self.refresh(low, high);
-        unrested.iter().map(|(low, high, ())| (low, high)).collect()
+        unsettled.iter().map(|(low, high, ())| (low, high)).collect()
     }
 
     // ---- ranges
 
-    /// Joins marks, ours or others'. What is lost is no longer settled; what is gained is for the
-    /// caller to rest or to settle.
+    /// Merges local or remote marks. Lost ranges are no longer settled. The caller must settle
+    /// gained ranges or start their reuse delay.
     pub(crate) fn join(
         &mut self,
         delta: &IntervalMap<Mark>,
@@ -295,8 +297,8 @@ impl Pool {
         changes
     }
 
-    /// Gives pieces of ours to a node and returns the marks that say so; for the caller to answer
-    /// with only after they are durable.
+    /// Transfers owned ranges to a node and returns the new marks. The caller must not send them
+    /// before they are durable.
     pub(crate) fn give(
         &mut self,
         pieces: &[(u128, u128)],
@@ -324,14 +326,14 @@ impl Pool {
         }
     }
 
-    // ---- rest
+    // ---- reuse delay
 
-    /// Starts the rest of what is ours in an interval.
-    pub(crate) fn start_rest(
+    /// Starts the reuse delay for the owned parts of an interval.
+    pub(crate) fn start_reuse_delay(
         &mut self,
         low: u128,
         high: u128,
-        rest: Rest,
+        rest: ReuseDelay,
         out: &mut VecDeque<Output>,
     ) {
         self.alter(Set::Settled, low, high, IntervalMap::clear, out);
@@ -341,8 +343,8 @@ impl Pool {
         self.refresh(low, high);
     }
 
-    /// Ends the rests in an interval that are over.
-    pub(crate) fn end_rest(
+    /// Ends the expired reuse delays in an interval.
+    pub(crate) fn end_reuse_delay(
         &mut self,
         low: u128,
         high: u128,
@@ -360,8 +362,8 @@ impl Pool {
         }
     }
 
-    /// Ends the rests that only a gain began, where the marks are still those of the delta: the
-    /// donor says that these parts have rested.
+    /// Ends the reuse delays that only a transfer caused, because the donor reports that these
+    /// ranges need none. Applies only where the marks still equal those in `delta`.
     pub(crate) fn trust(
         &mut self,
         low: u128,
@@ -383,7 +385,7 @@ impl Pool {
         }
     }
 
-    /// Makes what is ours in an interval free for use.
+    /// Makes the owned parts of an interval available for allocation.
     pub(crate) fn settle(&mut self, low: u128, high: u128, out: &mut VecDeque<Output>) {
         self.rest.clear(low, high);
         for (l, h) in self.ours(low, high) {
@@ -408,7 +410,7 @@ impl Pool {
         }
     }
 
-    /// Binds an address to another endpoint than the one that has it, without a rest between.
+    /// Moves an address to another endpoint without a reuse delay.
     pub(crate) fn rebind(&mut self, at: u128, bound: Bound, out: &mut VecDeque<Output>) {
         if let Some(before) = self.endpoints.get(&at) {
             self.by_endpoint.remove(&before.endpoint);
@@ -416,9 +418,9 @@ impl Pool {
         self.bind(at, bound, out);
     }
 
-    /// Takes a newer state of an allocation without an endpoint; `false` when it is none. Serial
-    /// order goes on behind what Swarm was given, under the stamp; other kinds stand where somebody
-    /// wanted them.
+    /// Applies a state of an allocation without an endpoint. Returns `false` if it is not newer. A
+    /// Swarm allocation advances the serial cursor with `stamp`. Other kinds do not, because their
+    /// addresses were requested explicitly.
     pub(crate) fn set_allocation(
         &mut self,
         at: u128,
@@ -449,14 +451,14 @@ impl Pool {
         self.refresh(low, high);
     }
 
-    /// Says anew what networks in force use.
+    /// Replaces the set of values that active networks use.
     pub(crate) fn block(&mut self, blocked: IntervalSet) {
         self.blocked = blocked;
         let (low, high) = self.space.bounds();
         self.refresh(low, high);
     }
 
-    /// Adds to what networks in force use.
+    /// Adds to the set of values that active networks use.
     pub(crate) fn block_more(&mut self, low: u128, high: u128) {
         self.blocked.set(low, high, ());
         self.refresh(low, high);
@@ -470,7 +472,7 @@ impl Pool {
         out.extend(self.cursor.map(|_| Key::Cursor(self.space).remove()));
     }
 
-    // ---- within
+    // ---- internals
 
     /// The parts of an interval that this node owns.
     pub(crate) fn ours(&self, low: u128, high: u128) -> Vec<(u128, u128)> {
@@ -507,7 +509,7 @@ impl Pool {
         }
     }
 
-    /// Changes a durable set and writes the records of the intervals that changed with it.
+    /// Changes a durable set, and writes the records of the intervals that changed.
     fn alter(
         &mut self,
         which: Set,

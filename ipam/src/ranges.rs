@@ -1,8 +1,9 @@
-//! Who owns which part of a space: the fact of kind 5.
+//! Range ownership: the fact of kind 5.
 //!
-//! Each integer has a mark (version, owner); a join takes the greater one at each. Only the present
-//! owner writes, adding 1 to the version, so one version has one owner; where it has two, two
-//! nodes share an identity, the greater owner stays and [`crate::Alarm::TwoOwners`] says so.
+//! Each integer has a mark (version, owner), and a merge keeps the greater mark. Only the current
+//! owner writes, incrementing the version, so each version has one owner. Two owners for one
+//! version mean that two nodes share an identity. The greater owner then wins, and
+//! [`crate::Alarm::TwoOwners`] is raised.
 
 use serde::{Deserialize, Serialize};
 use weft_api::NodeId;
@@ -10,19 +11,20 @@ use weft_api::NodeId;
 use crate::codec;
 use crate::interval::IntervalMap;
 
-/// A fact that does not decode. Caused by a peer; nothing has changed.
+/// A fact from a peer cannot be decoded. No state has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("malformed {0} fact")]
 pub struct JoinError(pub(crate) &'static str);
 
-/// Who owns an integer, and how often that has changed. The order is that of the join.
+/// The owner of an integer, and the number of ownership changes. The derived order is the merge
+/// order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Mark {
     pub(crate) version: u64,
     pub(crate) owner: NodeId,
 }
 
-/// What a join changed at one interval.
+/// The change that a merge made to one interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Change {
     pub(crate) low: u128,
@@ -31,14 +33,14 @@ pub(crate) struct Change {
     pub(crate) after: Mark,
 }
 
-/// The state of one space: marks, or dropped for good because its network is deleted.
+/// The state of one space: its marks, or permanently dropped because its network is deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Ranges {
     Marked(IntervalMap<Mark>),
     Dropped,
 }
 
-/// On the wire each owner stands once, and an interval is its distance from the one before.
+/// The wire format lists each owner once, and encodes each interval relative to the previous one.
 #[derive(Serialize, Deserialize)]
 enum Wire {
     Marked { owners: Vec<NodeId>, spans: Vec<WireSpan> },
@@ -90,7 +92,7 @@ pub(crate) fn encode_marks(marks: &IntervalMap<Mark>) -> Vec<u8> {
         let index = owners.binary_search(&mark.owner).expect("each owner was listed");
         let owner = u32::try_from(index).expect("fewer owners than intervals");
         let span = WireSpan { gap: low - next, more: high - low, version: mark.version, owner };
-        // Past the greatest integer nothing follows.
+        // No interval can follow `u128::MAX`, so saturating is safe.
         next = high.saturating_add(1);
         span
     });
@@ -98,7 +100,7 @@ pub(crate) fn encode_marks(marks: &IntervalMap<Mark>) -> Vec<u8> {
     codec::encode(&Wire::Marked { owners, spans })
 }
 
-/// Joins `incoming` into `marks` and says what changed.
+/// Merges `incoming` into `marks` and returns the changes.
 pub(crate) fn merge(marks: &mut IntervalMap<Mark>, incoming: &IntervalMap<Mark>) -> Vec<Change> {
     let mut changes = Vec::new();
     for (low, high, &after) in incoming.iter() {
@@ -122,11 +124,12 @@ pub(crate) fn merge(marks: &mut IntervalMap<Mark>, incoming: &IntervalMap<Mark>)
     changes
 }
 
-/// Joins two states of one space: for each address the greater (version, owner). Partial states
-/// join; the result is canonical; `None` means that `incoming` adds nothing.
+/// Merges two states of one space, keeping the greater (version, owner) for each address. The
+/// states may be partial, and the result is canonical. Returns `None` if `incoming` changes
+/// nothing.
 ///
 /// # Errors
-/// When either does not decode.
+/// Either state cannot be decoded.
 pub fn join_ranges(current: Option<&[u8]>, incoming: &[u8]) -> Result<Option<Vec<u8>>, JoinError> {
     let incoming = Ranges::decode(incoming)?;
     let Some(current) = current else {
@@ -142,24 +145,24 @@ pub fn join_ranges(current: Option<&[u8]>, incoming: &[u8]) -> Result<Option<Vec
     }
 }
 
-/// One interval of a space, and who owns it, as a fact of kind 5 tells.
+/// One interval of a space and its owner, from a fact of kind 5.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
-    /// Its first integer.
+    /// The first integer.
     pub first: u128,
-    /// Its last one.
+    /// The last integer.
     pub last: u128,
-    /// How often its owner changed.
+    /// The number of ownership changes.
     pub version: u64,
-    /// Who owns it.
+    /// The current owner.
     pub owner: NodeId,
 }
 
-/// Reads who owns what of a space, in ascending order; `None` where the space is dropped because
-/// its network is deleted. For onlookers: nodes read what they own by [`crate::Ipam::holdings`].
+/// Decodes the ranges of a space in ascending order. Returns `None` if the space is dropped because
+/// its network is deleted. This is for external observers; nodes use [`crate::Ipam::holdings`].
 ///
 /// # Errors
-/// When the bytes are no fact of this kind.
+/// The bytes are not a fact of this kind.
 pub fn read_ranges(bytes: &[u8]) -> Result<Option<Vec<Span>>, JoinError> {
     let marks = match Ranges::decode(bytes)? {
         Ranges::Dropped => return Ok(None),

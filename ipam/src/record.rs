@@ -8,24 +8,24 @@ use crate::message::TransferId;
 use crate::output::Output;
 use crate::space::Space;
 
-/// A key. The tags are on disk: never change one, never reuse one.
+/// A record's key. The tags are stored on disk, so never change or reuse one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Key {
-    /// How often this machine was started: u64.
+    /// The boot count (u64).
     Boot,
     /// An address bound to an endpoint of this node: [`Bound`].
     Endpoint(Space, u128),
-    /// From here to the value (u128), addresses of ours that have rested.
+    /// Owned addresses whose reuse delay has passed, from the key's integer to the value (u128).
     Settled(Space, u128),
-    /// From here to the value (u128), VNIs and blocks that were taken.
+    /// Allocated VNIs and blocks, from the key's integer to the value (u128).
     Spent(Space, u128),
-    /// What was granted to a node on its request: [`Donation`].
+    /// A grant made in response to a peer's ask: [`Donation`].
     Donation(NodeId, TransferId),
-    /// A release that the owner has yet to carry out: the generation (u64).
+    /// A release that the owner has not yet performed. The value is the generation (u64).
     Release(Space, u128),
-    /// A forgotten member whose heir this node is: nothing more to say.
+    /// A forgotten member whose successor is this node. The value is empty.
     Inherited(NodeId),
-    /// Where serial order has come to by allocations without an endpoint: [`Cursor`].
+    /// The serial position reached by allocations without an endpoint: [`Cursor`].
     Cursor(Space),
 }
 
@@ -33,19 +33,19 @@ pub(crate) enum Key {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Bound {
     pub(crate) endpoint: EndpointId,
-    /// Grows with each allocation of this node, so that serial order survives a restart.
+    /// Increases with each allocation on this node, so that serial order survives a restart.
     pub(crate) stamp: u64,
 }
 
-/// The last address given out, of those that this node knows of.
+/// The last allocated address that this node knows of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Cursor {
     pub(crate) at: u128,
-    /// As in [`Bound`], so that the later of the two is known after a restart.
+    /// The same counter as in [`Bound`], to determine the later of the two after a restart.
     pub(crate) stamp: u64,
 }
 
-/// A grant, kept to answer a repeated request in the same way.
+/// A grant, stored so that a repeated ask gets the same response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Donation {
     pub(crate) subject: Vec<u8>,
@@ -119,7 +119,7 @@ fn at_key(tag: u8, space: &Space, at: u128) -> Vec<u8> {
     bytes
 }
 
-/// Reads a space and an integer: the subject of an allocation's fact, and the tail of most keys.
+/// Parses a space and an integer, which form an allocation fact's subject and the end of most keys.
 pub(crate) fn parse_at(bytes: &[u8]) -> Option<(Space, u128)> {
     let (space, rest) = Space::split(bytes)?;
     let at = u128::from_be_bytes(rest.try_into().ok()?);

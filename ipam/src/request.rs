@@ -1,4 +1,4 @@
-//! What is asked for and what is granted.
+//! Requests and their results.
 
 use std::net::IpAddr;
 
@@ -7,57 +7,59 @@ use weft_api::{EndpointId, Vni};
 
 use crate::space::Space;
 
-/// Names a request to the caller; it comes back in [`crate::Output::Done`].
+/// The caller's id for a request, returned in [`crate::Output::Done`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// Which address is wanted.
+/// Selects the address to allocate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Want {
-    /// The first that is free.
+    /// The first free address.
     First,
-    /// The next free one after the last that was given out; wraps (libnetwork's `ipam.serial`).
+    /// The next free address after the last allocated one, wrapping around (libnetwork's
+    /// `ipam.serial`).
     Serial,
-    /// This one. It may lie outside the sub-pool, and it need not have rested: who names an address
-    /// that nothing has gets it.
+    /// This address, if it is unused. It may be outside the sub-pool or in its reuse delay.
     Exact(IpAddr),
-    /// For [`Purpose::Swarm`]: this one, which the last leader had allocated, so a new leader says.
-    /// Granted where Swarm has it already, where it is free or rests, and where its owner is away;
-    /// refused where it is known to be bound otherwise. The same for [`Purpose::Auxiliary`], of one
-    /// that was set aside a moment ago. For other purposes as [`Self::Exact`].
+    /// For [`Purpose::Swarm`]: an address that a new leader reports as allocated by the previous
+    /// leader. The request succeeds if Swarm already has the address, if it is free or in its reuse
+    /// delay, or if its owner is unreachable. It fails if the address is known to have another
+    /// purpose. The same applies to a recently reserved [`Purpose::Auxiliary`] address. For other
+    /// purposes, this equals [`Self::Exact`].
     Replay(IpAddr),
 }
 
-/// What an address is for. The same purpose may ask again and gets the same answer.
+/// The purpose of an address. A repeated request with the same purpose gets the same result.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
-    /// An endpoint of this node. At most one address of a space each.
+    /// A local endpoint, which has at most one address per space.
     Endpoint(EndpointId),
-    /// The gateway: one a space, the same on every node that asks without an address or with the
-    /// same one.
+    /// The space's only gateway. All nodes that request it without an address, or with the same
+    /// address, get the same result.
     Gateway,
-    /// Set aside under a name (libnetwork's auxiliary addresses); at most 128 bytes.
+    /// Reserved under a name of at most 128 bytes (libnetwork's auxiliary addresses).
     Auxiliary(String),
-    /// Allocated by a Swarm leader for a task or VIP that runs anywhere. Each request is for one
-    /// more address, unless it names one that Swarm has.
+    /// Allocated by a Swarm leader for a task or VIP on any node. Each request allocates another
+    /// address, unless it specifies one that Swarm already has.
     Swarm,
 }
 
 /// A request for one address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// Of which subnet: a [`Space::Subnet`].
+    /// The subnet, which must be a [`Space::Subnet`].
     pub space: Space,
-    /// Which one. For a gateway, [`Want::First`] and [`Want::Serial`] mean the one there is or else
-    /// the pool's first usable address, so that one owner decides between two nodes.
+    /// The address to allocate. For a gateway, [`Want::First`] and [`Want::Serial`] select the
+    /// existing gateway or else the pool's first usable address, so that one owner decides between
+    /// concurrent requests.
     pub want: Want,
-    /// Sub-pool that [`Want::First`] and [`Want::Serial`] keep to; `None` means all of the pool.
+    /// The sub-pool for [`Want::First`] and [`Want::Serial`]. `None` means the whole pool.
     pub within: Option<IpNetwork>,
-    /// What for.
+    /// The purpose of the address.
     pub purpose: Purpose,
 }
 
-/// Which block a new network wants.
+/// Selects the block to allocate for a new network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockWant {
     /// Any VNI.
@@ -70,7 +72,7 @@ pub enum BlockWant {
     Default6,
 }
 
-/// A block that was granted, or comes back.
+/// A block that is granted or returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Block {
     /// A VNI.
@@ -79,28 +81,29 @@ pub enum Block {
     Pool(IpNetwork),
 }
 
-/// Why a block comes back.
+/// The reason for returning a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
-    /// It was never in use, and nobody else heard of it: free at once.
+    /// The block was never used or announced, so it is free immediately.
     Unused,
-    /// The claim of its network was refused, after others had been asked to accept it: a pool is
-    /// free at once, a VNI never again. Somebody who is away may hold the claim, and bring its
-    /// network into force when this node is forgotten; a pool would have it frozen then.
+    /// The network's claim was refused after it had been proposed to peers. A pool is free
+    /// immediately, but a VNI is never reused. An unreachable peer may still hold the claim, and
+    /// activate the network when this node is forgotten. A reused pool would then cause that
+    /// network to be frozen.
     Refused,
-    /// Its network was deleted: a pool is free after its rest, a VNI never again.
+    /// The network was deleted. A pool is free after the reuse delay, but a VNI is never reused.
     Deleted,
 }
 
 impl Fate {
-    /// That of what was taken for a network that did not come to be. `asked` tells whether others
-    /// were asked to accept it.
+    /// The reason for returning the blocks of a network whose creation failed. `asked` is whether
+    /// its claim was proposed to peers.
     pub const fn of_refused(asked: bool) -> Self {
         if asked { Self::Refused } else { Self::Unused }
     }
 }
 
-/// What was granted; durable by the time it is seen.
+/// The result of a successful request. It is durable before the requester receives it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Granted {
     /// An address, with the prefix length of its pool.

@@ -1,4 +1,4 @@
-//! The spaces that are shared out, and the integers behind them.
+//! The spaces that nodes divide among themselves, and their mapping to integers.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
@@ -6,44 +6,44 @@ use std::ops::RangeInclusive;
 use ipnetwork::IpNetwork;
 use weft_api::{NetworkId, Vni};
 
-/// A pool cut into blocks of one size, from which networks without an explicit pool take theirs.
+/// A pool divided into equal blocks, for networks without an explicit pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockPool {
-    /// All of it, host bits zero.
+    /// The whole pool, with zero host bits.
     pub pool: IpNetwork,
     /// Prefix length of one block: 20 for the IPv4 default, 64 for the IPv6 default.
     pub block_prefix: u8,
 }
 
-/// What `weft init` founds a cluster with.
+/// The pools with which `weft init` creates a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterPools {
     /// VNIs of networks. Default 8388608..=16777215.
     pub vnis: RangeInclusive<u32>,
-    /// Default IPv4 pool. Default 10.128.0.0/9 cut to /20.
+    /// The default IPv4 pool. Default 10.128.0.0/9, divided into /20 blocks.
     pub default4: BlockPool,
-    /// Default IPv6 pool: a random ULA /48 cut to /64.
+    /// The default IPv6 pool: a random ULA /48, divided into /64 blocks.
     pub default6: BlockPool,
 }
 
-/// One space of integers that is shared out among the nodes. Its bytes are a fact's subject.
+/// A space of integers that the nodes divide among themselves. Its encoding is a fact's subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Space {
     /// The addresses of one subnet; integers are offsets from the pool's first address.
     Subnet {
-        /// Whose subnet.
+        /// The subnet's network.
         network: NetworkId,
         /// The pool, host bits zero.
         pool: IpNetwork,
     },
     /// VXLAN network identifiers; the integers are the VNIs.
     Vni,
-    /// Default pools; integers count blocks from the pool's first.
+    /// Default pools; the integers are block indices.
     Blocks(BlockPool),
 }
 
 impl Space {
-    /// The bytes that stand for it: the subject of its ranges' fact.
+    /// The space's encoding, which is the subject of its ranges fact.
     pub fn subject(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(34);
         match self {
@@ -62,13 +62,13 @@ impl Space {
         bytes
     }
 
-    /// Reads a subject; `None` when it is none.
+    /// Parses a subject. Returns `None` if it is malformed.
     pub fn from_subject(subject: &[u8]) -> Option<Self> {
         let (space, rest) = Self::split(subject)?;
         rest.is_empty().then_some(space)
     }
 
-    /// Reads a subject off the front.
+    /// Parses a subject at the start of `bytes`, and also returns the remainder.
     pub(crate) fn split(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (tag, rest) = bytes.split_first()?;
         match *tag {
@@ -88,8 +88,7 @@ impl Space {
         }
     }
 
-    /// The network that a fact of either kind is about, by its subject; none where it is about what
-    /// the cluster shares.
+    /// The network in the subject of either kind of fact. `None` for cluster-wide spaces.
     pub fn network_of(subject: &[u8]) -> Option<NetworkId> {
         match Self::split(subject)?.0 {
             Self::Subnet { network, .. } => Some(network),
@@ -97,12 +96,12 @@ impl Space {
         }
     }
 
-    /// What the subjects of all facts of a network begin with.
+    /// The common prefix of the subjects of a network's facts.
     pub fn subjects_of(network: NetworkId) -> Vec<u8> {
         [&[SUBNET], network.as_bytes().as_slice()].concat()
     }
 
-    /// The first and last integer there can be.
+    /// The first and last integer of the space.
     pub(crate) fn bounds(&self) -> (u128, u128) {
         match self {
             Self::Subnet { pool, .. } => (0, last_offset(bits(*pool) - pool.prefix())),
@@ -111,8 +110,8 @@ impl Space {
         }
     }
 
-    /// The first and last integer that may be handed out: not the network or broadcast address
-    /// (IPv4; RFC 3021 has neither), not the subnet routers' anycast address (IPv6; RFC 4291 2.6.1,
+    /// The first and last allocatable integer. This excludes the IPv4 network and broadcast
+    /// addresses (RFC 3021 has neither) and the IPv6 subnet-router anycast address (RFC 4291 2.6.1,
     /// RFC 6164).
     pub(crate) fn usable(&self) -> (u128, u128) {
         let (low, high) = self.bounds();
@@ -150,7 +149,7 @@ impl Space {
             .filter(|(low, high)| low <= high)
     }
 
-    /// An integer as people write it.
+    /// Formats an integer as an address, VNI or prefix.
     pub(crate) fn show(&self, at: u128) -> String {
         match self {
             Self::Subnet { .. } => {
@@ -165,7 +164,7 @@ impl Space {
 }
 
 impl BlockPool {
-    /// Host bits zero, and a block no larger than the pool.
+    /// Whether the host bits are zero and a block is no larger than the pool.
     pub fn is_valid(&self) -> bool {
         self.pool.ip() == self.pool.network()
             && (self.pool.prefix()..=bits(self.pool)).contains(&self.block_prefix)

@@ -1,4 +1,4 @@
-//! What a query is answered. One that is about nobody in the book is left to others.
+//! Builds DNS responses. Queries for names without a record are left for the caller to forward.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -10,50 +10,50 @@ use simple_dns::{
 
 use crate::zone::{Book, InNetwork};
 
-/// How long an answer may be kept, in seconds: a container may be gone the next moment.
+/// The TTL of responses, in seconds. It is short because a container can exit at any time.
 const TTL_S: u32 = 1;
-/// Bytes of an answer that every client takes by UDP (RFC 1035).
+/// The UDP response size that every client accepts (RFC 1035).
 const UDP_BYTES: u16 = 512;
-/// Bytes that cross any network in one piece (DNS flag day 2020).
+/// The largest UDP response that avoids fragmentation on any network (DNS flag day 2020).
 const UDP_BYTES_MAX: u16 = 1232;
 /// The length of an OPT record without options.
 const OPT_BYTES: usize = 11;
 
-/// How a query came, and its answer goes.
+/// The transport of a query and its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
-    /// Long answers are cut short, and asked for again by TCP.
+    /// Long responses are truncated, and the client retries over TCP.
     Udp,
-    /// Any length.
+    /// Responses can have any length.
     Tcp,
 }
 
-/// Who asks, by the networks that he reaches.
+/// The source of a query, with the networks that it can reach.
 #[derive(Debug, Clone, Copy)]
 pub enum Asker<'n> {
-    /// A container, whose connections to virtual addresses are led.
+    /// A container, whose connections to virtual IPs are load-balanced.
     Container(&'n [InNetwork]),
-    /// A program of the host.
+    /// A program on the host.
     Host(&'n [InNetwork]),
 }
 
-/// Answers a query of somebody in these networks. None where it is not about one of their
-/// containers, or is about another one by that name. Several addresses come in an order that
-/// `chance` decides.
+/// Answers a query from a client in the given networks. Returns `None` if the query matches none of
+/// their containers, or if `is_other` reports that the name belongs to another network. `seed`
+/// determines the order of multiple addresses.
 pub fn answer(
     query: &[u8],
-    book: &Book,
+    zone: &Book,
     asker: Asker<'_>,
     is_other: impl Fn(&str) -> bool,
     transport: Transport,
-    chance: u64,
+    seed: u64,
 ) -> Option<Vec<u8>> {
     let addresses = |name: &str| match asker {
         _ if is_other(name) => None,
-        Asker::Container(of) => book.reached(of, name),
-        Asker::Host(of) => book.addresses(of, name),
+        Asker::Container(of) => zone.reached(of, name),
+        Asker::Host(of) => zone.addresses(of, name),
     };
-    respond(query, addresses, |address| book.name(asker.networks(), address), transport, chance)
+    respond(query, addresses, |address| zone.name(asker.networks(), address), transport, seed)
 }
 
 /// Builds the response from a forward or reverse lookup. `None` if that finds nothing.
@@ -62,7 +62,7 @@ pub(crate) fn respond(
     addresses_of: impl FnOnce(&str) -> Option<BTreeSet<IpAddr>>,
     name_of: impl FnOnce(IpAddr) -> Option<String>,
     transport: Transport,
-    chance: u64,
+    seed: u64,
 ) -> Option<Vec<u8>> {
     let packet = question_in(query)?;
     let [question] = &packet.questions[..] else { return None };
@@ -73,7 +73,7 @@ pub(crate) fn respond(
         Some(address) => pointer(question, &name_of(address)?)?,
         None => {
             let mut found: Vec<IpAddr> = addresses_of(&name)?.into_iter().collect();
-            shuffle(&mut found, chance);
+            shuffle(&mut found, seed);
             found.into_iter().filter_map(|address| record(question.qtype, address)).collect()
         }
     };
@@ -139,8 +139,8 @@ impl<'n> Asker<'n> {
     }
 }
 
-/// Reads a message that is one question and no more than the two records that go with one. Others
-/// could have thousands of names in few bytes, each by a long way of pointers.
+/// Parses a query with one question and at most two additional records. Other messages could pack
+/// thousands of names into a few bytes, each with a long chain of compression pointers.
 fn question_in(message: &[u8]) -> Option<Packet<'_>> {
     const RESPONSE: u8 = 0x80;
     let [_, _, flags, _, 0, 1, 0, 0, 0, 0, 0, 0..=2, ..] = message else { return None };
@@ -150,22 +150,23 @@ fn question_in(message: &[u8]) -> Option<Packet<'_>> {
     Packet::parse(message).ok()
 }
 
-/// The name that a query asks for.
+/// The name in a query's question.
 pub(crate) fn asked_name(query: &[u8]) -> Option<String> {
     text(&question_in(query)?.questions.first()?.qname)
 }
 
-/// Says that there is no such name: nobody is left who could know it. None to what is no question.
+/// Builds an NXDOMAIN response, for when no upstream server is left to ask. `None` for an invalid
+/// query.
 pub fn deny(query: &[u8]) -> Option<Vec<u8>> {
     refuse(query, |_| RCODE::NameError)
 }
 
-/// Says that nobody who was asked could tell. None to what is no question.
+/// Builds a SERVFAIL response, for when no upstream server answered. `None` for an invalid query.
 pub fn fail(query: &[u8]) -> Option<Vec<u8>> {
     refuse(query, |_| RCODE::ServerFailure)
 }
 
-/// Denies names below a network's; any other is not this server's to know.
+/// Returns NXDOMAIN for names below a network's zone, and REFUSED for names outside the zones.
 pub(crate) fn deny_below(query: &[u8], networks: &[InNetwork]) -> Option<Vec<u8>> {
     refuse(query, |name| {
         let name = name.to_ascii_lowercase();
@@ -217,7 +218,7 @@ fn reply_to<'r>(packet: &Packet<'_>) -> Packet<'r> {
     reply
 }
 
-/// The name as text; none where a part of it is not.
+/// The name as text. `None` if a label is not UTF-8 or contains a dot.
 fn text(name: &Name<'_>) -> Option<String> {
     let labels: Option<Vec<&str>> = name
         .as_bytes()
@@ -240,7 +241,7 @@ fn pointer<'n>(question: &Question<'_>, name: &str) -> Option<Vec<RData<'n>>> {
     Some(is_asked.then_some(RData::PTR(PTR(name))).into_iter().collect())
 }
 
-/// The address that a name of a reverse lookup has (RFC 1035, section 3.5; RFC 3596, section 2.5).
+/// The address in a reverse lookup's name (RFC 1035, section 3.5; RFC 3596, section 2.5).
 fn address(name: &str) -> Option<IpAddr> {
     let name = name.to_ascii_lowercase();
     if let Some(octets) = name.strip_suffix(".in-addr.arpa") {
@@ -253,12 +254,12 @@ fn address(name: &str) -> Option<IpAddr> {
     Some(Ipv6Addr::from(number).into())
 }
 
-/// Puts addresses into an order that follows from a number (Fisher and Yates).
-fn shuffle(addresses: &mut [IpAddr], mut chance: u64) {
+/// Shuffles addresses deterministically from a seed (Fisher-Yates).
+fn shuffle(addresses: &mut [IpAddr], mut seed: u64) {
     for last in (1..addresses.len()).rev() {
-        // Each step needs a number of its own (Knuth's multiplier).
-        chance = chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        let other = usize::try_from(chance >> 33).unwrap_or_default() % (last + 1);
+        // Derive a new number for each step, with Knuth's multiplier.
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        let other = usize::try_from(seed >> 33).unwrap_or_default() % (last + 1);
         addresses.swap(last, other);
     }
 }
@@ -272,17 +273,17 @@ mod tests {
 
     const BLUE: NetworkId = NetworkId::from_bytes([1; 16]);
 
-    fn book(containers: u8) -> (Book, Vec<InNetwork>) {
-        let mut book = Book::default();
+    fn zone(containers: u8) -> (Book, Vec<InNetwork>) {
+        let mut zone = Book::default();
         for number in 1..=containers {
             let names = vec![format!("web-{number}"), "web".to_owned()];
             let v6: IpAddr = format!("fd00::{number:x}").parse().unwrap();
             let mut addresses = vec![IpAddr::from([10, 1, 0, number])];
             addresses.extend((number == 1).then_some(v6));
             let called = Called { names, addresses, ..Called::default() };
-            book.put(BLUE, EndpointId::from_bytes([number; 16]), called);
+            zone.put(BLUE, EndpointId::from_bytes([number; 16]), called);
         }
-        (book, vec![InNetwork { network: BLUE, name: "blue".to_owned() }])
+        (zone, vec![InNetwork { network: BLUE, name: "blue".to_owned() }])
     }
 
     fn query(name: &str, kind: TYPE) -> Packet<'_> {
@@ -294,11 +295,11 @@ mod tests {
     }
 
     fn ask(containers: u8, packet: &Packet<'_>, transport: Transport) -> Option<Vec<u8>> {
-        let (book, blue) = book(containers);
+        let (zone, blue) = zone(containers);
         let is_other = |name: &str| name == "web-9";
         answer(
             &packet.build_bytes_vec().unwrap(),
-            &book,
+            &zone,
             Asker::Container(&blue),
             is_other,
             transport,
@@ -331,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn known_names_are_answered_whatever_is_asked_and_others_are_not() {
+    fn only_known_names_are_answered_for_any_record_type() {
         let texts = |texts: &[&str]| Some(texts.iter().map(ToString::to_string).collect());
         assert_eq!(answers("web", TYPE::A), texts(&["10.1.0.1", "10.1.0.2"]));
         assert_eq!(answers("Web-2.blue", TYPE::A), texts(&["10.1.0.2"]));
@@ -339,7 +340,7 @@ mod tests {
         assert_eq!(
             answers("web-2", TYPE::AAAA),
             texts(&[]),
-            "there is none, and nobody else is asked"
+            "NODATA, without forwarding"
         );
         assert_eq!(answers("web", TYPE::MX), texts(&[]));
         assert_eq!(answers("2.0.1.10.in-addr.arpa", TYPE::PTR), texts(&["web-2.blue"]));
@@ -352,14 +353,14 @@ mod tests {
     }
 
     #[test]
-    fn a_name_of_another_network_of_the_container_is_left_to_its_engine() {
+    fn name_in_another_drivers_network_is_left_to_the_engine() {
         let asked = |name| ask(9, &query(name, TYPE::A), Transport::Udp);
         assert_eq!(asked("web-9"), None);
         assert!(asked("web-9.blue").is_some() && asked("web-8").is_some());
     }
 
     #[test]
-    fn a_long_answer_is_cut_short_by_udp_and_whole_by_tcp() {
+    fn long_response_is_truncated_over_udp_but_not_tcp() {
         let mut packet = query("web", TYPE::A);
         let truncated = ask(100, &packet, Transport::Udp).unwrap();
         let reply = Packet::parse(&truncated).unwrap();
@@ -376,9 +377,9 @@ mod tests {
     #[test]
     fn several_addresses_come_in_every_order() {
         let firsts: BTreeSet<IpAddr> = (0..200)
-            .map(|chance: u64| {
+            .map(|seed: u64| {
                 let mut addresses: Vec<IpAddr> = (1..=4).map(|n| [10, 0, 0, n].into()).collect();
-                shuffle(&mut addresses, chance.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+                shuffle(&mut addresses, seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
                 assert_eq!(addresses.iter().collect::<BTreeSet<_>>().len(), 4);
                 addresses[0]
             })
@@ -387,10 +388,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_question_is_nobodys() {
-        let (book, blue) = book(1);
+    fn malformed_queries_get_no_response() {
+        let (zone, blue) = zone(1);
         let of = |bytes: &[u8]| {
-            answer(bytes, &book, Asker::Container(&blue), |_| false, Transport::Udp, 0)
+            answer(bytes, &zone, Asker::Container(&blue), |_| false, Transport::Udp, 0)
         };
         let good = query("web", TYPE::A).build_bytes_vec().unwrap();
         assert!(of(&good).is_some());
@@ -400,21 +401,21 @@ mod tests {
         for (at, byte) in (0..good.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
             let mut bytes = good.clone();
             bytes[at] = byte;
-            // Whatever it is by then, it is read without harm.
+            // Parsing a corrupted query must not panic.
             drop(of(&bytes));
         }
-        // Records that no question has could send a reader round and round.
+        // Unexpected records could make the parser follow pointers excessively.
         for count in [7, 9, 11] {
             let mut bytes = good.clone();
             bytes[count] = 3;
             assert_eq!((of(&bytes), deny(&bytes)), (None, None), "byte {count}");
         }
         let reply = ask(1, &query("web", TYPE::A), Transport::Udp).unwrap();
-        assert_eq!((of(&reply), deny(&reply)), (None, None), "an answer is not answered");
+        assert_eq!((of(&reply), deny(&reply)), (None, None), "responses are ignored");
     }
 
     #[test]
-    fn a_name_that_nobody_can_know_is_denied() {
+    fn deny_returns_nxdomain_and_fail_returns_servfail() {
         let denied = deny(&query("nobody", TYPE::AAAA).build_bytes_vec().unwrap()).unwrap();
         let reply = Packet::parse(&denied).unwrap();
         assert_eq!((reply.id(), reply.rcode(), reply.questions.len()), (7, RCODE::NameError, 1));

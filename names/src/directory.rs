@@ -1,4 +1,4 @@
-//! What a resolver knows: an agent tells it, and it tells the resolver that comes after it.
+//! The resolver's state, which it receives from the agent and hands over to its successor.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,64 +13,66 @@ use crate::update::Update;
 use crate::view::{View, ViewNetwork};
 use crate::zone::{Book, InNetwork};
 
-/// Who is asked about names that are no container's.
+/// The upstream for names that do not belong to a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Behind {
-    /// The engine's own server in the sandbox.
+    /// The engine's DNS server in the sandbox.
     Engine,
-    /// The same, which knows all names itself: it alone is asked.
+    /// The engine's DNS server in a Swarm. It knows all names, so it receives all queries.
     Swarm,
-    /// The name servers of the host.
+    /// The host's name servers.
     Host,
 }
 
-/// A sandbox whose queries are answered, and whose connections to virtual addresses are led.
+/// A sandbox for which the resolver answers queries and load-balances virtual IPs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sandbox {
-    /// Path of its namespace.
+    /// The path of its network namespace.
     pub path: String,
-    /// Tells it from another one that was there before; of an engine's the path does.
+    /// Distinguishes it from an earlier sandbox at the same path. An engine's paths are unique
+    /// already.
     #[serde(default)]
     pub id: String,
-    /// Who is asked about other names.
+    /// The upstream for other names.
     pub behind: Behind,
-    /// Its networks, once by each name that they have there.
+    /// Its networks, with one element for each name of a network.
     pub networks: Vec<InNetwork>,
-    /// Sets of names by which it means somebody outside of these networks ([`Update::EngineNames`]).
+    /// The keys of the name sets that resolve outside these networks ([`Update::EngineNames`]).
     #[serde(default)]
     pub others: Vec<String>,
-    /// The engine has told of its container. Until it has, what an earlier agent heard of it holds.
+    /// Whether the engine has reported the container. Until then, the previous agent's data
+    /// applies.
     #[serde(default)]
     pub engine_told: bool,
-    /// `ip netns` knows it by this name, and by no other way gives it a name server.
+    /// Its name in `ip netns`, which needs this name to configure a name server for it.
     #[serde(default)]
     pub netns: Option<String>,
 }
 
-/// What a resolver has to do with its host.
+/// The resolver's settings for its host.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Host {
-    /// Where the host's own programs may ask; nowhere without one.
+    /// The address that serves the host's own programs. `None` disables it.
     pub listen: Option<SocketAddr>,
-    /// Whose containers they find there, once by each name of a network.
+    /// The networks that the host can query, with one element for each name of a network.
     pub networks: Vec<InNetwork>,
-    /// Who is asked about other names for sandboxes without an engine; none are the host's own.
+    /// The upstream servers for sandboxes without an engine. If empty, the host's are used.
     pub servers: Vec<IpAddr>,
 }
 
-/// All that a resolver was told.
+/// The state that a resolver has received.
 #[derive(Debug, Default)]
 pub struct Directory {
-    book: Book,
+    zone: Book,
     sandboxes: BTreeMap<String, Sandbox>,
     views: BTreeMap<String, View>,
     identities: Identities,
     host: Host,
     others: BTreeMap<String, BTreeSet<String>>,
-    /// Sandboxes that were told before all was told anew, and not since.
-    old: BTreeSet<String>,
-    /// All was told once.
+    /// Sandboxes that the current full synchronisation has not confirmed yet.
+    unconfirmed: BTreeSet<String>,
+    /// Whether a full synchronisation has completed.
     is_whole: bool,
 }
 
@@ -100,13 +102,13 @@ impl Directory {
                 self.identities.insert((network, endpoint), container);
             }
             Update::SyncStart => {
-                self.book.begin_anew();
-                self.old = self.sandboxes.keys().cloned().collect();
+                self.zone.begin_anew();
+                self.unconfirmed = self.sandboxes.keys().cloned().collect();
             }
             Update::SyncEnd => {
                 self.is_whole = true;
-                self.book.drop_old();
-                for path in std::mem::take(&mut self.old) {
+                self.zone.drop_old();
+                for path in std::mem::take(&mut self.unconfirmed) {
                     self.sandboxes.remove(&path);
                     self.views.remove(&path);
                 }
@@ -118,35 +120,35 @@ impl Directory {
                 return true;
             }
             Update::Incomplete => self.is_whole = false,
-            Update::Container { network, endpoint, record: called, is_unreachable: is_away } => {
-                self.book.put(network, endpoint, called);
-                self.book.set_away(network, endpoint, is_away);
+            Update::Container { network, endpoint, record: called, is_unreachable } => {
+                self.zone.put(network, endpoint, called);
+                self.zone.set_away(network, endpoint, is_unreachable);
             }
-            Update::Reachability { network, endpoint, is_unreachable: is_away } => {
-                self.book.set_away(network, endpoint, is_away);
+            Update::Reachability { network, endpoint, is_unreachable } => {
+                self.zone.set_away(network, endpoint, is_unreachable);
             }
             Update::ContainerRemoved { network, endpoint } => {
-                self.book.remove(network, endpoint);
+                self.zone.remove(network, endpoint);
                 self.identities.remove((network, endpoint));
             }
-            Update::Services(all) => self.book.set_services(all),
+            Update::Services(all) => self.zone.set_services(all),
             Update::EngineNames { set, names } => drop(self.others.insert(set, names)),
             Update::Host(host) => {
                 self.host = host;
                 return true;
             }
             Update::Sandbox(mut sandbox) => {
-                self.old.remove(&sandbox.path);
+                self.unconfirmed.remove(&sandbox.path);
                 if let Some(before) = self.sandboxes.get(&sandbox.path)
                     && !sandbox.engine_told
                 {
-                    keep_engines(&mut sandbox, before);
+                    keep_engine_data(&mut sandbox, before);
                 }
                 self.sandboxes.insert(sandbox.path.clone(), sandbox);
                 return true;
             }
             Update::SandboxRemoved(path) => {
-                self.old.remove(&path);
+                self.unconfirmed.remove(&path);
                 self.views.remove(&path);
                 let Some(left) = self.sandboxes.remove(&path) else { return false };
                 for set in left.others {
@@ -162,20 +164,20 @@ impl Directory {
 
     fn drop_unused_identities(&mut self) {
         let all = self.identities.all().map(|(endpoint, _)| *endpoint);
-        let unused: Vec<_> = all.filter(|(of, id)| self.book.get(*of, *id).is_none()).collect();
+        let unused: Vec<_> = all.filter(|(of, id)| self.zone.get(*of, *id).is_none()).collect();
         unused.into_iter().for_each(|endpoint| self.identities.remove(endpoint));
     }
 
     /// The part of the snapshot that every release understands.
     fn records(&self) -> impl Iterator<Item = Update> {
-        let containers = self.book.all().map(|(network, endpoint, called, is_away)| {
-            Update::Container { network, endpoint, record: called.clone(), is_unreachable: is_away }
+        let containers = self.zone.all().map(|(network, endpoint, called, is_unreachable)| {
+            Update::Container { network, endpoint, record: called.clone(), is_unreachable }
         });
         let others = self.others.iter();
         let others = others
             .map(|(set, names)| Update::EngineNames { set: set.clone(), names: names.clone() });
         let sandboxes = self.sandboxes.values().cloned().map(Update::Sandbox);
-        let services = Update::Services(self.book.services().collect());
+        let services = Update::Services(self.zone.services().collect());
         let host = Update::Host(self.host.clone());
         let partly = (!self.is_whole).then_some(Update::Incomplete).into_iter();
         partly.chain(containers).chain(others).chain([services, host]).chain(sandboxes)
@@ -186,66 +188,66 @@ impl Directory {
         self.sandboxes.values()
     }
 
-    /// Returns what was told of containers.
+    /// The containers' records.
     pub const fn book(&self) -> &Book {
-        &self.book
+        &self.zone
     }
 
-    /// Returns who gets the connections of each virtual address in a sandbox.
+    /// The backends of each virtual IP in a sandbox.
     pub fn behind(&self, sandbox: &str) -> BTreeMap<IpAddr, BTreeSet<IpAddr>> {
         let sandbox = self.sandboxes.get(sandbox);
-        sandbox.map(|sandbox| self.book.behind(&sandbox.networks)).unwrap_or_default()
+        sandbox.map(|sandbox| self.zone.behind(&sandbox.networks)).unwrap_or_default()
     }
 
-    /// Returns a number that is another one when [`Directory::behind`] may be, for the same
+    /// A counter that changes whenever [`Directory::behind`] may have changed for the same
     /// networks.
     pub const fn shifts(&self) -> u64 {
-        self.book.shifts()
+        self.zone.shifts()
     }
 
-    /// Tells whether all there is was told. Before that who is not known of may be there.
+    /// Whether the state is complete. Until it is, an unknown name may still exist.
     pub const fn is_whole(&self) -> bool {
         self.is_whole
     }
 
-    /// What is to be done for the host.
+    /// The settings for the host.
     pub const fn host(&self) -> &Host {
         &self.host
     }
 
-    /// Answers a query of the host's own programs. Of a name that is below no network's, others may
-    /// know more: it is refused. None to what is no question.
-    pub fn answer_host(&self, query: &[u8], transport: Transport, chance: u64) -> Option<Vec<u8>> {
+    /// Answers a query from the host's own programs. Names outside the networks' zones get REFUSED,
+    /// because other servers may know them. `None` for an invalid query.
+    pub fn answer_host(&self, query: &[u8], transport: Transport, seed: u64) -> Option<Vec<u8>> {
         let networks = &self.host.networks;
-        answer(query, &self.book, Asker::Host(networks), |_| false, transport, chance)
+        answer(query, &self.zone, Asker::Host(networks), |_| false, transport, seed)
             .or_else(|| deny_below(query, networks))
     }
 
-    /// Whether a query from a sandbox is for a name that nobody is known to have: one without a
-    /// dot, of which also its engine told nothing.
+    /// Whether a sandbox's query is for a name without a dot that its engine has not reported
+    /// either, so that no known container has it.
     pub fn is_nobodys(&self, query: &[u8], sandbox: &str) -> bool {
         let sandbox = self.sandboxes.get(sandbox);
         asked_name(query).is_some_and(|name| {
-            !name.contains('.') && !sandbox.is_some_and(|sandbox| self.is_others(sandbox, &name))
+            !name.contains('.') && !sandbox.is_some_and(|sandbox| self.is_engine_name(sandbox, &name))
         })
     }
 
-    /// Whether a name means somebody outside of a sandbox's networks.
-    fn is_others(&self, sandbox: &Sandbox, name: &str) -> bool {
+    /// Whether a name belongs to a container outside the sandbox's networks.
+    fn is_engine_name(&self, sandbox: &Sandbox, name: &str) -> bool {
         let name = name.to_ascii_lowercase();
         let mut sets = sandbox.others.iter().filter_map(|set| self.others.get(set));
         sets.any(|names| names.contains(&name))
     }
 
-    /// Answers a query from a sandbox. None where it is to be asked elsewhere.
+    /// Answers a query from a sandbox. `None` if the query has to be forwarded.
     pub fn answer(
         &self,
         query: &[u8],
         sandbox: &str,
         transport: Transport,
-        chance: u64,
+        seed: u64,
     ) -> Option<Vec<u8>> {
-        self.answer_in(query, &*self.view([sandbox])?, transport, chance)
+        self.answer_in(query, &*self.view([sandbox])?, transport, seed)
     }
 
     /// The combined view of the sandboxes that share a namespace. `None` if none is known.
@@ -267,14 +269,14 @@ impl Directory {
         query: &[u8],
         view: &View,
         transport: Transport,
-        chance: u64,
+        seed: u64,
     ) -> Option<Vec<u8>> {
         let addresses = |name: &str| self.search(view).find(name)?.addresses;
         let name = |address| {
             let networks: Vec<_> = view.networks.iter().flat_map(ViewNetwork::by_name).collect();
-            self.book.name(&networks, address)
+            self.zone.name(&networks, address)
         };
-        respond(query, addresses, name, transport, chance)
+        respond(query, addresses, name, transport, seed)
     }
 
     /// If a Weft network answers `query`, returns an A query for the same name, and the subnets of
@@ -299,12 +301,12 @@ impl Directory {
     }
 
     const fn search<'s>(&'s self, view: &'s View) -> Search<'s> {
-        Search { view, book: &self.book, identities: &self.identities, engine_sets: &self.others }
+        Search { view, zone: &self.zone, identities: &self.identities, engine_sets: &self.others }
     }
 }
 
-/// Keeps what only an engine tells: its names of the networks, and what it knows itself.
-fn keep_engines(sandbox: &mut Sandbox, before: &Sandbox) {
+/// Keeps the data that only an engine reports: its names for the networks, and its name sets.
+fn keep_engine_data(sandbox: &mut Sandbox, before: &Sandbox) {
     sandbox.others.clone_from(&before.others);
     let is_in = |one: &&InNetwork| sandbox.networks.iter().any(|now| now.network == one.network);
     let known = before.networks.iter().filter(is_in).filter(|one| !sandbox.networks.contains(one));
@@ -346,7 +348,7 @@ mod tests {
 
     fn found(directory: &Directory, name: &str) -> Vec<String> {
         let of = [InNetwork { network: BLUE, name: "blue".to_owned() }];
-        let found = directory.book.addresses(&of, name);
+        let found = directory.zone.addresses(&of, name);
         found.into_iter().flatten().map(|address| address.to_string()).collect()
     }
 
@@ -355,17 +357,17 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_agent_told_stands_until_all_is_told_again() {
+    fn old_records_stay_until_a_full_sync_ends() {
         let mut directory = Directory::default();
-        for told in [container(1, "web"), container(2, "db"), sandbox("/a"), sandbox("/b")] {
-            directory.apply(told);
+        for update in [container(1, "web"), container(2, "db"), sandbox("/a"), sandbox("/b")] {
+            directory.apply(update);
         }
         assert!(!directory.apply(Update::SyncStart));
         assert_eq!(
             (found(&directory, "db"), paths(&directory)),
             (vec!["10.1.0.2".to_owned()], vec!["/a", "/b"])
         );
-        // `db` is another one now: the old one counts no more, as nobody tells of it.
+        // `db` is now another container, which takes precedence over the unconfirmed record.
         assert!(!directory.apply(container(3, "db")));
         assert_eq!(found(&directory, "db"), ["10.1.0.3"]);
         assert_eq!(found(&directory, "web"), ["10.1.0.1"]);
@@ -379,23 +381,23 @@ mod tests {
     }
 
     #[test]
-    fn until_the_engine_tells_again_what_it_told_holds() {
+    fn engine_data_is_kept_until_the_engine_reports_again() {
         let mut directory = Directory::default();
-        let Update::Sandbox(mut told) = sandbox("/a") else { unreachable!("a sandbox") };
-        told.networks.push(InNetwork { network: BLUE, name: "shop_blue".to_owned() });
-        directory.apply(Update::Sandbox(told.clone()));
+        let Update::Sandbox(mut update) = sandbox("/a") else { unreachable!("a sandbox") };
+        update.networks.push(InNetwork { network: BLUE, name: "shop_blue".to_owned() });
+        directory.apply(Update::Sandbox(update.clone()));
         let Update::Sandbox(fresh) = sandbox("/a") else { unreachable!("a sandbox") };
         let unread = Sandbox { others: Vec::new(), engine_told: false, ..fresh.clone() };
         directory.apply(Update::Sandbox(unread.clone()));
         let now = directory.sandboxes().next().unwrap();
-        assert_eq!((&now.networks, &now.others), (&told.networks, &told.others));
+        assert_eq!((&now.networks, &now.others), (&update.networks, &update.others));
         directory.apply(Update::Sandbox(Sandbox { engine_told: true, ..unread }));
         let now = directory.sandboxes().next().unwrap();
         assert_eq!((&now.networks, now.others.len()), (&fresh.networks, 0));
     }
 
     #[test]
-    fn the_host_finds_containers_and_is_told_whom_else_to_ask() {
+    fn host_resolves_containers_and_other_names_are_refused() {
         let mut directory = Directory::default();
         directory.apply(container(1, "web"));
         let in_network = |name: &str| InNetwork { network: BLUE, name: name.to_owned() };
@@ -417,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resolver_tells_the_next_one_all_it_knows() {
+    fn snapshot_transfers_the_whole_state() {
         let mut first = Directory::default();
         let endpoint = EndpointId::from_bytes([1; 16]);
         let away = Update::Reachability { network: BLUE, endpoint, is_unreachable: true };
@@ -425,19 +427,19 @@ mod tests {
             set: set.to_owned(),
             names: ["db".to_owned()].into(),
         };
-        let told = [others("own"), others("unused"), container(1, "web"), container(2, "web")];
-        for told in told.into_iter().chain([away, sandbox("/a"), Update::SyncEnd]) {
-            first.apply(told);
+        let update = [others("own"), others("unused"), container(1, "web"), container(2, "web")];
+        for update in update.into_iter().chain([away, sandbox("/a"), Update::SyncEnd]) {
+            first.apply(update);
         }
         let mut second = Directory::default();
-        for told in first.snapshot().chain([Update::SyncEnd]) {
-            second.apply(told);
+        for update in first.snapshot().chain([Update::SyncEnd]) {
+            second.apply(update);
         }
-        assert_eq!(found(&second, "web"), ["10.1.0.2"], "the other one is away");
+        assert_eq!(found(&second, "web"), ["10.1.0.2"], "the other container is unreachable");
         assert!(second.snapshot().eq(first.snapshot()));
         let others =
-            second.snapshot().filter(|told| matches!(told, Update::EngineNames { .. })).count();
-        assert_eq!(others, 1, "what no sandbox needs is dropped");
+            second.snapshot().filter(|update| matches!(update, Update::EngineNames { .. })).count();
+        assert_eq!(others, 1, "unused name sets are dropped");
         second.apply(Update::ContainerRemoved {
             network: BLUE,
             endpoint: EndpointId::from_bytes([2; 16]),
@@ -445,7 +447,7 @@ mod tests {
         assert!(second.apply(Update::SandboxRemoved("/a".to_owned())));
         assert_eq!((found(&second, "web"), paths(&second).len()), (vec!["10.1.0.1".to_owned()], 0));
         let others =
-            second.snapshot().filter(|told| matches!(told, Update::EngineNames { .. })).count();
-        assert_eq!(others, 0, "it goes with the last sandbox that needs it");
+            second.snapshot().filter(|update| matches!(update, Update::EngineNames { .. })).count();
+        assert_eq!(others, 0, "the set is dropped with its last sandbox");
     }
 }

@@ -1,8 +1,8 @@
-//! Who is called what in each network, and what a DNS query is answered.
+//! The DNS records of each network, and the construction of responses.
 //!
-//! [`Directory`] is all that a resolver was told: in a [`Book`] what the tables of the networks
-//! say, and beside it the sandboxes it serves. [`answer`] reads a query and writes the answer, or
-//! leaves it to whoever is behind. Nothing here has I/O or a clock.
+//! [`Directory`] holds a resolver's state: the records from the networks' tables in a [`Book`], and
+//! the sandboxes that it serves. [`answer`] parses a query and builds the response, or leaves the
+//! query for an upstream server. This crate has no I/O and no clock.
 
 mod answer;
 mod compat;

@@ -1,12 +1,12 @@
-//! A question of our own, and what is answered.
+//! Builds outgoing DNS queries and parses their responses.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 
-/// Writes a query for the IPv4 addresses of a name, to a server that is near: its answer may have
-/// any length. None where it is no name.
+/// Builds an A query that accepts a response of any length, so it is only for a local server.
+/// `None` if the name is invalid.
 pub fn ask(id: u16, name: &str) -> Option<Vec<u8>> {
     let mut query = Packet::new_query(id);
     query.set_flags(PacketFlag::RECURSION_DESIRED);
@@ -16,12 +16,12 @@ pub fn ask(id: u16, name: &str) -> Option<Vec<u8>> {
     query.build_bytes_vec().ok()
 }
 
-/// Reads the IPv4 addresses of an answer; none where the name is nobody's. Where the server could
-/// not tell, or told a part only, there is no answer.
+/// Returns the IPv4 addresses in a response, which are empty for NXDOMAIN. `None` if the response
+/// is truncated or reports another error.
 pub fn addresses(answer: &[u8]) -> Option<Vec<IpAddr>> {
     let packet = Packet::parse(answer).ok()?;
-    let is_told = matches!(packet.rcode(), RCODE::NoError | RCODE::NameError);
-    if !is_told || packet.has_flags(PacketFlag::TRUNCATION) {
+    let is_definitive = matches!(packet.rcode(), RCODE::NoError | RCODE::NameError);
+    if !is_definitive || packet.has_flags(PacketFlag::TRUNCATION) {
         return None;
     }
     let addresses = packet.answers.iter().filter_map(|record| {
@@ -54,21 +54,21 @@ mod tests {
     use crate::{Asker, Book, Called, InNetwork, Transport, answer, fail};
 
     #[test]
-    fn what_is_asked_is_answered_and_read() {
+    fn query_and_response_round_trip() {
         let blue = NetworkId::from_bytes([1; 16]);
-        let mut book = Book::default();
+        let mut zone = Book::default();
         for number in 0..200 {
             let (names, addresses) = (vec!["web".to_owned()], vec![[10, 1, 0, number].into()]);
             let called = Called { names, addresses, ..Called::default() };
-            book.put(blue, EndpointId::from_bytes([number; 16]), called);
+            zone.put(blue, EndpointId::from_bytes([number; 16]), called);
         }
         let of = [InNetwork { network: blue, name: "blue".to_owned() }];
         let query = ask(7, "web.blue").unwrap();
         let answered = |transport| {
-            answer(&query, &book, Asker::Container(&of), |_| false, transport, 0).unwrap()
+            answer(&query, &zone, Asker::Container(&of), |_| false, transport, 0).unwrap()
         };
         assert_eq!(addresses(&answered(Transport::Tcp)).unwrap().len(), 200);
-        assert_eq!(addresses(&answered(Transport::Udp)), None, "it was cut short");
+        assert_eq!(addresses(&answered(Transport::Udp)), None, "the response is truncated");
         assert_eq!(addresses(&crate::deny(&query).unwrap()), Some(Vec::new()));
         assert_eq!(addresses(&fail(&query).unwrap()), None);
         assert_eq!(ask(7, &"a".repeat(64)), None);

@@ -26,7 +26,7 @@ impl Identities {
 
     pub(crate) fn remove(&mut self, endpoint: Endpoint) {
         if let Some(container) = self.by_endpoint.remove(&endpoint) {
-            crate::zone::strike(&mut self.by_container, &container, endpoint);
+            crate::zone::remove_from_index(&mut self.by_container, &container, endpoint);
         }
     }
 
@@ -44,7 +44,7 @@ impl Identities {
 /// The records that a search reads.
 pub(crate) struct Search<'s> {
     pub(crate) view: &'s View,
-    pub(crate) book: &'s Book,
+    pub(crate) zone: &'s Book,
     pub(crate) identities: &'s Identities,
     pub(crate) engine_sets: &'s BTreeMap<String, BTreeSet<String>>,
 }
@@ -77,7 +77,7 @@ impl Search<'_> {
                     }
                     continue;
                 };
-                let Some(selected) = self.book.select(id, name) else { continue };
+                let Some(selected) = self.zone.select(id, name) else { continue };
                 // `NAME.NETWORK` asks for that network's address, encrypted or not.
                 let may_switch = is_whole && !network.is_encrypted;
                 let encrypted = may_switch.then(|| self.encrypted(id, name, &selected)).flatten();
@@ -101,7 +101,7 @@ impl Search<'_> {
         let preferred = |own: Endpoint| {
             let mut siblings = encrypted()
                 .flat_map(|other| self.identities.siblings(own, other).map(move |id| (other, id)));
-            siblings.find(|(other, id)| self.book.get(*other, *id).is_some()).unwrap_or(own)
+            siblings.find(|(other, id)| self.zone.get(*other, *id).is_some()).unwrap_or(own)
         };
         let endpoints: BTreeSet<Endpoint> =
             selected.endpoints.iter().map(|id| preferred((network, *id))).collect();
@@ -110,12 +110,12 @@ impl Search<'_> {
         }
         // A service that has the same backends in the encrypted network keeps a virtual address.
         let equivalent = encrypted().find_map(|other| {
-            let there = self.book.select(other, name)?;
+            let there = self.zone.select(other, name)?;
             let same = there.endpoints.iter().map(|id| (other, *id)).eq(endpoints.iter().copied());
             same.then_some(there.addresses)
         });
         equivalent.or_else(|| {
-            let records = endpoints.iter().filter_map(|(of, id)| self.book.get(*of, *id));
+            let records = endpoints.iter().filter_map(|(of, id)| self.zone.get(*of, *id));
             Some(records.flat_map(|record| record.addresses.iter().copied()).collect())
         })
     }

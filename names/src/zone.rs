@@ -1,4 +1,4 @@
-//! The names of all containers that this node knows of, to look up by name and by address.
+//! The DNS records of all containers known to this node, indexed by name and by address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,57 +9,57 @@ use weft_api::{EndpointId, NetworkId};
 use crate::search::{Identities, Search};
 use crate::view::View;
 
-/// Stands before a service's name where its containers are meant, as in a Swarm.
+/// The prefix that makes a service's name resolve to its containers, as in a Swarm.
 pub const TASKS: &str = "tasks.";
 
-/// What a container is called in a network, and where it is.
+/// A container's names and addresses in one network.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Called {
-    /// Its names; the first one is for people.
+    /// Its names. The first is the display name.
     pub names: Vec<String>,
     /// Its addresses in the network.
     pub addresses: Vec<IpAddr>,
-    /// Virtual addresses whose connections it gets.
+    /// The virtual IPs for which it is a backend.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub serves: Vec<IpAddr>,
 }
 
-/// A network that somebody who asks is in.
+/// A network that a DNS client is attached to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct InNetwork {
-    /// Which.
+    /// The network's id.
     pub network: NetworkId,
-    /// Its name, which may stand behind a container's.
+    /// The network's name, which can be the suffix in `NAME.NETWORK`.
     pub name: String,
 }
 
 impl InNetwork {
-    /// Returns by what names a container of this network would be meant: `web`, and for `web.blue`
-    /// in network `blue` that without the network. The name comes in lower case.
+    /// The container names that a lower-case query name can refer to: the name itself, and `web`
+    /// for `web.blue` if this network is `blue`.
     pub fn meant<'n>(&self, name: &'n str) -> impl Iterator<Item = &'n str> + use<'n> {
         let before = name.strip_suffix(&self.name.to_ascii_lowercase());
         [Some(name), before.and_then(|before| before.strip_suffix('.'))].into_iter().flatten()
     }
 }
 
-/// Names by network: no name of one is told in another.
+/// DNS records by network. One network's names are not visible in another.
 #[derive(Debug, Default)]
 pub struct Book {
     networks: BTreeMap<NetworkId, Names>,
-    /// How often it changed who stands behind a virtual address.
+    /// Counts changes to the backends of virtual IPs.
     shifts: u64,
-    /// Services whose names mean their own addresses, in lower case.
+    /// The virtual IPs of services, by network and lower-case name.
     services: BTreeMap<(NetworkId, String), Vec<IpAddr>>,
 }
 
-/// A service of a network, whose name means its own addresses in place of its containers'.
+/// A service, whose name resolves to its virtual IPs instead of its containers' addresses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Served {
     /// The network.
     pub network: NetworkId,
-    /// Its name.
+    /// The service's name.
     pub name: String,
-    /// Its addresses.
+    /// The service's virtual IPs.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -82,24 +82,24 @@ struct Names {
 #[derive(Debug)]
 struct Entry {
     called: Called,
-    /// The agent of its host does not answer.
-    is_away: bool,
-    /// It was told before all was told anew, and not since.
-    is_old: bool,
+    /// The agent on the container's host is unreachable.
+    is_unreachable: bool,
+    /// The current full synchronisation has not confirmed this record yet.
+    is_unconfirmed: bool,
 }
 
 impl Book {
-    /// Notes what a container is called, in place of what it was called before.
+    /// Adds or replaces a container's record.
     pub fn put(&mut self, network: NetworkId, endpoint: EndpointId, called: Called) {
         if let Some(entry) = self.entry_mut(network, endpoint)
             && entry.called == called
         {
-            entry.is_old = false;
+            entry.is_unconfirmed = false;
             return self.set_away(network, endpoint, false);
         }
         self.remove(network, endpoint);
         let names = self.networks.entry(network).or_default();
-        self.shifts += u64::from(names.is_shift(&called));
+        self.shifts += u64::from(names.changes_backends(&called));
         for address in &called.serves {
             names.by_virtual.entry(*address).or_default().insert(endpoint);
         }
@@ -109,69 +109,70 @@ impl Book {
         for address in &called.addresses {
             names.by_address.entry(*address).or_default().insert(endpoint);
         }
-        names.entries.insert(endpoint, Entry { called, is_away: false, is_old: false });
+        names.entries.insert(endpoint, Entry { called, is_unreachable: false, is_unconfirmed: false });
     }
 
-    /// Notes that a container is gone.
+    /// Removes a container's record.
     pub fn remove(&mut self, network: NetworkId, endpoint: EndpointId) {
         let Some(names) = self.networks.get_mut(&network) else { return };
         let Some(Entry { called, .. }) = names.entries.remove(&endpoint) else { return };
-        self.shifts += u64::from(names.is_shift(&called));
+        self.shifts += u64::from(names.changes_backends(&called));
         for name in called.names {
-            strike(&mut names.by_name, &name.to_ascii_lowercase(), endpoint);
+            remove_from_index(&mut names.by_name, &name.to_ascii_lowercase(), endpoint);
         }
         for address in called.addresses {
-            strike(&mut names.by_address, &address, endpoint);
+            remove_from_index(&mut names.by_address, &address, endpoint);
         }
         for address in called.serves {
-            strike(&mut names.by_virtual, &address, endpoint);
+            remove_from_index(&mut names.by_virtual, &address, endpoint);
         }
         if names.entries.is_empty() {
             self.networks.remove(&network);
         }
     }
 
-    /// Notes whether the agent of a container's host answers. One that does not may be down beside
-    /// containers that run, so they are found as long as nobody else has their name.
-    pub fn set_away(&mut self, network: NetworkId, endpoint: EndpointId, is_away: bool) {
+    /// Sets whether the agent on a container's host is unreachable. Containers may keep running
+    /// while their agent is down, so they still resolve unless a reachable container has the same
+    /// name.
+    pub fn set_away(&mut self, network: NetworkId, endpoint: EndpointId, is_unreachable: bool) {
         let Some(entry) = self.entry_mut(network, endpoint) else { return };
-        let is_shift = entry.is_away != is_away && !entry.called.serves.is_empty();
-        entry.is_away = is_away;
-        self.shifts += u64::from(is_shift);
+        let changes_backends = entry.is_unreachable != is_unreachable && !entry.called.serves.is_empty();
+        entry.is_unreachable = is_unreachable;
+        self.shifts += u64::from(changes_backends);
     }
 
     fn entry_mut(&mut self, network: NetworkId, endpoint: EndpointId) -> Option<&mut Entry> {
         self.networks.get_mut(&network)?.entries.get_mut(&endpoint)
     }
 
-    /// Doubts all there is: what is not noted again is dropped by [`Book::drop_old`], and until
-    /// then found as long as nobody else has its name.
+    /// Marks all records as unconfirmed. [`Book::drop_old`] removes those that are not added again.
+    /// Until then, they resolve unless a confirmed record has the same name.
     pub fn begin_anew(&mut self) {
         for entry in self.networks.values_mut().flat_map(|names| names.entries.values_mut()) {
-            entry.is_old = true;
+            entry.is_unconfirmed = true;
         }
     }
 
-    /// Forgets what was not noted again.
+    /// Removes the unconfirmed records.
     pub fn drop_old(&mut self) {
         let old = |(network, names): (&NetworkId, &Names)| {
-            let old = names.entries.iter().filter(|(_, entry)| entry.is_old);
+            let old = names.entries.iter().filter(|(_, entry)| entry.is_unconfirmed);
             old.map(|(endpoint, _)| (*network, *endpoint)).collect::<Vec<_>>()
         };
         let old: Vec<_> = self.networks.iter().flat_map(old).collect();
         old.into_iter().for_each(|(network, endpoint)| self.remove(network, endpoint));
     }
 
-    /// All containers, and whether the agents of their hosts do not answer.
+    /// All containers, each with a flag that is set if its agent is unreachable.
     pub fn all(&self) -> impl Iterator<Item = (NetworkId, EndpointId, &Called, bool)> {
         self.networks.iter().flat_map(|(network, names)| {
             let entries = names.entries.iter();
-            entries.map(|(endpoint, entry)| (*network, *endpoint, &entry.called, entry.is_away))
+            entries.map(|(endpoint, entry)| (*network, *endpoint, &entry.called, entry.is_unreachable))
         })
     }
 
-    /// Returns the addresses of all containers that a name means to somebody in these networks:
-    /// `web`, or `web.blue`. None where it means nobody.
+    /// The addresses of all containers in these networks that match a name such as `web` or
+    /// `web.blue`. `None` if no container matches.
     pub fn addresses(&self, of: &[InNetwork], name: &str) -> Option<BTreeSet<IpAddr>> {
         let name = name.to_ascii_lowercase();
         let found = of.iter().flat_map(|one| {
@@ -184,13 +185,13 @@ impl Book {
         if found.is_empty() {
             return None;
         }
-        let is_sure = |entry: &&&Entry| !entry.is_away && !entry.is_old;
-        let anybody_sure = found.iter().any(|entry| is_sure(&entry));
-        let there = found.iter().filter(|entry| !anybody_sure || is_sure(entry));
+        let is_sure = |entry: &&&Entry| !entry.is_unreachable && !entry.is_unconfirmed;
+        let any_confirmed = found.iter().any(|entry| is_sure(&entry));
+        let there = found.iter().filter(|entry| !any_confirmed || is_sure(entry));
         Some(there.flat_map(|entry| entry.called.addresses.iter().copied()).collect())
     }
 
-    /// Notes all services that there are.
+    /// Replaces all services.
     pub fn set_services(&mut self, all: Vec<Served>) {
         let all = all.into_iter();
         self.services =
@@ -210,7 +211,7 @@ impl Book {
     /// with backends resolves to its virtual addresses, and `tasks.SERVICE` to its containers.
     pub fn reached(&self, of: &[InNetwork], name: &str) -> Option<BTreeSet<IpAddr>> {
         let (view, identities) = (&View::implied(&[], of), &Identities::default());
-        let search = Search { view, book: self, identities, engine_sets: &BTreeMap::new() };
+        let search = Search { view, zone: self, identities, engine_sets: &BTreeMap::new() };
         search.find(name)?.addresses
     }
 
@@ -236,8 +237,8 @@ impl Book {
         Some(&self.networks.get(&network)?.entries.get(&endpoint)?.called)
     }
 
-    /// Returns who gets the connections of each virtual address of these networks: all whose hosts
-    /// answer, or where none does, all. One that a container has now is none any more.
+    /// The backends of each virtual IP in these networks: those on reachable hosts, or all if none
+    /// is reachable. A virtual IP that is now a container's address is omitted.
     pub fn behind(&self, of: &[InNetwork]) -> BTreeMap<IpAddr, BTreeSet<IpAddr>> {
         let networks = of.iter().filter_map(|one| self.networks.get(&one.network));
         let services = networks.flat_map(|names| {
@@ -246,20 +247,20 @@ impl Book {
             all.map(|(address, endpoints)| {
                 let all = endpoints.iter().filter_map(|endpoint| names.entries.get(endpoint));
                 let all: Vec<&Entry> = all.collect();
-                let anybody_here = all.iter().any(|entry| !entry.is_away);
-                let there = all.into_iter().filter(|entry| !anybody_here || !entry.is_away);
+                let any_reachable = all.iter().any(|entry| !entry.is_unreachable);
+                let there = all.into_iter().filter(|entry| !any_reachable || !entry.is_unreachable);
                 (*address, there.flat_map(|entry| entry.called.addresses.clone()).collect())
             })
         });
         services.collect()
     }
 
-    /// Returns a number that is another one when [`Book::behind`] may be.
+    /// A counter that changes whenever [`Book::behind`] may have changed.
     pub const fn shifts(&self) -> u64 {
         self.shifts
     }
 
-    /// Returns what the container of an address is called, with its network's name.
+    /// The reverse lookup of an address, as `NAME.NETWORK`.
     pub fn name(&self, of: &[InNetwork], address: IpAddr) -> Option<String> {
         of.iter().find_map(|one| {
             let names = self.networks.get(&one.network)?;
@@ -271,8 +272,8 @@ impl Book {
 }
 
 impl Names {
-    /// Whether it changes who stands behind virtual addresses that there is a container.
-    fn is_shift(&self, called: &Called) -> bool {
+    /// Whether adding or removing this record changes the backends of a virtual IP.
+    fn changes_backends(&self, called: &Called) -> bool {
         let was_virtual = |address: &IpAddr| self.by_virtual.contains_key(address);
         !called.serves.is_empty() || called.addresses.iter().any(was_virtual)
     }
@@ -283,7 +284,7 @@ impl Names {
         all: impl Iterator<Item = &'e EndpointId>,
     ) -> BTreeSet<EndpointId> {
         let (sure, unsure): (BTreeSet<EndpointId>, _) = all.copied().partition(|endpoint| {
-            self.entries.get(endpoint).is_some_and(|entry| !entry.is_away && !entry.is_old)
+            self.entries.get(endpoint).is_some_and(|entry| !entry.is_unreachable && !entry.is_unconfirmed)
         });
         if sure.is_empty() { unsure } else { sure }
     }
@@ -294,7 +295,7 @@ impl Names {
     }
 }
 
-pub(crate) fn strike<K: Ord, E: Ord>(index: &mut BTreeMap<K, BTreeSet<E>>, key: &K, endpoint: E) {
+pub(crate) fn remove_from_index<K: Ord, E: Ord>(index: &mut BTreeMap<K, BTreeSet<E>>, key: &K, endpoint: E) {
     if let Some(all) = index.get_mut(key) {
         all.remove(&endpoint);
         if all.is_empty() {
@@ -329,53 +330,53 @@ mod tests {
     }
 
     #[test]
-    fn a_name_means_all_that_have_it_in_the_networks_of_who_asks() {
-        let mut book = Book::default();
-        book.put(BLUE, id(1), called(&["web-1", "Web"], "10.1.0.1"));
-        book.put(BLUE, id(2), called(&["web-2", "web"], "10.1.0.2"));
-        book.put(RED, id(3), called(&["web"], "10.2.0.3"));
+    fn name_resolves_to_all_matches_in_the_clients_networks() {
+        let mut zone = Book::default();
+        zone.put(BLUE, id(1), called(&["web-1", "Web"], "10.1.0.1"));
+        zone.put(BLUE, id(2), called(&["web-2", "web"], "10.1.0.2"));
+        zone.put(RED, id(3), called(&["web"], "10.2.0.3"));
         let blue = of(&[(BLUE, "blue")]);
-        assert_eq!(texts(book.addresses(&blue, "web")), ["10.1.0.1", "10.1.0.2"]);
-        assert_eq!(texts(book.addresses(&blue, "WEB-2.Blue")), ["10.1.0.2"]);
-        assert_eq!(book.addresses(&blue, "web.red"), None);
+        assert_eq!(texts(zone.addresses(&blue, "web")), ["10.1.0.1", "10.1.0.2"]);
+        assert_eq!(texts(zone.addresses(&blue, "WEB-2.Blue")), ["10.1.0.2"]);
+        assert_eq!(zone.addresses(&blue, "web.red"), None);
         for nobody in ["web3", "", ".", "blue", ".blue", "webxblue", "web.blue.blue"] {
-            assert_eq!(book.addresses(&blue, nobody), None, "{nobody}");
+            assert_eq!(zone.addresses(&blue, nobody), None, "{nobody}");
         }
-        assert_eq!(book.addresses(&[], "web"), None);
+        assert_eq!(zone.addresses(&[], "web"), None);
         let both = of(&[(BLUE, "blue"), (RED, "red")]);
-        assert_eq!(texts(book.addresses(&both, "web")).len(), 3);
-        assert_eq!(texts(book.addresses(&both, "web.red")), ["10.2.0.3"]);
+        assert_eq!(texts(zone.addresses(&both, "web")).len(), 3);
+        assert_eq!(texts(zone.addresses(&both, "web.red")), ["10.2.0.3"]);
         let ten = |last| IpAddr::from([10, 1, 0, last]);
-        assert_eq!(book.name(&both, ten(2)).as_deref(), Some("web-2.blue"));
-        assert_eq!(book.name(&of(&[(RED, "red")]), ten(2)), None);
+        assert_eq!(zone.name(&both, ten(2)).as_deref(), Some("web-2.blue"));
+        assert_eq!(zone.name(&of(&[(RED, "red")]), ten(2)), None);
     }
 
     #[test]
-    fn a_name_goes_with_its_container_and_another_takes_its_place() {
-        let mut book = Book::default();
+    fn replacing_or_removing_a_record_removes_its_names() {
+        let mut zone = Book::default();
         let blue = of(&[(BLUE, "blue")]);
-        book.put(BLUE, id(1), called(&["web"], "10.1.0.1"));
-        book.put(BLUE, id(1), called(&["shop"], "10.1.0.1"));
-        assert_eq!(book.addresses(&blue, "web"), None);
-        assert_eq!(texts(book.addresses(&blue, "shop")), ["10.1.0.1"]);
-        book.remove(BLUE, id(1));
-        book.remove(BLUE, id(1));
-        assert_eq!(book.addresses(&blue, "shop"), None);
-        assert!(book.networks.is_empty(), "nothing is left of it");
+        zone.put(BLUE, id(1), called(&["web"], "10.1.0.1"));
+        zone.put(BLUE, id(1), called(&["shop"], "10.1.0.1"));
+        assert_eq!(zone.addresses(&blue, "web"), None);
+        assert_eq!(texts(zone.addresses(&blue, "shop")), ["10.1.0.1"]);
+        zone.remove(BLUE, id(1));
+        zone.remove(BLUE, id(1));
+        assert_eq!(zone.addresses(&blue, "shop"), None);
+        assert!(zone.networks.is_empty(), "the empty network is removed");
     }
 
     #[test]
-    fn a_services_name_means_its_own_address_and_behind_tasks_its_containers() {
-        let mut book = Book::default();
+    fn service_resolves_to_its_vip_and_tasks_to_its_containers() {
+        let mut zone = Book::default();
         let blue = of(&[(BLUE, "blue")]);
-        book.put(BLUE, id(1), called(&["web-1", "web"], "10.1.0.1"));
-        assert_eq!(texts(book.reached(&blue, "web")), ["10.1.0.1"]);
-        assert_eq!(book.reached(&blue, "tasks.web"), None);
+        zone.put(BLUE, id(1), called(&["web-1", "web"], "10.1.0.1"));
+        assert_eq!(texts(zone.reached(&blue, "web")), ["10.1.0.1"]);
+        assert_eq!(zone.reached(&blue, "tasks.web"), None);
         let addresses = vec!["10.1.0.9".parse().unwrap()];
         let serves = addresses.clone();
-        book.set_services(vec![Served { network: BLUE, name: "web".to_owned(), addresses }]);
-        assert_eq!(texts(book.reached(&blue, "web")), ["10.1.0.1"], "nobody stands behind it yet");
-        book.put(BLUE, id(1), Called { serves, ..called(&["web-1", "web"], "10.1.0.1") });
+        zone.set_services(vec![Served { network: BLUE, name: "web".to_owned(), addresses }]);
+        assert_eq!(texts(zone.reached(&blue, "web")), ["10.1.0.1"], "no backend yet");
+        zone.put(BLUE, id(1), Called { serves, ..called(&["web-1", "web"], "10.1.0.1") });
         for (name, address) in [
             ("WEB", "10.1.0.9"),
             ("web.blue", "10.1.0.9"),
@@ -383,70 +384,70 @@ mod tests {
             ("tasks.web", "10.1.0.1"),
             ("tasks.web.blue", "10.1.0.1"),
         ] {
-            assert_eq!(texts(book.reached(&blue, name)), [address], "{name}");
+            assert_eq!(texts(zone.reached(&blue, name)), [address], "{name}");
         }
-        assert_eq!(texts(book.addresses(&blue, "web")), ["10.1.0.1"], "the host has no such way");
-        assert_eq!(book.reached(&of(&[(RED, "red")]), "web"), None);
+        assert_eq!(texts(zone.addresses(&blue, "web")), ["10.1.0.1"], "no virtual IP for hosts");
+        assert_eq!(zone.reached(&of(&[(RED, "red")]), "web"), None);
     }
 
     #[test]
-    fn connections_of_a_virtual_address_go_to_those_whose_hosts_answer() {
-        let mut book = Book::default();
+    fn backends_on_reachable_hosts_are_preferred() {
+        let mut zone = Book::default();
         let (blue, red) = (of(&[(BLUE, "blue")]), of(&[(RED, "red")]));
         let serves = |address: &str| Called {
             serves: vec!["10.1.0.9".parse().unwrap()],
             ..called(&["web"], address)
         };
-        let behind = |book: &Book| {
-            let all = book.behind(&blue).into_iter();
+        let behind = |zone: &Book| {
+            let all = zone.behind(&blue).into_iter();
             all.map(|(address, all)| (address.to_string(), texts(Some(all)))).collect::<Vec<_>>()
         };
         let web = |all: &[&str]| {
             vec![("10.1.0.9".to_owned(), all.iter().map(ToString::to_string).collect::<Vec<_>>())]
         };
-        book.put(BLUE, id(1), serves("10.1.0.1"));
-        book.put(BLUE, id(2), serves("10.1.0.2"));
-        book.put(BLUE, id(3), called(&["web"], "10.1.0.3"));
-        assert_eq!(behind(&book), web(&["10.1.0.1", "10.1.0.2"]));
-        assert!(book.behind(&red).is_empty());
-        let shifts = book.shifts();
-        book.begin_anew();
-        book.put(BLUE, id(1), serves("10.1.0.1"));
-        book.put(BLUE, id(3), called(&["db"], "10.1.0.3"));
+        zone.put(BLUE, id(1), serves("10.1.0.1"));
+        zone.put(BLUE, id(2), serves("10.1.0.2"));
+        zone.put(BLUE, id(3), called(&["web"], "10.1.0.3"));
+        assert_eq!(behind(&zone), web(&["10.1.0.1", "10.1.0.2"]));
+        assert!(zone.behind(&red).is_empty());
+        let shifts = zone.shifts();
+        zone.begin_anew();
+        zone.put(BLUE, id(1), serves("10.1.0.1"));
+        zone.put(BLUE, id(3), called(&["db"], "10.1.0.3"));
         assert_eq!(
-            behind(&book),
+            behind(&zone),
             web(&["10.1.0.1", "10.1.0.2"]),
-            "who may be there still gets his"
+            "unconfirmed backends still get connections"
         );
-        assert_eq!(book.shifts(), shifts);
-        book.set_away(BLUE, id(1), true);
-        assert!(book.shifts() > shifts);
-        assert_eq!(behind(&book), web(&["10.1.0.2"]));
-        book.set_away(BLUE, id(2), true);
-        assert_eq!(behind(&book), web(&["10.1.0.1", "10.1.0.2"]));
-        let shifts = book.shifts();
-        book.put(BLUE, id(4), called(&["db"], "10.1.0.9"));
-        assert!(book.behind(&blue).is_empty() && book.shifts() > shifts, "it is a container's");
-        book.remove(BLUE, id(4));
-        book.put(BLUE, id(2), serves("10.1.0.2"));
-        book.drop_old();
-        assert_eq!(behind(&book), web(&["10.1.0.2"]));
-        book.remove(BLUE, id(1));
-        book.remove(BLUE, id(2));
-        assert!(book.behind(&blue).is_empty());
+        assert_eq!(zone.shifts(), shifts);
+        zone.set_away(BLUE, id(1), true);
+        assert!(zone.shifts() > shifts);
+        assert_eq!(behind(&zone), web(&["10.1.0.2"]));
+        zone.set_away(BLUE, id(2), true);
+        assert_eq!(behind(&zone), web(&["10.1.0.1", "10.1.0.2"]));
+        let shifts = zone.shifts();
+        zone.put(BLUE, id(4), called(&["db"], "10.1.0.9"));
+        assert!(zone.behind(&blue).is_empty() && zone.shifts() > shifts, "now a container's IP");
+        zone.remove(BLUE, id(4));
+        zone.put(BLUE, id(2), serves("10.1.0.2"));
+        zone.drop_old();
+        assert_eq!(behind(&zone), web(&["10.1.0.2"]));
+        zone.remove(BLUE, id(1));
+        zone.remove(BLUE, id(2));
+        assert!(zone.behind(&blue).is_empty());
     }
 
     #[test]
-    fn who_is_away_is_found_where_nobody_else_is() {
-        let mut book = Book::default();
+    fn unreachable_containers_resolve_only_as_a_fallback() {
+        let mut zone = Book::default();
         let blue = of(&[(BLUE, "blue")]);
-        book.put(BLUE, id(1), called(&["web"], "10.1.0.1"));
-        book.put(BLUE, id(2), called(&["web"], "10.1.0.2"));
-        book.set_away(BLUE, id(1), true);
-        assert_eq!(texts(book.addresses(&blue, "web")), ["10.1.0.2"]);
-        book.set_away(BLUE, id(2), true);
-        assert_eq!(texts(book.addresses(&blue, "web")).len(), 2);
-        book.set_away(BLUE, id(1), false);
-        assert_eq!(texts(book.addresses(&blue, "web")), ["10.1.0.1"]);
+        zone.put(BLUE, id(1), called(&["web"], "10.1.0.1"));
+        zone.put(BLUE, id(2), called(&["web"], "10.1.0.2"));
+        zone.set_away(BLUE, id(1), true);
+        assert_eq!(texts(zone.addresses(&blue, "web")), ["10.1.0.2"]);
+        zone.set_away(BLUE, id(2), true);
+        assert_eq!(texts(zone.addresses(&blue, "web")).len(), 2);
+        zone.set_away(BLUE, id(1), false);
+        assert_eq!(texts(zone.addresses(&blue, "web")), ["10.1.0.1"]);
     }
 }

@@ -1,4 +1,4 @@
-//! The one place that turns the facts of a host into bytes: bincode 2, standard configuration.
+//! Serialisation of per-host facts: bincode 2 with the standard configuration.
 
 use bincode::config::standard;
 use serde::{Serialize, de::DeserializeOwned};
@@ -7,7 +7,8 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     bincode::serde::encode_to_vec(value, standard()).expect("networks and numbers encode")
 }
 
-/// Reads a value of at most `BYTES_MAX` bytes. What follows it is a later release's.
+/// Decodes a value of at most `BYTES_MAX` bytes. Trailing bytes, which later releases may add, are
+/// ignored.
 pub(crate) fn decode<const BYTES_MAX: usize, T: DeserializeOwned>(
     bytes: &[u8],
 ) -> Result<T, String> {

@@ -1,5 +1,5 @@
-//! Networks that are made: what a request leaves open is filled in, from the network of that name
-//! where there is one, from this node's blocks otherwise. Then the whole cluster is asked.
+//! Network creation. Unspecified fields of a request are filled in from the existing network of
+//! that name, or else from this node's blocks. The definition is then proposed to the cluster.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -11,11 +11,11 @@ use weft_api::{Definition, NetworkId, Stamp, Subnet, Vni};
 use weft_ipam::{Block, BlockWant, Fate, Granted};
 use weft_networkdb::{Origin, Outcome};
 
-use crate::endpoints::{Asker, Call, Refusal, Reply};
+use crate::endpoints::{Requester, Call, Refusal, Reply};
 use crate::host_routes::{self, Reach};
 use crate::node::Node;
 
-/// A definition under way, with what was taken for it.
+/// A definition in progress, with the blocks allocated for it.
 #[derive(Debug)]
 pub(crate) struct Draft {
     call: Call,
@@ -24,43 +24,44 @@ pub(crate) struct Draft {
     blocks: Vec<Block>,
     /// Subnets that are yet to be filled in.
     open: VecDeque<(Option<SubnetRequest>, BlockWant)>,
-    /// The pool of the first of them, once it is taken.
+    /// The pool of the first open subnet, once it is allocated.
     pool: Option<IpNetwork>,
-    /// VNIs that are asked for.
+    /// The explicitly requested VNIs.
     asked: Vec<Vni>,
     /// The VNI of each segment: the i-th subnets of both families share the i-th.
     vnis: Vec<Vni>,
-    /// The network of that name that there is.
+    /// The existing network with the same name.
     existing: Option<Definition>,
 }
 
-/// A block that ipam is asked for. A default pool keeps clear of what members have on their own
-/// links, and of what they are only routed to while there is such a block: one wide route must not
-/// leave a cluster without networks.
+/// A request to ipam for a block. A default pool avoids the members' on-link prefixes. It also
+/// avoids their routed prefixes, but only while such a block exists, so that one wide route cannot
+/// prevent the creation of networks.
 #[derive(Debug)]
-pub(crate) struct Wish {
+pub(crate) struct BlockRequest {
     want: BlockWant,
-    /// What it keeps clear of besides.
+    /// Additional prefixes to avoid.
     also: Vec<IpNetwork>,
-    /// Routes up to this one count.
+    /// Routes with at most this reach are avoided.
     reach: Reach,
-    taker: Taker,
+    recipient: Recipient,
 }
 
 #[derive(Debug)]
-enum Taker {
+enum Recipient {
     Draft(Box<Draft>),
     Engine(Call),
 }
 
-impl Wish {
+impl BlockRequest {
     const fn of(draft: Box<Draft>, want: BlockWant) -> Self {
-        Self { want, also: Vec::new(), reach: Reach::Routed, taker: Taker::Draft(draft) }
+        Self { want, also: Vec::new(), reach: Reach::Routed, recipient: Recipient::Draft(draft) }
     }
 }
 
 impl Node {
-    /// Makes a network, or joins the one of that name that agrees. `vnis` are those asked for.
+    /// Creates a network, or joins a compatible one with the same name. `vnis` are the requested
+    /// VNIs.
     pub fn define_network(
         &mut self,
         id: NetworkId,
@@ -107,37 +108,37 @@ impl Node {
         self.settle(now);
     }
 
-    /// Fills in what is open until a block has to be taken, and makes the claim when all is.
+    /// Fills in open subnets until one needs a block from ipam. Makes the claim when none is left.
     fn fill(&mut self, mut draft: Box<Draft>, now: Instant) {
         while let Some((subnet, want)) = draft.open.front() {
             let v6 = *want == BlockWant::Default6;
             let of_family = |subnet: &&Subnet| subnet.pool.is_ipv6() == v6;
             let segment = draft.definition.subnets.iter().filter(of_family).count();
-            let theirs = draft
+            let existing_subnet = draft
                 .existing
                 .as_ref()
                 .and_then(|network| network.subnets.iter().filter(of_family).nth(segment));
             if draft.vnis.len() <= segment {
-                let vni = match (theirs, draft.asked.get(segment)) {
-                    (Some(theirs), None) => theirs.vni,
+                let vni = match (existing_subnet, draft.asked.get(segment)) {
+                    (Some(existing_subnet), None) => existing_subnet.vni,
                     (_, Some(vni)) if draft.existing.is_none() => {
                         let want = BlockWant::ExactVni(*vni);
-                        return self.take_block(Wish::of(draft, want), now);
+                        return self.take_block(BlockRequest::of(draft, want), now);
                     }
                     (_, Some(vni)) => *vni,
                     (None, None) => {
-                        return self.take_block(Wish::of(draft, BlockWant::Vni), now);
+                        return self.take_block(BlockRequest::of(draft, BlockWant::Vni), now);
                     }
                 };
                 draft.vnis.push(vni);
             }
-            let (pool, origin) = match (subnet, theirs, draft.pool) {
+            let (pool, origin) = match (subnet, existing_subnet, draft.pool) {
                 (Some(subnet), ..) => (subnet.pool, Origin::Asked),
-                (None, Some(theirs), _) => (theirs.pool, Origin::Default),
+                (None, Some(existing_subnet), _) => (existing_subnet.pool, Origin::Default),
                 (None, None, Some(pool)) => (pool, Origin::Default),
                 (None, None, None) => {
                     let want = *want;
-                    return self.take_block(Wish::of(draft, want), now);
+                    return self.take_block(BlockRequest::of(draft, want), now);
                 }
             };
             let (subnet, vni) = (subnet.clone(), draft.vnis[segment]);
@@ -159,7 +160,7 @@ impl Node {
         self.drafts.insert(claim, draft);
     }
 
-    /// Takes a default pool for a network to come. It overlaps none of `also` either.
+    /// Reserves a default pool for a future network. The pool also avoids the prefixes in `also`.
     pub fn reserve_pool(
         &mut self,
         want: BlockWant,
@@ -167,40 +168,40 @@ impl Node {
         call: Call,
         now: Instant,
     ) {
-        let taker = Taker::Engine(call);
-        self.take_block(Wish { want, also, reach: Reach::Routed, taker }, now);
+        let recipient = Recipient::Engine(call);
+        self.take_block(BlockRequest { want, also, reach: Reach::Routed, recipient }, now);
         self.settle(now);
     }
 
-    fn take_block(&mut self, wish: Wish, now: Instant) {
+    fn take_block(&mut self, request: BlockRequest, now: Instant) {
         let routes = host_routes::of_members(self).into_iter();
-        let routes = routes.filter(|route| route.reach <= wish.reach).map(|route| route.to);
-        let avoid: Vec<_> = routes.chain(wish.also.iter().copied()).collect();
-        let want = wish.want;
-        let ticket = self.endpoints.next_ticket(Asker::Block(Box::new(wish)));
+        let routes = routes.filter(|route| route.reach <= request.reach).map(|route| route.to);
+        let avoid: Vec<_> = routes.chain(request.also.iter().copied()).collect();
+        let want = request.want;
+        let ticket = self.endpoints.next_ticket(Requester::Block(Box::new(request)));
         self.ipam.take_block(ticket, want, &avoid, now);
     }
 
-    /// Hears how ipam answered a wish.
+    /// Handles ipam's response to a block request.
     pub(crate) fn block_granted(
         &mut self,
-        mut wish: Wish,
+        mut request: BlockRequest,
         result: Result<Granted, weft_ipam::Error>,
         now: Instant,
     ) {
-        let is_pool = matches!(wish.want, BlockWant::Default4 | BlockWant::Default6);
-        let refused = |error| Refusal::Block(wish.want, error);
+        let is_pool = matches!(request.want, BlockWant::Default4 | BlockWant::Default6);
+        let refused = |error| Refusal::Block(request.want, error);
         let taken = match result {
             Ok(Granted::Block(block)) => Ok(block),
             Ok(Granted::Address(_)) => Err(refused(weft_ipam::Error::NoIpReturned)),
-            Err(weft_ipam::Error::NoMoreBlocks(_)) if is_pool && wish.reach == Reach::Routed => {
-                wish.reach = Reach::OnLink;
-                return self.take_block(wish, now);
+            Err(weft_ipam::Error::NoMoreBlocks(_)) if is_pool && request.reach == Reach::Routed => {
+                request.reach = Reach::OnLink;
+                return self.take_block(request, now);
             }
             Err(error) => Err(refused(error)),
         };
-        match (wish.taker, taken) {
-            (Taker::Draft(mut draft), Ok(block)) => {
+        match (request.recipient, taken) {
+            (Recipient::Draft(mut draft), Ok(block)) => {
                 draft.blocks.push(block);
                 match block {
                     Block::Vni(vni) => draft.vnis.push(vni),
@@ -208,15 +209,15 @@ impl Node {
                 }
                 self.fill(draft, now);
             }
-            (Taker::Draft(draft), Err(refusal)) => {
+            (Recipient::Draft(draft), Err(refusal)) => {
                 self.return_blocks(draft.blocks, Fate::Unused, now);
                 self.answer(Some(draft.call), Err(refusal));
             }
-            (Taker::Engine(call), taken) => self.answer(Some(call), taken.map(Reply::Block)),
+            (Recipient::Engine(call), taken) => self.answer(Some(call), taken.map(Reply::Block)),
         }
     }
 
-    /// Hears what the cluster says to a definition.
+    /// Handles the outcome of a definition's claim.
     pub(crate) fn defined(&mut self, draft: Draft, outcome: Outcome, asked: bool, now: Instant) {
         let fate = Fate::of_refused(asked);
         let answer = match outcome {
@@ -243,7 +244,7 @@ impl Node {
     }
 }
 
-/// The first host address of a pool; that of a pool of one address is itself.
+/// The first host address of a pool, which is its network address plus one.
 pub fn first_host(pool: IpNetwork) -> IpAddr {
     match pool.network() {
         IpAddr::V4(first) => IpAddr::V4(u32::from(first).saturating_add(1).into()),

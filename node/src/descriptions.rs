@@ -1,4 +1,4 @@
-//! What a node has to say, for people: members and networks go by their names.
+//! Text for operators, in which members and networks appear by name.
 
 use weft_api::{NetworkId, NodeId};
 use weft_networkdb::{Bound, Outdated, sync};
@@ -6,45 +6,42 @@ use weft_networkdb::{Bound, Outdated, sync};
 use crate::{HOSTNAMES_TABLE, Hostnames, Node};
 
 impl Node {
-    /// A member's name; the beginning of its id where nobody here has heard of it.
+    /// A member's name, or its short id if the member is unknown.
     pub fn member_name(&self, id: NodeId) -> String {
         let member = self.db.member(id).filter(|member| !member.name.is_empty());
         member.map_or_else(|| id.short(), |member| member.name.clone())
     }
 
-    /// What the container of an endpoint is called, on whichever host it is.
+    /// The container name of an endpoint on any host.
     pub fn container_name(&self, network: NetworkId, endpoint: &str) -> Option<String> {
         let entry = self.db.entry(network, HOSTNAMES_TABLE, endpoint)?;
         Hostnames::decode(&entry.value)?.names.into_iter().next()
     }
 
-    /// A network's name; the beginning of its id where it is unknown here.
+    /// A network's name, or its short id if the network is unknown.
     pub fn network_name(&self, id: NetworkId) -> String {
         let known = self.db.definition(id).map(|definition| definition.name.clone());
-        // Of one that is deleted its endpoints know the name.
+        // The endpoints of a deleted network still store its name.
         let endpoint = || self.endpoints.of(id).next().map(|one| one.network_name.clone());
         known.or_else(endpoint).unwrap_or_else(|| id.short())
     }
 
-    /// Says who has to rejoin.
+    /// Describes which node has outdated keys and must rejoin.
     pub(crate) fn outdated(&self, who: Outdated) -> String {
-        let rejoin = "take a token on a member that others hold alive (`weft token -o FILE`) and \
-                      give it to `weft join --token-file FILE ADDR`";
+        let rejoin = "run `weft token -o FILE` on a live member, then `weft join --token-file FILE ADDR`";
         match who {
             Outdated::This(node) => format!(
-                "member `{}` accepts none of this node's keys: the cluster's key was rotated away \
-                 while this node was away; {rejoin} here, which keeps its endpoints",
+                "member `{}` accepts none of this node's keys: the cluster key was rotated while this node was unreachable; {rejoin} here, which keeps its endpoints",
                 self.member_name(node)
             ),
             Outdated::Other(node) => format!(
-                "member `{}` accepts none of the cluster's keys: they were rotated while it was \
-                 away; {rejoin} there, which keeps its endpoints",
+                "member `{}` accepts none of the cluster's keys: they were rotated while it was unreachable; {rejoin} there, which keeps its endpoints",
                 self.member_name(node)
             ),
         }
     }
 
-    /// Says what networkdb found.
+    /// Describes an alarm from networkdb.
     pub(crate) fn alarm(&self, alarm: &sync::Alarm) -> String {
         match alarm {
             sync::Alarm::DuplicateIdentity { owner, network, .. } => {
@@ -58,7 +55,7 @@ impl Node {
         }
     }
 
-    /// Says what ipam found.
+    /// Describes an alarm from ipam.
     pub(crate) fn allocation_alarm(&self, alarm: &weft_ipam::Alarm) -> String {
         use weft_ipam::Alarm as A;
         match alarm {
@@ -69,7 +66,7 @@ impl Node {
                 self.member_name(*other)
             ),
             A::TakenOver { space, first, heir } => format!(
-                "{} was taken over by `{}`, the heir of a forgotten member",
+                "{} was taken over by `{}`, the successor of a forgotten member",
                 self.place(*space, *first),
                 self.member_name(*heir)
             ),
@@ -80,7 +77,7 @@ impl Node {
         }
     }
 
-    /// The range that begins at an integer of a space.
+    /// Describes the range that starts at `first` in a space.
     fn place(&self, space: weft_ipam::Space, first: u128) -> String {
         match space {
             weft_ipam::Space::Subnet { network, pool } => format!(

@@ -12,8 +12,8 @@ pub fn present(node: &Node) -> Vec<Update> {
     let present = node.db().own_attachments().into_iter().flat_map(|network| {
         let all = node.db().walk_counting(network, HOSTNAMES_TABLE).into_iter();
         all.filter_map(move |entry| {
-            let is_away = is_away(node, network, &entry.key);
-            container(network, entry.key.parse().ok()?, &entry.value, is_away)
+            let is_unreachable = is_unreachable(node, network, &entry.key);
+            container(network, entry.key.parse().ok()?, &entry.value, is_unreachable)
         })
     });
     present.collect()
@@ -30,14 +30,14 @@ pub fn change(node: &Node, event: &TableEvent) -> Option<Update> {
             Some(Update::Reachability { network, endpoint, is_unreachable: true })
         }
         (_, EventType::Create | EventType::Update) => {
-            container(network, endpoint, &event.value, is_away(node, network, &event.key))
+            container(network, endpoint, &event.value, is_unreachable(node, network, &event.key))
         }
         (_, EventType::Delete) => Some(Update::ContainerRemoved { network, endpoint }),
     }
 }
 
-/// Whether the agent of a container's host does not answer: its entry is hidden then.
-fn is_away(node: &Node, network: NetworkId, key: &str) -> bool {
+/// Whether the agent on a container's host is unreachable, which hides the container's entry.
+fn is_unreachable(node: &Node, network: NetworkId, key: &str) -> bool {
     node.db().entry(network, HOSTNAMES_TABLE, key).is_none()
 }
 
@@ -45,13 +45,13 @@ fn container(
     network: NetworkId,
     endpoint: EndpointId,
     value: &[u8],
-    is_away: bool,
+    is_unreachable: bool,
 ) -> Option<Update> {
     let Hostnames { names, addresses, serves, .. } = Hostnames::decode(value)?;
     Some(Update::Container {
         network,
         endpoint,
         record: Called { names, addresses, serves },
-        is_unreachable: is_away,
+        is_unreachable,
     })
 }

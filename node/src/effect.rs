@@ -9,110 +9,110 @@ use weft_networkdb::{
 
 use crate::endpoints::{Answer, Call, Work, WorkId};
 
-/// What a node wants done.
+/// An action or event that a node emits.
 #[derive(Debug, Clone, PartialEq)]
 #[must_use]
 #[non_exhaustive]
 pub enum Effect {
-    /// Commit before the rest of this drain.
+    /// Commit this write before acting on the other effects of this drain.
     Persist(Write),
     /// Send a datagram.
     Datagram {
-        /// To whom.
+        /// The destination.
         to: SocketAddr,
-        /// Sealed bytes.
+        /// The encrypted datagram.
         bytes: Vec<u8>,
     },
     /// Dial a stream.
     OpenStream {
-        /// Its name.
+        /// The stream's id.
         stream: StreamId,
-        /// To whom.
+        /// The destination.
         to: SocketAddr,
     },
     /// Send a frame.
     StreamFrame {
-        /// On which stream.
+        /// The stream's id.
         stream: StreamId,
-        /// Plain bytes.
+        /// The unencrypted frame.
         bytes: Vec<u8>,
     },
-    /// Close a stream after what is queued.
+    /// Close a stream after sending its queued frames.
     CloseStream {
-        /// Which.
+        /// The stream's id.
         stream: StreamId,
     },
     /// An entry changed.
     Table(TableEvent),
-    /// An entry that a watch follows changed.
+    /// A watched entry changed.
     Watch {
-        /// Which watch.
+        /// The watch's id.
         id: WatchId,
-        /// What happened.
+        /// The change.
         event: TableEvent,
     },
     /// A member changed.
     Member(MemberEvent),
     /// A claim ended.
     Claim {
-        /// Which.
+        /// The claim's id.
         id: weft_networkdb::ClaimId,
-        /// How.
+        /// The claim's result.
         outcome: weft_networkdb::Outcome,
-        /// Whether others were asked to accept it.
+        /// Whether the claim was proposed to peers.
         asked: bool,
     },
     /// A request to ipam ended.
     Granted {
-        /// Which.
+        /// The request's ticket.
         ticket: weft_ipam::Ticket,
-        /// How.
+        /// The request's result.
         result: Result<weft_ipam::Granted, weft_ipam::Error>,
     },
-    /// Who is at the other ends of encrypted tunnels may have changed:
+    /// The peers of encrypted tunnels may have changed; see
     /// [`encrypted_peers`](crate::tunnel_ends::encrypted_peers).
     TunnelEnds,
-    /// A network is in force, however learnt.
+    /// A network became active, whether it was created here or on a peer.
     Defined(Definition),
-    /// A network is deleted, however learnt.
+    /// A network was deleted, here or on a peer.
     Deleted(NetworkId),
-    /// The join asked for succeeded.
+    /// The requested join succeeded.
     Joined,
-    /// The join asked for failed.
+    /// The requested join failed.
     JoinFailed(JoinRefusal),
-    /// All ranges were handed over, but for what these members have not acknowledged.
+    /// All ranges were handed over. The listed members have not acknowledged the handover.
     HandedOver(Vec<NodeId>),
-    /// The leave is told.
+    /// The leave has been announced to the cluster.
     Left,
     /// Allocation may begin.
     Ready,
     /// This disk was rolled back or cloned.
     RolledBack(RolledBackBy),
-    /// Other keys open or seal from now on, and streams are made with them.
+    /// The key ring changed. Use these keys for new streams.
     Keys(KeyRing),
-    /// Another member's agent has a word for this one's. It may be lost, as any datagram.
+    /// A message from a peer's agent. Like any datagram, such messages may be lost.
     PeerMessage {
-        /// Whose.
+        /// The sender.
         from: NodeId,
-        /// What it says.
+        /// The payload.
         bytes: Vec<u8>,
     },
-    /// Something for the operator.
+    /// A condition to report to the operator.
     Alarm(String),
-    /// A bound was met; counted, and said once a drain.
+    /// A limit was reached. It is counted, and reported once per drain.
     Overflow(String),
-    /// A driver has something to do; [`Node::worked`](crate::Node::worked) hears what came of it.
+    /// An operation for a driver. Pass its outcome to [`Node::worked`](crate::Node::worked).
     Operation {
-        /// Which.
+        /// The operation's id.
         id: WorkId,
-        /// What.
+        /// The operation to perform.
         operation: Box<Work>,
     },
-    /// A call about endpoints, engines' networks or addresses is answered.
+    /// The response to a call about endpoints, engine networks or addresses.
     Answered {
-        /// Which.
+        /// The call's id.
         call: Call,
-        /// How.
+        /// The call's result.
         answer: Box<Answer>,
     },
 }

@@ -1,7 +1,7 @@
-//! The endpoints of this node and what engines have of its networks: data and its rules.
+//! This node's endpoints, and the networks and addresses that engines hold: data and invariants.
 //!
-//! Each endpoint goes from [`Stage`] to [`Stage`], up as long as it is wanted and down when it ends
-//! or a step fails. The steps are in `steps.rs`, those of networks in `usage.rs`.
+//! An endpoint moves up from [`Stage`] to [`Stage`] when it is created, and down when it is deleted
+//! or a step fails. The steps are in `steps.rs`, and those for networks in `usage.rs`.
 
 mod addresses;
 mod container;
@@ -27,111 +27,111 @@ pub use lifecycle::{Answer, Call, End, Leave, Make, Order, Place, Refusal, Reply
 pub use operation::{Done, Outcome, Taken, Work, WorkId};
 pub use record::{Endpoint, PlacedBy, Sandbox};
 
-pub(crate) use lifecycle::{Doing, Entry, Life, Step, Wait};
-pub(crate) use network::{Known, Usage, User};
+pub(crate) use lifecycle::{Transition, JoinTarget, Lifecycle, Step, Wait};
+pub(crate) use network::{DriverState, Usage, User};
 
-use crate::definitions::Wish;
+use crate::definitions::BlockRequest;
 use crate::reservations::Pending;
 use crate::restart::Resuming;
 
-/// Tickets of this machine begin here; those of others are below.
+/// The first ticket that this state machine uses. External callers use lower ones.
 const TICKETS: u64 = 1 << 63;
 
-/// What a piece of work is about.
+/// The object of a driver operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Subject {
     Endpoint(EndpointId),
     Network(NetworkId),
 }
 
-/// For whom ipam is asked for an address or a block.
+/// The origin of a request to ipam for an address or a block.
 #[derive(Debug)]
-pub(crate) enum Asker {
+pub(crate) enum Requester {
     Endpoint(EndpointId),
     Engine(Box<Pending>),
-    Block(Box<Wish>),
+    Block(Box<BlockRequest>),
 }
 
-/// What has its time.
+/// A timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Due {
-    /// An endpoint looks again.
+    /// An endpoint repeats a check.
     Endpoint(EndpointId),
-    /// A network was kept long enough.
+    /// A network's linger time ends.
     Network(NetworkId),
-    /// An endpoint that could not be taken up is tried again.
-    Untaken(EndpointId),
+    /// The failed restore of an endpoint is retried.
+    RetryRestore(EndpointId),
 }
 
-/// The endpoints of this node, what engines have booked and hold, and what is under way.
+/// This node's endpoints, the engines' reservations and holds, and the operations in progress.
 #[derive(Debug, Default)]
 pub struct Endpoints {
-    lives: BTreeMap<EndpointId, Life>,
-    /// Every life's network and name.
+    by_id: BTreeMap<EndpointId, Lifecycle>,
+    /// The network and name of every endpoint.
     names: BTreeSet<(NetworkId, String, EndpointId)>,
-    /// Networks an engine has, by the engine's id.
+    /// The networks that engines hold, by the engine's network id.
     holds: BTreeMap<String, Hold>,
     bookings: BTreeMap<(NetworkId, IpAddr), Booking>,
     pub(crate) usages: BTreeMap<NetworkId, Usage>,
-    /// Endpoints to go on with.
-    pub(crate) stirred: VecDeque<EndpointId>,
+    /// Endpoints that are ready to advance.
+    pub(crate) runnable: VecDeque<EndpointId>,
     pub(crate) due: BTreeSet<(Instant, Due)>,
-    pub(crate) works: BTreeMap<WorkId, Subject>,
-    pub(crate) asked: BTreeMap<Ticket, Asker>,
+    pub(crate) operations: BTreeMap<WorkId, Subject>,
+    pub(crate) asked: BTreeMap<Ticket, Requester>,
     serial: u64,
-    /// This node leaves its cluster: no endpoint begins.
+    /// This node is leaving its cluster, so no endpoint can be created.
     pub(crate) is_closed: bool,
-    /// There is something of an earlier start that was not taken up yet.
+    /// State from a previous run has not been restored yet.
     pub(crate) is_from_before: bool,
-    /// What of that is under way.
+    /// The restore in progress.
     pub(crate) resuming: Option<Resuming>,
 }
 
 impl Endpoints {
-    /// Takes up what an earlier start kept. Drivers are yet to hear of it.
+    /// Loads the records of a previous run. The drivers do not know of them yet.
     ///
     /// # Errors
-    /// A record does not decode; its error says which.
+    /// A record cannot be decoded.
     pub fn restore<'r>(
         records: impl IntoIterator<Item = (&'r [u8], &'r [u8])>,
     ) -> Result<Self, serde_json::Error> {
         let mut endpoints = Self::default();
         for (key, value) in records {
             if Endpoint::is_key(key) {
-                let mut life = Life::new(serde_json::from_slice(value)?);
+                let mut life = Lifecycle::new(serde_json::from_slice(value)?);
                 life.stage = Stage::Addressed;
-                life.is_kept = true;
-                // Until it is known to have nothing there.
+                life.is_persisted = true;
+                // Assume so until a driver operation shows otherwise.
                 life.is_at_plugin = true;
                 endpoints.insert(life);
             } else if key.starts_with(engine::HOLD) {
                 endpoints.put_hold(serde_json::from_slice(value)?);
             } else if Booking::is_key(key) {
-                endpoints.put_booking(serde_json::from_slice(value)?);
+                endpoints.put_reservation(serde_json::from_slice(value)?);
             }
         }
-        endpoints.is_from_before = !endpoints.lives.is_empty() || !endpoints.holds.is_empty();
+        endpoints.is_from_before = !endpoints.by_id.is_empty() || !endpoints.holds.is_empty();
         Ok(endpoints)
     }
 
-    /// Tells whether something of an earlier start is yet to be taken up.
+    /// Whether state from a previous run has yet to be restored.
     pub const fn is_from_before(&self) -> bool {
         self.is_from_before
     }
 
-    /// Tells whether no endpoint is there or being made.
+    /// Whether no endpoint exists or is being created.
     pub fn is_empty(&self) -> bool {
-        self.lives.is_empty()
+        self.by_id.is_empty()
     }
 
     /// Returns an endpoint.
     pub fn get(&self, id: EndpointId) -> Option<&Endpoint> {
-        self.lives.get(&id).filter(|life| life.is_kept).map(|life| &life.endpoint)
+        self.by_id.get(&id).filter(|life| life.is_persisted).map(|life| &life.endpoint)
     }
 
     /// Returns all endpoints.
     pub fn all(&self) -> impl Iterator<Item = &Endpoint> {
-        self.lives.values().filter(|life| life.is_kept).map(|life| &life.endpoint)
+        self.by_id.values().filter(|life| life.is_persisted).map(|life| &life.endpoint)
     }
 
     /// Returns the endpoints of a network.
@@ -139,12 +139,12 @@ impl Endpoints {
         self.of_network(network).filter_map(|id| self.get(id))
     }
 
-    /// Returns the endpoints made for CNI containers, each with what it has besides.
+    /// Returns the endpoints of CNI containers, each with its container.
     pub fn of_containers(&self) -> impl Iterator<Item = (&Endpoint, &Container)> {
         self.all().filter_map(|endpoint| Some((endpoint, endpoint.container.as_ref()?)))
     }
 
-    /// Returns the endpoint an engine knows by this id.
+    /// Returns the endpoint with this engine endpoint id.
     pub fn of_engine(&self, engine_endpoint: &str) -> Option<&Endpoint> {
         self.all().find(|endpoint| is_engines(endpoint, engine_endpoint))
     }
@@ -156,19 +156,18 @@ impl Endpoints {
             .filter(move |(_, sandbox)| sandbox.key == key)
     }
 
-    /// Tells whether something of an endpoint is wanted: it is there or being made, and does not
-    /// end.
+    /// Whether an endpoint exists or is being created, and is not being deleted.
     pub fn is_wanted(&self, id: EndpointId) -> bool {
-        let ends = |doing: &Doing| doing.goal == Stage::Gone;
-        self.lives.get(&id).is_some_and(|life| !life.doing.as_ref().is_some_and(ends))
+        let ends = |transition: &Transition| transition.goal == Stage::Gone;
+        self.by_id.get(&id).is_some_and(|life| !life.transition.as_ref().is_some_and(ends))
     }
 
-    /// Tells whether an endpoint of the network is there or being made, or an engine has it.
+    /// Whether the network has an endpoint, including one being created, or an engine holds it.
     pub fn in_use(&self, network: NetworkId) -> bool {
         self.of_network(network).next().is_some() || self.is_held(network)
     }
 
-    /// Tells whether an engine keeps this node attached to the network.
+    /// Whether an engine keeps this node attached to the network.
     pub fn is_held(&self, network: NetworkId) -> bool {
         let keeps = |hold: &Hold| match hold.attached_for {
             AttachedFor::TheNetwork => hold.network == network,
@@ -177,92 +176,94 @@ impl Endpoints {
         self.holds.values().any(keeps)
     }
 
-    /// Tells whether an endpoint, also one that is being made, or an engine has an address.
+    /// Whether an address is reserved by an engine or used by an endpoint, including one being
+    /// created.
     pub fn has_address(&self, network: NetworkId, address: IpAddr) -> bool {
-        let has = |life: &Life| {
-            let make = life.doing.as_ref().and_then(|doing| doing.make.as_ref());
+        let has = |life: &Lifecycle| {
+            let make = life.transition.as_ref().and_then(|transition| transition.make.as_ref());
             let had = make.into_iter().flat_map(|make| make.addresses.had());
             life.endpoint.has(address) || had.into_iter().any(|one| one.ip() == address)
         };
         self.booking(network, address).is_some()
-            || self.of_network(network).any(|id| self.lives.get(&id).is_some_and(has))
+            || self.of_network(network).any(|id| self.by_id.get(&id).is_some_and(has))
     }
 
-    /// Tells whether this node leaves its cluster, and no endpoint begins.
+    /// Whether this node is leaving its cluster, so that no endpoint can be created.
     pub const fn is_closed(&self) -> bool {
         self.is_closed
     }
 
-    /// Tells whether nothing is under way: all endpoints and networks are where they were to go.
+    /// Whether all endpoints and networks have reached their target state, with nothing in
+    /// progress.
     pub fn is_at_rest(&self) -> bool {
-        let rests = |life: &Life| life.doing.is_none() && life.next.is_empty();
-        self.lives.values().all(rests)
-            && self.usages.values().all(|usage| usage.known == Known::Yes)
+        let is_idle = |life: &Lifecycle| life.transition.is_none() && life.next.is_empty();
+        self.by_id.values().all(is_idle)
+            && self.usages.values().all(|usage| usage.known == DriverState::Created)
             && self.asked.is_empty()
     }
 
-    /// Returns a network as the engine has it.
+    /// Returns an engine's hold on a network.
     pub fn hold(&self, engine_network: &str) -> Option<&Hold> {
         self.holds.get(engine_network)
     }
 
-    /// Returns all networks engines have.
+    /// Returns all holds of engines.
     pub fn holds(&self) -> impl Iterator<Item = &Hold> {
         self.holds.values()
     }
 
-    /// Returns the booking of an address.
+    /// Returns the reservation of an address.
     pub fn booking(&self, network: NetworkId, address: IpAddr) -> Option<&Booking> {
         self.bookings.get(&(network, address))
     }
 
-    /// Returns all bookings.
+    /// Returns all reservations.
     pub fn bookings(&self) -> impl Iterator<Item = &Booking> {
         self.bookings.values()
     }
 
-    // ---- for the machine
+    // ---- for the state machine
 
-    pub(crate) fn life(&self, id: EndpointId) -> Option<&Life> {
-        self.lives.get(&id)
+    pub(crate) fn life(&self, id: EndpointId) -> Option<&Lifecycle> {
+        self.by_id.get(&id)
     }
 
-    pub(crate) fn life_mut(&mut self, id: EndpointId) -> Option<&mut Life> {
-        self.lives.get_mut(&id)
+    pub(crate) fn life_mut(&mut self, id: EndpointId) -> Option<&mut Lifecycle> {
+        self.by_id.get_mut(&id)
     }
 
     pub(crate) fn ids(&self) -> Vec<EndpointId> {
-        self.lives.keys().copied().collect()
+        self.by_id.keys().copied().collect()
     }
 
-    pub(crate) fn insert(&mut self, life: Life) {
+    pub(crate) fn insert(&mut self, life: Lifecycle) {
         let Endpoint { network, name, id, .. } = &life.endpoint;
         self.names.insert((*network, name.clone(), *id));
-        self.lives.insert(*id, life);
+        self.by_id.insert(*id, life);
     }
 
-    pub(crate) fn remove(&mut self, id: EndpointId) -> Option<Life> {
-        let life = self.lives.remove(&id)?;
+    pub(crate) fn remove(&mut self, id: EndpointId) -> Option<Lifecycle> {
+        let life = self.by_id.remove(&id)?;
         self.names.remove(&(life.endpoint.network, life.endpoint.name.clone(), id));
         Some(life)
     }
 
-    /// The endpoints of a network, those that are being made included.
+    /// The endpoints of a network, including those being created.
     pub(crate) fn of_network(&self, network: NetworkId) -> impl Iterator<Item = EndpointId> {
         let from = (network, String::new(), EndpointId::default());
         let all = self.names.range(from..).take_while(move |(of, ..)| *of == network);
         all.map(|(.., id)| *id)
     }
 
-    /// Tells whether an endpoint here has a name, or will.
+    /// Whether a local endpoint, including one being created, has the name.
     pub(crate) fn has_name(&self, network: NetworkId, name: &str) -> bool {
         let from = (network, name.to_owned(), EndpointId::default());
         self.names.range(from..).next().is_some_and(|(of, its, _)| *of == network && its == name)
     }
 
-    /// The endpoint that an engine knows by this id, also while it is being made.
+    /// The endpoint with this engine endpoint id, even while it is being created.
     pub(crate) fn known_by(&self, engine_endpoint: &str) -> Option<EndpointId> {
-        let mut all = self.lives.values().map(|life| &life.endpoint);
+        let mut all = self.by_id.values().map(|life| &life.endpoint);
         all.find(|endpoint| is_engines(endpoint, engine_endpoint)).map(|endpoint| endpoint.id)
     }
 
@@ -274,11 +275,11 @@ impl Endpoints {
         self.holds.remove(engine_network)
     }
 
-    pub(crate) fn put_booking(&mut self, booking: Booking) {
+    pub(crate) fn put_reservation(&mut self, booking: Booking) {
         self.bookings.insert((booking.network, booking.address.ip()), booking);
     }
 
-    pub(crate) fn remove_booking(
+    pub(crate) fn remove_reservation(
         &mut self,
         network: NetworkId,
         address: IpAddr,
@@ -286,11 +287,11 @@ impl Endpoints {
         self.bookings.remove(&(network, address))
     }
 
-    /// Names something that is asked of others.
-    pub(crate) fn next_ticket(&mut self, asker: Asker) -> Ticket {
+    /// Allocates a ticket for a request to ipam.
+    pub(crate) fn next_ticket(&mut self, requester: Requester) -> Ticket {
         self.serial += 1;
         let ticket = Ticket(TICKETS | self.serial);
-        self.asked.insert(ticket, asker);
+        self.asked.insert(ticket, requester);
         ticket
     }
 
@@ -299,15 +300,15 @@ impl Endpoints {
         WorkId(self.serial)
     }
 
-    pub(crate) fn next_work(&mut self, subject: Subject) -> WorkId {
+    pub(crate) fn next_operation(&mut self, subject: Subject) -> WorkId {
         let work = self.next_id();
-        self.works.insert(work, subject);
+        self.operations.insert(work, subject);
         work
     }
 
-    /// Returns the sandbox's id where others are in it, and whether its default routes are still to
-    /// be had. Of endpoints that the driver places only those count whose interface is there: one
-    /// that is not may have gone with a namespace that was at this path before.
+    /// Returns the sandbox's id if other endpoints are in it, and whether it still lacks default
+    /// routes. An endpoint that the driver placed counts only if its interface is present.
+    /// Otherwise, it may belong to an earlier namespace at the same path.
     pub(crate) fn place(
         &self,
         place: &Place,
@@ -336,7 +337,7 @@ fn is_engines(endpoint: &Endpoint, engine_endpoint: &str) -> bool {
     endpoint.engine.as_ref().is_some_and(|of| of.engine_endpoint == engine_endpoint)
 }
 
-/// Tells whether a ticket is this machine's own.
+/// Whether this state machine issued the ticket.
 pub(crate) const fn is_own(ticket: Ticket) -> bool {
     ticket.0 & TICKETS != 0
 }

@@ -1,4 +1,4 @@
-//! Who has an address or a MAC that somebody else wants.
+//! Finds the remote endpoints that use a requested address or MAC.
 
 use std::net::IpAddr;
 
@@ -8,19 +8,19 @@ use weft_overlay::{PEER_TABLE, PeerRecord};
 
 use crate::{NAMES_TABLE, Node};
 
-/// Names the endpoint of another live node that has an address, and the node.
+/// Describes the endpoint on a live peer that has an address, including its node.
 pub fn endpoint_elsewhere(node: &Node, network: NetworkId, address: IpAddr) -> Option<String> {
     let (endpoint, owner) = elsewhere(node, network, |record| has(record, address))?;
     Some(describe(node, network, &endpoint, owner))
 }
 
-/// Names the live node, other than this one, that has an endpoint with the address.
+/// The name of the live peer that has an endpoint with the address.
 pub fn live_holder(node: &Node, network: NetworkId, address: IpAddr) -> Option<String> {
     let (_, owner) = elsewhere(node, network, |record| has(record, address))?;
     Some(node.member_name(owner))
 }
 
-/// Names the endpoint of another live node that has a MAC in the segment of some addresses.
+/// Describes the endpoint on a live peer that has a MAC in the same segment as `addresses`.
 pub fn mac_elsewhere(
     node: &Node,
     definition: &Definition,
@@ -42,7 +42,7 @@ fn has(record: &PeerRecord, address: IpAddr) -> bool {
     record.v4.into_iter().chain(record.v6).any(|one| one.ip() == address)
 }
 
-/// Finds an endpoint of another node that lives.
+/// Finds a matching endpoint on a live peer.
 fn elsewhere(
     node: &Node,
     network: NetworkId,
@@ -57,7 +57,7 @@ fn elsewhere(
     })
 }
 
-/// Names an endpoint as people know it. Those of containers have a name on their own node alone.
+/// Describes an endpoint for users. The names of container endpoints are known only on their node.
 fn describe(node: &Node, network: NetworkId, endpoint: &str, owner: NodeId) -> String {
     let mut names = node.db().walk(network, NAMES_TABLE);
     let name = names.find(|entry| *entry.value == *endpoint.as_bytes());

@@ -1,5 +1,5 @@
-//! What each host reaches without Weft, as facts: its addresses, routes and name servers. No new
-//! network takes away what is on a host's own links.
+//! Facts that list each host's addresses, routes and name servers outside Weft. New networks must
+//! not overlap a host's on-link prefixes.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -13,23 +13,23 @@ use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined};
 use crate::Node;
 use crate::codec;
 
-/// A host with more routes than this tells its widest ones only.
+/// A host with more routes than this publishes only the widest.
 const ROUTES_MAX: usize = 1024;
-/// Longest fact, in bytes.
+/// The maximum size of the fact, in bytes.
 const FACT_BYTES_MAX: usize = 64 << 10;
 
-/// One host's fact. The newest version counts.
+/// One host's fact. The newest version wins.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct HostRoutes {
-    /// Boot counter, and a number that grows within the boot.
+    /// The boot counter, and a number that increases within the boot.
     version: (u64, u64),
-    /// What is the host's own, then [`ROUTED_FOLLOW`], then what it is routed to.
+    /// The on-link prefixes, then [`ROUTED_FOLLOW`], then the routed prefixes.
     routes: Vec<IpNetwork>,
 }
 
-/// Stands between what is a host's own and what it is routed to. Release 0.1.0 takes it for one
-/// more prefix to keep clear of, which no network can have; its own facts lack it, so all that
-/// they name counts as the host's own.
+/// Separates on-link from routed prefixes. Release 0.1.0 treats it as another prefix to avoid,
+/// which no network can use anyway. That release's facts have no separator, so all their prefixes
+/// count as on-link.
 const ROUTED_FOLLOW: IpNetwork = IpNetwork::V4(loopback());
 
 const fn loopback() -> ipnetwork::Ipv4Network {
@@ -39,27 +39,27 @@ const fn loopback() -> ipnetwork::Ipv4Network {
     }
 }
 
-/// How a host comes to what it reaches.
+/// How a host reaches a prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reach {
-    /// By a link of its own; a name server, however it is reached.
+    /// Directly on one of its links. Name servers always count as on-link.
     OnLink,
-    /// By another router, or through a tunnel.
+    /// Through a router or a tunnel.
     Routed,
 }
 
-/// What a member reaches without Weft.
+/// A prefix that a member reaches without Weft.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostRoute {
     /// The member's name.
     pub member: String,
     /// The destination.
     pub to: IpNetwork,
-    /// How it gets there.
+    /// How the member reaches the destination.
     pub reach: Reach,
 }
 
-/// Joins two states of one host's fact.
+/// Merges two states of one host's fact.
 #[derive(Debug, Clone, Copy)]
 pub struct HostRoutesJoin;
 
@@ -67,7 +67,8 @@ impl Join for HostRoutesJoin {
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError> {
         let incoming = decode(incoming)?;
         let newer = match current {
-            // Ties cannot differ, since one node writes; the order is total all the same.
+            // Only one node writes, so equal versions have equal routes. The order is total
+            // regardless.
             Some(current) => incoming > decode(current)?,
             None => true,
         };
@@ -80,7 +81,7 @@ fn decode(bytes: &[u8]) -> Result<HostRoutes, JoinError> {
         .map_err(|error| JoinError(format!("host routes: {error}")))
 }
 
-/// Puts what a host reaches into the order of its fact: what is its own goes first.
+/// Arranges a host's prefixes in the order of its fact, with the on-link ones first.
 pub fn in_order(on_link: BTreeSet<IpNetwork>, routed: BTreeSet<IpNetwork>) -> Vec<IpNetwork> {
     let widest = |prefixes: BTreeSet<IpNetwork>, most: usize| {
         let mut prefixes: Vec<_> = prefixes.into_iter().filter(|one| one.prefix() > 0).collect();
@@ -96,7 +97,7 @@ pub fn in_order(on_link: BTreeSet<IpNetwork>, routed: BTreeSet<IpNetwork>) -> Ve
     routes
 }
 
-/// Tells the cluster, unless it knows already.
+/// Publishes this host's routes if they have changed.
 ///
 /// # Errors
 /// networkdb refused the fact.
@@ -115,7 +116,7 @@ pub fn publish(node: &mut Node, routes: &[IpNetwork], now: Instant) -> Result<()
     node.with_db(now, |db| db.put_fact(FactKind::HOST_ROUTES, &subject, &fact, now))
 }
 
-/// Returns what all hosts that may run reach without Weft.
+/// Returns the routes of all members that have neither left nor been forgotten.
 pub fn of_members(node: &Node) -> Vec<HostRoute> {
     let of_member = |(member, routes): (String, Vec<IpNetwork>)| {
         let own = routes.iter().position(|to| *to == ROUTED_FOLLOW).unwrap_or(routes.len());
@@ -128,7 +129,7 @@ pub fn of_members(node: &Node) -> Vec<HostRoute> {
     facts(node).flat_map(of_member).collect()
 }
 
-/// Returns the routes and name servers of all hosts that may run, each with its host's name.
+/// Returns the routes and name servers of all current members, each with the member's name.
 pub fn by_host(node: &Node) -> Vec<(String, IpNetwork)> {
     of_members(node).into_iter().map(|route| (route.member, route.to)).collect()
 }
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_routes_count_in_any_order() {
+    fn newest_routes_win_in_any_order() {
         let (old, new) = (fact(1, &["10.0.0.0/8"]), fact(2, &["10.1.0.0/16"]));
         let join = |a: Option<&[u8]>, b: &[u8]| HostRoutesJoin.join(a, b).unwrap();
         assert_eq!(join(Some(&old), &new), Joined::Changed(new.clone()));

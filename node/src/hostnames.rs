@@ -1,4 +1,4 @@
-//! What endpoints are called: a table of each network, by which all its members find them.
+//! The per-network table of endpoints' DNS names.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -11,30 +11,30 @@ use weft_networkdb::TableError;
 use crate::endpoints::{Endpoint, Sandbox};
 use crate::node::Node;
 
-/// The table of host names. Key: the endpoint's id in text. Value: [`Hostnames`] as JSON. An entry
-/// stands as long as its endpoint is in a sandbox.
+/// The table of host names. Key: the endpoint's id as text. Value: [`Hostnames`] as JSON. An entry
+/// exists while its endpoint is in a sandbox.
 pub const HOSTNAMES_TABLE: &str = "hostnames";
 
-/// Names of one endpoint, at most. Those beyond are left out.
+/// The maximum number of names per endpoint. Further names are dropped.
 const NAMES_MAX: usize = 64;
-/// Virtual addresses of one endpoint, at most. Those beyond are left out.
+/// The maximum number of virtual IPs per endpoint. Further addresses are dropped.
 pub const SERVES_MAX: usize = 64;
-/// Longest name, in bytes (RFC 1035, section 3.1, without lengths).
+/// The maximum length of a name in bytes (RFC 1035, section 3.1, without the length octets).
 const NAME_BYTES_MAX: usize = 253;
-/// Longest part of one between two dots, in bytes.
+/// The maximum length of a label, in bytes.
 const LABEL_BYTES_MAX: usize = 63;
 
-/// What an endpoint is called, and where it is.
+/// An endpoint's names and addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hostnames {
-    /// Its names. The first one is for people.
+    /// Its names. The first is the display name.
     pub names: Vec<String>,
     /// Its addresses, at most one of each family.
     pub addresses: Vec<IpAddr>,
-    /// Since when it is in its sandbox, in seconds since 1970.
+    /// The time at which it joined its sandbox, in seconds since 1970.
     #[serde(default)]
     pub since_s: Option<u64>,
-    /// Virtual addresses whose connections it gets.
+    /// The virtual IPs for which it is a backend.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub serves: Vec<IpAddr>,
 }
@@ -48,7 +48,7 @@ struct Value {
 }
 
 impl Hostnames {
-    /// The entry of an endpoint in a sandbox; none while it is called nothing.
+    /// The table entry of an endpoint in a sandbox. `None` if it has no names.
     pub(crate) fn entry(endpoint: &Endpoint, sandbox: &Sandbox) -> Option<TableEntry> {
         let names = endpoint.hostnames();
         if names.is_empty() {
@@ -70,13 +70,13 @@ impl Hostnames {
         sandbox.or_else(|| hostnames.names.into_iter().rfind(is_id))
     }
 
-    /// Reads an entry's value; none where it is not one of this table.
+    /// Decodes an entry's value. `None` if it is malformed.
     pub fn decode(value: &[u8]) -> Option<Self> {
         serde_json::from_slice(value).ok()
     }
 }
 
-/// Keeps the names that can be looked up, each once.
+/// Keeps the valid DNS names, without duplicates.
 pub(crate) fn usable(names: Vec<String>) -> Vec<String> {
     let mut kept: Vec<String> = Vec::new();
     for name in names {
@@ -97,30 +97,30 @@ pub(crate) fn is_hostname(name: &str) -> bool {
 }
 
 impl Node {
-    /// Gives an endpoint other names; the members are told while it is in a sandbox.
+    /// Replaces an endpoint's names, and publishes them if it is in a sandbox.
     pub(crate) fn rename(&mut self, id: EndpointId, names: Vec<String>, now: Instant) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
         life.endpoint.hostnames = usable(names);
-        self.tell_hostnames(id, now);
+        self.publish_hostnames(id, now);
     }
 
-    /// Lets an endpoint that is in a sandbox have connections of virtual addresses.
+    /// Sets the virtual IPs for which an endpoint in a sandbox is a backend.
     pub(crate) fn serve(&mut self, id: EndpointId, addresses: Vec<IpAddr>, now: Instant) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
         let Some(sandbox) = &mut life.endpoint.sandbox else { return };
         sandbox.serves = addresses;
         sandbox.serves.truncate(SERVES_MAX);
-        self.tell_hostnames(id, now);
+        self.publish_hostnames(id, now);
     }
 
-    fn tell_hostnames(&mut self, id: EndpointId, now: Instant) {
+    fn publish_hostnames(&mut self, id: EndpointId, now: Instant) {
         let Some(life) = self.endpoints.life(id) else { return };
         let endpoint = life.endpoint.clone();
         let Some(mut sandbox) = endpoint.sandbox.clone() else {
             return self.persist(endpoint.to_write());
         };
         let (network, key) = (endpoint.network, id.to_string());
-        let told = match Hostnames::entry(&endpoint, &sandbox) {
+        let published = match Hostnames::entry(&endpoint, &sandbox) {
             Some(entry) => self.publish(network, &mut sandbox, entry, now),
             None => {
                 let its = (HOSTNAMES_TABLE.to_owned(), key);
@@ -129,8 +129,8 @@ impl Node {
                 Ok(())
             }
         };
-        // A network that is deleted has no names.
-        drop::<Result<(), TableError>>(told);
+        // The write fails if the network is deleted, which then needs no names.
+        drop::<Result<(), TableError>>(published);
         let endpoint = Endpoint { sandbox: Some(sandbox), ..endpoint };
         self.persist(endpoint.to_write());
         if let Some(life) = self.endpoints.life_mut(id) {

@@ -1,4 +1,4 @@
-//! What networkdb is told at the start: the joins of facts that are not its own.
+//! networkdb's configuration, including the merge functions for facts that other crates define.
 
 use std::collections::BTreeMap;
 
@@ -9,21 +9,21 @@ use crate::NodeConfig;
 use crate::host_routes::HostRoutesJoin;
 use crate::tunnel_ends::TunnelEndJoin;
 
-/// ipam's kinds of facts, in both crates' words.
+/// ipam's fact kinds, as networkdb's and ipam's types.
 pub(crate) const IPAM_KINDS: [(FactKind, weft_ipam::FactKind); 2] = [
     (FactKind::RANGES, weft_ipam::FactKind::Ranges),
     (FactKind::ALLOCATION, weft_ipam::FactKind::Allocation),
 ];
 
-/// Tells whether a kind is ipam's, and which.
+/// Converts a fact kind to ipam's type, if it belongs to ipam.
 pub(crate) fn ipam_kind(kind: FactKind) -> Option<weft_ipam::FactKind> {
     IPAM_KINDS.into_iter().find(|(theirs, _)| *theirs == kind).map(|(_, ours)| ours)
 }
 
-/// How ipam joins: the new state, or none where nothing changed.
+/// An ipam merge function. It returns the new state, or `None` if nothing changed.
 type JoinStates = fn(Option<&[u8]>, &[u8]) -> Result<Option<Vec<u8>>, weft_ipam::JoinError>;
 
-/// A join of ipam's, in networkdb's shape.
+/// Adapts an ipam merge function to networkdb's interface.
 struct IpamJoin(JoinStates);
 
 impl Join for IpamJoin {

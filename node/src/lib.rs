@@ -1,10 +1,10 @@
-//! One node of a cluster as one machine: what is replicated (networkdb), the addresses (ipam) and
-//! the endpoints here, without I/O and without a clock.
+//! One cluster node as a single state machine without I/O or a clock: replicated data (networkdb),
+//! address allocation (ipam) and the local endpoints.
 //!
-//! The agent's core and the simulator drive the same [`Node`]: one input, drain
-//! [`Node::poll_effect`] to `None`, commit every [`Effect::Persist`] of the drain in one
-//! transaction, then carry out the rest. What a call changes in all three parts is thus durable at
-//! once or not at all.
+//! The agent's core and the simulator drive [`Node`] in the same way: feed one input, drain
+//! [`Node::poll_effect`] until it returns `None`, commit every [`Effect::Persist`] of the drain in
+//! one transaction, then act on the other effects. A call's changes to all three parts therefore
+//! become durable atomically.
 
 mod codec;
 mod compat;
@@ -40,6 +40,6 @@ pub use reservations::{Book, Expired};
 pub const NETWORK_TYPE: &str = Definition::OVERLAY;
 /// The built-in IPAM driver's name in a network's definition.
 pub const IPAM: &str = "weft";
-/// The table of endpoint names. Key: a name; value: the endpoint's id in text. A name is refused
-/// while an entry of any node has it.
+/// The table of endpoint names. Key: a name. Value: the endpoint's id as text. A name is refused
+/// while any node has an entry for it.
 pub const NAMES_TABLE: &str = "endpoint_names";

@@ -1,5 +1,5 @@
-//! networkdb, ipam and the endpoints here, tied together. Facts, messages and answers that one of
-//! them has for another never leave this crate.
+//! Connects networkdb, ipam and the local endpoints. The facts, messages and responses that they
+//! exchange never leave this crate.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -13,66 +13,66 @@ use weft_networkdb::{
 
 use crate::definitions::Draft;
 use crate::effect::Effect;
-use crate::endpoints::{Asker, Due, Endpoints, is_own};
+use crate::endpoints::{Requester, Due, Endpoints, is_own};
 use crate::{counters, descriptions, joins};
 
 /// The channel of ipam's messages between nodes.
 const IPAM_CHANNEL: u8 = 1;
-/// The channel of words between agents, which mean nothing to a node.
+/// The channel for messages between agents, which the node does not interpret.
 pub const AGENTS_CHANNEL: u8 = 2;
 
-/// Who a node is and how it behaves.
+/// A node's identity and settings.
 #[derive(Debug)]
 pub struct NodeConfig {
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// This start of it, on disk already.
+    /// The current boot, which must already be on disk.
     pub boot: Boot,
-    /// Its label.
+    /// This node's name.
     pub name: String,
-    /// Where others reach it.
+    /// The address at which peers reach this node.
     pub advertise: SocketAddr,
     /// The cluster's keys.
     pub keys: KeyRing,
     /// Seed of every random choice.
     pub seed: [u8; 32],
-    /// How long a released address rests.
+    /// The reuse delay of released addresses.
     pub rest: Duration,
 }
 
-/// Why a node cannot start from its state file.
+/// The reason that a node cannot start from its state file.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// networkdb's part.
+    /// networkdb's state cannot be restored.
     #[error(transparent)]
     Db(#[from] weft_networkdb::RestoreError),
-    /// ipam's part.
+    /// ipam's state cannot be restored.
     #[error(transparent)]
     Ipam(#[from] weft_ipam::RestoreError),
-    /// An endpoint, or what an engine has.
-    #[error("a record of an endpoint does not decode: {0}")]
+    /// The record of an endpoint, hold or reservation cannot be decoded.
+    #[error("cannot decode a stored endpoint record: {0}")]
     Endpoints(#[from] serde_json::Error),
 }
 
-/// One node.
+/// The state machine of one node.
 #[derive(Debug)]
 pub struct Node {
     pub(crate) id: NodeId,
     pub(crate) db: NetworkDb,
     pub(crate) ipam: Ipam,
     pub(crate) endpoints: Endpoints,
-    /// Networks that the cluster is asked for.
+    /// Network definitions whose claims are in progress.
     pub(crate) drafts: BTreeMap<ClaimId, Box<Draft>>,
     pub(crate) outputs: VecDeque<Effect>,
 }
 
 impl Node {
-    /// Starts from what was persisted; at the first start that is nothing.
+    /// Starts from the persisted records, which are empty on the first start.
     ///
     /// # Errors
-    /// [`RestoreError`] when a record does not decode.
+    /// [`RestoreError`] if a record cannot be decoded.
     pub fn new(
         config: NodeConfig,
         restored: Vec<(Space, Vec<u8>, Vec<u8>)>,
@@ -110,7 +110,7 @@ impl Node {
         for network in deleted {
             node.ipam.forget_network(network, now);
         }
-        node.tell_members(now);
+        node.update_ipam_members(now);
         if node.db.is_ready() {
             node.ipam.on_ready(now);
         }
@@ -118,7 +118,7 @@ impl Node {
         Ok(node)
     }
 
-    /// Makes this node the owner of everything there is to share out. Only after `init`.
+    /// Makes this node the owner of all VNIs and default pools. Call it only after `init`.
     pub fn found_cluster(&mut self, pools: &ClusterPools, now: Instant) {
         self.ipam.found_cluster(pools, now);
         self.settle(now);
@@ -129,37 +129,37 @@ impl Node {
         self.id
     }
 
-    /// Reads networkdb.
+    /// Read access to networkdb.
     pub const fn db(&self) -> &NetworkDb {
         &self.db
     }
 
-    /// Reads ipam.
+    /// Read access to ipam.
     pub const fn ipam(&self) -> &Ipam {
         &self.ipam
     }
 
-    /// Returns the counters of both halves, by name.
+    /// Returns the counters of networkdb and ipam, by name.
     pub fn counters(&self) -> std::collections::BTreeMap<String, u64> {
         counters::of(&self.db, &self.ipam)
     }
 
-    /// Changes networkdb, and settles what follows.
+    /// Modifies networkdb and processes the resulting outputs.
     pub fn with_db<T>(&mut self, now: Instant, change: impl FnOnce(&mut NetworkDb) -> T) -> T {
         let result = change(&mut self.db);
         self.settle(now);
         result
     }
 
-    /// Changes ipam, and settles what follows.
+    /// Modifies ipam and processes the resulting outputs.
     pub fn with_ipam<T>(&mut self, now: Instant, change: impl FnOnce(&mut Ipam) -> T) -> T {
         let result = change(&mut self.ipam);
         self.settle(now);
         result
     }
 
-    /// Claims that members are gone for good. Named with them is who was forgotten before and still
-    /// owns something: its heir is gone too, and told nobody what it took over.
+    /// Claims that members are permanently gone. The claim includes forgotten members that still
+    /// own ranges, because their successor is gone too and did not replicate its takeover.
     pub fn forget(
         &mut self,
         mut victims: Vec<NodeId>,
@@ -172,46 +172,46 @@ impl Node {
         self.with_db(now, |db| db.forget(victims, reach, now))
     }
 
-    /// Whether members are away and none is there: what this node knows alone nobody else would
-    /// have if it left.
+    /// Whether some peers are unreachable and none is available. If this node then left, the data
+    /// that only it has would be lost.
     pub fn is_cut_off(&self) -> bool {
         let others = || self.db.members().filter(|member| member.id != self.id());
-        let is_away = |member: &Member| match member.state {
+        let is_unreachable = |member: &Member| match member.state {
             MemberState::Suspect | MemberState::Failed => true,
             MemberState::Alive | MemberState::Left | MemberState::Forgotten => false,
         };
-        // One that is back and has not compared its facts with ours yet, or leaves too, is no help.
-        let is_there = |member: &Member| {
+        // A peer is not available if it is leaving too, or has not synced facts since its return.
+        let is_available = |member: &Member| {
             member.state == MemberState::Alive
                 && self.db.facts_synced(member.id)
                 && !self.ipam.leaves(member.id)
         };
-        others().any(is_away) && !others().any(is_there)
+        others().any(is_unreachable) && !others().any(is_available)
     }
 
-    /// Begins to leave the cluster: nobody is let in any more, and all ranges are handed over, with
-    /// the addresses that engines have and no endpoint took. [`Effect::HandedOver`] says when
-    /// [`NetworkDb::leave`] may follow.
+    /// Starts leaving the cluster. The node stops admitting members and hands over all its ranges,
+    /// including unused reservations. [`Effect::HandedOver`] signals when to call
+    /// [`NetworkDb::leave`].
     pub fn leave(&mut self, now: Instant) {
         self.endpoints.is_closed = true;
-        self.drop_bookings(now);
+        self.drop_reservations(now);
         self.db.shut();
         self.with_ipam(now, |ipam| ipam.leave(now));
     }
 
-    /// Takes a datagram.
+    /// Handles a received datagram.
     pub fn handle_datagram(&mut self, from: SocketAddr, bytes: &[u8], now: Instant) {
         self.db.handle_datagram(from, bytes, now);
         self.settle(now);
     }
 
-    /// Takes what happened to a stream.
+    /// Handles a stream event.
     pub fn handle_stream(&mut self, input: StreamInput, now: Instant) {
         self.db.handle_stream(input, now);
         self.settle(now);
     }
 
-    /// Does what is due in either half.
+    /// Handles all expired timers.
     pub fn handle_timeout(&mut self, now: Instant) {
         if self.db.poll_timeout().is_some_and(|(due, _)| due <= now) {
             self.db.handle_timeout(now);
@@ -222,9 +222,9 @@ impl Node {
         while self.endpoints.due.first().is_some_and(|(at, _)| *at <= now) {
             let Some((_, due)) = self.endpoints.due.pop_first() else { break };
             match due {
-                Due::Endpoint(id) => self.endpoints.stirred.push_back(id),
+                Due::Endpoint(id) => self.endpoints.runnable.push_back(id),
                 Due::Network(network) => self.end_lingering(network, now),
-                Due::Untaken(id) => self.take_up_again(id),
+                Due::RetryRestore(id) => self.retry_restore(id),
             }
         }
         self.settle(now);
@@ -234,7 +234,7 @@ impl Node {
         self.endpoints.due.insert((at, Due::Endpoint(id)));
     }
 
-    /// Says when to call [`Node::handle_timeout`] at the latest.
+    /// The latest time at which to call [`Node::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Instant> {
         let db = self.db.poll_timeout().map(|(due, _)| due);
         let ipam = self.ipam.poll_timeout().map(|(due, _)| due);
@@ -242,31 +242,31 @@ impl Node {
         db.into_iter().chain(ipam).chain(endpoints).min()
     }
 
-    /// Returns the next thing to do, until there is none.
+    /// Returns the next effect, or `None` when all are drained.
     pub fn poll_effect(&mut self) -> Option<Effect> {
         self.outputs.pop_front()
     }
 
-    /// Goes on until nothing is left to do now.
+    /// Runs until no further progress is possible.
     pub(crate) fn settle(&mut self, now: Instant) {
         loop {
             self.exchange(now);
-            let Some(id) = self.endpoints.stirred.pop_front() else { return };
+            let Some(id) = self.endpoints.runnable.pop_front() else { return };
             self.advance(id, now);
         }
     }
 
-    /// Carries facts and messages between networkdb and ipam until neither has any.
+    /// Passes facts and messages between networkdb and ipam until neither has output.
     pub(crate) fn exchange(&mut self, now: Instant) {
         loop {
             let mut idle = true;
             while let Some(output) = self.db.poll_output() {
                 idle = false;
-                self.take_db(output, now);
+                self.handle_db_output(output, now);
             }
             while let Some(output) = self.ipam.poll_output() {
                 idle = false;
-                self.take_ipam(output, now);
+                self.handle_ipam_output(output, now);
             }
             if idle {
                 return;
@@ -274,7 +274,7 @@ impl Node {
         }
     }
 
-    fn take_db(&mut self, output: weft_networkdb::Output, now: Instant) {
+    fn handle_db_output(&mut self, output: weft_networkdb::Output, now: Instant) {
         use weft_networkdb::Output as Db;
         let output = match output {
             Db::Persist(write) => Effect::Persist(write),
@@ -285,7 +285,7 @@ impl Node {
             Db::Table(event) => Effect::Table(event),
             Db::Watch { id, event } => Effect::Watch { id, event },
             Db::Member(event) => {
-                self.tell_members(now);
+                self.update_ipam_members(now);
                 if let MemberEvent::Up(member) = &event {
                     self.ipam.on_new_life(member.id, now);
                 }
@@ -317,7 +317,7 @@ impl Node {
                 Effect::Claim { id, outcome, asked }
             }
             Db::Defined(definition) => {
-                // What came with it is known before anything is made of it.
+                // Apply the ranges that arrived with the definition before acting on it.
                 for subnet in &definition.subnets {
                     let (network, pool) = (definition.id, subnet.pool);
                     let subject = weft_ipam::Space::Subnet { network, pool }.subject();
@@ -353,7 +353,7 @@ impl Node {
         self.outputs.push_back(output);
     }
 
-    fn take_ipam(&mut self, output: weft_ipam::Output, now: Instant) {
+    fn handle_ipam_output(&mut self, output: weft_ipam::Output, now: Instant) {
         use weft_ipam::Output as Ip;
         let output = match output {
             Ip::Persist(write) => Effect::Persist(write),
@@ -370,9 +370,9 @@ impl Node {
             }
             Ip::Done { ticket, result } if is_own(ticket) => {
                 match self.endpoints.asked.remove(&ticket) {
-                    Some(Asker::Endpoint(id)) => self.address_granted(id, result, now),
-                    Some(Asker::Engine(pending)) => self.booking_granted(&pending, result),
-                    Some(Asker::Block(wish)) => self.block_granted(*wish, result, now),
+                    Some(Requester::Endpoint(id)) => self.address_granted(id, result, now),
+                    Some(Requester::Engine(pending)) => self.reservation_granted(&pending, result),
+                    Some(Requester::Block(request)) => self.block_granted(*request, result, now),
                     None => {}
                 }
                 return;
@@ -384,7 +384,7 @@ impl Node {
         self.outputs.push_back(output);
     }
 
-    /// The ranges of the forgotten get their heir in the drain that forgets them.
+    /// Takes over the ranges of forgotten members in the same drain that forgets them.
     fn inherit(&mut self, outcome: &weft_networkdb::Outcome, now: Instant) {
         if let weft_networkdb::Outcome::Forgotten(nodes) = outcome {
             let taken: Vec<_> = self.db.vnis().collect();
@@ -392,7 +392,7 @@ impl Node {
         }
     }
 
-    fn tell_members(&mut self, now: Instant) {
+    fn update_ipam_members(&mut self, now: Instant) {
         let live = self.db.members().filter(|member| member.state.is_live());
         let alive: Vec<_> = live.map(|member| member.id).collect();
         self.ipam.on_members(&alive, now);

@@ -1,8 +1,9 @@
-//! What a crash left without an endpoint: allocations, own entries and attachments.
+//! Deletes the allocations, table entries and attachments that a crash left without an endpoint.
 //!
-//! Allocations are given back at once. Entries and attachments wait until the tables are in step:
-//! on a disk that was rolled back they are not the latest that this node wrote, and what it wrote
-//! now would pass for that. By then it has heard what it lacks, and is a member no more.
+//! Allocations are released immediately. Entries and attachments wait until the tables are synced.
+//! On a rolled-back disk they are not this node's latest writes, and new writes would be mistaken
+//! for the lost ones. After the sync, such a node has detected the rollback and is no longer a
+//! member.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -17,30 +18,31 @@ use crate::node::Node;
 use crate::{HOSTNAMES_TABLE, NAMES_TABLE};
 
 impl Node {
-    /// Deletes what no endpoint needs. To be called when the tables are in step.
+    /// Deletes the entries and attachments that no endpoint needs. Call it once the tables are
+    /// synced.
     pub fn delete_strays(&mut self, now: Instant) {
         for network in self.db.own_attachments() {
-            self.delete_strays_of(network, now);
+            self.delete_orphans_of(network, now);
             if !self.endpoints.usages.contains_key(&network) {
-                self.part_with(network, None, Ok(Reply::Done), now);
+                self.detach_if_unused(network, None, Ok(Reply::Done), now);
             }
         }
         self.settle(now);
     }
 
-    pub(crate) fn delete_strays_of(&mut self, network: NetworkId, now: Instant) {
+    pub(crate) fn delete_orphans_of(&mut self, network: NetworkId, now: Instant) {
         for table in [PEER_TABLE, HOSTNAMES_TABLE, NAMES_TABLE] {
             let entries = self.db.walk_counting(network, table).into_iter();
-            let strays: Vec<Entry> = entries.filter(|entry| self.is_stray(entry)).collect();
-            for entry in strays {
-                // It stands, and is this node's.
+            let orphans: Vec<Entry> = entries.filter(|entry| self.is_orphan(entry)).collect();
+            for entry in orphans {
+                // This cannot fail, because the entry exists and belongs to this node.
                 drop(self.db.delete_entry(network, table, &entry.key, now));
             }
         }
     }
 
-    /// Tells whether this node wrote an entry for an endpoint that does not need it.
-    pub(crate) fn is_stray(&self, entry: &Entry) -> bool {
+    /// Whether this node wrote an entry for an endpoint that does not need it.
+    pub(crate) fn is_orphan(&self, entry: &Entry) -> bool {
         let is_named = &*entry.table == NAMES_TABLE;
         let id = if is_named {
             std::str::from_utf8(&entry.value).ok().and_then(|text| text.parse().ok())
@@ -49,21 +51,21 @@ impl Node {
         };
         let is_needed = |id: EndpointId| {
             self.endpoints.life(id).is_some_and(|life| {
-                // One that joins finds its entry there.
-                let joins = life.endpoint.sandbox.is_some() || life.doing.is_some();
+                // An endpoint that is joining reuses its entry.
+                let joins = life.endpoint.sandbox.is_some() || life.transition.is_some();
                 is_named || joins
             })
         };
         entry.owner == self.id && !id.is_some_and(is_needed)
     }
 
-    /// Gives back addresses of endpoints that never came to be, and blocks of such networks.
+    /// Releases the addresses and blocks of endpoints and networks whose creation did not complete.
     pub(crate) fn release_orphans(&mut self, now: Instant) {
-        let booked: BTreeSet<EndpointId> =
+        let reserved: BTreeSet<EndpointId> =
             self.endpoints.bookings().map(|booking| booking.endpoint).collect();
         for (space, address, purpose) in self.ipam.endpoint_allocations() {
             let Purpose::Endpoint(id) = &purpose else { continue };
-            if self.endpoints.life(*id).is_none() && !booked.contains(id) {
+            if self.endpoints.life(*id).is_none() && !reserved.contains(id) {
                 self.ipam.release(space, address, &purpose, now);
             }
         }

@@ -1,5 +1,6 @@
-//! Addresses that engines ask for ahead of their endpoints. An engine repeats what it asks, names
-//! an address again whose first call broke off, and may forget one: then its time runs out.
+//! Addresses that engines reserve before creating endpoints. An engine may repeat a request,
+//! request an address again after an aborted call, or never release a reservation, which then
+//! expires.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,89 +11,89 @@ use weft_api::{EndpointId, Mac, NetworkId, Subnet};
 use weft_ipam::{Granted, Purpose, Request, Space, Want};
 
 use crate::endpoints::{
-    AllocatedBy, Asker, Booking, Call, Choice, Endpoint, Make, Refusal, Reply, Standing,
+    AllocatedBy, Requester, Booking, Call, Choice, Endpoint, Make, Refusal, Reply, Standing,
 };
 use crate::holders;
 use crate::node::Node;
 
-/// An address that is wanted ahead of its endpoint.
+/// A request to reserve an address for a future endpoint.
 #[derive(Debug, Clone)]
 pub struct Book {
-    /// Its network.
+    /// The endpoint's network.
     pub network: NetworkId,
-    /// The pool of that network.
+    /// The pool to allocate from.
     pub pool: IpNetwork,
-    /// This one, or any.
+    /// A specific address, or `None` for any.
     pub address: Option<IpAddr>,
-    /// Sub-pool that any address is taken from.
+    /// The sub-pool for automatic assignment.
     pub within: Option<IpNetwork>,
-    /// The interface's MAC, by which a repeated request is told.
+    /// The interface's MAC, which identifies a repeated request.
     pub mac: Option<Mac>,
-    /// Who allocates it; what a Swarm's leader did is named.
+    /// The allocator. If that is a Swarm's leader, `address` is set.
     pub by: AllocatedBy,
-    /// The id of the endpoint to come, unless it has one by an earlier request.
+    /// The future endpoint's id, unless an earlier request has already assigned one.
     pub endpoint: EndpointId,
-    /// The time, in seconds since 1970.
+    /// The current time, in seconds since 1970.
     pub now_s: u64,
 }
 
-/// A booking that ipam is asked for.
+/// A reservation that waits for ipam.
 #[derive(Debug)]
 pub(crate) struct Pending {
-    book: Book,
+    params: Book,
     call: Call,
 }
 
-/// What became of bookings that no endpoint took.
+/// The result of expiring unused reservations.
 #[derive(Debug, Default)]
 pub struct Expired {
-    /// Those that were given back.
+    /// The reservations that were released.
     pub given_back: Vec<Booking>,
-    /// In how many seconds the next one is.
+    /// The seconds until the next expiry.
     pub next_s: Option<u64>,
 }
 
 impl Node {
-    /// Takes an address for an endpoint to come. A request repeated before that endpoint is made
-    /// gets the same address.
-    pub fn book_address(&mut self, book: Book, call: Call, now: Instant) {
-        self.find_booking(book, call, now);
+    /// Reserves an address for a future endpoint. A request that is repeated before the endpoint is
+    /// created gets the same address.
+    pub fn book_address(&mut self, params: Book, call: Call, now: Instant) {
+        self.reserve(params, call, now);
         self.settle(now);
     }
 
-    fn find_booking(&mut self, mut book: Book, call: Call, now: Instant) {
+    fn reserve(&mut self, mut params: Book, call: Call, now: Instant) {
         if self.endpoints.is_closed {
             return self.answer(Some(call), Err(Refusal::Leaving));
         }
-        let earlier = self.earlier_bookings(&book);
+        let earlier = self.earlier_reservations(&params);
         let is_it = |one: &&Booking| {
-            book.pool.contains(one.address.ip())
-                && book.address.is_none_or(|address| address == one.address.ip())
+            params.pool.contains(one.address.ip())
+                && params.address.is_none_or(|address| address == one.address.ip())
         };
         if let Some(again) = earlier.iter().find(is_it) {
-            let again = Booking { since_s: book.now_s, ..again.clone() };
-            return self.keep_booking(again, Some(call));
+            let again = Booking { since_s: params.now_s, ..again.clone() };
+            return self.store_reservation(again, Some(call));
         }
-        if let Some(endpoint) = earlier.first().map(|one| one.endpoint).or(self.awaited(&book)) {
-            book.endpoint = endpoint;
+        if let Some(endpoint) = earlier.first().map(|one| one.endpoint).or(self.awaited(&params)) {
+            params.endpoint = endpoint;
         }
-        if let Some(taken) = self.take_over(&book) {
-            return self.keep_booking(taken, Some(call));
+        if let Some(taken) = self.take_over(&params) {
+            return self.store_reservation(taken, Some(call));
         }
-        let Some(subnet) = self.subnet(book.network, book.pool) else {
-            return self.answer(Some(call), Err(Refusal::NoSubnet(book.network, book.pool)));
+        let Some(subnet) = self.subnet(params.network, params.pool) else {
+            return self.answer(Some(call), Err(Refusal::NoSubnet(params.network, params.pool)));
         };
-        match (book.by, book.address) {
-            (AllocatedBy::SwarmLeader, Some(address)) => self.borrow(&book, address, call),
+        match (params.by, params.address) {
+            (AllocatedBy::SwarmLeader, Some(address)) => self.borrow(&params, address, call),
             (AllocatedBy::SwarmLeader, None) | (AllocatedBy::ThisNode, _) => {
                 let request = Request {
-                    space: Space::Subnet { network: book.network, pool: book.pool },
-                    want: book.address.map_or(Want::First, Want::Exact),
-                    within: book.within.or(subnet.range),
-                    purpose: Purpose::Endpoint(book.endpoint),
+                    space: Space::Subnet { network: params.network, pool: params.pool },
+                    want: params.address.map_or(Want::First, Want::Exact),
+                    within: params.within.or(subnet.range),
+                    purpose: Purpose::Endpoint(params.endpoint),
                 };
-                let pending = Box::new(Pending { book, call });
-                let ticket = self.endpoints.next_ticket(Asker::Engine(pending));
+                let pending = Box::new(Pending { params, call });
+                let ticket = self.endpoints.next_ticket(Requester::Engine(pending));
                 self.ipam.request(ticket, request, now);
             }
         }
@@ -103,56 +104,56 @@ impl Node {
         subnets.iter().find(|subnet| subnet.pool == pool).cloned()
     }
 
-    /// What an engine booked before for the same interface.
-    fn earlier_bookings(&self, book: &Book) -> Vec<Booking> {
+    /// The existing reservations for the same interface.
+    fn earlier_reservations(&self, params: &Book) -> Vec<Booking> {
         let of = |one: &&Booking| {
-            book.mac.is_some() && one.network == book.network && one.mac == book.mac
+            params.mac.is_some() && one.network == params.network && one.mac == params.mac
         };
         self.endpoints.bookings().filter(of).cloned().collect()
     }
 
-    /// The endpoint that ipam is being asked for on behalf of the same interface.
-    fn awaited(&self, book: &Book) -> Option<EndpointId> {
-        let mac = book.mac?;
-        self.endpoints.asked.values().find_map(|asker| match asker {
-            Asker::Engine(pending) => {
-                let other = &pending.book;
-                let is_it = other.network == book.network && other.mac == Some(mac);
+    /// The endpoint id in a pending ipam request for the same interface.
+    fn awaited(&self, params: &Book) -> Option<EndpointId> {
+        let mac = params.mac?;
+        self.endpoints.asked.values().find_map(|requester| match requester {
+            Requester::Engine(pending) => {
+                let other = &pending.params;
+                let is_it = other.network == params.network && other.mac == Some(mac);
                 is_it.then_some(other.endpoint)
             }
-            Asker::Endpoint(_) | Asker::Block(_) => None,
+            Requester::Endpoint(_) | Requester::Block(_) => None,
         })
     }
 
-    /// Takes over an address that was named before and that no endpoint has: the call it was named
-    /// for broke off. One that was given as any is that endpoint's, which would not know why it
-    /// lost it.
-    fn take_over(&mut self, book: &Book) -> Option<Booking> {
-        let named = self.endpoints.booking(book.network, book.address?)?.clone();
+    /// Takes over an unused, explicitly requested reservation, whose original call was aborted. An
+    /// automatically assigned address stays with its endpoint, whose engine would not expect to
+    /// lose it.
+    fn take_over(&mut self, params: &Book) -> Option<Booking> {
+        let named = self.endpoints.booking(params.network, params.address?)?.clone();
         let is_free = named.choice == Choice::Named
-            && named.by == book.by
+            && named.by == params.by
             && !self.is_being_used(&named)
-            && self.rebind(&named, book.endpoint);
+            && self.rebind(&named, params.endpoint);
         is_free.then_some(Booking {
-            endpoint: book.endpoint,
-            mac: book.mac,
+            endpoint: params.endpoint,
+            mac: params.mac,
             standing: Standing::Waiting,
-            since_s: book.now_s,
+            since_s: params.now_s,
             ..named
         })
     }
 
-    /// Whether the endpoint that an address was booked for is being made.
+    /// Whether the reservation's endpoint is being created.
     fn is_being_used(&self, booking: &Booking) -> bool {
-        self.endpoints.life(booking.endpoint).is_some_and(|life| !life.is_kept)
+        self.endpoints.life(booking.endpoint).is_some_and(|life| !life.is_persisted)
     }
 
-    /// Makes an address that of another endpoint to come; false when that has one of the subnet
-    /// already, and nothing has changed then.
+    /// Moves a reserved address to another future endpoint. Returns `false` and changes nothing if
+    /// that endpoint already has an address in the subnet.
     fn rebind(&mut self, booking: &Booking, endpoint: EndpointId) -> bool {
         let address = booking.address.ip();
         match booking.by {
-            // Bound to no endpoint's id.
+            // The allocation is not bound to an endpoint id.
             AllocatedBy::SwarmLeader => true,
             AllocatedBy::ThisNode => {
                 let space = self.space_of(booking.network, address);
@@ -163,49 +164,49 @@ impl Node {
         }
     }
 
-    /// Takes an address that a Swarm's leader allocated: it is this node's unless another holds it.
-    fn borrow(&mut self, book: &Book, address: IpAddr, call: Call) {
-        let network = book.network;
+    /// Reserves an address that a Swarm's leader allocated, unless it is already in use.
+    fn borrow(&mut self, params: &Book, address: IpAddr, call: Call) {
+        let network = params.network;
         let is_here = self.endpoints.of(network).any(|endpoint| endpoint.has(address))
             || self.endpoints.booking(network, address).is_some();
         let holder = holders::live_holder(self, network, address);
         if let Some(holder) = holder.or_else(|| is_here.then(|| "this node".to_owned())) {
             return self.answer(Some(call), Err(Refusal::Borrowed { network, address, holder }));
         }
-        match IpNetwork::new(address, book.pool.prefix()) {
-            Ok(address) => self.keep_booking(booking_of(book, address), Some(call)),
-            Err(_) => self.answer(Some(call), Err(Refusal::NoSubnet(network, book.pool))),
+        match IpNetwork::new(address, params.pool.prefix()) {
+            Ok(address) => self.store_reservation(new_reservation(params, address), Some(call)),
+            Err(_) => self.answer(Some(call), Err(Refusal::NoSubnet(network, params.pool))),
         }
     }
 
-    /// Hears how ipam answered for an engine.
-    pub(crate) fn booking_granted(
+    /// Handles ipam's response to a reservation request.
+    pub(crate) fn reservation_granted(
         &mut self,
         pending: &Pending,
         result: Result<Granted, weft_ipam::Error>,
     ) {
-        let Pending { book, call } = pending;
+        let Pending { params, call } = pending;
         let error = match result {
             Ok(Granted::Address(address)) => {
-                return self.keep_booking(booking_of(book, address), Some(*call));
+                return self.store_reservation(new_reservation(params, address), Some(*call));
             }
             Ok(Granted::Block(_)) => weft_ipam::Error::NoIpReturned,
             Err(error) => error,
         };
-        let (network, asked) = (book.network, book.address);
+        let (network, asked) = (params.network, params.address);
         self.answer(Some(*call), Err(Refusal::Address { network, asked, error }));
     }
 
-    fn keep_booking(&mut self, booking: Booking, call: Option<Call>) {
+    fn store_reservation(&mut self, booking: Booking, call: Option<Call>) {
         let address = booking.address;
         self.persist(booking.to_write());
-        self.endpoints.put_booking(booking);
+        self.endpoints.put_reservation(booking);
         self.answer(call, Ok(Reply::Address(address)));
     }
 
-    /// Finds the addresses that were booked for an endpoint that its engine makes now. They share
-    /// its id; those that were booked for different endpoints become its own.
-    pub(crate) fn take_up_bookings(&mut self, make: &mut Make) {
+    /// Finds the reservations of an endpoint that its engine is creating. The endpoint takes their
+    /// id. If they have different ids, they are moved to the endpoint instead.
+    pub(crate) fn adopt_reservations(&mut self, make: &mut Make) {
         let find = |address| self.endpoints.booking(make.network, address).cloned();
         let found: Vec<Booking> = make.addresses.named().filter_map(find).collect();
         let ids: BTreeSet<EndpointId> = found.iter().map(|booking| booking.endpoint).collect();
@@ -217,24 +218,24 @@ impl Node {
         }
         for booking in found {
             if !self.is_being_used(&booking) && self.rebind(&booking, make.id) {
-                self.keep_booking(Booking { endpoint: make.id, ..booking }, None);
+                self.store_reservation(Booking { endpoint: make.id, ..booking }, None);
             }
         }
     }
 
-    /// An endpoint takes the place of its bookings.
-    pub(crate) fn use_up_bookings(&mut self, endpoint: &Endpoint) {
+    /// Removes the reservations that a new endpoint has consumed.
+    pub(crate) fn consume_reservations(&mut self, endpoint: &Endpoint) {
         for address in endpoint.addresses() {
-            let removed = self.endpoints.remove_booking(endpoint.network, address.ip());
+            let removed = self.endpoints.remove_reservation(endpoint.network, address.ip());
             if let Some(booking) = removed {
                 self.persist(booking.removal());
             }
         }
     }
 
-    /// Lets an address go that no endpoint took. Who still comes for it names it, and has it if it
-    /// is this node's. One of a Swarm's leader lingers: whoever let it go may be another than the
-    /// one who named it last and still comes.
+    /// Releases an unused reservation. A later explicit request can still get an address that this
+    /// node allocated. A Swarm leader's address lingers, because the caller may not be its last
+    /// requester, which may still create an endpoint.
     pub fn let_go(&mut self, network: NetworkId, address: IpAddr, now_s: u64, now: Instant) {
         let Some(booking) = self.endpoints.booking(network, address).cloned() else { return };
         if self.is_being_used(&booking) {
@@ -245,28 +246,29 @@ impl Node {
             (Standing::Waiting, Choice::Named, AllocatedBy::SwarmLeader) => {
                 let standing = Standing::Lingering;
                 let lingering = Booking { mac: None, standing, since_s: now_s, ..booking };
-                self.keep_booking(lingering, None);
+                self.store_reservation(lingering, None);
             }
             (_, _, AllocatedBy::ThisNode) | (Standing::Waiting, Choice::Any, _) => {
-                self.drop_booking(&booking, now);
+                self.drop_reservation(&booking, now);
             }
         }
         self.settle(now);
     }
 
-    /// Gives back all that no endpoint took.
-    pub(crate) fn drop_bookings(&mut self, now: Instant) {
+    /// Releases all unused reservations.
+    pub(crate) fn drop_reservations(&mut self, now: Instant) {
         let bookings: Vec<Booking> = self.endpoints.bookings().cloned().collect();
         for booking in bookings {
-            self.drop_booking(&booking, now);
+            self.drop_reservation(&booking, now);
         }
     }
 
-    /// Gives an address back that no endpoint took; one of a Swarm's leader is only unbound.
-    fn drop_booking(&mut self, booking: &Booking, now: Instant) {
+    /// Removes an unused reservation, and releases its address unless a Swarm's leader allocated
+    /// it.
+    fn drop_reservation(&mut self, booking: &Booking, now: Instant) {
         let (network, address) = (booking.network, booking.address.ip());
         self.persist(booking.removal());
-        self.endpoints.remove_booking(network, address);
+        self.endpoints.remove_reservation(network, address);
         if booking.by == AllocatedBy::ThisNode
             && let Some(space) = self.space_of(network, address)
         {
@@ -274,8 +276,8 @@ impl Node {
         }
     }
 
-    /// Gives back what no endpoint took, when it has waited for `waiting_s_max` or lingered for
-    /// `lingering_s_max` seconds, or when its network is gone.
+    /// Releases unused reservations that have waited for `waiting_s_max` or lingered for
+    /// `lingering_s_max` seconds, or whose network is deleted.
     pub fn expire_bookings(
         &mut self,
         (waiting_s_max, lingering_s_max): (u64, u64),
@@ -286,24 +288,24 @@ impl Node {
         let bookings: Vec<Booking> = self.endpoints.bookings().cloned().collect();
         for mut booking in bookings {
             if self.is_being_used(&booking) {
-                // Its endpoint may not come to be.
+                // The endpoint's creation may still fail.
                 expired.next_s = Some(1);
                 continue;
             }
             if booking.since_s > now_s {
-                // The clock was set back since: it waits from now on.
+                // The clock was set back, so restart the wait.
                 booking.since_s = now_s;
-                self.endpoints.put_booking(booking.clone());
+                self.endpoints.put_reservation(booking.clone());
             }
             let age_s_max = match (booking.standing, booking.by) {
                 (Standing::Waiting, _) => waiting_s_max,
                 (Standing::Lingering, AllocatedBy::SwarmLeader) => lingering_s_max,
-                // An earlier release kept it; whoever names it has it without.
+                // Left by an older release. An explicit request gets the address without it.
                 (Standing::Lingering, AllocatedBy::ThisNode) => 0,
             };
             let left = (booking.since_s + age_s_max).saturating_sub(now_s);
             if left == 0 || self.db.definition(booking.network).is_none() {
-                self.drop_booking(&booking, now);
+                self.drop_reservation(&booking, now);
                 expired.given_back.push(booking);
             } else {
                 expired.next_s = Some(expired.next_s.map_or(left, |next| next.min(left)));
@@ -314,15 +316,15 @@ impl Node {
     }
 }
 
-fn booking_of(book: &Book, address: IpNetwork) -> Booking {
+fn new_reservation(params: &Book, address: IpNetwork) -> Booking {
     Booking {
-        endpoint: book.endpoint,
-        network: book.network,
+        endpoint: params.endpoint,
+        network: params.network,
         address,
-        mac: book.mac,
-        by: book.by,
-        since_s: book.now_s,
-        choice: book.address.map_or(Choice::Any, |_| Choice::Named),
+        mac: params.mac,
+        by: params.by,
+        since_s: params.now_s,
+        choice: params.address.map_or(Choice::Any, |_| Choice::Named),
         standing: Standing::Waiting,
     }
 }

@@ -1,5 +1,5 @@
-//! Taking up what an earlier start of the agent left: networks, endpoints and their sandboxes. What
-//! the kernel still has of them is adopted as it is.
+//! Restores the networks, endpoints and sandboxes of the agent's previous run. Existing kernel
+//! objects are adopted unchanged.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -7,27 +7,27 @@ use std::time::{Duration, Instant};
 use weft_api::{EndpointId, NetworkId};
 
 use crate::endpoints::{
-    AttachedFor, Call, Doing, Due, Endpoint, Entry, Hold, Life, Order, Refusal, Reply, Stage, Step,
+    AttachedFor, Call, Transition, Due, Endpoint, JoinTarget, Hold, Lifecycle, Order, Refusal, Reply, Stage, Step,
     Taken, User, Work,
 };
 use crate::node::Node;
 
-/// After which time an endpoint is tried again whose network or driver failed at the start.
-const TAKE_UP_AGAIN: Duration = Duration::from_secs(10);
+/// The delay before retrying an endpoint whose network or driver failed during the restore.
+const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// What is yet to be taken up, and what could not be.
+/// The objects that remain to be restored, and those that failed.
 #[derive(Debug)]
 pub(crate) struct Resuming {
     call: Call,
     endpoints: BTreeSet<EndpointId>,
-    /// Networks of engines, by the engine's ids.
+    /// Engine networks, by the engine's ids.
     engines: BTreeSet<String>,
     failed: Vec<(NetworkId, Option<EndpointId>, Refusal)>,
 }
 
 impl Node {
-    /// Takes up the endpoints of an earlier start; of some the sandbox is lost. Gives back what no
-    /// endpoint needs, and answers with [`Reply::Resumed`] when all drivers have settled it.
+    /// Restores the endpoints of a previous run. `lost` lists those whose sandbox is gone. Releases
+    /// orphaned allocations, and responds with [`Reply::Resumed`] when all drivers have finished.
     pub fn resume(&mut self, lost: &BTreeSet<EndpointId>, call: Call, now: Instant) {
         self.release_orphans(now);
         let endpoints: BTreeSet<EndpointId> = self.endpoints.ids().into_iter().collect();
@@ -38,7 +38,7 @@ impl Node {
         let ids = endpoints.clone();
         self.endpoints.resuming = Some(Resuming { call, endpoints, engines, failed });
         for hold in holds {
-            self.take_up_hold(&hold, now);
+            self.restore_hold(&hold, now);
         }
         for id in ids {
             self.queue(id, Order::Resume { lost: lost.contains(&id) }, None);
@@ -47,25 +47,25 @@ impl Node {
         self.settle(now);
     }
 
-    fn take_up_hold(&mut self, hold: &Hold, now: Instant) {
+    fn restore_hold(&mut self, hold: &Hold, now: Instant) {
         if self.db.definition(hold.network).is_none() {
             self.endpoints.remove_hold(&hold.engine_network);
             self.persist(Hold::removal(&hold.engine_network));
-            return self.hold_taken_up(hold, None);
+            return self.hold_restored(hold, None);
         }
         if hold.attached_for == AttachedFor::Endpoints {
             return;
         }
         let user = User::Engine(hold.engine_network.clone(), None);
         match self.knows_network(hold.network, user, now) {
-            Ok(true) => self.hold_taken_up(hold, None),
+            Ok(true) => self.hold_restored(hold, None),
             Ok(false) => {}
-            Err(refusal) => self.hold_taken_up(hold, Some(refusal)),
+            Err(refusal) => self.hold_restored(hold, Some(refusal)),
         }
     }
 
-    /// Hears how the network of an engine was taken up.
-    pub(crate) fn hold_taken_up(&mut self, hold: &Hold, refusal: Option<Refusal>) {
+    /// Records the result of restoring an engine's network.
+    pub(crate) fn hold_restored(&mut self, hold: &Hold, refusal: Option<Refusal>) {
         if let Some(resuming) = &mut self.endpoints.resuming {
             resuming.engines.remove(&hold.engine_network);
             resuming.failed.extend(refusal.map(|refusal| (hold.network, None, refusal)));
@@ -73,13 +73,13 @@ impl Node {
         self.end_resuming();
     }
 
-    /// Begins to take up an endpoint: as far as it was, if its sandbox is there.
-    pub(crate) fn take_up(
+    /// Starts restoring an endpoint to its previous stage, provided that its sandbox still exists.
+    pub(crate) fn restore_endpoint(
         &mut self,
         id: EndpointId,
         lost: bool,
         call: Option<Call>,
-    ) -> Option<Doing> {
+    ) -> Option<Transition> {
         let life = self.endpoints.life_mut(id)?;
         let is_known = self.db.definition(life.endpoint.network).is_some();
         let sandbox = life.endpoint.sandbox.take();
@@ -88,51 +88,51 @@ impl Node {
         let goal = match (&there, is_known) {
             (Some(_), _) => Stage::Joined,
             (None, true) => Stage::Made,
-            // Its network was deleted; it stays until it is ended.
+            // The network was deleted. The endpoint stays until it is deleted too.
             (None, false) => life.stage,
         };
-        let mut doing = Doing::to(goal, Stage::Made, call);
-        doing.taken = Taken::Again;
-        doing.entry = there.map(|sandbox| Entry::Again(Box::new(sandbox)));
-        Some(doing)
+        let mut transition = Transition::to(goal, Stage::Made, call);
+        transition.taken = Taken::Again;
+        transition.entry = there.map(|sandbox| JoinTarget::Again(Box::new(sandbox)));
+        Some(transition)
     }
 
-    /// An endpoint is taken up, as far as it could be; then its ports are.
-    pub(crate) fn taken_up(&mut self, endpoint: Endpoint, doing: Doing, now: Instant) {
+    /// Completes an endpoint's restore, successful or not, by publishing its ports if it is joined.
+    pub(crate) fn endpoint_restored(&mut self, endpoint: Endpoint, transition: Transition, now: Instant) {
         let (id, network) = (endpoint.id, endpoint.network);
         let stage = self.endpoints.life(id).map_or(Stage::Gone, |life| life.stage);
-        let has_entered = stage == Stage::Joined && doing.retreat < Stage::Joined;
+        let has_entered = stage == Stage::Joined && transition.rollback_to < Stage::Joined;
         let ports = endpoint.engine.as_ref().and_then(|engine| engine.published.clone());
         if let Some(ports) = ports.filter(|_| has_entered) {
             let work = Work::Publish { endpoint: Box::new(endpoint), ports };
             let publishing =
-                Doing { taken: Taken::Again, ..self.errand(id, Step::Publish, work, None) };
+                Transition { taken: Taken::Again, ..self.run_in_place(id, Step::Publish, work, None) };
             if let Some(life) = self.endpoints.life_mut(id) {
-                life.doing = Some(publishing);
+                life.transition = Some(publishing);
             }
             return;
         }
         if stage < Stage::Made && endpoint.sandbox.is_some() {
-            self.endpoints.due.insert((now + TAKE_UP_AGAIN, Due::Untaken(id)));
+            self.endpoints.due.insert((now + RESTORE_RETRY_DELAY, Due::RetryRestore(id)));
         }
         if let Some(resuming) = &mut self.endpoints.resuming {
             resuming.endpoints.remove(&id);
-            resuming.failed.extend(doing.refusal.map(|refusal| (network, Some(id), refusal)));
+            resuming.failed.extend(transition.refusal.map(|refusal| (network, Some(id), refusal)));
         }
         self.end_resuming();
     }
 
-    /// Tries again to take an endpoint up, unless something else became of it.
-    pub(crate) fn take_up_again(&mut self, id: EndpointId) {
-        let is_untaken = |life: &&Life| life.stage < Stage::Made && life.endpoint.sandbox.is_some();
-        if self.endpoints.life(id).filter(is_untaken).is_some() {
+    /// Retries an endpoint's restore, unless its state has changed since.
+    pub(crate) fn retry_restore(&mut self, id: EndpointId) {
+        let is_unrestored = |life: &&Lifecycle| life.stage < Stage::Made && life.endpoint.sandbox.is_some();
+        if self.endpoints.life(id).filter(is_unrestored).is_some() {
             self.queue(id, Order::Resume { lost: false }, None);
         }
     }
 
-    /// Takes an endpoint out of the sandbox in which it could not be taken up; false where there is
-    /// none. Its driver does not know of it.
-    pub(crate) fn leave_untaken(&mut self, id: EndpointId, now: Instant) -> bool {
+    /// Detaches an endpoint that could not be restored from its sandbox, without the driver, which
+    /// does not know the endpoint. Returns `false` if there is no such sandbox.
+    pub(crate) fn leave_unrestored(&mut self, id: EndpointId, now: Instant) -> bool {
         let life = self.endpoints.life_mut(id).filter(|life| life.stage < Stage::Made);
         let Some((sandbox, life)) =
             life.and_then(|life| Some((life.endpoint.sandbox.take()?, life)))

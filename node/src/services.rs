@@ -1,8 +1,9 @@
-//! Services: an address of a network that leads to all containers of one name.
+//! Services: a virtual IP in a network that balances connections across all containers of one name.
 //!
-//! Such an address is set aside as libnetwork's auxiliary ones are, under a text that says what it
-//! is for. So it is known to all members, and stays whoever leaves. Two nodes that make one service
-//! at the same moment may each set one aside: then both lead there.
+//! The address is reserved like a libnetwork auxiliary address, under a name that describes the
+//! service. It is therefore known to all members, and survives when any of them leaves. If two
+//! nodes create the same service concurrently, each may reserve an address, and both addresses
+//! work.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,48 +15,48 @@ use weft_ipam::{Purpose, Space};
 use crate::hostnames::is_hostname;
 use crate::node::Node;
 
-/// How the text begins. No name of an engine's auxiliary address does.
+/// The prefix of a service's auxiliary name. No engine's auxiliary names start with it.
 const SERVICE: &str = "weft service ";
-/// Longest name of a service, in bytes: one label of DNS.
+/// The maximum length of a service's name in bytes, which is one DNS label.
 const NAME_BYTES_MAX: usize = 63;
 
-/// What a service is made with.
+/// A service's parameters.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceName {
-    /// The name that its containers have.
+    /// The name of the backend containers.
     pub name: String,
-    /// The TCP port at which a container takes connections while it is well.
+    /// The TCP port for health checks.
     pub port: Option<u16>,
 }
 
 /// A service of a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
-    /// Its network.
+    /// The service's network.
     pub network: NetworkId,
-    /// Its name and port.
+    /// The service's name and health check port.
     pub name: ServiceName,
-    /// Its addresses.
+    /// The service's virtual IPs.
     pub addresses: Vec<IpAddr>,
 }
 
 impl ServiceName {
-    /// Tells whether containers can have the name.
+    /// Whether the name is valid for containers.
     pub fn is_valid(&self) -> bool {
         self.name.len() <= NAME_BYTES_MAX && !self.name.contains('.') && is_hostname(&self.name)
     }
 
-    /// What its address is set aside for.
+    /// The purpose under which the service's address is reserved.
     pub fn purpose(&self) -> Purpose {
         Purpose::Auxiliary(self.to_string())
     }
 
-    /// Reads what an address is set aside for; none where it is no service.
+    /// Parses an address's purpose. `None` if it is not a service.
     pub fn of(purpose: &Purpose) -> Option<Self> {
         let Purpose::Auxiliary(text) = purpose else { return None };
         let mut words = text.strip_prefix(SERVICE)?.split(' ');
         let name = words.next()?.to_owned();
-        // What a later release adds is not for this one.
+        // Ignore further words, which later releases may add.
         let port = words.next().map(str::parse).transpose().ok()?;
         Some(Self { name, port }).filter(Self::is_valid)
     }
@@ -68,7 +69,7 @@ impl fmt::Display for ServiceName {
     }
 }
 
-/// Returns the services of all networks that this node takes part in.
+/// Returns the services of all networks that this node is attached to.
 pub fn here(node: &Node) -> Vec<Service> {
     let attached = node.db().own_attachments().into_iter();
     let definitions = attached.filter_map(|network| node.db().definition(network));
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_of_an_address_says_what_it_is_for() {
+    fn service_name_round_trips_through_its_purpose() {
         let web = |port| ServiceName { name: "web".to_owned(), port };
         for name in [web(None), web(Some(80))] {
             assert_eq!(ServiceName::of(&name.purpose()), Some(name));

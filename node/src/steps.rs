@@ -1,10 +1,10 @@
-//! The life of an endpoint, step by step.
+//! The endpoint lifecycle.
 //!
-//! An [`Order`] says how far an endpoint is to go. [`Node::advance`] takes one step after the other
-//! until it is there, and waits where ipam, a driver or another node has the word. A step that
-//! fails turns the endpoint round, and it goes back by the undo of each step that it took. Its
-//! record is written when it has arrived, in one commit with its addresses, its name and what other
-//! nodes are told; after a crash on the way nothing of it is left (`orphans.rs`), or all as it was.
+//! An [`Order`] sets an endpoint's target stage. [`Node::advance`] takes steps until the endpoint
+//! reaches it, and waits for ipam, a driver or a peer where necessary. If a step fails, the earlier
+//! steps are undone in reverse. The record is written at the target stage, in one commit with the
+//! addresses, name and table entries. A crash before that leaves either nothing (see `orphans.rs`)
+//! or the previous state.
 
 mod conflict;
 mod down;
@@ -20,31 +20,31 @@ use weft_overlay::PEER_TABLE;
 use crate::HOSTNAMES_TABLE;
 use crate::effect::Effect;
 use crate::endpoints::{
-    Answer, Call, Doing, Done, End, Endpoint, Endpoints, Entry, Leave, Life, Make, Order, Outcome,
+    Answer, Call, Transition, Done, End, Endpoint, Endpoints, JoinTarget, Leave, Lifecycle, Make, Order, Outcome,
     PlacedBy, Refusal, Reply, Stage, Step, Subject, Taken, Wait, Work, WorkId,
 };
 use crate::node::Node;
 
 impl Node {
-    /// Reads what there is of endpoints.
+    /// Read access to the endpoints.
     pub const fn endpoints(&self) -> &Endpoints {
         &self.endpoints
     }
 
-    /// Makes an endpoint. Of one that its engine has made before it is said how that is.
+    /// Creates an endpoint. If its engine has already created it, returns the existing one.
     pub fn make_endpoint(&mut self, make: Make, call: Call, now: Instant) {
-        self.take_make(make, Some(call));
+        self.handle_create(make, Some(call));
         self.settle(now);
     }
 
-    /// Gives an order to an endpoint, which carries it out when those before it are.
+    /// Queues a command for an endpoint. It runs after the earlier commands have finished.
     pub fn order(&mut self, id: EndpointId, order: Order, call: Option<Call>, now: Instant) {
         self.queue(id, order, call);
         self.settle(now);
     }
 
-    /// Ends the endpoint that an engine knows by this id, also while it is being made, if it is one
-    /// that `ends`. Of one that is not there: nothing.
+    /// Deletes the endpoint with this engine id, even while it is being created, if `ends` accepts
+    /// it. Does nothing if there is no such endpoint.
     pub fn end_known_by(
         &mut self,
         engine_endpoint: &str,
@@ -60,36 +60,36 @@ impl Node {
         }
     }
 
-    /// Lets no endpoint begin until [`Node::open`]. Returns which there are; they are to end before
-    /// the node leaves its cluster.
+    /// Blocks the creation of endpoints until [`Node::open`]. Returns the existing endpoints, which
+    /// must be deleted before the node leaves its cluster.
     pub fn close(&mut self) -> Vec<EndpointId> {
         self.endpoints.is_closed = true;
         self.endpoints.ids()
     }
 
-    /// Lets endpoints begin again: the cluster was not left.
+    /// Allows the creation of endpoints again, after an aborted leave.
     pub const fn open(&mut self) {
         self.endpoints.is_closed = false;
     }
 
-    /// Hears what came of a piece of work.
+    /// Handles the outcome of a driver operation.
     pub fn worked(&mut self, work: WorkId, outcome: Outcome, now: Instant) {
-        match self.endpoints.works.remove(&work) {
-            Some(Subject::Endpoint(id)) => self.endpoint_worked(id, outcome, now),
-            Some(Subject::Network(network)) => self.network_worked(network, outcome, now),
+        match self.endpoints.operations.remove(&work) {
+            Some(Subject::Endpoint(id)) => self.endpoint_operation_done(id, outcome, now),
+            Some(Subject::Network(network)) => self.network_operation_done(network, outcome, now),
             None => {}
         }
         self.settle(now);
     }
 
-    /// Hears that an endpoint's sandbox is gone, and its interface with it: it stays, and keeps its
-    /// addresses.
+    /// Handles the disappearance of an endpoint's sandbox and interface. The endpoint remains, and
+    /// keeps its addresses.
     pub fn sandbox_vanished(&mut self, id: EndpointId, key: String, now: Instant) {
         self.queue(id, Order::Leave(Leave::Vanished(key)), None);
         self.settle(now);
     }
 
-    /// Notes which MTU the interfaces of endpoints here have, of networks that take each host's.
+    /// Records the MTU of local endpoints in networks that use each host's MTU.
     pub fn note_mtu(&mut self, of: impl Fn(&Definition) -> u32, now: Instant) {
         let follows = |definition: &&Definition| {
             definition.mtu.is_none() && Definition::is_built_in(&definition.driver)
@@ -121,24 +121,24 @@ impl Node {
         }
     }
 
-    pub(crate) fn work(&mut self, subject: Subject, work: Work) {
-        let id = self.endpoints.next_work(subject);
+    pub(crate) fn start_operation(&mut self, subject: Subject, work: Work) {
+        let id = self.endpoints.next_operation(subject);
         self.outputs.push_back(Effect::Operation { id, operation: Box::new(work) });
     }
 
-    /// Asks a driver for something that nobody waits for.
-    pub(crate) fn tell_driver(&mut self, work: Work) {
+    /// Starts a driver operation whose outcome is ignored.
+    pub(crate) fn notify_driver(&mut self, work: Work) {
         let id = self.endpoints.next_id();
         self.outputs.push_back(Effect::Operation { id, operation: Box::new(work) });
     }
 
-    /// Lets an endpoint that waits go on.
-    pub(crate) fn tell_endpoint(&mut self, id: EndpointId) {
+    /// Wakes a waiting endpoint.
+    pub(crate) fn wake_endpoint(&mut self, id: EndpointId) {
         self.wait(id, Wait::Nothing);
-        self.endpoints.stirred.push_back(id);
+        self.endpoints.runnable.push_back(id);
     }
 
-    fn take_make(&mut self, mut make: Make, call: Option<Call>) {
+    fn handle_create(&mut self, mut make: Make, call: Option<Call>) {
         let engine = make.engine.as_ref();
         let known = engine.and_then(|of| self.endpoints.known_by(&of.engine_endpoint));
         match known.map_or_else(|| self.begin(&mut make), Ok) {
@@ -150,11 +150,11 @@ impl Node {
     pub(crate) fn queue(&mut self, id: EndpointId, order: Order, call: Option<Call>) {
         if let Some(life) = self.endpoints.life_mut(id) {
             life.next.push_back((order, call));
-            self.endpoints.stirred.push_back(id);
+            self.endpoints.runnable.push_back(id);
             return;
         }
         match order {
-            Order::Make(make) => self.take_make(*make, call),
+            Order::Make(make) => self.handle_create(*make, call),
             Order::End(_)
             | Order::Leave(Leave::Any | Leave::Lost | Leave::Vanished(_))
             | Order::Unpublish
@@ -167,7 +167,7 @@ impl Node {
         }
     }
 
-    /// Gives an endpoint an id and a name, and nothing else yet.
+    /// Creates an endpoint's state with only an id and a name.
     fn begin(&mut self, make: &mut Make) -> Result<EndpointId, Refusal> {
         if self.endpoints.is_closed {
             return Err(Refusal::Leaving);
@@ -179,7 +179,7 @@ impl Node {
             return Err(Refusal::Frozen(network));
         }
         if make.engine.is_some() {
-            self.take_up_bookings(make);
+            self.adopt_reservations(make);
         }
         let endpoint = Endpoint {
             id: make.id,
@@ -197,12 +197,12 @@ impl Node {
             container: make.container.clone(),
             hostnames: Vec::new(),
         };
-        self.endpoints.insert(Life::new(endpoint));
+        self.endpoints.insert(Lifecycle::new(endpoint));
         Ok(make.id)
     }
 
-    /// Finds a name on this node. A container's id is known here alone, so its endpoint's name is
-    /// for people, and gives way.
+    /// Finds a name that is unused on this node. A container endpoint's name is local and only for
+    /// display, so on a conflict it is derived from the endpoint's id instead.
     fn free_name(&self, make: &Make) -> Result<String, Refusal> {
         let is_free = |name: &String| !self.endpoints.has_name(make.network, name);
         let own = || format!("ep-{}", make.id.short());
@@ -216,51 +216,51 @@ impl Node {
         Err(Refusal::NameTaken(make.network, name, None))
     }
 
-    /// Goes on with an endpoint until it waits for something or rests.
+    /// Advances an endpoint until it has to wait or has no more commands.
     pub(crate) fn advance(&mut self, id: EndpointId, now: Instant) {
         while let Some(life) = self.endpoints.life_mut(id) {
-            let Some(doing) = &mut life.doing else {
+            let Some(transition) = &mut life.transition else {
                 let Some((order, call)) = life.next.pop_front() else { return };
-                self.take_order(id, order, call, now);
+                self.start_command(id, order, call, now);
                 continue;
             };
-            if doing.waits(now) {
+            if transition.waits(now) {
                 return;
             }
-            doing.wait = Wait::Nothing;
-            let step = match life.stage.cmp(&doing.goal) {
+            transition.wait = Wait::Nothing;
+            let step = match life.stage.cmp(&transition.goal) {
                 Ordering::Less => self.step_up(id, now),
                 Ordering::Greater => {
                     self.step_down(id, now);
                     Ok(())
                 }
                 Ordering::Equal => {
-                    self.arrive(id, now);
+                    self.finish_transition(id, now);
                     Ok(())
                 }
             };
             if let Err(refusal) = step {
-                self.turn_back(id, refusal);
+                self.roll_back(id, refusal);
             }
         }
     }
 
-    /// Looks at an order whose turn it is: what cannot be is refused, what is so already is
-    /// answered, and all else begins.
-    fn take_order(&mut self, id: EndpointId, order: Order, call: Option<Call>, now: Instant) {
+    /// Starts the next command. It fails immediately if it is invalid, and succeeds immediately if
+    /// there is nothing to do.
+    fn start_command(&mut self, id: EndpointId, order: Order, call: Option<Call>, now: Instant) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
         let begun = match order {
-            Order::Make(make) if life.is_kept => is_alike(&life.endpoint, &make).map(|()| None),
+            Order::Make(make) if life.is_persisted => check_matches(&life.endpoint, &make).map(|()| None),
             Order::Make(mut make) => {
                 let place = make.place.take();
                 let goal = if place.is_some() { Stage::Joined } else { Stage::Made };
-                let mut doing = Doing::to(goal, Stage::Gone, call);
-                doing.make = Some(make);
-                doing.entry = place.map(Entry::New);
-                Ok(Some(doing))
+                let mut transition = Transition::to(goal, Stage::Gone, call);
+                transition.make = Some(make);
+                transition.entry = place.map(JoinTarget::New);
+                Ok(Some(transition))
             }
             Order::Join(place) => {
-                self.leave_untaken(id, now);
+                self.leave_unrestored(id, now);
                 let Some(life) = self.endpoints.life_mut(id) else { return };
                 join(life, place, call)
             }
@@ -270,7 +270,7 @@ impl Node {
             }
             Order::Leave(leave) => {
                 let leaves = leave_of(life, leave, call);
-                let is_done = matches!(leaves, Ok(Some(_))) && self.leave_untaken(id, now);
+                let is_done = matches!(leaves, Ok(Some(_))) && self.leave_unrestored(id, now);
                 if is_done { Ok(None) } else { leaves }
             }
             Order::End(end) => match (end, &life.endpoint.sandbox) {
@@ -280,21 +280,21 @@ impl Node {
                 }
                 (End::Forgotten, Some(_)) => Ok(None),
                 (End::Apart | End::Always | End::Forgotten, _) => {
-                    self.leave_untaken(id, now);
-                    Ok(Some(Doing::to(Stage::Gone, Stage::Gone, call)))
+                    self.leave_unrestored(id, now);
+                    Ok(Some(Transition::to(Stage::Gone, Stage::Gone, call)))
                 }
             },
-            Order::Resume { lost } => Ok(self.take_up(id, lost, call)),
+            Order::Resume { lost } => Ok(self.restore_endpoint(id, lost, call)),
             Order::Publish(ports) => {
                 let endpoint = Box::new(life.endpoint.clone());
-                Ok(Some(self.errand(id, Step::Publish, Work::Publish { endpoint, ports }, call)))
+                Ok(Some(self.run_in_place(id, Step::Publish, Work::Publish { endpoint, ports }, call)))
             }
             Order::Unpublish => {
                 let published = life.endpoint.engine.as_mut().and_then(|of| of.published.take());
                 let network = life.endpoint.network;
                 published.map_or(Ok(None), |_| {
                     let work = Work::Unpublish { network, endpoint: id };
-                    Ok(Some(self.errand(id, Step::Unpublish, work, call)))
+                    Ok(Some(self.run_in_place(id, Step::Unpublish, work, call)))
                 })
             }
             Order::Rename(names) => {
@@ -308,7 +308,7 @@ impl Node {
         };
         let Some(life) = self.endpoints.life_mut(id) else { return };
         match begun {
-            Ok(Some(doing)) => life.doing = Some(doing),
+            Ok(Some(transition)) => life.transition = Some(transition),
             Ok(None) => {
                 let endpoint = Box::new(life.endpoint.clone());
                 self.answer(call, Ok(Reply::Endpoint(endpoint)));
@@ -317,91 +317,92 @@ impl Node {
         }
     }
 
-    /// What a driver does for an endpoint that stays where it is.
-    pub(crate) fn errand(
+    /// Starts a driver operation that does not change the endpoint's stage.
+    pub(crate) fn run_in_place(
         &mut self,
         id: EndpointId,
         step: Step,
         work: Work,
         call: Option<Call>,
-    ) -> Doing {
+    ) -> Transition {
         let stage = self.endpoints.life(id).map_or(Stage::Gone, |life| life.stage);
-        self.work(Subject::Endpoint(id), work);
-        let mut doing = Doing::to(stage, stage, call);
-        doing.wait = Wait::Driver(step);
-        doing
+        self.start_operation(Subject::Endpoint(id), work);
+        let mut transition = Transition::to(stage, stage, call);
+        transition.wait = Wait::Driver(step);
+        transition
     }
 
-    /// Turns an endpoint round: it goes back to where it came from.
-    pub(crate) fn turn_back(&mut self, id: EndpointId, refusal: Refusal) {
+    /// Rolls an endpoint back to the stage at which its transition began.
+    pub(crate) fn roll_back(&mut self, id: EndpointId, refusal: Refusal) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
-        let Some(doing) = &mut life.doing else { return };
-        if doing.taken == Taken::Again && life.stage < doing.goal {
-            match doing.entry.take() {
-                // Its driver was not asked to join it yet: it is in there all the same.
-                Some(Entry::Again(sandbox)) if life.stage < Stage::Made => {
+        let Some(transition) = &mut life.transition else { return };
+        if transition.taken == Taken::Again && life.stage < transition.goal {
+            match transition.entry.take() {
+                // The driver has not been asked to join yet, but the endpoint is still in the
+                // sandbox.
+                Some(JoinTarget::Again(sandbox)) if life.stage < Stage::Made => {
                     life.endpoint.sandbox = Some(*sandbox);
                 }
-                // It was in a sandbox before the agent started, and is not any more.
-                _ => life.endpoint.stale |= doing.goal == Stage::Joined,
+                // The endpoint was in a sandbox before the restart, and no longer is.
+                _ => life.endpoint.stale |= transition.goal == Stage::Joined,
             }
         }
-        doing.goal = doing.retreat.min(life.stage);
-        doing.wait = Wait::Nothing;
-        doing.refusal.get_or_insert(refusal);
-        self.endpoints.stirred.push_back(id);
+        transition.goal = transition.rollback_to.min(life.stage);
+        transition.wait = Wait::Nothing;
+        transition.refusal.get_or_insert(refusal);
+        self.endpoints.runnable.push_back(id);
     }
 
-    /// An endpoint is where it was to go: what is new of it is kept, and whoever asked is told.
-    fn arrive(&mut self, id: EndpointId, now: Instant) {
+    /// Completes a transition by persisting the endpoint and responding to the caller.
+    fn finish_transition(&mut self, id: EndpointId, now: Instant) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
-        let Some(doing) = life.doing.take() else { return };
+        let Some(transition) = life.transition.take() else { return };
         if life.stage == Stage::Gone {
-            return self.end(id, doing, now);
+            return self.end(id, transition, now);
         }
-        let is_new = !std::mem::replace(&mut life.is_kept, true);
+        let is_new = !std::mem::replace(&mut life.is_persisted, true);
         let endpoint = life.endpoint.clone();
         self.persist(endpoint.to_write());
         if is_new && endpoint.engine.is_some() {
-            self.use_up_bookings(&endpoint);
+            self.consume_reservations(&endpoint);
         }
-        if doing.taken == Taken::Again {
-            return self.taken_up(endpoint, doing, now);
+        if transition.taken == Taken::Again {
+            return self.endpoint_restored(endpoint, transition, now);
         }
-        let answer = match doing.refusal {
+        let answer = match transition.refusal {
             Some(refusal) => Err(refusal),
             None => Ok(Reply::Endpoint(Box::new(endpoint))),
         };
-        self.answer(doing.call, answer);
+        self.answer(transition.call, answer);
     }
 
-    /// Nothing of an endpoint is left but its record, which goes now.
-    fn end(&mut self, id: EndpointId, doing: Doing, now: Instant) {
+    /// Removes the record of an endpoint whose resources are all released.
+    fn end(&mut self, id: EndpointId, transition: Transition, now: Instant) {
         let Some(life) = self.endpoints.remove(id) else { return };
-        if life.is_kept {
+        if life.is_persisted {
             self.persist(Endpoint::removal(id));
         }
-        let answer = doing.refusal.map_or(Ok(Reply::Done), Err);
+        let answer = transition.refusal.map_or(Ok(Reply::Done), Err);
         let network = life.endpoint.network;
-        // What an earlier start told of it stands yet where its sandbox was gone at this one.
-        let told = [PEER_TABLE, HOSTNAMES_TABLE].map(|table| (table.to_owned(), id.to_string()));
-        self.unpublish(network, told.into(), now);
+        // Entries from a previous run still exist if the sandbox was gone at startup.
+        let entries = [PEER_TABLE, HOSTNAMES_TABLE].map(|table| (table.to_owned(), id.to_string()));
+        self.unpublish(network, entries.into(), now);
         if life.endpoint.container.is_some() && self.linger(network, now) {
-            self.answer(doing.call, answer);
+            self.answer(transition.call, answer);
         } else {
-            self.part_with(network, doing.call, answer, now);
+            self.detach_if_unused(network, transition.call, answer, now);
         }
         for (order, call) in life.next {
             self.queue(id, order, call);
         }
     }
 
-    fn endpoint_worked(&mut self, id: EndpointId, outcome: Outcome, now: Instant) {
+    fn endpoint_operation_done(&mut self, id: EndpointId, outcome: Outcome, now: Instant) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
-        let Some(doing) = &mut life.doing else { return };
-        let Wait::Driver(step) = doing.wait else { return };
-        doing.wait = Wait::Nothing;
-        self.endpoints.stirred.push_back(id);
+        let Some(transition) = &mut life.transition else { return };
+        let Wait::Driver(step) = transition.wait else { return };
+        transition.wait = Wait::Nothing;
+        self.endpoints.runnable.push_back(id);
         let Some(life) = self.endpoints.life_mut(id) else { return };
         let endpoint = &mut life.endpoint;
         match (step, outcome) {
@@ -412,9 +413,9 @@ impl Node {
             }
             (Step::Allocate, Err(error)) => {
                 life.is_at_plugin = false;
-                self.turn_back(id, Refusal::Driver(error));
+                self.roll_back(id, Refusal::Driver(error));
             }
-            (_, Err(error)) => self.turn_back(id, Refusal::Driver(error)),
+            (_, Err(error)) => self.roll_back(id, Refusal::Driver(error)),
             (Step::Allocate, Ok(Done::Allocated(addresses, mac))) => {
                 endpoint.mac = mac;
                 self.set_addresses(id, &addresses);
@@ -442,15 +443,15 @@ impl Node {
                     | Done::Published(_),
                 ),
             ) => {
-                let odd = weft_api::control::ControlError::internal("a driver answered otherwise");
-                self.turn_back(id, Refusal::Driver(odd));
+                let odd = weft_api::control::ControlError::internal("unexpected driver response");
+                self.roll_back(id, Refusal::Driver(odd));
             }
         }
     }
 }
 
-/// An engine repeats itself: what it says must be so.
-fn is_alike(endpoint: &Endpoint, make: &Make) -> Result<(), Refusal> {
+/// Checks that an engine's repeated request matches the existing endpoint.
+fn check_matches(endpoint: &Endpoint, make: &Make) -> Result<(), Refusal> {
     let same = make.addresses.named().all(|address| endpoint.has(address))
         && (make.mac.is_none() || make.mac == endpoint.mac);
     let id = make.engine.as_ref().map(|of| of.engine_endpoint.clone());
@@ -458,29 +459,29 @@ fn is_alike(endpoint: &Endpoint, make: &Make) -> Result<(), Refusal> {
 }
 
 fn join(
-    life: &mut Life,
+    life: &mut Lifecycle,
     place: Box<crate::endpoints::Place>,
     call: Option<Call>,
-) -> Result<Option<Doing>, Refusal> {
+) -> Result<Option<Transition>, Refusal> {
     match &life.endpoint.sandbox {
         None => {
-            let mut doing = Doing::to(Stage::Joined, Stage::Made, call);
-            doing.entry = Some(Entry::New(place));
-            Ok(Some(doing))
+            let mut transition = Transition::to(Stage::Joined, Stage::Made, call);
+            transition.entry = Some(JoinTarget::New(place));
+            Ok(Some(transition))
         }
         Some(sandbox) if place.placed_by != PlacedBy::Engine => {
             Err(Refusal::Joined(life.endpoint.name.clone(), sandbox.key.clone()))
         }
         Some(sandbox) if sandbox.key == place.key => Ok(None),
-        // Another sandbox takes the place of the one joined.
+        // The new sandbox replaces the current one.
         Some(_) => {
             life.next.push_front((Order::Join(place), call));
-            Ok(Some(Doing::to(Stage::Made, Stage::Made, None)))
+            Ok(Some(Transition::to(Stage::Made, Stage::Made, None)))
         }
     }
 }
 
-fn leave_of(life: &mut Life, leave: Leave, call: Option<Call>) -> Result<Option<Doing>, Refusal> {
+fn leave_of(life: &mut Lifecycle, leave: Leave, call: Option<Call>) -> Result<Option<Transition>, Refusal> {
     let name = || life.endpoint.name.clone();
     match (leave, &life.endpoint.sandbox) {
         (Leave::Any | Leave::Lost | Leave::Vanished(_), None) => return Ok(None),
@@ -491,5 +492,5 @@ fn leave_of(life: &mut Life, leave: Leave, call: Option<Call>) -> Result<Option<
         (Leave::Lost, Some(_)) => life.endpoint.stale = true,
         (Leave::Any | Leave::Its(_) | Leave::Vanished(_), Some(_)) => {}
     }
-    Ok(Some(Doing::to(Stage::Made, Stage::Made, call)))
+    Ok(Some(Transition::to(Stage::Made, Stage::Made, call)))
 }

@@ -1,5 +1,5 @@
-//! At which UDP ports each host takes tunnels, and its public key for encrypted ones, as facts. A
-//! host without one runs a release that answers no probes and cannot encrypt.
+//! Facts with each host's UDP ports for tunnels and its public key for encrypted tunnels. A host
+//! without this fact runs a release that neither answers probes nor supports encryption.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,35 +14,35 @@ use weft_overlay::wireguard::{Peer, PublicKey, Secret};
 use crate::Node;
 use crate::codec;
 
-/// Longest fact, in bytes. This release writes a few; later ones may say more.
+/// The maximum size of the fact, in bytes. It leaves room for later releases to add fields.
 const FACT_BYTES_MAX: usize = 1024;
 
-/// What every release reads of the fact.
+/// The part of the fact that every release reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct TunnelEnd {
-    /// Grows with every change. The newest counts.
+    /// Incremented with every change. The newest version wins.
     version: u64,
     port: u16,
 }
 
-/// How a host takes encrypted packets.
+/// A host's endpoint for encrypted tunnels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncryptedEnd {
-    /// The public half of its key pair.
+    /// The host's public key.
     pub key: [u8; 32],
     /// The UDP port.
     pub port: u16,
-    /// The cluster's time when it was told (Lamport): of two nodes at one address that are both
-    /// away, the later one is the host's.
+    /// The Lamport time of publication. If two unreachable nodes have the same address, the later
+    /// one represents the host.
     pub told: u64,
 }
 
-/// Joins two states of one host's fact.
+/// Merges two states of one host's fact.
 #[derive(Debug, Clone, Copy)]
 pub struct TunnelEndJoin;
 
 impl Join for TunnelEndJoin {
-    /// The bytes stay as they came: what a later release adds is not lost here.
+    /// Keeps the bytes unchanged, to preserve fields that later releases add.
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError> {
         let new = (decode(incoming)?, incoming);
         let newer = match current {
@@ -61,13 +61,13 @@ fn decode(bytes: &[u8]) -> Result<TunnelEnd, JoinError> {
         .map_err(|error| JoinError(format!("tunnel end: {error}")))
 }
 
-/// Reads what stands behind the part that every release knows.
+/// Decodes the fields that follow the part that every release reads.
 fn encrypted(bytes: &[u8]) -> Option<EncryptedEnd> {
     let whole = codec::decode::<FACT_BYTES_MAX, (TunnelEnd, EncryptedEnd)>(bytes);
     whole.ok().map(|(_, encrypted)| encrypted)
 }
 
-/// Tells the cluster how this host takes tunnels, unless it knows already.
+/// Publishes this host's tunnel ports and key if they have changed.
 ///
 /// # Errors
 /// networkdb refused the fact.
@@ -92,7 +92,7 @@ pub fn publish(
     node.with_db(now, |db| db.put_fact(FactKind::TUNNEL_END, &subject, &fact, now))
 }
 
-/// Returns the port of each host that told one.
+/// Returns the tunnel port of each host that has published one.
 pub fn ports(node: &Node) -> BTreeMap<NodeId, u16> {
     let facts = node.db().facts(FactKind::TUNNEL_END);
     facts
@@ -102,7 +102,7 @@ pub fn ports(node: &Node) -> BTreeMap<NodeId, u16> {
         .collect()
 }
 
-/// Returns how each host takes encrypted packets that told it.
+/// Returns the encrypted tunnel endpoint of each host that has published one.
 pub fn encrypted_ends(node: &Node) -> BTreeMap<NodeId, EncryptedEnd> {
     let facts = node.db().facts(FactKind::TUNNEL_END);
     let end = |(subject, bytes): (&[u8], &[u8])| {
@@ -111,8 +111,9 @@ pub fn encrypted_ends(node: &Node) -> BTreeMap<NodeId, EncryptedEnd> {
     facts.filter_map(end).collect()
 }
 
-/// Returns the members that can encrypt, by their keys, as a planner needs them. A host whose disk
-/// was lost is a member twice at one address: who is there counts, and else who came later.
+/// Returns the members that support encryption, by public key, for the planner. A host that lost
+/// its disk appears as two members with one address. The more reachable one wins, then the later
+/// one.
 pub fn encrypted_peers(node: &Node) -> BTreeMap<PublicKey, Peer> {
     let absence = |state: MemberState| match state {
         MemberState::Alive => Some(0),
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_port_counts_in_any_order_and_what_later_releases_add_stays() {
+    fn newest_port_wins_and_unknown_fields_are_preserved() {
         let (old, new) = (fact(1, 4790, &[]), fact(2, 4789, b"more"));
         let join = |a: Option<&[u8]>, b: &[u8]| TunnelEndJoin.join(a, b).unwrap();
         assert_eq!(join(Some(&old), &new), Joined::Changed(new.clone()));

@@ -1,22 +1,23 @@
-//! The networks that this node takes part in: for its endpoints, for engines that have them, and
-//! for a moment after the last container. Runtimes end one container and start the next; to take a
-//! network down between the two, and leave it in the cluster, takes far longer than either.
+//! Tracks the networks that this node is attached to: for endpoints, for engines that hold them,
+//! and briefly after the last container exits. Runtimes often stop one container and start the
+//! next, and tearing down and detaching from the network in between would take far longer than
+//! either.
 
 use std::time::{Duration, Instant};
 
 use weft_api::{EndpointId, NetworkId};
 
 use crate::endpoints::{
-    Answer, AttachedFor, Call, Due, Hold, Known, Outcome, Refusal, Reply, Subject, Usage, User,
+    Answer, AttachedFor, Call, Due, Hold, DriverState, Outcome, Refusal, Reply, Subject, Usage, User,
     Work,
 };
 use crate::node::Node;
 
-/// How long a network stays after the end of a container.
-const LINGERS: Duration = Duration::from_secs(2);
+/// How long a network is kept after a container exits.
+const LINGER_TIME: Duration = Duration::from_secs(2);
 
 impl Node {
-    /// Lets an engine have a network: this node takes part in it for as long as the engine says.
+    /// Adds an engine's hold, which keeps this node attached to the network until it is released.
     pub fn hold_network(&mut self, hold: Hold, call: Call, now: Instant) {
         let (network, engine_network) = (hold.network, hold.engine_network.clone());
         if self.endpoints.is_closed {
@@ -26,14 +27,14 @@ impl Node {
             self.endpoints.put_hold(hold);
             self.answer(Some(call), Ok(Reply::Done));
         } else {
-            // Known first: nobody detaches this node meanwhile.
+            // Store the hold first, so that the node is not detached in the meantime.
             self.endpoints.put_hold(hold);
             self.ensure_known(network, User::Engine(engine_network, Some(call)), now);
         }
         self.settle(now);
     }
 
-    /// Keeps what an engine says anew of a network that it has; of one that it has not: nothing.
+    /// Updates an existing hold. Does nothing if the engine does not hold the network.
     pub fn renew_hold(&mut self, hold: Hold) {
         let known = self.endpoints.hold(&hold.engine_network);
         if known.is_some_and(|known| known.network == hold.network) {
@@ -42,48 +43,48 @@ impl Node {
         }
     }
 
-    /// Ends an engine's part in a network, and this node's with the last use of it.
+    /// Releases an engine's hold, and detaches from the network if that was its last use.
     pub fn release_hold(&mut self, engine_network: &str, call: Call, now: Instant) {
         match self.endpoints.remove_hold(engine_network) {
             None => self.answer(Some(call), Ok(Reply::Done)),
             Some(hold) => {
                 self.persist(Hold::removal(engine_network));
-                self.part_with(hold.network, Some(call), Ok(Reply::Done), now);
+                self.detach_if_unused(hold.network, Some(call), Ok(Reply::Done), now);
             }
         }
         self.settle(now);
     }
 
-    /// Ends this node's part in a network that is to be deleted; refused while it has endpoints
-    /// here.
+    /// Detaches from a network that is about to be deleted. Fails if it has local endpoints.
     pub fn abandon_network(&mut self, network: NetworkId, call: Call, now: Instant) {
         let endpoints = self.endpoints.of_network(network).count();
         if endpoints > 0 {
             self.answer(Some(call), Err(Refusal::InUse(network, endpoints)));
         } else {
-            self.delete_strays_of(network, now);
-            self.part_with(network, Some(call), Ok(Reply::Done), now);
+            self.delete_orphans_of(network, now);
+            self.detach_if_unused(network, Some(call), Ok(Reply::Done), now);
         }
         self.settle(now);
     }
 
-    /// Ends this node's part in a network if nothing needs it, as after the last entry that was
-    /// written by hand.
+    /// Detaches from a network if it is unused, for example after its last manually written entry
+    /// is deleted.
     pub fn spare_network(&mut self, network: NetworkId, now: Instant) {
-        self.part_with(network, None, Ok(Reply::Done), now);
+        self.detach_if_unused(network, None, Ok(Reply::Done), now);
         self.settle(now);
     }
 
-    /// Makes sure that the driver knows a network, and tells the user when it does.
+    /// Ensures that the driver has created a network, and then notifies `user`.
     fn ensure_known(&mut self, network: NetworkId, user: User, now: Instant) {
         match self.knows_network(network, user.clone(), now) {
-            Ok(true) => self.tell_user(user, Ok(()), now),
+            Ok(true) => self.notify_user(user, Ok(()), now),
             Ok(false) => {}
-            Err(refusal) => self.tell_user(user, Err(refusal), now),
+            Err(refusal) => self.notify_user(user, Err(refusal), now),
         }
     }
 
-    /// Tells whether the driver knows a network; else it is told, and so is the user then.
+    /// Whether the driver has created a network. If not, starts the creation and notifies `user`
+    /// later.
     pub(crate) fn knows_network(
         &mut self,
         network: NetworkId,
@@ -91,7 +92,7 @@ impl Node {
         now: Instant,
     ) -> Result<bool, Refusal> {
         match self.endpoints.usages.get_mut(&network) {
-            Some(usage) if usage.known == Known::Yes => return Ok(true),
+            Some(usage) if usage.known == DriverState::Created => return Ok(true),
             Some(usage) => {
                 usage.waiting.push(user);
                 return Ok(false);
@@ -102,22 +103,22 @@ impl Node {
         let definition = Box::new(definition.clone());
         self.db.attach(network, now).map_err(Refusal::Table)?;
         self.endpoints.usages.insert(network, Usage::new(user));
-        self.work(Subject::Network(network), Work::MakeNetwork(definition));
+        self.start_operation(Subject::Network(network), Work::MakeNetwork(definition));
         Ok(false)
     }
 
-    /// Keeps a network for the next container; false where the driver does not know it.
+    /// Keeps a network for the next container. Returns `false` if the driver has not created it.
     pub(crate) fn linger(&mut self, network: NetworkId, now: Instant) -> bool {
         let usage = self.endpoints.usages.get_mut(&network);
-        let Some(usage) = usage.filter(|usage| usage.known == Known::Yes) else { return false };
-        let until = now + LINGERS;
+        let Some(usage) = usage.filter(|usage| usage.known == DriverState::Created) else { return false };
+        let until = now + LINGER_TIME;
         usage.kept_until = Some(until);
         self.endpoints.due.insert((until, Due::Network(network)));
         true
     }
 
-    /// Ends this node's part in a network unless something uses it, and answers when that is done.
-    pub(crate) fn part_with(
+    /// Detaches from a network unless it is in use, and then sends `answer`.
+    pub(crate) fn detach_if_unused(
         &mut self,
         network: NetworkId,
         call: Option<Call>,
@@ -131,36 +132,36 @@ impl Node {
             }
             return self.answer(call, answer);
         };
-        usage.parting.extend(call.map(|call| (call, answer)));
+        usage.pending_answers.extend(call.map(|call| (call, answer)));
         if in_use {
-            let parting = std::mem::take(&mut usage.parting);
-            return parting.into_iter().for_each(|(call, answer)| self.answer(Some(call), answer));
+            let pending_answers = std::mem::take(&mut usage.pending_answers);
+            return pending_answers.into_iter().for_each(|(call, answer)| self.answer(Some(call), answer));
         }
-        if usage.known == Known::Yes {
-            usage.known = Known::NoMore;
-            self.work(Subject::Network(network), Work::EndNetwork(network));
+        if usage.known == DriverState::Created {
+            usage.known = DriverState::Deleting;
+            self.start_operation(Subject::Network(network), Work::EndNetwork(network));
         }
     }
 
-    pub(crate) fn network_worked(&mut self, network: NetworkId, outcome: Outcome, now: Instant) {
+    pub(crate) fn network_operation_done(&mut self, network: NetworkId, outcome: Outcome, now: Instant) {
         let Some(usage) = self.endpoints.usages.get_mut(&network) else { return };
         let waiting = std::mem::take(&mut usage.waiting);
         match (usage.known, outcome) {
-            (Known::Soon, Ok(_)) => {
-                usage.known = Known::Yes;
-                waiting.into_iter().for_each(|user| self.tell_user(user, Ok(()), now));
-                // Whoever wanted it may have gone.
-                self.part_with(network, None, Ok(Reply::Done), now);
+            (DriverState::Creating, Ok(_)) => {
+                usage.known = DriverState::Created;
+                waiting.into_iter().for_each(|user| self.notify_user(user, Ok(()), now));
+                // The network's users may have gone in the meantime.
+                self.detach_if_unused(network, None, Ok(Reply::Done), now);
             }
-            (Known::Soon, Err(error)) => {
+            (DriverState::Creating, Err(error)) => {
                 self.forget_usage(network);
                 let refusal = Refusal::Driver(error);
                 for user in waiting {
-                    self.tell_user(user, Err(refusal.clone()), now);
+                    self.notify_user(user, Err(refusal.clone()), now);
                 }
             }
-            (Known::Yes, _) => {}
-            (Known::NoMore, _) => {
+            (DriverState::Created, _) => {}
+            (DriverState::Deleting, _) => {
                 self.forget_usage(network);
                 if waiting.is_empty() {
                     return self.detach(network, now);
@@ -172,13 +173,13 @@ impl Node {
 
     fn forget_usage(&mut self, network: NetworkId) {
         let usage = self.endpoints.usages.remove(&network);
-        for (call, answer) in usage.into_iter().flat_map(|usage| usage.parting) {
+        for (call, answer) in usage.into_iter().flat_map(|usage| usage.pending_answers) {
             self.answer(Some(call), answer);
         }
     }
 
-    /// Tells who waits whether the driver knows a network now.
-    fn tell_user(&mut self, user: User, known: Result<(), Refusal>, now: Instant) {
+    /// Notifies a waiting user of the result of the network's creation.
+    fn notify_user(&mut self, user: User, known: Result<(), Refusal>, now: Instant) {
         match user {
             User::Endpoint(id) => self.network_known(id, known),
             User::Engine(engine_network, call) => {
@@ -186,15 +187,16 @@ impl Node {
                     return self.answer(call, Ok(Reply::Done));
                 };
                 match known {
-                    // One of an earlier start stays: its engine still has it.
-                    known if call.is_none() => self.hold_taken_up(&hold, known.err()),
+                    // A restored hold stays even on failure, because its engine still has the
+                    // network.
+                    known if call.is_none() => self.hold_restored(&hold, known.err()),
                     Ok(()) => {
                         self.persist(hold.to_write());
                         self.answer(call, Ok(Reply::Done));
                     }
                     Err(refusal) => {
                         self.endpoints.remove_hold(&engine_network);
-                        self.part_with(hold.network, call, Err(refusal), now);
+                        self.detach_if_unused(hold.network, call, Err(refusal), now);
                     }
                 }
             }
@@ -202,30 +204,30 @@ impl Node {
     }
 
     fn network_known(&mut self, id: EndpointId, known: Result<(), Refusal>) {
-        self.tell_endpoint(id);
+        self.wake_endpoint(id);
         if let Err(refusal) = known {
-            self.turn_back(id, refusal);
+            self.roll_back(id, refusal);
         }
     }
 
-    /// Entries written by hand keep the attachment until they are deleted.
+    /// Detaches from a network, unless manually written entries remain in it.
     fn detach(&mut self, network: NetworkId, now: Instant) {
         if !self.db.has_own_entries(network) {
-            // Refused where this node takes no part.
+            // This fails only if the node is not attached.
             drop(self.db.detach(network, now));
         }
     }
 
-    /// The time of a network that was kept for its next container is over.
+    /// Handles the end of a network's linger time.
     pub(crate) fn end_lingering(&mut self, network: NetworkId, now: Instant) {
         let Some(usage) = self.endpoints.usages.get_mut(&network) else { return };
         if usage.kept_until.take_if(|until| *until <= now).is_none() {
             return;
         }
         if self.endpoints.in_use(network) {
-            self.tell_driver(Work::LetGo(network));
+            self.notify_driver(Work::LetGo(network));
         } else {
-            self.part_with(network, None, Ok(Reply::Done), now);
+            self.detach_if_unused(network, None, Ok(Reply::Done), now);
         }
     }
 }

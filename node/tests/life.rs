@@ -1,4 +1,4 @@
-//! One node alone, with a disk and a driver that do what the test says.
+//! Tests of a single node, with a simulated disk and a scripted driver.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,16 +15,16 @@ use weft_node::{Book, Effect, HOSTNAMES_TABLE, Hostnames, Node, NodeConfig};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A host, and what its driver was asked for.
+/// A host, and the operations that its driver received.
 struct Host {
     node: Node,
     now: Instant,
     disk: BTreeMap<(Space, Vec<u8>), Vec<u8>>,
     answers: BTreeMap<Call, Answer>,
-    works: Vec<&'static str>,
-    /// What the driver cannot do.
+    operations: Vec<&'static str>,
+    /// The operation that the driver fails.
     refuses: Option<&'static str>,
-    /// After so many works the agent is killed.
+    /// The agent is killed after this many operations.
     dies_after: usize,
     calls: u64,
 }
@@ -84,7 +84,7 @@ impl Host {
             now,
             disk,
             answers: BTreeMap::new(),
-            works: Vec::new(),
+            operations: Vec::new(),
             refuses: None,
             dies_after: usize::MAX,
             calls: 0,
@@ -99,15 +99,15 @@ impl Host {
             default6: pool("fd00:1::/56", 64),
         };
         host.node.found_cluster(&pools, now);
-        // Nobody answers a new member; then it is ready.
+        // A new node becomes ready after waiting for peers in vain.
         for _ in 0..20 {
             host.pass(SECOND / 10);
         }
         host
     }
 
-    /// Takes outputs as the agent does: all writes of a drain, then the rest. A driver that dies
-    /// takes the agent along.
+    /// Processes effects like the agent: all writes of a drain, then the others. Stops at
+    /// `dies_after` operations, to simulate a crash.
     fn drain(&mut self) {
         loop {
             let mut outputs = Vec::new();
@@ -127,13 +127,13 @@ impl Host {
             for output in outputs {
                 if let Effect::Answered { call, answer } = output {
                     let earlier = self.answers.insert(call, *answer);
-                    assert_eq!(earlier, None, "one answer a call");
+                    assert_eq!(earlier, None, "a call was answered twice");
                 } else if let Effect::Operation { id, operation: work } = output {
-                    if self.works.len() >= self.dies_after {
+                    if self.operations.len() >= self.dies_after {
                         return;
                     }
                     let name = name_of(&work);
-                    self.works.push(name);
+                    self.operations.push(name);
                     let outcome = if self.refuses == Some(name) {
                         Err(ControlError::forbidden("no room"))
                     } else {
@@ -145,7 +145,7 @@ impl Host {
         }
     }
 
-    /// Asks for something, and returns what was answered, if anything was.
+    /// Makes a call and returns its response, if there was one.
     fn ask(&mut self, ask: impl FnOnce(&mut Node, Call, Instant)) -> Option<Answer> {
         self.calls += 1;
         let call = Call(self.calls);
@@ -160,16 +160,16 @@ impl Host {
         self.drain();
     }
 
-    /// The agent is killed, and starts again from its disk.
+    /// Kills the agent and restarts it from its disk.
     fn restart(&mut self) {
         assert_eq!(self.restart_with(None), []);
     }
 
-    /// The same, with a driver that cannot do something. Returns what was not taken up.
+    /// Restarts with a driver that fails one operation. Returns the objects that were not restored.
     fn restart_with(&mut self, refuses: Option<&'static str>) -> Vec<Option<EndpointId>> {
         self.node = start(&self.disk, self.calls + 2, self.now);
         (self.dies_after, self.refuses) = (usize::MAX, refuses);
-        self.works.clear();
+        self.operations.clear();
         self.drain();
         match self.ask(|node, call, now| node.resume(&[].into(), call, now)) {
             Some(Ok(Reply::Resumed(failed))) => failed.into_iter().map(|(_, id, _)| id).collect(),
@@ -188,7 +188,7 @@ impl Host {
         }
     }
 
-    /// How many addresses of the network could still be given.
+    /// The number of addresses in the network that can still be allocated.
     fn free(&self) -> u128 {
         let subnets = self.node.ipam().holdings().into_iter();
         let subnets = subnets.filter(|one| matches!(one.space, weft_ipam::Space::Subnet { .. }));
@@ -250,17 +250,17 @@ const fn book(definition: &Definition, pool: ipnetwork::IpNetwork, id: u8) -> Bo
 }
 
 #[test]
-fn an_endpoint_goes_up_step_by_step_and_down_by_the_undo_of_each() {
+fn deletion_undoes_each_step_of_creation() {
     let mut host = Host::new();
     let blue = host.network();
     let free = host.free();
     let id = EndpointId::from_bytes([1; 16]);
     let made = host.ask(|node, call, now| node.make_endpoint(make(&blue, 1), call, now));
     let Some(Ok(Reply::Endpoint(endpoint))) = made else { panic!("{made:?}") };
-    assert_eq!(host.works, ["make network", "make", "join"]);
+    assert_eq!(host.operations, ["make network", "make", "join"]);
     assert!(endpoint.address.is_some() && endpoint.mac.is_some() && endpoint.sandbox.is_some());
     assert_eq!(host.free(), free - 1);
-    host.works.clear();
+    host.operations.clear();
     let apart = host.ask(|node, call, now| node.order(id, Order::End(End::Apart), Some(call), now));
     assert!(matches!(apart, Some(Err(Refusal::Joined(..)))), "{apart:?}");
     let end = Order::End(End::Always);
@@ -268,14 +268,14 @@ fn an_endpoint_goes_up_step_by_step_and_down_by_the_undo_of_each() {
         host.ask(|node, call, now| node.order(id, end, Some(call), now)),
         Some(Ok(Reply::Done))
     );
-    assert_eq!(host.works, ["leave", "end", "end network"]);
+    assert_eq!(host.operations, ["leave", "end", "end network"]);
     assert_eq!(host.free(), free);
     assert!(host.node.endpoints().is_empty() && host.node.endpoints().is_at_rest());
 }
 
 #[test]
-fn whatever_the_driver_cannot_do_leaves_nothing_behind() {
-    for (refuses, works) in [
+fn driver_failure_leaves_nothing_behind() {
+    for (refuses, operations) in [
         ("make network", &["make network"][..]),
         ("make", &["make network", "make", "end network"]),
         ("join", &["make network", "make", "join", "end", "end network"]),
@@ -286,7 +286,7 @@ fn whatever_the_driver_cannot_do_leaves_nothing_behind() {
         host.refuses = Some(refuses);
         let made = host.ask(|node, call, now| node.make_endpoint(make(&blue, 1), call, now));
         assert!(matches!(made, Some(Err(Refusal::Driver(_)))), "{refuses}: {made:?}");
-        assert_eq!(host.works, works);
+        assert_eq!(host.operations, operations);
         assert_eq!(host.free(), free, "{refuses}");
         let kept = |disk: &BTreeMap<(Space, Vec<u8>), Vec<u8>>| -> Vec<Vec<u8>> {
             let of = disk.keys().filter(|(space, _)| *space == Space::Controller);
@@ -297,7 +297,7 @@ fn whatever_the_driver_cannot_do_leaves_nothing_behind() {
 }
 
 #[test]
-fn an_agent_killed_between_any_two_steps_has_the_endpoint_whole_or_nothing_of_it() {
+fn endpoint_creation_is_atomic_across_a_crash() {
     for steps in 0..=3 {
         let mut host = Host::new();
         let blue = host.network();
@@ -309,12 +309,12 @@ fn an_agent_killed_between_any_two_steps_has_the_endpoint_whole_or_nothing_of_it
         let there = host.node.endpoints().all().count();
         assert_eq!(there, usize::from(steps == 3), "after {steps}");
         assert_eq!(host.free(), free - there as u128, "after {steps}");
-        assert_eq!(host.works.len(), 3 * there, "after {steps}: {:?}", host.works);
+        assert_eq!(host.operations.len(), 3 * there, "after {steps}: {:?}", host.operations);
     }
 }
 
 #[test]
-fn an_engine_that_repeats_its_call_is_answered_alike_and_nothing_is_done_again() {
+fn repeated_engine_calls_are_idempotent() {
     let mut host = Host::new();
     let blue = host.network();
     let pool = blue.subnets[0].pool;
@@ -325,16 +325,16 @@ fn an_engine_that_repeats_its_call_is_answered_alike_and_nothing_is_done_again()
     let make = || of_engine(&blue, 5, &[address.ip()]);
     let made = host.ask(|node, call, now| node.make_endpoint(make(), call, now));
     assert!(matches!(made, Some(Ok(Reply::Endpoint(_)))), "{made:?}");
-    let works = host.works.len();
+    let operations = host.operations.len();
     assert_eq!(host.ask(|node, call, now| node.make_endpoint(make(), call, now)), made);
-    assert_eq!(host.works.len(), works);
+    assert_eq!(host.operations.len(), operations);
     let other = of_engine(&blue, 5, &["10.1.0.6".parse().unwrap()]);
     let other = host.ask(|node, call, now| node.make_endpoint(other, call, now));
     assert!(matches!(other, Some(Err(Refusal::Differs(_)))), "{other:?}");
 }
 
 #[test]
-fn a_node_that_leaves_gives_back_what_an_engine_booked_and_forgot() {
+fn leaving_releases_unused_reservations() {
     let mut host = Host::new();
     let blue = host.network();
     let free = host.free();
@@ -366,44 +366,44 @@ fn a_network_is_kept_for_a_moment_after_its_last_container_and_used_by_the_next(
         host.ask(|node, call, now| node.order(id, end, Some(call), now));
     }
     assert_eq!(
-        host.works,
+        host.operations,
         ["make network", "make", "join", "leave", "end", "make", "join", "leave", "end"]
     );
     host.pass(3 * SECOND);
-    assert_eq!(host.works.last(), Some(&"end network"));
+    assert_eq!(host.operations.last(), Some(&"end network"));
 }
 
 #[test]
-fn what_is_asked_of_an_endpoint_while_it_is_made_is_done_when_it_is_there() {
+fn commands_queued_during_creation_run_afterwards() {
     let mut host = Host::new();
     let blue = host.network();
     let id = EndpointId::from_bytes([1; 16]);
-    // Both are asked for before the driver hears of anything.
+    // Both commands are queued before the driver receives an operation.
     host.node.make_endpoint(make(&blue, 1), Call(100), host.now);
     host.node.order(id, Order::End(End::Always), Some(Call(101)), host.now);
     host.drain();
     assert!(matches!(host.answers[&Call(100)], Ok(Reply::Endpoint(_))));
     assert_eq!(host.answers[&Call(101)], Ok(Reply::Done));
-    assert_eq!(host.works, ["make network", "make", "join", "leave", "end", "end network"]);
+    assert_eq!(host.operations, ["make network", "make", "join", "leave", "end", "end network"]);
 }
 
 #[test]
-fn a_network_that_fails_at_a_restart_costs_no_container_its_endpoint() {
+fn driver_failure_at_a_restart_keeps_endpoints() {
     let mut host = Host::new();
     let blue = host.network();
     let id = EndpointId::from_bytes([1; 16]);
     for refuses in ["make network", "make"] {
         host.ask(|node, call, now| node.make_endpoint(make(&blue, 1), call, now));
         assert_eq!(host.restart_with(Some(refuses)), [Some(id)]);
-        let endpoint = host.node.endpoints().get(id).expect("it is there");
+        let endpoint = host.node.endpoints().get(id).expect("the endpoint exists");
         assert!(endpoint.sandbox.is_some() && !endpoint.stale, "{endpoint:?}");
-        // What was in the way is gone, and the endpoint is whole without another restart.
+        // Once the driver works again, the endpoint is restored without another restart.
         host.refuses = None;
-        host.works.clear();
+        host.operations.clear();
         host.pass(11 * SECOND);
-        assert_eq!(host.works.last(), Some(&"join"), "{refuses}");
+        assert_eq!(host.operations.last(), Some(&"join"), "{refuses}");
         assert!(host.node.endpoints().get(id).is_some_and(|one| one.sandbox.is_some()));
-        // Or it ends before that.
+        // The endpoint can also be deleted before the retry.
         host.restart_with(Some(refuses));
         let end = Order::End(End::Always);
         let ended = host.ask(|node, call, now| node.order(id, end, Some(call), now));
@@ -415,7 +415,7 @@ fn a_network_that_fails_at_a_restart_costs_no_container_its_endpoint() {
 }
 
 #[test]
-fn ports_that_are_taken_at_a_restart_are_told() {
+fn port_conflict_at_a_restart_is_reported() {
     let mut host = Host::new();
     let blue = host.network();
     let (id, ports) = (EndpointId::from_bytes([5; 16]), serde_json::json!([{"HostPort": 80}]));
@@ -441,7 +441,7 @@ fn an_endpoint_is_found_by_its_names_while_it_is_in_a_sandbox() {
         let all = entries.map(|entry| Hostnames::decode(&entry.value).expect("names").names);
         all.collect::<Vec<_>>()
     };
-    // An operator's endpoint is called as it is named.
+    // A manually created endpoint resolves by its own name.
     host.ask(|node, call, now| node.make_endpoint(make(&blue, 1), call, now));
     assert_eq!(called(&host), [["e1"]]);
     host.ask(|node, call, now| {
@@ -456,13 +456,13 @@ fn an_endpoint_is_found_by_its_names_while_it_is_in_a_sandbox() {
         node.make_endpoint(of_engine(&blue, 5, &["10.1.0.4".parse().unwrap()]), call, now)
     });
     order(&mut host, Order::Rename(names(&["web"])));
-    assert_eq!(called(&host), [[""; 0]; 0], "it is nowhere yet");
+    assert_eq!(called(&host), [[""; 0]; 0], "not in a sandbox yet");
     let place = Box::new(Place { placed_by: PlacedBy::Engine, ..*place(5) });
     order(&mut host, Order::Join(place.clone()));
     assert_eq!(called(&host), [["web"]]);
     order(&mut host, Order::Rename(names(&["shop", "no name", "api"])));
     assert_eq!(called(&host), [["shop", "api"]]);
-    // What is told outlives the agent, once.
+    // The entry survives restarts without being duplicated.
     host.restart();
     host.restart();
     assert_eq!(called(&host), [["shop", "api"]]);
@@ -475,19 +475,19 @@ fn an_endpoint_is_found_by_its_names_while_it_is_in_a_sandbox() {
     assert_eq!((called(&host).len(), entries(&host)), (0, 0));
     order(&mut host, Order::Rename(names(&["web"])));
     order(&mut host, Order::Leave(Leave::Any));
-    assert_eq!(called(&host).len(), 0, "it is nowhere");
+    assert_eq!(called(&host).len(), 0, "no longer in a sandbox");
     order(&mut host, Order::Join(place));
     assert_eq!(called(&host), [["web"]]);
 }
 
 #[test]
-fn an_endpoint_that_ends_takes_along_what_an_earlier_start_told_of_it() {
+fn deletion_removes_entries_from_a_previous_run() {
     let mut host = Host::new();
     let blue = host.network();
     let id = EndpointId::from_bytes([1; 16]);
     host.ask(|node, call, now| node.make_endpoint(make(&blue, 1), call, now));
     assert!(host.node.db().entry(blue.id, HOSTNAMES_TABLE, &id.to_string()).is_some());
-    // Its sandbox is gone by the time the agent is back, and its driver cannot take it up.
+    // The sandbox is gone when the agent restarts, and the driver cannot restore the endpoint.
     host.node = start(&host.disk, 9, host.now);
     host.refuses = Some("make");
     host.ask(|node, call, now| node.resume(&[id].into(), call, now));
@@ -496,5 +496,5 @@ fn an_endpoint_that_ends_takes_along_what_an_earlier_start_told_of_it() {
     let ended = host.ask(|node, call, now| node.order(id, end, Some(call), now));
     assert_eq!(ended, Some(Ok(Reply::Done)));
     assert!(host.node.db().entry(blue.id, HOSTNAMES_TABLE, &id.to_string()).is_none());
-    assert!(host.node.db().own_attachments().is_empty(), "nothing keeps it in the network");
+    assert!(host.node.db().own_attachments().is_empty(), "the node must be detached");
 }

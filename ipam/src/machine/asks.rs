@@ -1,4 +1,5 @@
-//! Asking others: one ask a target at a time, on behalf of all requests that wait for it.
+//! Range requests (`Ask`) to other owners. Each target has at most one in progress, shared by all
+//! local requests that wait for that target.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,26 +15,27 @@ use crate::message::{AskWant, Message, Refusal, Terms, TransferId, Urgency};
 use crate::ranges::{Mark, Ranges};
 use crate::space::Space;
 
-/// The most asks under way at a time.
+/// The maximum number of asks in progress.
 const ASKS_MAX: usize = 256;
-/// In place of how much the last grant gave: nobody has a free address, and one that rests will do.
-pub(super) const ANY_REST: u128 = u128::MAX;
-/// How often one owner is asked before another is.
+/// A value for `last` (the last grant's size) that also accepts an address in its reuse delay. It
+/// is used when no owner has a free address.
+pub(super) const ACCEPT_DELAYED: u128 = u128::MAX;
+/// The number of attempts per owner before the next owner is tried.
 const TRIES_MAX: u32 = 3;
 
-/// What is asked for.
+/// The subject of an ask.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Target {
     pub(super) space: Space,
     pub(super) span: Span,
 }
 
-/// One integer, or any out of some intervals.
+/// One specific integer, or any integer from a set of intervals.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Span {
     Exact(u128),
     Ranges(Vec<(u128, u128)>),
-    /// One address, to be held by its owner, which keeps it.
+    /// One address that its owner should allocate without transferring it.
     Held {
         at: u128,
         kind: Kind,
@@ -41,33 +43,33 @@ pub(super) enum Span {
     },
 }
 
-/// What an ask for any out of some intervals takes.
+/// The addresses that an ask for intervals accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scope {
     Free,
-    /// Nobody has a free one.
+    /// Also addresses in their reuse delay, because no owner has a free address.
     Resting,
 }
 
-/// An ask under way.
+/// An ask in progress.
 #[derive(Debug)]
 pub(super) struct Ask {
     id: TransferId,
     donor: NodeId,
     urgency: Urgency,
     scope: Scope,
-    /// Times this donor was asked.
+    /// The number of attempts with this donor.
     tries: u32,
-    /// Donors that refused or were silent.
+    /// Donors that refused or did not respond.
     tried: BTreeSet<NodeId>,
     silent: BTreeSet<NodeId>,
-    /// When to ask again.
+    /// The time of the next attempt.
     pub(super) next: Instant,
 }
 
 impl Ask {
-    /// Begins anew, now for what rests too; `false` when it was for that already. Who was silent is
-    /// not asked again.
+    /// Restarts the ask so that it also accepts addresses in their reuse delay. Returns `false` if
+    /// it already did. Donors that did not respond are not tried again.
     pub(super) fn widen(&mut self, id: TransferId) -> bool {
         if self.scope == Scope::Resting {
             return false;
@@ -79,10 +81,10 @@ impl Ask {
 }
 
 impl Ipam {
-    /// Asks for a target, unless that is being done.
+    /// Starts an ask for `target`, unless one is in progress.
     pub(super) fn ask(&mut self, target: Target, urgency: Urgency, now: Instant) {
-        // One who waits may have what a top-up may not: that ask begins anew under a new id, so
-        // that a refusal of the old one does not count.
+        // A waiting request may be granted ranges that a top-up is refused. The ask therefore
+        // restarts under a new id, so that a refusal of the top-up is ignored.
         match self.asks.get(&target) {
             Some(ask) if urgency == Urgency::Waiting && ask.urgency == Urgency::TopUp => {}
             Some(_) => return,
@@ -108,7 +110,7 @@ impl Ipam {
         self.advance(&target, now);
     }
 
-    /// Asks the next donor, or concludes that there is none.
+    /// Sends the ask to the next donor, or fails it if no donor is left.
     pub(super) fn advance(&mut self, target: &Target, now: Instant) {
         let Some(ask) = self.asks.get(target) else { return };
         match self.next_donor(target, &ask.tried) {
@@ -117,7 +119,7 @@ impl Ipam {
                 (ask.donor, ask.tries) = (donor, 0);
                 self.send_ask(target, now);
             }
-            // What was asked for came another way, or its owner is not known any more.
+            // The range arrived by another path, or its owner is no longer known.
             Next::Nobody => {
                 self.asks.remove(target);
                 self.retry(|w| matches!(&w.wait, Wait::Ask(t) if t == target), now);
@@ -136,8 +138,8 @@ impl Ipam {
     fn next_donor(&self, target: &Target, tried: &BTreeSet<NodeId>) -> Next {
         match &target.span {
             Span::Exact(at) => self.holder(target.space, *at, tried),
-            // The request looks again, and this node holds the address itself.
-            Span::Held { at, .. } if target.is_replay() && self.is_away(target.space, *at) => {
+            // The request is retried, and this node then writes the hold itself.
+            Span::Held { at, .. } if target.is_replay() && self.is_owner_unreachable(target.space, *at) => {
                 Next::Nobody
             }
             Span::Held { at, .. } => self.holder(target.space, *at, tried),
@@ -148,7 +150,7 @@ impl Ipam {
         }
     }
 
-    /// Of the others that are there and were not tried, the one who owns most of some intervals.
+    /// The live, untried peer that owns the largest part of `ranges`.
     pub(super) fn best_donor(
         &self,
         space: Space,
@@ -162,7 +164,7 @@ impl Ipam {
             .map(|(node, _)| node)
     }
 
-    /// The one who can be asked for a certain integer: its owner.
+    /// The donor for a specific integer, which can only be its owner.
     fn holder(&self, space: Space, at: u128, tried: &BTreeSet<NodeId>) -> Next {
         let owner = self.pools.get(&space).and_then(|pool| pool.owner(at));
         match owner.filter(|&owner| owner != self.node) {
@@ -174,13 +176,13 @@ impl Ipam {
         }
     }
 
-    /// Whether an integer has an owner who is not alive.
-    pub(super) fn is_away(&self, space: Space, at: u128) -> bool {
+    /// Whether an integer has an owner that is not alive.
+    pub(super) fn is_owner_unreachable(&self, space: Space, at: u128) -> bool {
         let owner = self.pools.get(&space).and_then(|pool| pool.owner(at));
         owner.is_some_and(|owner| owner != self.node && !self.alive.contains(&owner))
     }
 
-    /// Whether anybody alive could be asked.
+    /// Whether any live peer can be asked for `target`.
     pub(super) fn has_donor(&self, target: &Target) -> bool {
         matches!(self.next_donor(target, &BTreeSet::new()), Next::Donor(_))
     }
@@ -205,7 +207,7 @@ impl Ipam {
         let away = owned.keys().filter(|node| !self.alive.contains(node)).copied().collect();
         let silent = self.asks.get(target).map(|ask| ask.silent.iter().copied().collect());
         let resting = self.pools.get(&target.space).map_or(0, |pool| {
-            ranges.iter().map(|&(l, h)| pool.rest_total(l, h)).fold(0, u128::saturating_add)
+            ranges.iter().map(|&(l, h)| pool.delayed_total(l, h)).fold(0, u128::saturating_add)
         });
         let shortage = Shortage { away, silent: silent.unwrap_or_default(), resting };
         match target.space {
@@ -218,7 +220,7 @@ impl Ipam {
         let need = self.waiting.values().filter(|w| w.waits_for(target)).count() as u64;
         let last = self.pools.get(&target.space).map_or(0, |pool| pool.last_grant);
         let Some(ask) = self.asks.get_mut(target) else { return };
-        let last = if ask.scope == Scope::Resting { ANY_REST } else { last };
+        let last = if ask.scope == Scope::Resting { ACCEPT_DELAYED } else { last };
         ask.tries += 1;
         ask.next = now + self.config.ask_timeout;
         let (to, id, subject) = (ask.donor, ask.id, target.space.subject());
@@ -243,12 +245,12 @@ impl Ipam {
             self.counters.malformed += 1;
             return;
         };
-        self.join_told(space, &marks, now);
+        self.merge_received_marks(space, &marks, now);
         let target = self.asked(id, space);
         let ask = target.as_ref().and_then(|target| self.asks.remove(target));
         let whole = space.bounds();
         if let Some(pool) = self.pools.get_mut(&space) {
-            if has_rested(space, target.as_ref(), ask.as_ref(), &marks) {
+            if skips_reuse_delay(space, target.as_ref(), ask.as_ref(), &marks) {
                 pool.trust(whole.0, whole.1, &marks, &mut self.out);
             }
             if let Some(Span::Ranges(_)) = target.as_ref().map(|target| &target.span) {
@@ -256,7 +258,7 @@ impl Ipam {
             }
         }
         if let Some(target) = target.filter(|_| ask.is_some_and(|a| a.scope == Scope::Resting)) {
-            self.take_rested(&target, now);
+            self.assign_delayed(&target, now);
         }
         self.retry_space(space, now);
         self.top_up(now);
@@ -276,16 +278,17 @@ impl Ipam {
             return;
         };
         if let Some(Ok(Ranges::Marked(marks))) = delta.map(Ranges::decode) {
-            self.join_told(space, &marks, now);
+            self.merge_received_marks(space, &marks, now);
         }
         let Some(target) = self.asked(id, space) else { return };
         let Some(ask) = self.asks.get_mut(&target).filter(|ask| ask.donor == from) else { return };
-        // It will be ready soon, or dead: the ask is repeated until either is known.
+        // The owner will soon be ready or declared failed. Retry until then.
         if refusal == Refusal::NotReady && target.is_replay() {
             return;
         }
         ask.tried.insert(from);
-        // The next one is being asked already; if that is lost, this node asks it.
+        // The ask was forwarded to the next owner. If that message is lost, this node retries
+        // there.
         if let Some(next) = passed
             && self.alive.contains(&next)
             && !ask.tried.contains(&next)
@@ -334,7 +337,7 @@ impl Ipam {
         }
     }
 
-    /// Drops asks that nobody waits for any more. Their late grants are taken all the same.
+    /// Drops asks that no request waits for. Their late grants are still accepted.
     pub(super) fn drop_idle_asks(&mut self) {
         let waiting = &self.waiting;
         self.asks.retain(|target, ask| {
@@ -342,7 +345,7 @@ impl Ipam {
         });
     }
 
-    /// The error of a request whose time is up while others are being asked.
+    /// The error for a request that timed out while an ask was in progress.
     pub(super) fn unanswered(&self, target: &Target, job: &Job) -> Error {
         match (&target.span, job) {
             (Span::Ranges(ranges), _) => self.shortage(target, ranges),
@@ -353,7 +356,7 @@ impl Ipam {
         }
     }
 
-    /// Answers all requests that wait for a target with an error.
+    /// Fails all requests that wait for `target`.
     fn conclude(&mut self, target: &Target, error: &Error) {
         self.fail_waiting(|waiting| waiting.waits_for(target), error);
     }
@@ -370,10 +373,10 @@ impl Target {
     }
 }
 
-/// Whether what a donor gave is free for anybody. One address that was named, or that was asked for
-/// when nobody had a free one, may still rest; it is for those who wait for it. So may a single one
-/// that nobody waits for any more.
-fn has_rested(
+/// Whether a granted range can be used without a reuse delay. A single address may still be in its
+/// delay if it was requested explicitly or because no owner had a free address; it is then only for
+/// the waiting requests. The same applies to a single address that no request waits for any more.
+fn skips_reuse_delay(
     space: Space,
     target: Option<&Target>,
     ask: Option<&Ask>,

@@ -1,4 +1,4 @@
-//! What is bound on this node, for callers that hold an address and not its purpose.
+//! Lookups of allocations by address.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use crate::request::Purpose;
 use crate::space::Space;
 
 impl Ipam {
-    /// What an address is bound to: an endpoint of this node, or an allocation of the cluster.
+    /// The purpose of an address: a local endpoint, or a cluster-wide allocation.
     pub fn purpose(&self, space: Space, address: IpAddr) -> Option<Purpose> {
         let pool = self.pools.get(&space)?;
         let at = space.offset(address)?;
@@ -19,19 +19,19 @@ impl Ipam {
         endpoint.or_else(|| pool.held(at).map(purpose_of))
     }
 
-    /// What the cluster knows an address to be allocated for without an endpoint, also where an
-    /// endpoint of this node is bound to it: `Some(Purpose::Swarm)` where a Swarm leader has it.
+    /// The cluster-wide allocation of an address, even if a local endpoint also uses the address.
+    /// For example, `Some(Purpose::Swarm)` if a Swarm leader has allocated it.
     pub fn allocation(&self, space: Space, address: IpAddr) -> Option<Purpose> {
         let at = space.offset(address)?;
         self.pools.get(&space)?.held(at).map(purpose_of)
     }
 
-    /// Who owns an address: the node that says whether anybody may have it.
+    /// The owner of an address, which is the node that decides on its allocation.
     pub fn owner(&self, space: Space, address: IpAddr) -> Option<NodeId> {
         self.pools.get(&space)?.owner(space.offset(address)?)
     }
 
-    /// All allocations of a space without an endpoint, whoever owns the addresses; by address.
+    /// All allocations without an endpoint in a space, on any owner, sorted by address.
     pub fn allocations(&self, space: Space) -> Vec<(IpAddr, Purpose)> {
         let allocated = self.pools.get(&space).into_iter().flat_map(Pool::allocated);
         allocated

@@ -14,18 +14,19 @@ use crate::pool::{Cause, Pool};
 use crate::request::{Block, BlockWant, Fate, Granted, Ticket};
 use crate::space::Space;
 
-/// Fewer free VNIs than this, and more are asked for.
+/// A node with fewer free VNIs than this requests more.
 const VNIS_LOW: u128 = 256;
-/// Fewer free default pools than this, and more are asked for.
+/// A node with fewer free default pools than this requests more.
 const BLOCKS_LOW: u128 = 4;
-/// How long a top-up that nobody could grant waits before it is asked for again.
+/// The delay before retrying a top-up that no owner could grant.
 const TOP_UP_PAUSE: Duration = Duration::from_secs(30);
-/// The most intervals one ask names; where a host has more routes, the widest gaps are asked for.
+/// The maximum number of intervals in an ask. If a host's routes leave more gaps, the widest are
+/// used.
 pub(super) const ASK_RANGES_MAX: usize = 64;
 
 impl Ipam {
-    /// Takes a block for a new network, none that overlaps `avoid` or a network in force; answered
-    /// by [`crate::Output::Done`]. Default routes in `avoid` mean nothing.
+    /// Allocates a block for a new network that overlaps neither `avoid` nor an active network. The
+    /// result arrives in [`crate::Output::Done`]. Default routes in `avoid` are ignored.
     pub fn take_block(
         &mut self,
         ticket: Ticket,
@@ -38,7 +39,7 @@ impl Ipam {
         self.top_up(now);
     }
 
-    /// Gives a block back that this node took.
+    /// Returns a block that this node allocated.
     pub fn return_block(&mut self, block: Block, fate: Fate, now: Instant) {
         let spaces: Vec<Space> = self.pools.keys().copied().collect();
         for space in spaces {
@@ -52,14 +53,14 @@ impl Ipam {
                 (Fate::Unused | Fate::Refused, _) => pool.unspend(low, high, &mut self.out),
                 (Fate::Deleted, Space::Blocks(_) | Space::Subnet { .. }) => {
                     pool.unspend(low, high, &mut self.out);
-                    self.start_rest(space, low, high, Cause::Released, now);
+                    self.start_reuse_delay(space, low, high, Cause::Released, now);
                 }
             }
         }
     }
 
-    /// Default pools that are taken and that no network in force uses: after a start, those
-    /// without a pending claim are to be returned.
+    /// Allocated default pools that no active network uses. After startup, the caller must return
+    /// those without a pending claim.
     pub fn pending_blocks(&self) -> Vec<Block> {
         let mut pending = Vec::new();
         for pool in self.pools.values() {
@@ -106,7 +107,7 @@ impl Ipam {
         };
         let target = Target { space, span: Span::Exact(vni) };
         match pool.owner(vni) {
-            // Ready means that the facts are whole: what nobody owns is not the cluster's.
+            // A ready node has all facts, so a VNI without an owner is outside the cluster's range.
             None => Attempt::Done(Err(Error::IpOutOfRange)),
             Some(owner) if owner != self.node => Attempt::Wait(Wait::Ask(target)),
             Some(_) if pool.is_free(vni) => Attempt::Done(self.take(space, vni)),
@@ -135,7 +136,8 @@ impl Ipam {
         Ok(Granted::Block(block))
     }
 
-    /// Asks for more where VNIs or default pools are low. A joiner has none, so it asks at once.
+    /// Requests more VNIs or default pools if few are free. A new node has none, so it requests
+    /// them immediately.
     pub(super) fn top_up(&mut self, now: Instant) {
         if self.phase != Phase::Ready {
             return;
@@ -172,7 +174,8 @@ impl Ipam {
     }
 }
 
-/// Below this a node asks for more of a space; it keeps twice as much when it gives a top-up.
+/// The low-water mark, below which a node requests more. A donor of a top-up keeps twice this
+/// amount.
 pub(super) fn low_water(space: Space) -> u128 {
     match space {
         Space::Subnet { .. } => 0,
@@ -185,7 +188,7 @@ fn is_low(pool: &Pool) -> bool {
     pool.free_total() < low_water(pool.space)
 }
 
-/// The parts of a space that nothing in `avoid` overlaps, the widest at most.
+/// The parts of a space that do not overlap `avoid`, limited to the `ASK_RANGES_MAX` widest.
 fn open(pool: &Pool, avoid: &[IpNetwork]) -> Vec<(u128, u128)> {
     let (low, high) = pool.space.bounds();
     let Space::Blocks(blocks) = pool.space else { return vec![(low, high)] };

@@ -1,11 +1,11 @@
-//! Answering those who ask.
+//! Responses to range requests from peers.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
 
 use weft_api::NodeId;
 
-use super::asks::ANY_REST;
+use super::asks::ACCEPT_DELAYED;
 use super::blocks::{ASK_RANGES_MAX, low_water};
 use super::{Ipam, Phase, SPANS_MAX};
 use crate::interval::{IntervalMap, width};
@@ -15,14 +15,14 @@ use crate::ranges::encode_marks;
 use crate::record::{Donation, Key};
 use crate::space::Space;
 
-/// How many grants to one asker are remembered, to answer repeated asks alike. An asker has one ask
-/// a target under way, and older ids than these are answered no more.
+/// The number of grants stored per requester, so that a repeated ask gets the same response. A
+/// requester has one ask in progress per target. Asks older than all stored grants are ignored.
 const DONATIONS_MAX: usize = 64;
-/// How many askers are remembered.
-const ASKERS_MAX: usize = 1024;
-/// How many owners an ask is passed on by at most.
-const PASSES_MAX: usize = 16;
-/// The least a first grant tries to give.
+/// The maximum number of requesters whose grants are stored.
+const REQUESTERS_MAX: usize = 1024;
+/// The maximum number of times that an ask is forwarded.
+const FORWARDS_MAX: usize = 16;
+/// The minimum size of a first grant, if enough is free.
 const FIRST_GRANT_MIN: u128 = 4;
 
 impl Ipam {
@@ -49,25 +49,25 @@ impl Ipam {
                 return;
             }
         }
-        // What it asks for in another life it may have.
+        // Ignore a departing node's asks, unless they come from a later boot.
         if self.leaves_since(from, id) {
             return;
         }
-        self.leavers.remove(&from);
+        self.departing.remove(&from);
         match self.choose(space, &want, now) {
             Ok(piece) => self.grant(from, id, space, piece),
             Err((refusal, at)) => {
-                let delta = self.whereabouts(space, at);
-                let passed = self.pass_on(from, id, space, want, tried);
+                let delta = self.owner_delta(space, at);
+                let passed = self.forward_ask(from, id, space, want, tried);
                 let subject = subject.to_vec();
                 self.send(from, &Message::Refuse { id, subject, refusal, delta, passed });
             }
         }
     }
 
-    /// Passes an ask for any of some intervals on to the next owner, so that the asker, who is
-    /// told, gets its answer half a round trip later instead of a whole one. Returns who that is.
-    fn pass_on(
+    /// Forwards an ask for intervals to the next owner, and returns that owner. The requester is
+    /// notified, and gets its response after half a round trip more instead of a whole one.
+    fn forward_ask(
         &mut self,
         asker: NodeId,
         id: TransferId,
@@ -76,7 +76,7 @@ impl Ipam {
         tried: &[NodeId],
     ) -> Option<NodeId> {
         let AskWant::Block { ranges, urgency: Urgency::Waiting, .. } = &want else { return None };
-        if tried.len() >= PASSES_MAX {
+        if tried.len() >= FORWARDS_MAX {
             return None;
         }
         let tried: Vec<NodeId> = tried.iter().copied().chain([self.node]).collect();
@@ -87,7 +87,7 @@ impl Ipam {
         Some(to)
     }
 
-    /// What to give, or why nothing.
+    /// Selects the range to grant, or the reason to refuse.
     fn choose(
         &mut self,
         space: Space,
@@ -104,7 +104,7 @@ impl Ipam {
                 Err((Refusal::NotOwner, Some(at)))
             }
             &AskWant::Exact(at) if pool.is_free(at) => Ok((at, at)),
-            // Named, and nothing has it.
+            // The address was requested explicitly and is unused.
             &AskWant::Exact(at) if is_subnet && pool.is_open(at) => Ok((at, at)),
             &AskWant::Exact(at) => Err(match pool.resting(at) {
                 Some(rest) if pool.endpoint(at).is_none() => {
@@ -117,15 +117,15 @@ impl Ipam {
                 let ranges = ranges.iter().copied().take(ASK_RANGES_MAX);
                 let ranges: Vec<_> = ranges.filter(|(low, high)| low <= high).collect();
                 let piece = self.piece_for(space, &ranges, u128::from(*need), *last, *urgency);
-                let rested = |pool: &Pool| pool.longest_rested(&ranges).map(|at| (at, at));
-                let takes_rest = is_subnet && *last == ANY_REST;
-                let pool = self.pools.get(&space).filter(|_| takes_rest);
+                let rested = |pool: &Pool| pool.oldest_delayed(&ranges).map(|at| (at, at));
+                let accepts_delayed = is_subnet && *last == ACCEPT_DELAYED;
+                let pool = self.pools.get(&space).filter(|_| accepts_delayed);
                 piece.or_else(|| pool.and_then(rested)).ok_or((Refusal::None, None))
             }
         }
     }
 
-    /// Gives, durably, and answers.
+    /// Transfers the range durably and responds.
     fn grant(&mut self, to: NodeId, id: TransferId, space: Space, piece: (u128, u128)) {
         let Some(pool) = self.pools.get_mut(&space) else { return };
         let delta = encode_marks(&pool.give(&[piece], to, &mut self.out));
@@ -144,7 +144,7 @@ impl Ipam {
     }
 
     fn forget_askers(&mut self, but: NodeId) {
-        while self.donations.len() > ASKERS_MAX {
+        while self.donations.len() > REQUESTERS_MAX {
             let mut gone = self.donations.keys().filter(|n| **n != but && !self.alive.contains(n));
             let mut any = self.donations.keys().filter(|n| **n != but);
             let Some(node) = gone.next().or_else(|| any.next()).copied() else { return };
@@ -154,8 +154,9 @@ impl Ipam {
         }
     }
 
-    /// The piece a node that asks would get: out of the largest hole, a first one in proportion to
-    /// the members, then twice the last, never more than half of the hole, down to the last one.
+    /// Selects the range to donate from the largest free interval. The first grant is sized by the
+    /// number of members, and each later one doubles the previous. A grant is at most half of the
+    /// interval, rounded up, so the last address can be donated too.
     pub(super) fn piece_for(
         &mut self,
         space: Space,
@@ -180,12 +181,12 @@ impl Ipam {
         if urgency == Urgency::TopUp {
             size = size.min(free.saturating_sub(low_water(space).saturating_mul(2)));
         }
-        // The upper end, so that serial and first-available order stay undisturbed.
+        // Donate the upper end, which does not disturb serial and first-available allocation.
         (size > 0).then(|| (high - (size - 1), high))
     }
 
-    /// Who owns what was asked of this node by mistake.
-    pub(super) fn whereabouts(&self, space: Space, at: Option<u128>) -> Option<Vec<u8>> {
+    /// The encoded ownership mark of `at`, for a requester that contacted the wrong node.
+    pub(super) fn owner_delta(&self, space: Space, at: Option<u128>) -> Option<Vec<u8>> {
         let at = at?;
         let mark = self.pools.get(&space)?.marks.get(at)?;
         let mut delta = IntervalMap::default();
@@ -196,6 +197,6 @@ impl Ipam {
 
 fn largest_hole(pool: &Pool, ranges: &[(u128, u128)]) -> Option<(u128, u128)> {
     let holes = ranges.iter().flat_map(|&(low, high)| pool.free_in(low, high));
-    // Of equal ones the last, far from where this node allocates.
+    // On a tie this selects the last interval, far from where this node allocates.
     holes.max_by_key(|&(low, high)| width(low, high))
 }

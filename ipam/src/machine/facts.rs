@@ -1,4 +1,4 @@
-//! What others wrote.
+//! Handling of facts written by peers.
 
 use std::time::Instant;
 
@@ -13,8 +13,8 @@ use crate::record::parse_at;
 use crate::space::Space;
 
 impl Ipam {
-    /// Hears of a changed fact: its full bytes, already durable. Malformed ones are counted and
-    /// change nothing.
+    /// Handles a changed fact, given its full bytes, which are already durable. Malformed facts are
+    /// counted and ignored.
     pub fn handle_fact(&mut self, kind: FactKind, subject: &[u8], bytes: &[u8], now: Instant) {
         let known = match kind {
             FactKind::Ranges => self.on_ranges(subject, bytes, now),
@@ -33,7 +33,7 @@ impl Ipam {
                 self.drop_fact(FactKind::Ranges, subject.to_vec());
             }
             Ranges::Marked(marks) => {
-                self.join_foreign(space, &marks, now);
+                self.merge_remote_marks(space, &marks, now);
                 self.retry_space(space, now);
                 self.drive_releases_of(space, now);
                 self.top_up(now);
@@ -55,9 +55,9 @@ impl Ipam {
         Some(())
     }
 
-    /// Joins marks that came from elsewhere. What this node gains rests; what it had and did not
-    /// give away itself means that its disk was rolled back.
-    pub(super) fn join_foreign(
+    /// Merges ownership marks from a peer. Gained ranges start a reuse delay. Losing a range that
+    /// this node did not transfer means that its disk was rolled back.
+    pub(super) fn merge_remote_marks(
         &mut self,
         space: Space,
         marks: &IntervalMap<Mark>,
@@ -79,16 +79,17 @@ impl Ipam {
         for change in &changes {
             self.warn(space, change);
             if change.after.owner == node && change.before.is_none_or(|b| b.owner != node) {
-                self.start_rest(space, change.low, change.high, Cause::Gained, now);
+                self.start_reuse_delay(space, change.low, change.high, Cause::Gained, now);
                 gained = true;
             }
         }
-        // What only somebody who was away knew of.
+        // These ranges were known only to a peer that was unreachable when their owner was
+        // forgotten.
         if changes.iter().any(|change| self.inherited.contains(&change.after.owner)) {
             self.take_over(space, now);
             gained = true;
         }
-        // A gift or a grant that was under way when the leave began goes on to the heir.
+        // A transfer or grant that was in transit when the leave began goes to the successor.
         if gained && matches!(self.phase, Phase::Leaving { .. }) {
             self.hand_over(space, now);
         }

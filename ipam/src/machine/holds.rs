@@ -1,8 +1,8 @@
-//! Allocations without an endpoint, at a certain address: its owner decides and writes the fact.
+//! Allocations without an endpoint at a specific address. The owner decides and writes the fact.
 //!
-//! Only in a replay does another node write it, while the owner is away. That two write one fact is
-//! safe because its join is a total order, and what the owner may have written unheard was either
-//! the same allocation or lies behind [`HOLD_LEAP`]; section 8 of the protocol has each case.
+//! Another node writes the fact only in a replay, while the owner is unreachable. Two writers are
+//! safe because the merge is a total order, and any unreplicated write of the owner is either the
+//! same allocation or within [`HOLD_LEAP`] generations. Section 8 of the protocol lists each case.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -21,32 +21,32 @@ use crate::record::allocation_subject;
 use crate::request::Granted;
 use crate::space::Space;
 
-/// How many generations a hold leaves to the owner, which is away and may have written some that
-/// were not heard: it would have had to give out one address as often. What it wrote, a release
-/// included, thus ends no hold.
+/// The number of generations that a hold skips, because the unreachable owner may have unreplicated
+/// writes. To overtake the hold, the owner would have to allocate one address this many times. Its
+/// writes, including releases, therefore never end a hold.
 const HOLD_LEAP: u64 = 1 << 16;
 
-/// What another node wants held.
+/// A peer's request to allocate an address.
 #[derive(Debug)]
 pub(super) struct Hold {
     pub(super) at: u128,
     pub(super) kind: Kind,
-    /// The last generation that it knows, and knows to be over.
+    /// The last generation that the requester knows to be released.
     pub(super) after: u64,
 }
 
-/// Who decides about a certain address.
-enum Judge {
-    /// This node does: it may be held, or why not.
+/// The node that decides on the allocation of a specific address.
+enum Decider {
+    /// This node, with its decision.
     Here(Result<(), Error>),
-    /// Its live owner does, or nobody yet.
+    /// The live owner, or an owner that is not known yet.
     Other(Wait),
-    /// Nobody can: its owner is away, and a replay is taken at its word.
-    Away,
+    /// No node can decide, because the owner is unreachable. The replay is trusted.
+    OwnerUnreachable,
 }
 
 impl Ipam {
-    /// Has a certain address held for a kind; [`Terms::Replay`] is for Swarm alone.
+    /// Tries to allocate a specific address. [`Terms::Replay`] is only for Swarm.
     pub(super) fn attempt_hold(
         &mut self,
         space: Space,
@@ -57,66 +57,67 @@ impl Ipam {
         let refused = |error| Attempt::Done(Err(error));
         let Some(at) = space.offset(address) else { return refused(Error::IpOutOfRange) };
         let Some(pool) = self.pools.get(&space) else { return refused(Error::BadPool) };
-        // What a release on its way will end is as good as released, for who says it is in use.
+        // For a replay, an allocation with a pending release counts as released.
         let ends = terms == Terms::Replay && self.releases.contains_key(&(space, at));
         let held = pool.held(at).filter(|_| !ends);
         if held != Some(&kind) {
-            let judge = match held {
-                Some(_) => Judge::Here(Err(Error::IpAlreadyAllocated)),
-                None => self.judge(pool, at, &kind, terms),
+            let decider = match held {
+                Some(_) => Decider::Here(Err(Error::IpAlreadyAllocated)),
+                None => self.decider(pool, at, &kind, terms),
             };
-            match judge {
-                Judge::Here(Ok(())) => self.hold(space, at, kind),
-                Judge::Here(Err(error)) => return refused(error),
-                Judge::Other(wait) => return Attempt::Wait(wait),
-                Judge::Away => self.hold_after(space, at, kind, HOLD_LEAP),
+            match decider {
+                Decider::Here(Ok(())) => self.hold(space, at, kind),
+                Decider::Here(Err(error)) => return refused(error),
+                Decider::Other(wait) => return Attempt::Wait(wait),
+                Decider::OwnerUnreachable => self.hold_after(space, at, kind, HOLD_LEAP),
             }
         }
         let granted = space.address(at).map(Granted::Address);
         Attempt::Done(granted.ok_or(Error::NoIpReturned))
     }
 
-    /// Who decides about an address that nothing is known to hold.
-    fn judge(&self, pool: &Pool, at: u128, kind: &Kind, terms: Terms) -> Judge {
+    /// Determines which node decides on an address that has no known allocation.
+    fn decider(&self, pool: &Pool, at: u128, kind: &Kind, terms: Terms) -> Decider {
         if self.is_barred(pool, at, kind) || pool.endpoint(at).is_some() {
-            return Judge::Here(Err(Error::IpAlreadyAllocated));
+            return Decider::Here(Err(Error::IpAlreadyAllocated));
         }
         let space = pool.space;
         match pool.owner(at) {
-            None => Judge::Other(Wait::Hold(Error::OwnerUnknown(space.show(at)))),
+            None => Decider::Other(Wait::Hold(Error::OwnerUnknown(space.show(at)))),
             Some(owner) if owner == self.node => {
-                Judge::Here(pool.is_open(at).then_some(()).ok_or(Error::IpAlreadyAllocated))
+                Decider::Here(pool.is_open(at).then_some(()).ok_or(Error::IpAlreadyAllocated))
             }
-            Some(_) if terms == Terms::Replay && self.is_away(space, at) => Judge::Away,
+            Some(_) if terms == Terms::Replay && self.is_owner_unreachable(space, at) => Decider::OwnerUnreachable,
             Some(_) => {
                 let span = Span::Held { at, kind: kind.clone(), terms };
-                Judge::Other(Wait::Ask(Target { space, span }))
+                Decider::Other(Wait::Ask(Target { space, span }))
             }
         }
     }
 
-    /// Whether a kind may not be at an address, whoever owns it: it is never handed out, the kind
-    /// has its one place elsewhere, or the network's definition has set it aside for another.
+    /// Whether `kind` is forbidden at an address on any owner: the address is unusable, the kind
+    /// already has another address, or the network's definition reserves the address for another
+    /// kind.
     fn is_barred(&self, pool: &Pool, at: u128, kind: &Kind) -> bool {
         let (low, high) = pool.space.usable();
         !(low..=high).contains(&at)
             || pool.of_kind(kind).is_some_and(|elsewhere| elsewhere != at)
-            || self.set_aside(pool.space, at).is_some_and(|other| other != *kind)
+            || self.reserved_for(pool.space, at).is_some_and(|other| other != *kind)
     }
 
-    /// What a network's definition has set an address aside for: known here even where the fact of
-    /// it has not come.
-    fn set_aside(&self, space: Space, at: u128) -> Option<Kind> {
-        let mut aside = self.aside_of(space).into_iter();
+    /// The kind for which the network's definition reserves an address. This is known even before
+    /// the allocation fact arrives.
+    fn reserved_for(&self, space: Space, at: u128) -> Option<Kind> {
+        let mut aside = self.reserved_addresses(space).into_iter();
         aside.find(|(other, _)| *other == at).map(|(_, kind)| kind)
     }
 
-    /// Binds an address without an endpoint, for every node to see.
+    /// Allocates an address without an endpoint, and replicates the allocation.
     pub(super) fn hold(&mut self, space: Space, at: u128, kind: Kind) {
         self.hold_after(space, at, kind, 0);
     }
 
-    /// The same, under a generation that many beyond the next.
+    /// Like `hold`, but skips `leap` generations.
     fn hold_after(&mut self, space: Space, at: u128, kind: Kind, leap: u64) {
         let known = self.pools.get(&space).map_or(0, |pool| pool.generation(at));
         let generation = known.saturating_add(leap).saturating_add(1);
@@ -135,7 +136,7 @@ impl Ipam {
         self.end_release(space, at);
     }
 
-    /// Takes what another node wrote; what was released in this node's ranges rests.
+    /// Applies a peer's allocation fact. A release in this node's ranges starts a reuse delay.
     pub(super) fn take_allocation(
         &mut self,
         space: Space,
@@ -147,13 +148,13 @@ impl Ipam {
         self.stamp += 1;
         let (node, stamp) = (self.node, self.stamp);
         let mut out = std::mem::take(&mut self.out);
-        let rests = self.pool_mut(space).is_some_and(|pool| {
+        let needs_delay = self.pool_mut(space).is_some_and(|pool| {
             let new = pool.set_allocation(at, allocation, stamp, &mut out);
             new && released && pool.owner(at) == Some(node)
         });
         self.out = out;
-        if rests {
-            self.start_rest(space, at, at, Cause::Released, now);
+        if needs_delay {
+            self.start_reuse_delay(space, at, at, Cause::Released, now);
         }
         self.end_release(space, at);
         self.retry_space(space, now);
@@ -161,7 +162,7 @@ impl Ipam {
 
     // ---- between nodes
 
-    /// Answers a node that wants an address of this one's held.
+    /// Responds to a peer's request to allocate one of this node's addresses.
     pub(super) fn on_hold(&mut self, from: NodeId, id: TransferId, subject: &[u8], hold: &Hold) {
         let Some(space) = Space::from_subject(subject).filter(|_| hold.kind.is_valid()) else {
             self.counters.malformed += 1;
@@ -170,7 +171,7 @@ impl Ipam {
         let subject = subject.to_vec();
         if let Err(refusal) = self.answer_hold(space, hold) {
             let place = (refusal == Refusal::NotOwner).then_some(hold.at);
-            let delta = self.whereabouts(space, place);
+            let delta = self.owner_delta(space, place);
             let refuse = Message::Refuse { id, subject, refusal, delta, passed: None };
             return self.send(from, &refuse);
         }
@@ -180,7 +181,8 @@ impl Ipam {
         }
     }
 
-    /// Holds what may be held. It is fine too where the asker lacks a later state: it is told.
+    /// Allocates the address if possible. Also succeeds if the requester only lacks a later state,
+    /// which the response then contains.
     fn answer_hold(&mut self, space: Space, hold: &Hold) -> Result<(), Refusal> {
         let Hold { at, kind, after } = hold;
         let at = *at;
@@ -202,7 +204,7 @@ impl Ipam {
         if pool.endpoint(at).is_some() {
             return Err(Refusal::InUse);
         }
-        // The asker knows that what this node holds it for is over; it goes on in the next.
+        // The requester knows that the current allocation is released, so a new generation follows.
         if held.is_none() && !pool.is_open(at) {
             return Err(Refusal::InUse);
         }
@@ -210,7 +212,7 @@ impl Ipam {
         Ok(())
     }
 
-    /// Hears the state of an address that this node asked to have held.
+    /// Handles the owner's response to a `Hold` request.
     pub(super) fn on_held(&mut self, id: TransferId, subject: &[u8], state: &[u8], now: Instant) {
         let (Some(space), Ok(state @ Allocation::Live { .. })) =
             (Space::from_subject(subject), Allocation::decode(state))
@@ -221,7 +223,7 @@ impl Ipam {
         let Some(target) = self.asked(id, space) else { return };
         let Span::Held { at, .. } = target.span else { return };
         self.asks.remove(&target);
-        // The owner's own words, so two who write them write the same.
+        // Write the owner's bytes unchanged, so that both writers store the same state.
         self.out.push_back(Output::Fact {
             kind: FactKind::Allocation,
             subject: allocation_subject(&space, at),

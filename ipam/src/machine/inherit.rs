@@ -1,9 +1,10 @@
-//! Taking over what belonged to members that are forgotten.
+//! Takeover of the ranges of forgotten members.
 //!
-//! Only the present owner writes a mark, and the forgotten never write again; their heir does it in
-//! their place. It is the one who claimed that they be forgotten, and it knew by then all that they
-//! had given away to anybody who was asked. Somebody who was not (the claim was forced) may hold a
-//! later mark of theirs; the heir's is so far ahead that it is told from any that an owner writes.
+//! Only the current owner writes a mark. A forgotten member never writes again, so its successor
+//! writes instead. The successor is the claimant of the `Forget` claim, and knows every range that
+//! the member transferred to an acceptor. If the claim was forced, a node that was not asked may
+//! hold a later mark from the member. The successor's version jumps far enough ahead to be
+//! distinguishable from any version that an owner writes.
 
 use std::time::Instant;
 
@@ -16,14 +17,15 @@ use crate::ranges::{Change, Mark};
 use crate::record::Key;
 use crate::space::Space;
 
-/// How far an heir's version is beyond that of the owner who is gone.
+/// The amount that a successor adds to the forgotten owner's version.
 pub(super) const LEAP: u64 = 1 << 16;
 
 impl Ipam {
-    /// Makes this node the heir of forgotten members: what they own is its own from now on, also
-    /// what is only learnt later, and rests whole. Networks that they made and did not found yet
-    /// are its to found. `taken` are the VNIs of all networks that ever were in force: a VNI is
-    /// never used twice. To be called in the drain that makes them forgotten.
+    /// Makes this node the successor of forgotten members. It takes over all their ranges,
+    /// including those that it learns of later, and applies the reuse delay to them. It also
+    /// initialises the ranges of networks that they created but did not initialise. `taken` lists
+    /// the VNIs of all networks that were ever active, because a VNI is never reused. Call this in
+    /// the drain that forgets the members.
     pub fn inherit(&mut self, forgotten: &[NodeId], taken: &[Vni], now: Instant) {
         match self.phase {
             Phase::Starting | Phase::Ready | Phase::Unready { .. } | Phase::Leaving { .. } => {}
@@ -41,7 +43,7 @@ impl Ipam {
         self.spend_vnis(taken);
         let is_leaving = matches!(self.phase, Phase::Leaving { .. });
         if self.phase == Phase::Ready || is_leaving {
-            self.found_pending(now);
+            self.init_pending_networks(now);
         }
         if is_leaving {
             let spaces: Vec<Space> = self.pools.keys().copied().collect();
@@ -56,9 +58,10 @@ impl Ipam {
         self.top_up(now);
     }
 
-    /// Tells whether this node has heard who owns the cluster's VNIs and default pools, and may own
-    /// anything itself. One that has not forgets nobody: whoever is away may be the only one that
-    /// knows. Of one whose disk was rolled back nobody takes what it says of ranges.
+    /// Whether this node knows the owners of the cluster's VNIs and default pools, and may own
+    /// ranges itself. Otherwise it must not forget a member, because the unreachable member may be
+    /// the only node with that information. Peers do not accept marks from a node whose disk was
+    /// rolled back.
     pub fn knows_owners(&self) -> bool {
         if matches!(self.phase, Phase::Left | Phase::Stopped) {
             return false;
@@ -69,15 +72,15 @@ impl Ipam {
             && self.pools.iter().any(|(space, pool)| shared(space) && known(pool))
     }
 
-    /// Whether this node is the heir of another.
-    pub(super) fn speaks_for(&self, node: NodeId) -> bool {
+    /// Whether `node` is this node, or a forgotten member whose successor is this node.
+    pub(super) fn acts_for(&self, node: NodeId) -> bool {
         node == self.node || self.inherited.contains(&node)
     }
 
-    /// Takes over what belongs to those whose heir this node is. Whether it has rested only they
-    /// knew, so all of it rests.
+    /// Takes over the ranges of the members whose successor is this node. Only those members knew
+    /// which addresses were recently used, so the reuse delay applies to all of them.
     pub(super) fn take_over(&mut self, space: Space, now: Instant) {
-        // What such a node takes nobody has.
+        // Ranges taken over by such a node would be lost.
         if matches!(self.phase, Phase::Left | Phase::Stopped) {
             return;
         }
@@ -91,7 +94,7 @@ impl Ipam {
                 delta.set(low, high, Mark { version, owner: node });
             }
         }
-        for (low, high) in self.unheard_of(space) {
+        for (low, high) in self.unowned_ranges(space) {
             delta.set(low, high, Mark { version: 1 + LEAP, owner: node });
         }
         if delta.is_empty() {
@@ -102,10 +105,10 @@ impl Ipam {
         self.out.push_back(pool.fact(&delta));
         let pieces: Vec<_> = delta.iter().map(|(low, high, _)| (low, high)).collect();
         for &(low, high) in &pieces {
-            self.start_rest(space, low, high, Cause::Released, now);
+            self.start_reuse_delay(space, low, high, Cause::Released, now);
         }
-        // What the maker set aside may have been lost with it.
-        for (at, kind) in self.aside_of(space) {
+        // The allocations for reserved addresses may have been lost with the creator.
+        for (at, kind) in self.reserved_addresses(space) {
             let is_taken = pieces.iter().any(|piece| (piece.0..=piece.1).contains(&at));
             let is_known = |pool: &Pool| pool.allocation(at).is_some();
             if is_taken && !self.pools.get(&space).is_some_and(is_known) {
@@ -119,16 +122,16 @@ impl Ipam {
         }
     }
 
-    /// The parts of a subnet that nobody is known to own, although some are owned, where its maker
-    /// is forgotten: who owns them would know, so the maker did, and its fact of all was lost with
-    /// it.
-    fn unheard_of(&self, space: Space) -> Vec<(u128, u128)> {
+    /// The parts of a partly owned subnet that have no known owner, if its creator is forgotten.
+    /// Any other owner would have reported them, so they belonged to the creator, whose initial
+    /// fact was lost with it.
+    fn unowned_ranges(&self, space: Space) -> Vec<(u128, u128)> {
         let Space::Subnet { network, .. } = space else { return Vec::new() };
-        let maker = self.definitions.get(&network).map(|definition| definition.stamp.node);
+        let creator = self.definitions.get(&network).map(|definition| definition.stamp.node);
         let Some(pool) = self.pools.get(&space).filter(|pool| !pool.marks.is_empty()) else {
             return Vec::new();
         };
-        if !maker.is_some_and(|maker| self.inherited.contains(&maker)) {
+        if !creator.is_some_and(|creator| self.inherited.contains(&creator)) {
             return Vec::new();
         }
         let (first, last) = space.bounds();
@@ -139,7 +142,7 @@ impl Ipam {
         complement(first, last, &known)
     }
 
-    /// VNIs of networks are spent, whoever took them.
+    /// Marks the VNIs of networks as used, regardless of which node allocated them.
     fn spend_vnis(&mut self, vnis: &[Vni]) {
         let Some(pool) = self.pools.get_mut(&Space::Vni) else { return };
         for at in vnis.iter().map(|vni| u128::from(vni.get())) {
@@ -150,8 +153,8 @@ impl Ipam {
     }
 }
 
-/// Whether an heir took something over from an owner that was away when the heir was made: no owner
-/// goes so far at once.
+/// Whether the change is a successor's takeover from an owner that was unreachable when the member
+/// was forgotten. No ordinary transfer advances the version this far.
 pub(super) fn is_taken_over(change: &Change) -> bool {
     let before = change.before.map_or(0, |mark| mark.version);
     change.after.version.saturating_sub(before) > LEAP / 2

@@ -1,10 +1,11 @@
-//! Saying that this node leaves.
+//! The announcement that this node is leaving.
 //!
-//! Who has heard it gives nothing more to the leaver, neither asked nor unasked. The farewell,
-//! which follows once all have what was handed over, is answered with all that the answerer holds
-//! for the leaver's: what it gave a moment ago, and whose message is still under way or lost, comes
-//! with the answer and goes on to the heir. So when all have answered nothing is the leaver's that
-//! it does not know of, and nothing ever will be.
+//! A peer that has received `Leave` transfers no more ranges to the departing node, whether
+//! requested or not. Once all peers have acknowledged the handover, the node sends a final `Leave`.
+//! Each peer replies with `Farewell`, which lists the ranges that it still attributes to the node.
+//! This includes recent transfers that are in transit or were lost, and the node hands those over
+//! too. When all peers have replied, the node knows every range that it owns, and can receive no
+//! more.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -18,23 +19,23 @@ use crate::pool::Pool;
 use crate::ranges::{Ranges, encode_marks};
 use crate::space::Space;
 
-/// How many that leave are remembered.
-const LEAVERS_MAX: usize = 1024;
-/// What is known of another that leaves.
+/// The maximum number of departing peers that are tracked.
+const DEPARTING_MAX: usize = 1024;
+/// The state of a departing peer.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Leaver {
-    /// The boot in which it said so.
+pub(super) struct DepartingPeer {
+    /// The boot in which it announced the leave.
     boot: u64,
-    /// It has handed over all it had.
+    /// Whether it has handed over all its ranges.
     last: bool,
 }
 
-/// What one answer tells at most. The leaver's VNIs and the few ranges that are under way take far
-/// less; where there is more, what is not told stays with the leaver.
-const TOLD_BYTES_MAX: usize = 256 << 10;
+/// The size limit of a `Farewell`. The departing node's VNIs and the few ranges in transit need far
+/// less. Ranges that do not fit stay with the departing node.
+const FAREWELL_BYTES_MAX: usize = 256 << 10;
 
 impl Ipam {
-    /// Tells all that are there that the leave begins.
+    /// Announces the start of the leave to all live peers.
     pub(super) fn announce_leave(&mut self) {
         let id = self.next_id();
         for node in self.alive.clone() {
@@ -42,21 +43,22 @@ impl Ipam {
         }
     }
 
-    /// Says farewell to whom it was not said to yet; `false` when there is nobody.
-    pub(super) fn say_farewell(&mut self, now: Instant) -> bool {
-        let to: BTreeSet<NodeId> = self.alive.difference(&self.said_farewell).copied().collect();
+    /// Sends the final `Leave` to the live peers that have not been sent it. Returns `false` if
+    /// there are none.
+    pub(super) fn send_final_leave(&mut self, now: Instant) -> bool {
+        let to: BTreeSet<NodeId> = self.alive.difference(&self.final_leave_sent).copied().collect();
         if to.is_empty() {
             return false;
         }
-        self.said_farewell.extend(&to);
+        self.final_leave_sent.extend(&to);
         let id = self.next_id();
-        self.tell(id, &Message::Leave { id, last: true }, to, now);
+        self.send_until_acked(id, &Message::Leave { id, last: true }, to, now);
         true
     }
 
-    /// Hears that a member has a new life, in which it does not know yet that this node leaves.
+    /// Handles the restart of a member, which then no longer knows that this node is leaving.
     pub fn on_new_life(&mut self, node: NodeId, now: Instant) {
-        if matches!(self.phase, Phase::Leaving { .. }) && self.said_farewell.remove(&node) {
+        if matches!(self.phase, Phase::Leaving { .. }) && self.final_leave_sent.remove(&node) {
             let id = self.next_id();
             self.send(node, &Message::Leave { id, last: false });
             self.end_leave_when_acknowledged(now);
@@ -64,14 +66,14 @@ impl Ipam {
     }
 
     pub(super) fn on_leave(&mut self, from: NodeId, id: TransferId, last: bool) {
-        let known = self.leavers.entry(from).or_insert(Leaver { boot: id.boot, last });
-        *known = Leaver { boot: id.boot.max(known.boot), last: last || known.last };
-        if self.leavers.len() > LEAVERS_MAX {
+        let known = self.departing.entry(from).or_insert(DepartingPeer { boot: id.boot, last });
+        *known = DepartingPeer { boot: id.boot.max(known.boot), last: last || known.last };
+        if self.departing.len() > DEPARTING_MAX {
             let alive = &self.alive;
-            self.leavers.retain(|node, _| *node == from || alive.contains(node));
+            self.departing.retain(|node, _| *node == from || alive.contains(node));
         }
         if last {
-            let mut room = TOLD_BYTES_MAX;
+            let mut room = FAREWELL_BYTES_MAX;
             let owned = self.pools.values().filter_map(|pool| owned_by(pool, from));
             let yours = owned.filter(|(_, marks)| {
                 let fits = marks.len() <= room;
@@ -95,30 +97,30 @@ impl Ipam {
         }
         for (subject, delta) in yours {
             match Space::from_subject(subject).map(|space| (space, Ranges::decode(delta))) {
-                Some((space, Ok(Ranges::Marked(marks)))) => self.join_told(space, &marks, now),
+                Some((space, Ok(Ranges::Marked(marks)))) => self.merge_received_marks(space, &marks, now),
                 Some((_, Ok(Ranges::Dropped) | Err(_))) | None => self.counters.malformed += 1,
             }
         }
         self.on_received(from, id, now);
     }
 
-    /// Whether a node is known to leave in the life that made this id.
+    /// Whether a node announced its leave in the boot that created `id`, or in a later one.
     pub(super) fn leaves_since(&self, node: NodeId, id: TransferId) -> bool {
-        self.leavers.get(&node).is_some_and(|leaver| id.boot <= leaver.boot)
+        self.departing.get(&node).is_some_and(|leaver| id.boot <= leaver.boot)
     }
 
-    /// Whether a node is known to have handed over all it had.
-    pub(super) fn has_said_farewell(&self, node: NodeId) -> bool {
-        self.leavers.get(&node).is_some_and(|leaver| leaver.last)
+    /// Whether a node is known to have handed over all its ranges.
+    pub(super) fn has_handed_over(&self, node: NodeId) -> bool {
+        self.departing.get(&node).is_some_and(|leaver| leaver.last)
     }
 
-    /// Whether a node was last heard of as leaving.
+    /// Whether a node's last known state is leaving.
     pub fn leaves(&self, node: NodeId) -> bool {
-        self.leavers.contains_key(&node)
+        self.departing.contains_key(&node)
     }
 }
 
-/// What a node owns of a space, as the fact of the space would tell it.
+/// The ranges of a space that a node owns, as a fact's subject and delta.
 fn owned_by(pool: &Pool, node: NodeId) -> Option<(Vec<u8>, Vec<u8>)> {
     let mut marks = IntervalMap::default();
     for (low, high, mark) in pool.marks.iter().filter(|(_, _, mark)| mark.owner == node) {

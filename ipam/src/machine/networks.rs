@@ -1,4 +1,4 @@
-//! Birth and death of clusters and networks.
+//! Initialisation of a cluster's spaces, and creation and deletion of networks.
 
 use std::time::Instant;
 
@@ -16,12 +16,12 @@ use crate::ranges::{Mark, Ranges};
 use crate::record::{Key, allocation_subject};
 use crate::space::{ClusterPools, Space};
 
-/// How many live members get a part of a network at its birth.
-const GIFTS: usize = 2;
+/// The number of live peers that receive a range when a network is created.
+const INITIAL_RECEIVERS: usize = 2;
 
 impl Ipam {
-    /// Makes this node, the first of its cluster, the owner of all VNIs and default pools.
-    /// Nothing happens where they have owners.
+    /// Makes this node, the first of its cluster, the owner of all VNIs and default pools. Spaces
+    /// that already have owners are unchanged.
     pub fn found_cluster(&mut self, pools: &ClusterPools, now: Instant) {
         let (low, high) = (u128::from(*pools.vnis.start()), u128::from(*pools.vnis.end()));
         self.found(Space::Vni, (low, high), 1);
@@ -32,9 +32,9 @@ impl Ipam {
         self.retry_held(now);
     }
 
-    /// Hears of a network in force, however learnt; at start, of all. Its creator founds the
-    /// subnets' ranges once ready, takes gateway and auxiliary addresses, and donates to two
-    /// live members at once.
+    /// Handles an active network from any source. At startup, call it for every network. Once
+    /// ready, the creator initialises the subnets' ranges, allocates the gateway and auxiliary
+    /// addresses, and immediately donates to two live members.
     pub fn on_definition(&mut self, definition: &Definition, now: Instant) {
         if self.deleted.contains(&definition.id) {
             return;
@@ -43,7 +43,8 @@ impl Ipam {
         for pool in self.pools.values_mut() {
             for (low, high) in overlapped(pool.space, definition) {
                 pool.block_more(low, high);
-                // A VNI once in force is spent, whoever took it and whoever owns it since.
+                // A VNI that was ever active stays used, regardless of which node allocated or owns
+                // it.
                 if pool.space == Space::Vni
                     && !pool.is_spent(low)
                     && !pool.ours(low, low).is_empty()
@@ -54,12 +55,13 @@ impl Ipam {
         }
         match self.phase {
             Phase::Ready => {
-                self.found_network(definition, now);
+                self.init_network(definition, now);
                 self.top_up(now);
             }
-            // Its create was under way when the leave began; nobody else would found it.
+            // The creation was in progress when the leave began, and no other node would initialise
+            // it.
             Phase::Leaving { .. } => {
-                self.found_network(definition, now);
+                self.init_network(definition, now);
                 for subnet in &definition.subnets {
                     self.hand_over(
                         Space::Subnet { network: definition.id, pool: subnet.pool },
@@ -71,8 +73,8 @@ impl Ipam {
         }
     }
 
-    /// Hears of a deleted network; at start, of all. Drops its ranges, and frees the default
-    /// pools that it used after their rest. Its VNIs are never used again.
+    /// Handles a deleted network. At startup, call it for every deleted network. Drops its ranges,
+    /// and frees its default pools after the reuse delay. Its VNIs are never reused.
     pub fn forget_network(&mut self, network: NetworkId, now: Instant) {
         self.deleted.insert(network);
         let spaces: Vec<Space> = self.pools.keys().copied().filter(|s| of(*s, network)).collect();
@@ -96,46 +98,47 @@ impl Ipam {
         }
     }
 
-    /// Founds the networks that this node made, or one whose heir it is, and no ranges are known
-    /// of.
-    pub(super) fn found_pending(&mut self, now: Instant) {
+    /// Initialises the networks without known ranges that were created by this node, or by a member
+    /// whose successor it is.
+    pub(super) fn init_pending_networks(&mut self, now: Instant) {
         let mine: Vec<Definition> =
-            self.definitions.values().filter(|d| self.speaks_for(d.stamp.node)).cloned().collect();
+            self.definitions.values().filter(|d| self.acts_for(d.stamp.node)).cloned().collect();
         for definition in mine {
-            self.found_network(&definition, now);
+            self.init_network(&definition, now);
         }
     }
 
-    fn found_network(&mut self, definition: &Definition, now: Instant) {
-        if !self.speaks_for(definition.stamp.node) {
+    fn init_network(&mut self, definition: &Definition, now: Instant) {
+        if !self.acts_for(definition.stamp.node) {
             return;
         }
         for subnet in &definition.subnets {
             let space = Space::Subnet { network: definition.id, pool: subnet.pool };
             let (low, high) = space.bounds();
-            let is_maker = definition.stamp.node == self.node;
-            // An heir that hears late of what others hold there is told from their owner by far.
-            let version = if is_maker { 1 } else { 1 + LEAP };
+            let is_creator = definition.stamp.node == self.node;
+            // A successor's version must be far ahead of any marks of other owners that arrive
+            // later.
+            let version = if is_creator { 1 } else { 1 + LEAP };
             if !self.found(space, (low, high), version) {
-                // Of a network that another made parts are known before it is itself.
+                // Ranges of another node's network can arrive before its definition.
                 self.take_over(space, now);
                 continue;
             }
-            for (at, kind) in self.aside_of(space) {
+            for (at, kind) in self.reserved_addresses(space) {
                 self.hold(space, at, kind);
             }
-            if !is_maker {
-                self.start_rest(space, low, high, Cause::Released, now);
+            if !is_creator {
+                self.start_reuse_delay(space, low, high, Cause::Released, now);
                 continue;
             }
             let dynamic = subnet.range.and_then(|range| space.sub_pool(range));
-            self.give_at_birth(space, dynamic.unwrap_or(space.usable()), now);
+            self.transfer_initial_ranges(space, dynamic.unwrap_or(space.usable()), now);
             self.retry_space(space, now);
         }
     }
 
-    /// What the definition of a subnet sets aside: its gateway and its auxiliary addresses.
-    pub(super) fn aside_of(&self, space: Space) -> Vec<(u128, Kind)> {
+    /// The addresses that a subnet's definition reserves: the gateway and the auxiliary addresses.
+    pub(super) fn reserved_addresses(&self, space: Space) -> Vec<(u128, Kind)> {
         let Space::Subnet { network, pool } = space else { return Vec::new() };
         let definition = self.definitions.get(&network);
         let subnets = definition.into_iter().flat_map(|definition| &definition.subnets);
@@ -149,19 +152,19 @@ impl Ipam {
         all.filter_map(|(address, kind)| Some((space.offset(address)?, kind))).collect()
     }
 
-    /// Gives two live members a first part, so that they need not ask.
-    fn give_at_birth(&mut self, space: Space, dynamic: (u128, u128), now: Instant) {
+    /// Transfers an initial range to two live members, which saves them a request.
+    fn transfer_initial_ranges(&mut self, space: Space, dynamic: (u128, u128), now: Instant) {
         let stays = |node: &NodeId| !self.leaves(*node);
         let mut members: Vec<_> = self.alive.iter().copied().filter(stays).collect();
         members.sort_by_key(|&node| (self.weight(&space, node), node));
-        for to in members.into_iter().take(GIFTS) {
+        for to in members.into_iter().take(INITIAL_RECEIVERS) {
             if let Some(piece) = self.piece_for(space, &[dynamic], 1, 0, Urgency::Waiting) {
                 self.transfer(space, &[piece], to, now);
             }
         }
     }
 
-    /// Makes this node the owner of a space that nobody owns any part of.
+    /// Makes this node the owner of a space, if no part of it has an owner.
     fn found(&mut self, space: Space, (low, high): (u128, u128), version: u64) -> bool {
         let owner = self.node;
         let mut out = std::mem::take(&mut self.out);
@@ -180,7 +183,7 @@ impl Ipam {
         founded
     }
 
-    /// What networks in force use of a shared space.
+    /// The parts of a cluster-wide space that active networks use.
     pub(super) fn blocked_of(&self, space: Space) -> IntervalSet {
         let mut blocked = IntervalSet::default();
         for definition in self.definitions.values() {
@@ -207,7 +210,7 @@ impl Ipam {
         }
     }
 
-    /// Drops all that is known of a deleted network's subnet.
+    /// Drops all state of a deleted network's subnet.
     pub(super) fn drop_space(&mut self, space: Space, now: Instant) {
         if let Space::Subnet { network, .. } = space {
             self.deleted.insert(network);
@@ -216,7 +219,7 @@ impl Ipam {
             pool.erase(&mut self.out);
         }
         self.asks.retain(|target, _| target.space != space);
-        self.rests.retain(|rest| rest.1 != space);
+        self.reuse_delays.retain(|rest| rest.1 != space);
         let gone: Vec<_> = self.releases.keys().filter(|key| key.0 == space).copied().collect();
         for (space, at) in gone {
             self.releases.remove(&(space, at));
@@ -228,14 +231,14 @@ impl Ipam {
 
     fn free_blocks(&mut self, space: Space, freed: &[(u128, u128)], now: Instant) {
         match space {
-            // A VNI that was taken stays taken: a member that was away may still use it.
+            // A VNI is never freed, because a member that was unreachable may still use it.
             Space::Subnet { .. } | Space::Vni => {}
             Space::Blocks(_) => {
                 for &(low, high) in freed {
                     if let Some(pool) = self.pools.get_mut(&space) {
                         pool.unspend(low, high, &mut self.out);
                     }
-                    self.start_rest(space, low, high, Cause::Released, now);
+                    self.start_reuse_delay(space, low, high, Cause::Released, now);
                 }
             }
         }
@@ -249,7 +252,7 @@ fn of(space: Space, of: NetworkId) -> bool {
     }
 }
 
-/// What a network uses of a shared space.
+/// The parts of a cluster-wide space that a network uses.
 fn overlapped(space: Space, definition: &Definition) -> Vec<(u128, u128)> {
     let subnets = definition.subnets.iter();
     match space {

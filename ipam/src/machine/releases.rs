@@ -1,4 +1,4 @@
-//! Releases of allocations without an endpoint: the owner's to carry out, retried until it has.
+//! Releases of allocations without an endpoint. The request is retried until the owner performs it.
 
 use std::time::{Duration, Instant};
 
@@ -9,12 +9,12 @@ use crate::pool::Cause;
 use crate::record::Key;
 use crate::space::Space;
 
-/// The first pause between two tries; it doubles.
+/// The initial retry interval, which doubles with each attempt.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// The greatest number of doublings: about half a minute.
+/// The maximum number of doublings, which gives about half a minute.
 const DOUBLINGS_MAX: u32 = 5;
 
-/// A release under way.
+/// A pending release.
 #[derive(Debug)]
 pub(super) struct Release {
     pub(super) generation: u64,
@@ -23,7 +23,7 @@ pub(super) struct Release {
 }
 
 impl Ipam {
-    /// Has an allocation without an endpoint released, durably asked for before anything else.
+    /// Requests the release of an allocation without an endpoint. The request is persisted first.
     pub(super) fn release_held(&mut self, space: Space, at: u128, generation: u64, now: Instant) {
         let release = Release { generation, next: now, tries: 0 };
         self.releases.insert((space, at), release);
@@ -36,25 +36,25 @@ impl Ipam {
             self.counters.malformed += 1;
             return;
         };
-        self.carry_out(space, at, generation, now);
+        self.release_owned(space, at, generation, now);
     }
 
-    /// Tries what is due.
+    /// Retries the releases that are due.
     pub(super) fn repeat_releases(&mut self, now: Instant) {
         self.drive_picked(|_, release| release.next <= now, now);
     }
 
-    /// Tries everything: who is alive may have changed.
+    /// Retries all releases, because the live members may have changed.
     pub(super) fn drive_releases(&mut self, now: Instant) {
         self.drive_picked(|_, _| true, now);
     }
 
-    /// Tries what is of a space: its owners may have changed.
+    /// Retries the releases in a space, because its owners may have changed.
     pub(super) fn drive_releases_of(&mut self, space: Space, now: Instant) {
         self.drive_picked(|at, _| at.0 == space, now);
     }
 
-    /// Ends what the allocation's state shows as done.
+    /// Removes a pending release if the allocation's state shows that it is complete.
     pub(super) fn end_release(&mut self, space: Space, at: u128) {
         let Some(release) = self.releases.get(&(space, at)) else { return };
         let held = self.pools.get(&space).and_then(|pool| pool.allocation(at));
@@ -80,7 +80,7 @@ impl Ipam {
         let generation = release.generation;
         let owner = self.pools.get(&space).and_then(|pool| pool.owner(at));
         match owner {
-            Some(owner) if owner == self.node => self.carry_out(space, at, generation, now),
+            Some(owner) if owner == self.node => self.release_owned(space, at, generation, now),
             Some(owner) if self.alive.contains(&owner) => {
                 let subject = space.subject();
                 self.send(owner, &Message::Release { subject, at, generation });
@@ -90,8 +90,8 @@ impl Ipam {
         self.end_release(space, at);
     }
 
-    /// Releases an address of this node's ranges, if this generation still holds it.
-    fn carry_out(&mut self, space: Space, at: u128, generation: u64, now: Instant) {
+    /// Releases an address in this node's ranges, if `generation` is still the current allocation.
+    fn release_owned(&mut self, space: Space, at: u128, generation: u64, now: Instant) {
         if self.phase != Phase::Ready {
             return;
         }
@@ -103,7 +103,7 @@ impl Ipam {
         if let Some(Allocation::Live { kind, .. }) = held.cloned() {
             let released = Allocation::Live { generation, released: true, kind };
             self.write_allocation(space, at, released);
-            self.start_rest(space, at, at, Cause::Released, now);
+            self.start_reuse_delay(space, at, at, Cause::Released, now);
         }
     }
 }

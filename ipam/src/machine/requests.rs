@@ -1,4 +1,4 @@
-//! Requests for addresses: answered from this node's own ranges, or kept waiting for others.
+//! Address requests, which are served from this node's ranges or wait for other owners.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -12,15 +12,15 @@ use crate::allocation::{Kind, NAME_BYTES_MAX};
 use crate::error::Error;
 use crate::message::{Terms, Urgency};
 use crate::output::Output;
-use crate::pool::{Cause, Pool, Rest};
+use crate::pool::{Cause, Pool, ReuseDelay};
 use crate::record::Bound;
 use crate::request::{BlockWant, Granted, Purpose, Request, Ticket, Want};
 use crate::space::Space;
 
-/// The most requests that wait at a time.
+/// The maximum number of waiting requests.
 const WAITING_MAX: usize = 4096;
 
-/// A request that waits.
+/// A waiting request.
 #[derive(Debug)]
 pub(super) struct Waiting {
     pub(super) ticket: Ticket,
@@ -29,35 +29,36 @@ pub(super) struct Waiting {
     pub(super) deadline: Instant,
 }
 
-/// What is to be done.
+/// The content of a request.
 #[derive(Debug, Clone)]
 pub(super) enum Job {
     Address(Request),
     Block { want: BlockWant, avoid: Vec<IpNetwork> },
 }
 
-/// What a request waits for.
+/// The event that a request waits for.
 #[derive(Debug)]
 pub(super) enum Wait {
-    /// The answer of others.
+    /// A response from other owners.
     Ask(Target),
-    /// Something to change here; the error tells what did not, once time is up.
+    /// A local state change. The request fails with this error if it times out.
     Hold(Error),
 }
 
-/// How far a request gets at once.
+/// The outcome of one attempt to serve a request.
 pub(super) enum Attempt {
     Done(Result<Granted, Error>),
     Wait(Wait),
 }
 
 impl Ipam {
-    /// Asks for an address; answered by [`Output::Done`], at once or after asking others.
+    /// Requests an address. The result arrives in [`Output::Done`], immediately or after contacting
+    /// other owners.
     pub fn request(&mut self, ticket: Ticket, request: Request, now: Instant) {
         self.submit(ticket, Job::Address(request), now);
     }
 
-    /// Gives an address back. Of a free address, or one bound to another purpose: nothing.
+    /// Releases an address. Does nothing if it is free or allocated for another purpose.
     pub fn release(&mut self, space: Space, address: IpAddr, purpose: &Purpose, now: Instant) {
         let Some(at) = space.offset(address) else { return };
         let Some(pool) = self.pools.get_mut(&space) else { return };
@@ -65,7 +66,7 @@ impl Ipam {
             Purpose::Endpoint(endpoint) => {
                 if pool.endpoint(at) == Some(*endpoint) {
                     pool.unbind(at, &mut self.out);
-                    self.start_rest(space, at, at, Cause::Released, now);
+                    self.start_reuse_delay(space, at, at, Cause::Released, now);
                 }
             }
             Purpose::Gateway | Purpose::Auxiliary(_) | Purpose::Swarm => {
@@ -77,9 +78,9 @@ impl Ipam {
         }
     }
 
-    /// Hands an address of an endpoint on to another one of this node, which has none of the space:
-    /// it is in use all the while, and does not rest. `false` when nothing has changed, as `from`
-    /// does not have it or `to` has another.
+    /// Moves an address from one local endpoint to another that has no address in the space. The
+    /// address stays in use, so no reuse delay applies. Returns `false` and changes nothing if
+    /// `from` does not have the address or `to` has another.
     pub fn rebind(
         &mut self,
         space: Space,
@@ -112,7 +113,7 @@ impl Ipam {
         }
     }
 
-    /// Tries again what waits and is picked, oldest first.
+    /// Retries the waiting requests that `pick` selects, oldest first.
     pub(super) fn retry(&mut self, pick: impl Fn(&Waiting) -> bool, now: Instant) {
         let picked: Vec<u64> =
             self.waiting.iter().filter(|(_, w)| pick(w)).map(|(&arrival, _)| arrival).collect();
@@ -136,7 +137,7 @@ impl Ipam {
         self.retry(|waiting| waiting.job.is_of(space), now);
     }
 
-    /// Answers what waits and is picked with an error.
+    /// Fails the waiting requests that `pick` selects.
     pub(super) fn fail_waiting(&mut self, pick: impl Fn(&Waiting) -> bool, error: &Error) {
         let picked: Vec<u64> =
             self.waiting.iter().filter(|(_, w)| pick(w)).map(|(&arrival, _)| arrival).collect();
@@ -233,7 +234,7 @@ impl Ipam {
                 }
             }
             (Want::First | Want::Serial, _) if existing.is_some() => existing,
-            // One place for all who ask, so that its owner decides between them.
+            // All nodes request the same address, so that its owner decides between them.
             (Want::First | Want::Serial, Some(Kind::Gateway)) => {
                 let first = request.space.address(request.space.usable().0);
                 let Some(first) = first else { return Attempt::Done(Err(Error::NoIpReturned)) };
@@ -252,7 +253,8 @@ impl Ipam {
         }
     }
 
-    /// Binds an address that is free here or rests, unless it is bound to this purpose already.
+    /// Binds a local address that is free or in its reuse delay, unless it is already bound to this
+    /// purpose.
     pub(super) fn bind(
         &mut self,
         request: &Request,
@@ -260,7 +262,7 @@ impl Ipam {
         existing: Option<u128>,
     ) -> Result<Granted, Error> {
         let space = request.space;
-        if existing != Some(at) && self.wake(space, at) {
+        if existing != Some(at) && self.cancel_reuse_delay(space, at) {
             match (Kind::of(&request.purpose), &request.purpose) {
                 (None, Purpose::Endpoint(endpoint)) => {
                     self.stamp += 1;
@@ -275,8 +277,8 @@ impl Ipam {
         space.address(at).map(Granted::Address).ok_or(Error::NoIpReturned)
     }
 
-    /// Judges an endpoint's explicit request: the address to bind or already bound, or how it ends
-    /// or waits.
+    /// Checks an endpoint's explicit request. Returns the address to bind (or that is already
+    /// bound), or else the failure or the event to wait for.
     fn exact(
         &self,
         pool: &Pool,
@@ -304,15 +306,15 @@ impl Ipam {
         }
     }
 
-    /// Whether a VNI rests only because the facts told of its donation before the donor's
-    /// answer did, which is still to come and says that it has rested.
-    pub(super) fn expects(&self, target: &Target, rest: Rest) -> bool {
+    /// Whether a VNI is in its reuse delay only because the fact of its transfer arrived before the
+    /// donor's response, which will lift the delay.
+    pub(super) fn expects(&self, target: &Target, rest: ReuseDelay) -> bool {
         rest.cause == Cause::Gained && self.asks.contains_key(target)
     }
 }
 
 impl Job {
-    /// Whether a change of `space` may help it.
+    /// Whether a change in `space` may let the request proceed.
     pub(super) fn is_of(&self, space: Space) -> bool {
         match self {
             Self::Address(request) => request.space == space,

@@ -1,4 +1,4 @@
-//! Taking up durable state.
+//! Restoration of durable state.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
@@ -15,10 +15,10 @@ use crate::record::{Bound, Cursor, Donation, Key, parse_at};
 use crate::space::Space;
 
 impl Ipam {
-    /// Takes up the durable state: the facts of both kinds, and the records of `Space::Ipam`.
+    /// Restores the durable state: the facts of both kinds, and the records of `Space::Ipam`.
     ///
     /// # Errors
-    /// When a record or a fact does not decode; nothing is taken up then.
+    /// A record or a fact cannot be decoded. Nothing is restored in that case.
     pub fn new(
         config: Config,
         facts: impl IntoIterator<Item = (FactKind, Vec<u8>, Vec<u8>)>,
@@ -34,8 +34,8 @@ impl Ipam {
             deleted: BTreeSet::new(),
             inherited: BTreeSet::new(),
             alive: BTreeSet::new(),
-            said_farewell: BTreeSet::new(),
-            leavers: BTreeMap::new(),
+            final_leave_sent: BTreeSet::new(),
+            departing: BTreeMap::new(),
             boot: 0,
             serial: 0,
             stamp: 0,
@@ -46,7 +46,7 @@ impl Ipam {
             transfers: BTreeMap::new(),
             unacknowledged: BTreeSet::new(),
             releases: BTreeMap::new(),
-            rests: VecDeque::new(),
+            reuse_delays: VecDeque::new(),
             counters: Counters::default(),
             out: VecDeque::new(),
         };
@@ -62,8 +62,8 @@ impl Ipam {
         ipam.repeat_donations();
         let until = now + ipam.config.rest;
         for pool in ipam.pools.values_mut() {
-            let rests = pool.restored(until);
-            ipam.rests.extend(rests.into_iter().map(|(l, h)| (until, pool.space, l, h)));
+            let reuse_delays = pool.restored(until);
+            ipam.reuse_delays.extend(reuse_delays.into_iter().map(|(l, h)| (until, pool.space, l, h)));
         }
         ipam.boot += 1;
         ipam.out.push_back(Key::Boot.put(&ipam.boot));
@@ -140,13 +140,13 @@ impl Ipam {
         Some(())
     }
 
-    /// The pool of a record: also of a deleted network, until [`Self::drop_deleted`].
+    /// The pool for a record. Pools of deleted networks exist too, until [`Self::drop_deleted`].
     fn restored_pool(&mut self, space: Space) -> &mut Pool {
         let node = self.node;
         self.pools.entry(space).or_insert_with(|| Pool::new(space, node))
     }
 
-    /// Removes what records were left of deleted networks by a crash in between.
+    /// Removes the records of deleted networks that a crash left behind.
     fn drop_deleted(&mut self) {
         let forgotten: Vec<Space> =
             self.pools.keys().copied().filter(|space| self.is_deleted(*space)).collect();
@@ -163,8 +163,8 @@ impl Ipam {
         }
     }
 
-    /// Joins what was granted once more: should the fact have been lost while the grant's record
-    /// was not, what is given away stays given away.
+    /// Merges the stored grants again, so that a transferred range stays transferred even if its
+    /// fact was lost and only the grant's record survived.
     fn repeat_donations(&mut self) {
         let donations: Vec<_> =
             self.donations.values().flat_map(BTreeMap::values).cloned().collect();

@@ -1,6 +1,6 @@
-//! Addresses that rest. They are kept from those to whom any address will do, so that nobody still
-//! sends to their last holder. Whoever names one gets it, and so does anybody once nothing else is
-//! left in the pool: then the one that rested longest.
+//! The reuse delay. A released address is not assigned automatically during the delay, because
+//! peers may still send traffic to its previous endpoint. An explicit request gets it regardless.
+//! If the pool has no free address, any request gets the address that was released longest ago.
 
 use std::time::Instant;
 
@@ -10,8 +10,9 @@ use super::requests::{Attempt, Job};
 use crate::space::Space;
 
 impl Ipam {
-    /// Ends the rest of an address that is about to be bound; `false` when something has it.
-    pub(super) fn wake(&mut self, space: Space, at: u128) -> bool {
+    /// Ends the reuse delay of an address that is about to be bound. Returns `false` if it is in
+    /// use.
+    pub(super) fn cancel_reuse_delay(&mut self, space: Space, at: u128) -> bool {
         let Some(pool) = self.pools.get_mut(&space).filter(|pool| pool.is_open(at)) else {
             return false;
         };
@@ -21,13 +22,14 @@ impl Ipam {
         true
     }
 
-    /// Nobody who could be asked has a free address. Those who wait for one take what rests here,
-    /// and what rests elsewhere is asked for; `false` when it was, and there is none.
+    /// Handles an ask for which no reachable owner has a free address. Waiting requests first take
+    /// local addresses in their reuse delay, and then ask peers for theirs. Returns `false` if that
+    /// has already failed.
     pub(super) fn fall_back(&mut self, target: &Target, now: Instant) -> bool {
         let (Space::Subnet { .. }, Span::Ranges(_)) = (target.space, &target.span) else {
             return false;
         };
-        self.take_rested(target, now);
+        self.assign_delayed(target, now);
         if !self.waiting.values().any(|waiting| waiting.waits_for(target)) {
             self.asks.remove(target);
             return true;
@@ -41,17 +43,18 @@ impl Ipam {
         true
     }
 
-    /// Gives those who wait, oldest first, the addresses that have rested longest here.
-    pub(super) fn take_rested(&mut self, target: &Target, now: Instant) {
+    /// Assigns the local addresses that were released longest ago to waiting requests, oldest
+    /// first.
+    pub(super) fn assign_delayed(&mut self, target: &Target, now: Instant) {
         let Span::Ranges(ranges) = &target.span else { return };
         let waiting = self.waiting.iter().filter(|(_, waiting)| waiting.waits_for(target));
         let arrivals: Vec<u64> = waiting.map(|(&arrival, _)| arrival).collect();
         for arrival in arrivals {
             let Some(waiting) = self.waiting.remove(&arrival) else { continue };
             let pool = self.pools.get(&target.space);
-            let rested = pool.and_then(|pool| pool.longest_rested(ranges));
+            let rested = pool.and_then(|pool| pool.oldest_delayed(ranges));
             match (self.attempt(&waiting.job, now), &waiting.job, rested) {
-                // One who asked before was for the same endpoint.
+                // An earlier request was for the same endpoint.
                 (Attempt::Done(result), ..) => self.done(waiting.ticket, result),
                 (Attempt::Wait(_), Job::Address(request), Some(at)) => {
                     let bound = self.bind(request, at, None);

@@ -1,4 +1,4 @@
-//! Claims about whole clusters of machines, by schedule and by chance.
+//! Tests of whole clusters of allocators, with fixed and random schedules.
 
 mod addresses;
 mod cluster;

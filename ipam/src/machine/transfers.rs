@@ -1,4 +1,5 @@
-//! What is handed over unasked: gifts at a network's birth, and everything when this node leaves.
+//! Unsolicited transfers: the initial ranges of a new network, and the handover when this node
+//! leaves.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -14,9 +15,9 @@ use crate::output::Output;
 use crate::ranges::{Mark, Ranges, encode_marks};
 use crate::space::Space;
 
-/// How often a gift is sent. Ranges reach their new owner through the facts in any case; the
-/// message spares it the rest.
-const GIFT_TRIES_MAX: u32 = 5;
+/// The number of attempts for an initial transfer. The facts deliver the ranges in any case; the
+/// message only lets the new owner skip the reuse delay.
+const INITIAL_TRANSFER_TRIES_MAX: u32 = 5;
 
 /// A transfer that not all its receivers have acknowledged.
 #[derive(Debug)]
@@ -28,9 +29,9 @@ pub(super) struct Transfer {
 }
 
 impl Ipam {
-    /// Hands all ranges to live members; [`Output::LeaveDone`] follows when every one of them has
-    /// them durably and gives this node nothing more, or when the time for it is over. Addresses
-    /// that an endpoint of this node still holds stay behind: set endpoints down first.
+    /// Hands over all ranges to live members. [`Output::LeaveDone`] follows when every member has
+    /// stored the handover durably and stopped transferring to this node, or on timeout. Addresses
+    /// of local endpoints are not handed over, so delete the endpoints first.
     pub fn leave(&mut self, now: Instant) {
         let until = now + self.config.leave_timeout;
         match self.phase {
@@ -40,13 +41,14 @@ impl Ipam {
             }
             Phase::Ready => self.leave_until(until, now),
             Phase::Unready { .. } | Phase::Leaving { .. } => {}
-            // What a node with a rolled-back disk takes for its own may be another's.
+            // After a disk rollback, the ranges that this node considers its own may belong to a
+            // peer.
             Phase::Left | Phase::Stopped => self.end_leave(),
         }
     }
 
     pub(super) fn leave_until(&mut self, until: Instant, now: Instant) {
-        self.found_pending(now);
+        self.init_pending_networks(now);
         self.phase = Phase::Leaving { until };
         self.asks.clear();
         self.fail_waiting(|_| true, &Error::Leaving);
@@ -59,19 +61,19 @@ impl Ipam {
     }
 
     pub(super) fn hand_over(&mut self, space: Space, now: Instant) {
-        // To one that leaves too only where there is nobody else: it hands it on.
+        // Choose a departing peer only if there is no other. It then hands the ranges over again.
         let order = |&node: &NodeId| (!self.leaves(node), self.weight(&space, node), node);
-        let stays = |node: &NodeId| !self.has_said_farewell(*node);
-        let heir = self.alive.iter().copied().filter(stays).max_by_key(order);
-        let (Some(heir), Some(pool)) = (heir, self.pools.get(&space)) else { return };
+        let stays = |node: &NodeId| !self.has_handed_over(*node);
+        let successor = self.alive.iter().copied().filter(stays).max_by_key(order);
+        let (Some(successor), Some(pool)) = (successor, self.pools.get(&space)) else { return };
         let pieces: Vec<_> = pool.leaving().iter().map(|(l, h, ())| (l, h)).collect();
         if !pieces.is_empty() {
             let to = self.alive.clone();
-            self.give_and_tell(space, &pieces, heir, to, now);
+            self.transfer_and_notify(space, &pieces, successor, to, now);
         }
     }
 
-    /// Gives a node pieces of a space without being asked.
+    /// Transfers ranges to a node that did not request them.
     pub(super) fn transfer(
         &mut self,
         space: Space,
@@ -79,10 +81,10 @@ impl Ipam {
         to: NodeId,
         now: Instant,
     ) {
-        self.give_and_tell(space, pieces, to, BTreeSet::from([to]), now);
+        self.transfer_and_notify(space, pieces, to, BTreeSet::from([to]), now);
     }
 
-    fn give_and_tell(
+    fn transfer_and_notify(
         &mut self,
         space: Space,
         pieces: &[(u128, u128)],
@@ -95,11 +97,11 @@ impl Ipam {
         let delta = pool.give(pieces, owner, &mut self.out);
         let id = self.next_id();
         let (subject, delta) = (space.subject(), encode_marks(&delta));
-        self.tell(id, &Message::Transfer { id, subject, delta, rested }, to, now);
+        self.send_until_acked(id, &Message::Transfer { id, subject, delta, rested }, to, now);
     }
 
-    /// Sends a message until it is answered under its id.
-    pub(super) fn tell(
+    /// Resends a message until each receiver acknowledges `id`.
+    pub(super) fn send_until_acked(
         &mut self,
         id: TransferId,
         message: &Message,
@@ -129,11 +131,11 @@ impl Ipam {
             self.counters.malformed += 1;
             return;
         };
-        // What a node gets that has left, or has stopped, nobody has.
+        // Ranges accepted by a node that has left or stopped would be lost.
         if matches!(self.phase, Phase::Left | Phase::Stopped) {
             return;
         }
-        self.join_told(space, &marks, now);
+        self.merge_received_marks(space, &marks, now);
         if let Some(pool) = self.pools.get_mut(&space) {
             for &(low, high) in rested.iter().filter(|(low, high)| low <= high) {
                 pool.trust(low, high, &marks, &mut self.out);
@@ -144,9 +146,9 @@ impl Ipam {
         self.top_up(now);
     }
 
-    /// Joins what a message tells, and passes it on to the facts, where it becomes durable.
-    pub(super) fn join_told(&mut self, space: Space, marks: &IntervalMap<Mark>, now: Instant) {
-        if self.is_deleted(space) || self.join_foreign(space, marks, now).is_empty() {
+    /// Merges the marks from a message, and emits them as a fact to make them durable.
+    pub(super) fn merge_received_marks(&mut self, space: Space, marks: &IntervalMap<Mark>, now: Instant) {
+        if self.is_deleted(space) || self.merge_remote_marks(space, marks, now).is_empty() {
             return;
         }
         if let Some(pool) = self.pools.get(&space) {
@@ -164,7 +166,7 @@ impl Ipam {
         self.end_leave_when_acknowledged(now);
     }
 
-    /// The dead acknowledge nothing.
+    /// Stops waiting for acknowledgements from failed peers.
     pub(super) fn forget_receivers(&mut self, now: Instant) {
         let (alive, lost) = (&self.alive, &mut self.unacknowledged);
         self.transfers.retain(|_, transfer| {
@@ -180,7 +182,7 @@ impl Ipam {
 
     pub(super) fn repeat_transfers(&mut self, now: Instant) {
         let endless = matches!(self.phase, Phase::Leaving { .. });
-        self.transfers.retain(|_, t| t.next > now || endless || t.tries < GIFT_TRIES_MAX);
+        self.transfers.retain(|_, t| t.next > now || endless || t.tries < INITIAL_TRANSFER_TRIES_MAX);
         let pause = self.config.ask_timeout;
         for transfer in self.transfers.values_mut().filter(|t| t.next <= now) {
             transfer.tries += 1;
@@ -194,7 +196,7 @@ impl Ipam {
     pub(super) fn end_leave_when_acknowledged(&mut self, now: Instant) {
         let is_acknowledged =
             matches!(self.phase, Phase::Leaving { .. }) && self.transfers.is_empty();
-        if is_acknowledged && !self.say_farewell(now) {
+        if is_acknowledged && !self.send_final_leave(now) {
             self.end_leave();
         }
     }

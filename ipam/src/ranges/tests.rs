@@ -37,7 +37,7 @@ fn model(bytes: &[u8]) -> Option<Model> {
 
 proptest! {
     #[test]
-    fn joins_commute_associate_and_repeat_without_effect(
+    fn merge_is_commutative_associative_and_idempotent(
         a in states(), b in states(), c in states(),
     ) {
         let (a, b, c) = (a.encode(), b.encode(), c.encode());
@@ -108,7 +108,7 @@ fn golden_bytes_of_ranges() {
 }
 
 #[test]
-fn an_onlooker_reads_who_owns_what() {
+fn read_ranges_returns_each_owners_intervals() {
     let mut marks = IntervalMap::default();
     marks.set(0, 3, Mark { version: 1, owner: node(1) });
     marks.set(4, 9, Mark { version: 2, owner: node(2) });

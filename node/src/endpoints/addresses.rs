@@ -1,4 +1,4 @@
-//! Which addresses an endpoint is to have, and in which order they are asked for.
+//! The addresses that an endpoint needs, and the order in which they are requested.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -9,48 +9,48 @@ use weft_api::{Definition, Subnet};
 
 use crate::IPAM;
 
-/// What becomes of a family of which no address is asked for.
+/// The policy for an address family in which no specific address is requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unasked {
-    /// The endpoint gets any.
+    /// The endpoint gets any free address.
     Given,
-    /// The endpoint gets none.
+    /// The endpoint gets no address.
     LeftOut,
-    /// The endpoint gets any where it has no other.
+    /// The endpoint gets any free address only if it has no other address.
     LastResort,
 }
 
-/// The addresses of an endpoint to be made: one of each family, both in one segment.
+/// The addresses to allocate for a new endpoint: one per family, both in the same segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wanted {
-    /// Subnets of each segment that is yet to be tried, the IPv4 one first.
+    /// The subnets of each segment not yet tried, IPv4 first.
     segments: VecDeque<Vec<Subnet>>,
     v4: Option<IpAddr>,
     v6: Option<IpAddr>,
-    /// Where addresses not asked for come from, in place of the subnets' own ranges.
+    /// Ranges for automatic assignment, which override the subnets' own ranges.
     ranges: Vec<IpNetwork>,
     unasked: Unasked,
-    /// Subnets of the first segment that are through.
-    through: usize,
+    /// The number of subnets of the first segment that are done.
+    subnets_done: usize,
     had: Vec<IpNetwork>,
 }
 
-/// One address to ask for.
+/// A request for one address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ask {
-    /// Of which pool.
+    /// The pool to allocate from.
     pub pool: IpNetwork,
-    /// This one, or any.
+    /// A specific address, or `None` for any.
     pub address: Option<IpAddr>,
-    /// Where any comes from.
+    /// The range for automatic assignment.
     pub within: Option<IpNetwork>,
 }
 
 impl Wanted {
-    /// Checks what is asked for: at most one address and one range of each family.
+    /// Validates the request, which may have at most one address and one range per family.
     ///
     /// # Errors
-    /// Invalid when the network cannot give it.
+    /// An invalid-parameter error if the network cannot satisfy the request.
     pub fn of(
         definition: &Definition,
         addresses: &[IpAddr],
@@ -63,13 +63,13 @@ impl Wanted {
             v6: None,
             ranges: Vec::new(),
             unasked,
-            through: 0,
+            subnets_done: 0,
             had: Vec::new(),
         };
         for address in addresses {
             let slot = if address.is_ipv4() { &mut wanted.v4 } else { &mut wanted.v6 };
             if slot.replace(*address).is_some() {
-                return Err(ControlError::invalid("an endpoint has one address of each family")
+                return Err(ControlError::invalid("an endpoint can have only one address per family")
                     .with_hint("give at most one for IPv4 and one for IPv6"));
             }
             wanted.keep(definition, &format!("address `{address}`"), |subnet| {
@@ -78,17 +78,17 @@ impl Wanted {
         }
         if definition.ipam != IPAM && (!ranges.is_empty() || unasked == Unasked::LeftOut) {
             return Err(ControlError::invalid(format!(
-                "network `{}` takes its addresses from IPAM driver `{}` alone",
+                "network `{}` gets its addresses only from IPAM driver `{}`",
                 definition.name, definition.ipam
             ))
-            .with_hint("leave addresses and ranges to it"));
+            .with_hint("let that driver choose the addresses and ranges"));
         }
         if addresses.is_empty() && unasked == Unasked::LeftOut {
             return Err(ControlError::invalid("no address is given"));
         }
         for range in ranges {
             if wanted.ranges.iter().any(|other| other.is_ipv4() == range.is_ipv4()) {
-                return Err(ControlError::invalid("an endpoint has one range of each family")
+                return Err(ControlError::invalid("an endpoint can have only one range per family")
                     .with_hint("give at most one for IPv4 and one for IPv6"));
             }
             wanted.ranges.push(*range);
@@ -99,7 +99,7 @@ impl Wanted {
         Ok(wanted)
     }
 
-    /// Leaves only segments with a subnet that fits.
+    /// Keeps only the segments that have a matching subnet.
     fn keep(
         &mut self,
         definition: &Definition,
@@ -112,21 +112,21 @@ impl Wanted {
         }
         let pools: Vec<_> = definition.subnets.iter().map(|s| s.pool.to_string()).collect();
         Err(ControlError::invalid(format!(
-            "{what} is in no subnet of network `{}` that fits",
+            "{what} is in no subnet of network `{}` that the endpoint can use",
             definition.name
         ))
         .with_hint(format!("its subnets are {}", pools.join(", "))))
     }
 
-    /// Returns the addresses that are asked for by name.
+    /// Returns the explicitly requested addresses.
     pub fn named(&self) -> impl Iterator<Item = IpAddr> + use<> {
         self.v4.into_iter().chain(self.v6)
     }
 
-    /// Returns the next address to ask for; `None` when the endpoint has all.
+    /// Returns the next address to request, or `None` if the endpoint has all its addresses.
     pub fn next_ask(&mut self) -> Option<Ask> {
         let segment = self.segments.front()?;
-        while let Some(subnet) = segment.get(self.through) {
+        while let Some(subnet) = segment.get(self.subnets_done) {
             let address = if subnet.pool.is_ipv4() { self.v4 } else { self.v6 };
             let is_wanted = match self.unasked {
                 Unasked::Given => true,
@@ -137,27 +137,27 @@ impl Wanted {
                 let range = self.ranges.iter().copied().find(|range| is_within(*range, subnet));
                 return Some(Ask { pool: subnet.pool, address, within: range.or(subnet.range) });
             }
-            self.through += 1;
+            self.subnets_done += 1;
         }
         None
     }
 
-    /// Takes the address that was asked for last.
+    /// Records the address that was granted for the last request.
     pub fn take(&mut self, address: IpNetwork) {
         self.had.push(address);
-        self.through += 1;
+        self.subnets_done += 1;
     }
 
-    /// Returns what the endpoint has by now.
+    /// Returns the addresses granted so far.
     pub fn had(&self) -> &[IpNetwork] {
         &self.had
     }
 
-    /// Gives up a segment that has no address left; returns what the endpoint had there, and
-    /// whether there is another one to be tried.
+    /// Abandons a full segment. Returns the addresses already granted in it, and whether another
+    /// segment is left to try.
     pub fn next_segment(&mut self) -> (Vec<IpNetwork>, bool) {
         self.segments.pop_front();
-        self.through = 0;
+        self.subnets_done = 0;
         (std::mem::take(&mut self.had), !self.segments.is_empty())
     }
 }
@@ -217,7 +217,7 @@ mod tests {
         }
     }
 
-    /// The pools that are asked for addresses, in their order.
+    /// The pools that addresses are requested from, in order.
     fn asked(addresses: &[&str], unasked: Unasked) -> Vec<String> {
         let addresses: Vec<IpAddr> = addresses.iter().map(|one| one.parse().unwrap()).collect();
         let mut wanted = Wanted::of(&blue(), &addresses, &[], unasked).unwrap();
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_segment_gives_back_what_it_gave() {
+    fn abandoning_a_segment_returns_its_addresses() {
         let mut wanted = Wanted::of(&blue(), &[], &[], Unasked::Given).unwrap();
         let first = wanted.next_ask().unwrap();
         wanted.take(first.pool);

@@ -1,37 +1,37 @@
-//! What an endpoint made for a CNI container has besides.
+//! The additional data of a CNI container's endpoint.
 
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use weft_api::control::AttachmentKey;
 
-/// Characters of a container's id in its endpoint's name: as many as runtimes show.
+/// The length of the container id in an endpoint's name, as displayed by runtimes.
 const ID_CHARS: usize = 12;
 
-/// The container an endpoint was made for.
+/// The CNI container that an endpoint was created for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Container {
-    /// What its runtime knows it by.
+    /// The runtime's key for the attachment.
     pub key: AttachmentKey,
-    /// The CNI configuration it was made by.
+    /// The CNI configuration that created the endpoint.
     #[serde(default)]
     pub configuration: String,
-    /// Addresses that were asked for by name. Release 0.1.0 keeps them for it after its end;
-    /// nothing else reads them.
+    /// The explicitly requested addresses. Only release 0.1.0 reads them, to keep them reserved
+    /// after the container exits.
     #[serde(default)]
     pub named: Vec<IpAddr>,
-    /// What its runtime calls it.
+    /// The runtime's names for the container.
     #[serde(default)]
     pub names: Vec<String>,
 }
 
 impl Container {
-    /// Returns a name for people, which another container's endpoint may have already.
+    /// Returns a display name, which another container's endpoint may already have.
     pub fn name(&self) -> String {
         format!("{}-{}", self.short_id(), self.key.ifname)
     }
 
-    /// Returns its id as runtimes show it.
+    /// Returns the short id that runtimes display.
     pub fn short_id(&self) -> String {
         self.key.container_id.chars().take(ID_CHARS).collect()
     }

@@ -1,5 +1,5 @@
-//! What an engine on this host holds of the cluster: networks it made objects of, and addresses
-//! it asked for ahead of their endpoints.
+//! The cluster resources that a local engine holds: networks for which it created objects, and
+//! addresses that it reserved before creating their endpoints.
 
 use std::net::IpAddr;
 
@@ -8,57 +8,57 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weft_api::{EndpointId, Mac, NetworkId, Space, Write};
 
-/// Who leads an endpoint's packets out of its network.
+/// The provider of egress for a network's endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WayOutBy {
-    /// The engine, through a bridge of its own.
+    /// The engine, through its own bridge.
     #[default]
     Engine,
     /// Weft, through the network's gateway.
     Weft,
 }
 
-/// How long a network that an engine has keeps this node attached to it.
+/// How long an engine's hold keeps this node attached to the network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AttachedFor {
-    /// As long as the engine has it: nobody deletes it meanwhile.
+    /// While the engine has the network, which cannot be deleted during that time.
     #[default]
     TheNetwork,
-    /// As long as there are endpoints: a Swarm decides for all its nodes when a network ends, and
-    /// does not tell those that have no task of it.
+    /// While there are endpoints. A Swarm deletes a network for all its nodes, and does not notify
+    /// nodes that have no task in it.
     Endpoints,
 }
 
-/// A network as an engine has it.
+/// An engine's hold on a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
     /// The engine's id of the network.
     pub engine_network: String,
     /// The cluster's network.
     pub network: NetworkId,
-    /// Who leads packets out.
+    /// The provider of egress.
     pub way_out: WayOutBy,
     /// How long this node is attached.
     #[serde(default)]
     pub attached_for: AttachedFor,
-    /// The options it was made with, to tell a repeated call from another one.
+    /// The creation options, which distinguish a repeated call from a different one.
     pub options: Value,
 }
 
-/// Who allocated an address.
+/// The allocator of an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AllocatedBy {
-    /// This node, for an endpoint of its own; it goes with the endpoint.
+    /// This node, for a local endpoint. The address is released with the endpoint.
     ThisNode,
-    /// A Swarm's leader, for a task that runs here; only the leader gives it back.
+    /// A Swarm's leader, for a local task. Only the leader releases the address.
     SwarmLeader,
 }
 
 impl AllocatedBy {
-    /// Returns its name, for the log.
+    /// Returns the allocator's name for the log.
     pub const fn name(self) -> &'static str {
         match self {
             Self::ThisNode => "this node",
@@ -67,106 +67,107 @@ impl AllocatedBy {
     }
 }
 
-/// Whether an address waits for its endpoint, or has lost one.
+/// The state of a reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Standing {
-    /// For an endpoint to come.
+    /// The endpoint has not been created yet.
     #[default]
     Waiting,
-    /// No endpoint came. One of a Swarm's leader stays a while for whoever named it last.
+    /// No endpoint was created. A Swarm leader's address stays reserved briefly for its last
+    /// requester.
     Lingering,
 }
 
-/// Whether an engine named an address or took any.
+/// Whether an engine requested a specific address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Choice {
-    /// Any would have done.
+    /// The engine requested any address.
     #[default]
     Any,
-    /// This one was asked for.
+    /// The engine requested this address.
     Named,
 }
 
-/// An address that an engine booked ahead of its endpoint.
+/// An address that an engine reserved before creating its endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Booking {
-    /// The endpoint to come; the bookings of both families share it.
+    /// The future endpoint's id, which the reservations of both families share.
     pub endpoint: EndpointId,
-    /// Its network.
+    /// The endpoint's network.
     pub network: NetworkId,
     /// The address, with the pool's prefix length.
     pub address: IpNetwork,
-    /// The interface's MAC, by which a repeated request is told.
+    /// The interface's MAC, which identifies a repeated request.
     pub mac: Option<Mac>,
-    /// Who allocated it.
+    /// The allocator of the address.
     pub by: AllocatedBy,
-    /// When, in seconds since 1970.
+    /// The time of the reservation, in seconds since 1970.
     pub since_s: u64,
-    /// Whether it was asked for by name.
+    /// Whether the address was requested explicitly.
     #[serde(default)]
     pub choice: Choice,
-    /// Whether it still waits.
+    /// Whether the reservation is waiting or lingering.
     #[serde(default)]
     pub standing: Standing,
 }
 
-/// What an endpoint made by an engine has besides.
+/// The additional data of an endpoint that an engine created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineEndpoint {
-    /// The engine's id of its network.
+    /// The engine's id of the network.
     pub engine_network: String,
-    /// The engine's id of it.
+    /// The engine's id of the endpoint.
     pub engine_endpoint: String,
     /// Addresses that a Swarm's leader allocated.
     pub borrowed: Vec<IpAddr>,
-    /// Addresses of this node's that the engine asked for by name. Release 0.1.0 keeps them for it
-    /// after its end; nothing else reads them.
+    /// The addresses from this node's allocator that the engine requested explicitly. Only release
+    /// 0.1.0 reads them, to keep them reserved after the endpoint is deleted.
     #[serde(default)]
     pub named: Vec<IpAddr>,
-    /// Ports published on this host, as the driver settled them.
+    /// The ports published on this host, as resolved by the driver.
     pub published: Option<Value>,
 }
 
 impl Hold {
-    /// Returns the write that keeps it.
+    /// Returns the write that stores the hold.
     pub fn to_write(&self) -> Write {
         put(hold_key(&self.engine_network), self)
     }
 
-    /// Returns the write that removes it.
+    /// Returns the write that removes the hold.
     pub fn removal(engine_network: &str) -> Write {
         Write { space: Space::Controller, key: hold_key(engine_network), value: None }
     }
 }
 
 impl Booking {
-    /// Returns the write that keeps it.
+    /// Returns the write that stores the reservation.
     pub fn to_write(&self) -> Write {
         put(self.key(), self)
     }
 
-    /// Tells whether a record of its space is a booking.
+    /// Whether a key in the controller's store belongs to a reservation.
     pub fn is_key(key: &[u8]) -> bool {
-        key.starts_with(BOOKING)
+        key.starts_with(RESERVATION)
     }
 
-    /// Returns the write that removes it.
+    /// Returns the write that removes the reservation.
     pub fn removal(&self) -> Write {
         Write { space: Space::Controller, key: self.key(), value: None }
     }
 
     fn key(&self) -> Vec<u8> {
         let address = self.address.ip().to_string();
-        [BOOKING, &self.network.as_bytes()[..], address.as_bytes()].concat()
+        [RESERVATION, &self.network.as_bytes()[..], address.as_bytes()].concat()
     }
 }
 
-/// How keys of holds begin.
+/// The key prefix of holds.
 pub(super) const HOLD: &[u8] = b"hold/";
-/// How keys of bookings begin.
-const BOOKING: &[u8] = b"claim/";
+/// The key prefix of reservations.
+const RESERVATION: &[u8] = b"claim/";
 
 fn hold_key(engine_network: &str) -> Vec<u8> {
     [HOLD, engine_network.as_bytes()].concat()

@@ -1,4 +1,4 @@
-//! How far an endpoint is, where it is to go, and why it may not.
+//! An endpoint's lifecycle stages, the commands that change them, and their results.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -13,123 +13,123 @@ use weft_networkdb::{ClaimError, TableError};
 
 use super::{Container, Endpoint, EngineEndpoint, PlacedBy, Sandbox, Wanted};
 
-/// How far an endpoint is. Each stage has all that the one before it has.
+/// An endpoint's lifecycle stage. Each stage includes the previous ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// Nothing of it is there: it begins, or has ended.
+    /// The endpoint has no resources, because it is new or deleted.
     Gone,
-    /// It has a name in a network that is in use here.
+    /// The endpoint has a name, in a network that is in use on this node.
     Named,
-    /// It has its addresses.
+    /// The endpoint has its addresses.
     Addressed,
-    /// Its driver knows it.
+    /// The driver has created the endpoint.
     Made,
-    /// It is in its sandbox, and the other nodes know where.
+    /// The endpoint is in its sandbox, and announced to the other nodes.
     Joined,
 }
 
-/// Names a call; its answer names it again.
+/// The id of a call, which its response repeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Call(pub u64);
 
-/// An endpoint to be made.
+/// A request to create an endpoint.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Make {
-    /// Its id, never used before. Where addresses were booked for it, it gets theirs.
+    /// A new, unique id. If addresses were reserved for the endpoint, it gets their id instead.
     pub id: EndpointId,
-    /// Its network.
+    /// The endpoint's network.
     pub network: NetworkId,
-    /// Its name; none takes one of its container's or of its id.
+    /// The endpoint's name. `None` derives it from the container or the id.
     pub name: Option<String>,
-    /// Its addresses.
+    /// The addresses to allocate.
     pub addresses: Wanted,
-    /// Its MAC; none derives it from an address.
+    /// The MAC address. `None` derives it from an IP address.
     pub mac: Option<Mac>,
     /// Driver options.
     pub options: BTreeMap<String, String>,
-    /// The engine that makes it.
+    /// The engine's data, if an engine creates the endpoint.
     pub engine: Option<EngineEndpoint>,
-    /// The CNI container it is for.
+    /// The CNI container that the endpoint is for.
     pub container: Option<Container>,
-    /// Where it is joined at once; then nothing stays of it when that fails.
+    /// A sandbox to join immediately. If the join fails, the endpoint is deleted.
     pub place: Option<Box<Place>>,
 }
 
-/// Where an endpoint is to be joined.
+/// The sandbox that an endpoint should join.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
     /// Path of the namespace.
     pub key: String,
     /// Name of the interface.
     pub ifname: String,
-    /// Whether that name was asked for.
+    /// Whether the name was requested explicitly.
     pub is_named: bool,
     /// Whether the endpoint may carry the sandbox's default routes.
     pub default_route: bool,
-    /// The interfaces that are there, by name and MAC.
+    /// The sandbox's existing interfaces, by name and MAC.
     pub there: Vec<(String, Option<Mac>)>,
-    /// The sandbox's id, where no other endpoint is in it.
+    /// The id to give the sandbox if no other endpoint is in it.
     pub id: String,
-    /// The run of the host's kernel.
+    /// The boot id of the host's kernel.
     pub boot: Option<String>,
-    /// Who puts the interface there.
+    /// The component that moves the interface into the sandbox.
     pub placed_by: PlacedBy,
 }
 
-/// What is asked of an endpoint. They are carried out one by one, in their order.
+/// A command for an endpoint. Commands run one at a time, in order.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Order {
-    /// To be made. Of one that its engine made before it is said how that is.
+    /// Create the endpoint. If its engine has already created it, return the existing one.
     Make(Box<Make>),
-    /// To be in a sandbox. An engine may name another one than it is in.
+    /// Join a sandbox. An engine may specify a different sandbox than the current one.
     Join(Box<Place>),
-    /// To be in no sandbox.
+    /// Leave the sandbox.
     Leave(Leave),
-    /// To end.
+    /// Delete the endpoint.
     End(End),
-    /// To be taken up as an earlier start left it; its sandbox may be lost.
+    /// Restore the endpoint from a previous run.
     Resume {
-        /// Its sandbox is gone, or another's.
+        /// The sandbox no longer exists, or has been replaced.
         lost: bool,
     },
-    /// To have ports of this host lead to it.
+    /// Publish ports on this host.
     Publish(Value),
-    /// To have none.
+    /// Unpublish all ports.
     Unpublish,
-    /// To be called so by its engine.
+    /// Set the names that the engine has for the container.
     Rename(Vec<String>),
-    /// To get connections of these virtual addresses, and of no others, while it is where it is.
+    /// Make the endpoint a backend of exactly these virtual IPs, until it leaves its sandbox.
     Serve(Vec<IpAddr>),
 }
 
-/// Which sandbox is to be left.
+/// Selects the sandbox to leave.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Leave {
-    /// Whichever it is in, if any.
+    /// The current sandbox, if any.
     Any,
-    /// The one it is in; refused where it is in none, or in another than this.
+    /// The current sandbox. Fails if there is none, or if it differs from the given id.
     Its(Option<SandboxId>),
-    /// Whichever it is in, whose interface is not there any more: it is stale then.
+    /// The current sandbox, whose interface no longer exists. The endpoint becomes stale.
     Lost,
-    /// The one at this path, which its driver has found gone and has left.
+    /// The sandbox at this path, which the driver has already left because it no longer exists.
     Vanished(String),
 }
 
-/// Which endpoint ends.
+/// The condition for deleting an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// One in no sandbox; refused while it is in one.
+    /// Delete the endpoint, but fail if it is in a sandbox.
     Apart,
-    /// Whether it is in a sandbox or not.
+    /// Delete the endpoint even if it is in a sandbox.
     Always,
-    /// One in no sandbox; one that is in one stays as it is.
+    /// Delete the endpoint, but do nothing if it is in a sandbox.
     Forgotten,
 }
 
-/// Why something is refused. Then nothing has changed, or all was undone.
+/// The reason that a call failed. Nothing has changed, or all changes were undone.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Refusal {
-    /// This node leaves its cluster.
+    /// This node is leaving its cluster.
     Leaving,
     /// The network is deleted, or was never known here.
     NoNetwork(NetworkId),
@@ -139,120 +139,119 @@ pub enum Refusal {
     NoSubnet(NetworkId, IpNetwork),
     /// The endpoint does not exist any more.
     NoEndpoint(EndpointId),
-    /// An endpoint of the network has the name: of this node, or of another one.
+    /// The name is used by an endpoint of the network, on this node or on the given peer.
     NameTaken(NetworkId, String, Option<NodeId>),
-    /// An address cannot be had.
+    /// An address cannot be allocated.
     Address {
-        /// Of which network.
+        /// The endpoint's network.
         network: NetworkId,
-        /// The one that was asked for.
+        /// The requested address, if any.
         asked: Option<IpAddr>,
-        /// Why.
+        /// The error from ipam.
         error: weft_ipam::Error,
     },
-    /// Another endpoint has an address that a Swarm's leader gave.
+    /// Another endpoint uses an address that a Swarm's leader allocated.
     Borrowed {
-        /// Of which network.
+        /// The endpoint's network.
         network: NetworkId,
         /// The address.
         address: IpAddr,
-        /// The node that has it.
+        /// The node that uses the address.
         holder: String,
     },
     /// Another endpoint of the segment has the MAC.
     Mac {
-        /// Of which network.
+        /// The endpoint's network.
         network: NetworkId,
         /// The MAC.
         mac: Mac,
-        /// Who has it.
+        /// A description of the endpoint that uses the MAC.
         holder: String,
     },
-    /// It is in a sandbox: its name, and the sandbox's path.
+    /// The endpoint is in a sandbox. The fields are its name and the sandbox's path.
     Joined(String, String),
-    /// It is in no sandbox: its name.
+    /// The endpoint with this name is not in a sandbox.
     NotJoined(String),
-    /// It is in another sandbox: its name, and the sandbox that was asked for.
+    /// The endpoint is in a different sandbox. The fields are its name and the requested sandbox.
     Elsewhere(String, SandboxId),
-    /// An engine made it with other addresses: the engine's id.
+    /// The endpoint with this engine id already exists with different addresses.
     Differs(String),
-    /// The network has endpoints here: how many.
+    /// The network still has this many local endpoints.
     InUse(NetworkId, usize),
-    /// No block could be had for a network.
+    /// No block could be allocated for a network.
     Block(BlockWant, weft_ipam::Error),
     /// The cluster refused a network.
     Claim(ClaimError),
-    /// The cluster's tables took no part of it.
+    /// A write to the cluster's tables was refused.
     Table(TableError),
-    /// The driver refused it, or could not do it.
+    /// The driver refused the operation or failed.
     Driver(ControlError),
 }
 
-/// What is said to a call.
+/// The result of a successful call.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Reply {
-    /// An endpoint, as it is.
+    /// An endpoint's current state.
     Endpoint(Box<Endpoint>),
-    /// A network in force.
+    /// An active network.
     Network(Box<Definition>),
     /// An address.
     Address(IpNetwork),
-    /// A block that is reserved.
+    /// A reserved block.
     Block(Block),
-    /// What of an earlier start was not taken up as it was, and why: networks of engines, and
-    /// endpoints.
+    /// The engine networks and endpoints that could not be restored, each with the reason.
     Resumed(Vec<(NetworkId, Option<EndpointId>, Refusal)>),
-    /// That it is done.
+    /// Success without a value.
     Done,
 }
 
-/// What is said to a call, or why it is refused.
+/// The result of a call.
 pub type Answer = Result<Reply, Refusal>;
 
-/// An endpoint and how far it is.
+/// An endpoint and its lifecycle state.
 #[derive(Debug)]
-pub(crate) struct Life {
+pub(crate) struct Lifecycle {
     pub(crate) endpoint: Endpoint,
     pub(crate) stage: Stage,
-    /// Its record is on disk: it is there for everybody, and outlives the agent.
-    pub(crate) is_kept: bool,
-    /// A plugin has something of it.
+    /// The record is on disk, so the endpoint is visible to callers and survives a restart.
+    pub(crate) is_persisted: bool,
+    /// A third-party plugin holds resources for the endpoint.
     pub(crate) is_at_plugin: bool,
-    pub(crate) doing: Option<Doing>,
-    /// What follows.
+    pub(crate) transition: Option<Transition>,
+    /// The queued commands.
     pub(crate) next: VecDeque<(Order, Option<Call>)>,
 }
 
-/// What is under way with an endpoint.
+/// An endpoint's transition in progress.
 #[derive(Debug)]
-pub(crate) struct Doing {
+pub(crate) struct Transition {
     pub(crate) call: Option<Call>,
     pub(crate) goal: Stage,
-    /// Where it turns to when a step fails, unless it is not even there.
-    pub(crate) retreat: Stage,
-    /// Why it turned.
+    /// The stage to roll back to if a step fails, unless the endpoint has not reached it.
+    pub(crate) rollback_to: Stage,
+    /// The reason for the rollback.
     pub(crate) refusal: Option<Refusal>,
     pub(crate) wait: Wait,
-    /// Until when something that is in the way may go.
-    pub(crate) patience: Option<Instant>,
+    /// How long to wait for a conflict with another node's endpoint to clear.
+    pub(crate) conflict_deadline: Option<Instant>,
     pub(crate) make: Option<Box<Make>>,
-    pub(crate) entry: Option<Entry>,
+    pub(crate) entry: Option<JoinTarget>,
     pub(crate) taken: super::Taken,
 }
 
-/// What the next step waits for.
+/// The event that the next step waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wait {
     Nothing,
-    /// Its network, or an address.
-    Told,
-    /// Its driver.
+    /// The driver's creation of the network, or an address from ipam.
+    NetworkOrAddress,
+    /// A driver operation on the endpoint.
     Driver(Step),
-    /// To look again.
+    /// The time to repeat a check.
     Until(Instant),
 }
 
-/// What a driver does for an endpoint.
+/// The type of a driver operation on an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
     Allocate,
@@ -264,35 +263,35 @@ pub(crate) enum Step {
     Unpublish,
 }
 
-/// Into which sandbox an endpoint goes.
+/// The sandbox that an endpoint joins.
 #[derive(Debug)]
-pub(crate) enum Entry {
+pub(crate) enum JoinTarget {
     New(Box<Place>),
     Again(Box<Sandbox>),
 }
 
-impl Life {
+impl Lifecycle {
     pub(crate) const fn new(endpoint: Endpoint) -> Self {
         Self {
             endpoint,
             stage: Stage::Gone,
-            is_kept: false,
+            is_persisted: false,
             is_at_plugin: false,
-            doing: None,
+            transition: None,
             next: VecDeque::new(),
         }
     }
 }
 
-impl Doing {
-    pub(crate) const fn to(goal: Stage, retreat: Stage, call: Option<Call>) -> Self {
+impl Transition {
+    pub(crate) const fn to(goal: Stage, rollback_to: Stage, call: Option<Call>) -> Self {
         Self {
             call,
             goal,
-            retreat,
+            rollback_to,
             refusal: None,
             wait: Wait::Nothing,
-            patience: None,
+            conflict_deadline: None,
             make: None,
             entry: None,
             taken: super::Taken::First,
@@ -302,7 +301,7 @@ impl Doing {
     pub(crate) fn waits(&self, now: Instant) -> bool {
         match self.wait {
             Wait::Nothing => false,
-            Wait::Told | Wait::Driver(_) => true,
+            Wait::NetworkOrAddress | Wait::Driver(_) => true,
             Wait::Until(at) => at > now,
         }
     }

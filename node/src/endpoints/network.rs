@@ -1,4 +1,4 @@
-//! The networks that this node takes part in for its endpoints and engines.
+//! The networks that this node is attached to for its endpoints and engines.
 
 use std::time::Instant;
 
@@ -6,37 +6,37 @@ use weft_api::EndpointId;
 
 use super::{Answer, Call};
 
-/// How far the driver knows a network.
+/// A network's state in its driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Known {
-    /// It is being told.
-    Soon,
-    Yes,
-    /// It is being told that nothing uses it any more.
-    NoMore,
+pub(crate) enum DriverState {
+    /// The driver is creating the network.
+    Creating,
+    Created,
+    /// The driver is deleting the network, which is no longer used.
+    Deleting,
 }
 
-/// Who waits until the driver knows a network.
+/// An endpoint or engine that waits for the driver to create a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum User {
     Endpoint(EndpointId),
-    /// An engine that has the network, by its own id of it.
+    /// An engine that holds the network, with the engine's network id.
     Engine(String, Option<Call>),
 }
 
-/// One network in use here.
+/// A network in use on this node.
 #[derive(Debug)]
 pub(crate) struct Usage {
-    pub(crate) known: Known,
+    pub(crate) known: DriverState,
     pub(crate) waiting: Vec<User>,
-    /// It stays until then for the next container, though its last one has ended.
+    /// After the last container exits, the network is kept until this time for the next one.
     pub(crate) kept_until: Option<Instant>,
-    /// What is said once nothing of it is left.
-    pub(crate) parting: Vec<(Call, Answer)>,
+    /// The responses to send once the network is deleted.
+    pub(crate) pending_answers: Vec<(Call, Answer)>,
 }
 
 impl Usage {
     pub(crate) fn new(user: User) -> Self {
-        Self { known: Known::Soon, waiting: vec![user], kept_until: None, parting: Vec::new() }
+        Self { known: DriverState::Creating, waiting: vec![user], kept_until: None, pending_answers: Vec::new() }
     }
 }

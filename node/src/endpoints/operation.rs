@@ -1,4 +1,4 @@
-//! What is asked of the drivers of this node, and what they answer.
+//! Operations for this node's drivers, and their results.
 
 use ipnetwork::IpNetwork;
 use serde_json::Value;
@@ -8,107 +8,108 @@ use weft_api::{Definition, EndpointId, Mac, NetworkId};
 
 use super::{Endpoint, Sandbox, Wanted};
 
-/// Names one piece of work; what came of it names it again.
+/// The id of a driver operation, which its outcome repeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WorkId(pub u64);
 
-/// Whether something is done for the first time, or found again after a restart.
+/// Whether an operation runs for the first time, or is repeated after a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Taken {
-    /// For the first time.
+    /// The operation runs for the first time.
     First,
-    /// An earlier start did it; what the kernel has of it is adopted.
+    /// A previous run performed the operation, so existing kernel objects are adopted.
     Again,
 }
 
-/// One thing to do. Of one endpoint, and of one network, never two are under way.
+/// A driver operation. At most one is in progress per endpoint, and one per network.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Work {
-    /// The driver is to know a network.
+    /// Create a network.
     MakeNetwork(Box<Definition>),
-    /// Nothing here uses a network any more.
+    /// Delete a network that is no longer used on this node.
     EndNetwork(NetworkId),
-    /// A network that was kept for its next container is used by others, and goes when they do.
+    /// Stop keeping a network for its next container. It has other users, and is deleted with the
+    /// last.
     LetGo(NetworkId),
-    /// An IPAM driver of others is to give addresses.
+    /// Allocate addresses from a third-party IPAM driver.
     Allocate {
         /// The network.
         definition: Box<Definition>,
-        /// For whom.
+        /// The endpoint's id.
         endpoint: EndpointId,
-        /// Which.
+        /// The addresses to allocate.
         wanted: Box<Wanted>,
-        /// The MAC that was asked for.
+        /// The requested MAC.
         mac: Option<Mac>,
     },
-    /// The driver is to know an endpoint.
+    /// Create an endpoint.
     MakeEndpoint {
-        /// Its network.
+        /// The endpoint's network.
         definition: Box<Definition>,
         /// The endpoint, with its addresses.
         endpoint: Box<Endpoint>,
-        /// Whether the driver knew it before.
+        /// Whether the endpoint is new or restored.
         taken: Taken,
     },
-    /// The driver is to know an endpoint no more, and what plugins gave it is given back.
+    /// Delete an endpoint, and release the resources that plugins allocated for it.
     EndEndpoint {
-        /// Its network.
+        /// The endpoint's network.
         network: NetworkId,
         /// The endpoint.
         endpoint: EndpointId,
     },
-    /// An endpoint is to be in a sandbox.
+    /// Join an endpoint to a sandbox.
     Join {
-        /// Its network.
+        /// The endpoint's network.
         definition: Box<Definition>,
         /// The endpoint.
         endpoint: Box<Endpoint>,
-        /// The sandbox; what the driver settles is open.
+        /// The sandbox, without the fields that the driver fills in.
         sandbox: Box<Sandbox>,
-        /// Whether the interface's name was asked for.
+        /// Whether the interface's name was requested explicitly.
         is_named: bool,
-        /// Whether it was in it before.
+        /// Whether the endpoint was already in the sandbox.
         taken: Taken,
     },
-    /// An endpoint is to be in no sandbox.
+    /// Remove an endpoint from its sandbox.
     Leave {
-        /// Its network.
+        /// The endpoint's network.
         network: NetworkId,
         /// The endpoint.
         endpoint: EndpointId,
-        /// Whether the network stays as it is for the next container.
+        /// Whether to keep the network's devices for the next container.
         keep: bool,
     },
-    /// Ports of this host are to lead to an endpoint.
+    /// Publish an endpoint's ports on this host.
     Publish {
         /// The endpoint.
         endpoint: Box<Endpoint>,
-        /// Which ports, in the contract's words.
+        /// The ports, in libnetwork's format.
         ports: Value,
     },
-    /// No port of this host is to lead to an endpoint.
+    /// Unpublish an endpoint's ports.
     Unpublish {
-        /// Its network.
+        /// The endpoint's network.
         network: NetworkId,
         /// The endpoint.
         endpoint: EndpointId,
     },
 }
 
-/// What came of a piece of work.
+/// The result of a successful driver operation.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Done {
-    /// Nothing more to say. What is taken down is gone, or will be.
+    /// Success without a value. Deleted objects are gone, or will be.
     Whole,
-    /// Addresses that an IPAM driver of others gave, and the MAC that it was told.
+    /// The addresses from a third-party IPAM driver, and the MAC that was sent to it.
     Allocated(Vec<IpNetwork>, Option<Mac>),
-    /// The endpoint's MAC, as the driver settled it.
+    /// The endpoint's MAC, as determined by the driver.
     Made(Option<Mac>),
-    /// The sandbox as the driver settled it, and what other nodes are to be told.
+    /// The sandbox as completed by the driver, and the table entries to publish.
     Joined(Box<Sandbox>, Vec<TableEntry>),
-    /// The ports as the driver settled them.
+    /// The published ports, as resolved by the driver.
     Published(Value),
 }
 
-/// What came of it, or why nothing did; then nothing is left of it.
+/// The result of a driver operation. A failed operation leaves nothing behind.
 pub type Outcome = Result<Done, ControlError>;

@@ -1,4 +1,4 @@
-//! The record of an endpoint, as it is on disk.
+//! The on-disk record of an endpoint.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,19 +11,19 @@ use weft_api::{EndpointId, Mac, NetworkId, Space, Stamp, Write};
 use super::{Container, EngineEndpoint};
 use crate::hostnames::usable;
 
-/// How keys of endpoints begin.
+/// The key prefix of endpoints.
 const ENDPOINT: &[u8] = b"endpoint/";
 
-/// An endpoint, as it is kept.
+/// An endpoint's stored state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
-    /// Its id.
+    /// The endpoint's id.
     pub id: EndpointId,
-    /// Its network.
+    /// The endpoint's network.
     pub network: NetworkId,
-    /// Its network's name, for people.
+    /// The network's name, for display.
     pub network_name: String,
-    /// Unique in its network.
+    /// The endpoint's name, which is unique in its network.
     pub name: String,
     /// IPv4 address with the prefix length of its pool.
     pub address: Option<IpNetwork>,
@@ -31,35 +31,35 @@ pub struct Endpoint {
     pub address_ipv6: Option<IpNetwork>,
     /// MAC address.
     pub mac: Option<Mac>,
-    /// When and by whom its addresses were allocated.
+    /// The Lamport time and node of the address allocation.
     pub stamp: Stamp,
     /// Driver options.
     pub options: BTreeMap<String, String>,
-    /// Where it is joined.
+    /// The sandbox that the endpoint has joined.
     pub sandbox: Option<Sandbox>,
-    /// Its sandbox vanished.
+    /// Whether the endpoint's sandbox has disappeared.
     pub stale: bool,
-    /// Made by an engine, which places the interface itself.
+    /// Set if an engine created the endpoint. The engine places the interface itself.
     #[serde(default)]
     pub engine: Option<EngineEndpoint>,
-    /// Made for a CNI container.
+    /// Set if the endpoint belongs to a CNI container.
     #[serde(default)]
     pub container: Option<Container>,
-    /// What its engine calls its container.
+    /// The engine's names for the container.
     #[serde(default)]
     pub hostnames: Vec<String>,
 }
 
-/// A sandbox as one endpoint is joined to it.
+/// An endpoint's attachment to a sandbox.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sandbox {
-    /// Its id: the same for all endpoints in one namespace.
+    /// The sandbox's id, which all endpoints in one namespace share.
     pub id: String,
     /// Path of the namespace.
     pub key: String,
     /// Name of the interface.
     pub ifname: String,
-    /// It carries the sandbox's default routes.
+    /// Whether the endpoint carries the sandbox's default routes.
     pub default_route: bool,
     /// IPv4 gateway.
     pub gateway: Option<IpAddr>,
@@ -67,65 +67,64 @@ pub struct Sandbox {
     pub gateway_ipv6: Option<IpAddr>,
     /// MTU of the interface.
     pub mtu: Option<u32>,
-    /// Routes beside the default ones.
+    /// Routes other than the default routes.
     pub routes: Vec<StaticRoute>,
-    /// Table entries that stand while it is joined.
+    /// The table entries that exist while the endpoint is joined.
     pub entries: Vec<(String, String)>,
-    /// The run of the host's kernel it was joined in; absent when that could not be read.
+    /// The kernel's boot id at the time of the join, if it could be read.
     #[serde(default)]
     pub boot: Option<String>,
-    /// Who puts the interface into the namespace.
+    /// The component that moves the interface into the namespace.
     #[serde(default)]
     pub placed_by: PlacedBy,
-    /// Since when it is joined, in seconds since 1970.
+    /// The time of the join, in seconds since 1970.
     #[serde(default)]
     pub since_s: Option<u64>,
-    /// Virtual addresses whose connections it gets.
+    /// The virtual IPs for which the endpoint is a backend.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub serves: Vec<IpAddr>,
 }
 
-/// Who puts an endpoint's interface into its namespace, names and addresses it.
+/// The component that moves an endpoint's interface into its namespace and configures it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PlacedBy {
     /// The driver.
     #[default]
     Driver,
-    /// The engine that called, from the host's namespace, where the driver leaves it under
-    /// `ifname`.
+    /// The calling engine. The driver leaves the interface in the host's namespace as `ifname`.
     Engine,
 }
 
 impl Endpoint {
-    /// Returns the write that keeps it.
+    /// Returns the write that stores the endpoint.
     pub fn to_write(&self) -> Write {
         let value = serde_json::to_vec(self).expect("an endpoint has text keys only");
         Write { space: Space::Controller, key: key(self.id), value: Some(value) }
     }
 
-    /// Tells whether a record of its space is an endpoint's.
+    /// Whether a key in the controller's store belongs to an endpoint.
     pub fn is_key(key: &[u8]) -> bool {
         key.starts_with(ENDPOINT)
     }
 
-    /// Returns the write that removes it.
+    /// Returns the write that removes the endpoint.
     pub fn removal(id: EndpointId) -> Write {
         Write { space: Space::Controller, key: key(id), value: None }
     }
 
-    /// Tells whether an engine or a runtime made it, which knows it by a key of its own.
+    /// Whether an engine or a runtime created the endpoint, and identifies it by its own key.
     pub fn is_known_outside(&self) -> bool {
         self.engine.is_some() || self.container.is_some()
     }
 
-    /// Returns its addresses, the IPv4 one first.
+    /// Returns the endpoint's addresses, IPv4 first.
     pub fn addresses(&self) -> impl Iterator<Item = IpNetwork> + use<> {
         self.address.into_iter().chain(self.address_ipv6)
     }
 
-    /// Returns what others find it by: what its engine or runtime calls the container, or its own
-    /// name.
+    /// Returns the endpoint's DNS names: the engine's or runtime's names for the container, or the
+    /// endpoint's own name.
     pub fn hostnames(&self) -> Vec<String> {
         if self.engine.is_some() {
             return self.hostnames.clone();
@@ -136,17 +135,17 @@ impl Endpoint {
         usable(called.chain([self.name.clone()]).chain(id).collect())
     }
 
-    /// Returns what people know it by.
+    /// Returns the display name.
     pub fn called(&self) -> String {
         self.hostnames().into_iter().next().unwrap_or_else(|| self.name.clone())
     }
 
-    /// Tells whether it has an address.
+    /// Whether the endpoint has this address.
     pub fn has(&self, address: IpAddr) -> bool {
         self.addresses().any(|one| one.ip() == address)
     }
 
-    /// Tells where it is in its life.
+    /// Returns the lifecycle state.
     pub const fn state(&self) -> EndpointState {
         match (&self.sandbox, self.stale) {
             (Some(_), _) => EndpointState::Joined,
@@ -155,7 +154,7 @@ impl Endpoint {
         }
     }
 
-    /// Shows it.
+    /// Converts the endpoint to its representation in the control API.
     pub fn resource(&self) -> EndpointResource {
         EndpointResource {
             name: self.name.clone(),
@@ -191,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sandbox_of_before_boots_were_kept_can_be_read() {
+    fn sandbox_record_without_a_boot_id_can_be_read() {
         let json = r#"{"id":"1","key":"/run/netns/web","ifname":"eth0","default_route":true,
             "gateway":null,"gateway_ipv6":null,"mtu":1450,"routes":[],"entries":[]}"#;
         assert_eq!(serde_json::from_str::<Sandbox>(json).unwrap().boot, None);

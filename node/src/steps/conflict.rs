@@ -1,5 +1,5 @@
-//! What an endpoint of another node may have that one to be made wants: a MAC, or an address that a
-//! Swarm's leader gave. One that ends at this moment is waited for.
+//! Detects conflicts between a new endpoint and remote ones, over a MAC or an address that a
+//! Swarm's leader allocated. It waits briefly for a remote endpoint that is being deleted.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -11,17 +11,17 @@ use crate::endpoints::Refusal;
 use crate::holders;
 use crate::node::Node;
 
-/// How long the tables of a network may take to come, and the record of an endpoint that has just
-/// ended elsewhere to go.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// How often it is looked whether they have.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// How long to wait for a network's tables to arrive, or for the entry of a just deleted remote
+/// endpoint to disappear.
+const CONFLICT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The polling interval during that wait.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Node {
-    /// Tells when to look again where something may still change.
+    /// Returns the time to check again, if the result may still change.
     ///
     /// # Errors
-    /// Another endpoint has what this one wants.
+    /// Another endpoint uses the MAC or the address.
     pub(super) fn conflict(
         &mut self,
         id: EndpointId,
@@ -29,19 +29,19 @@ impl Node {
         now: Instant,
     ) -> Result<Option<Instant>, Refusal> {
         let Some(life) = self.endpoints.life_mut(id) else { return Ok(None) };
-        let Some(doing) = &mut life.doing else { return Ok(None) };
-        let Some(make) = &doing.make else { return Ok(None) };
+        let Some(transition) = &mut life.transition else { return Ok(None) };
+        let Some(make) = &transition.make else { return Ok(None) };
         let mac = make.mac.filter(|_| Definition::is_built_in(&definition.driver));
         let engine = life.endpoint.engine.as_ref();
         let borrowed: Vec<IpAddr> = engine.map(|of| of.borrowed.clone()).unwrap_or_default();
         if mac.is_none() && borrowed.is_empty() {
             return Ok(None);
         }
-        let until = *doing.patience.get_or_insert(now + PATIENCE);
-        let again = (now < until).then_some(now + LOOK_EVERY);
+        let until = *transition.conflict_deadline.get_or_insert(now + CONFLICT_TIMEOUT);
+        let again = (now < until).then_some(now + POLL_INTERVAL);
         let addresses: Vec<IpNetwork> = life.endpoint.addresses().collect();
         let network = definition.id;
-        // This node takes part in the network by now, and soon knows who has what.
+        // This node is attached to the network by now, so its tables will arrive soon.
         if !borrowed.is_empty() && self.db.is_fetching(network, now) && again.is_some() {
             return Ok(again);
         }

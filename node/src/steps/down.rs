@@ -1,4 +1,5 @@
-//! The undo of each step: out of the sandbox, unknown to the driver, without addresses and name.
+//! Undoes an endpoint's steps: leaves the sandbox, deletes it in the driver, and releases its
+//! addresses and name.
 
 use std::time::Instant;
 
@@ -11,16 +12,17 @@ use crate::node::Node;
 use crate::{IPAM, NAMES_TABLE};
 
 impl Node {
-    /// Takes the next step down, or begins to wait for it. Nothing stops an endpoint on its way.
+    /// Performs or starts the next teardown step. Teardown continues after errors.
     pub(super) fn step_down(&mut self, id: EndpointId, now: Instant) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
         let network = life.endpoint.network;
         match life.stage {
             Stage::Joined => {
                 let sandbox = life.endpoint.sandbox.take();
-                let ends = life.doing.as_ref().is_some_and(|doing| doing.goal == Stage::Gone);
+                let ends = life.transition.as_ref().is_some_and(|transition| transition.goal == Stage::Gone);
                 let keep = ends && life.endpoint.container.is_some();
-                // First the others stop to send, then the data path goes.
+                // Withdraw the entries first, so that peers stop sending before the data path is
+                // removed.
                 self.unpublish(network, sandbox.map(|s| s.entries).unwrap_or_default(), now);
                 self.exchange(now);
                 self.ask_driver(id, Step::Leave, Work::Leave { network, endpoint: id, keep });
@@ -50,7 +52,7 @@ impl Node {
         }
     }
 
-    /// Ends what other nodes were told; it may have gone with the network.
+    /// Deletes an endpoint's table entries, which may already have been deleted with the network.
     pub(crate) fn unpublish(
         &mut self,
         network: NetworkId,
@@ -62,8 +64,8 @@ impl Node {
         }
     }
 
-    /// Gives an address back that ends with its endpoint: not one that is booked, which its engine
-    /// releases, nor one that a Swarm's leader allocated.
+    /// Releases an endpoint's address, unless it is reserved (the engine releases it) or was
+    /// allocated by a Swarm's leader.
     pub(super) fn release_address(&mut self, id: EndpointId, address: IpNetwork, now: Instant) {
         let Some(life) = self.endpoints.life(id) else { return };
         let (network, ip) = (life.endpoint.network, address.ip());
@@ -85,7 +87,7 @@ impl Node {
         Some(Space::Subnet { network, pool: subnet.pool })
     }
 
-    /// An endpoint's driver found its sandbox gone, and has left it.
+    /// Handles a sandbox that the driver has already left because it no longer exists.
     pub(super) fn lose_sandbox(&mut self, id: EndpointId, key: &str, now: Instant) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
         let Some(sandbox) = life.endpoint.sandbox.take_if(|sandbox| sandbox.key == key) else {

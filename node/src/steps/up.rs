@@ -1,4 +1,4 @@
-//! The steps of an endpoint that is made: a name, addresses, its driver, a sandbox.
+//! The steps that create an endpoint: name, addresses, driver and sandbox.
 
 use std::time::Instant;
 
@@ -9,20 +9,20 @@ use weft_ipam::{Granted, Purpose, Request, Space, Want};
 use weft_networkdb::TableError;
 
 use crate::endpoints::{
-    AllocatedBy, Asker, Choice, Entry, Make, Refusal, Sandbox, Stage, Step, Subject, Taken, User,
+    AllocatedBy, Requester, Choice, JoinTarget, Make, Refusal, Sandbox, Stage, Step, Subject, Taken, User,
     Wait, Work,
 };
 use crate::node::Node;
 use crate::{Hostnames, IPAM, NAMES_TABLE};
 
 impl Node {
-    /// Takes the next step up, or begins to wait for it.
+    /// Performs or starts the next setup step.
     pub(super) fn step_up(&mut self, id: EndpointId, now: Instant) -> Result<(), Refusal> {
         let Some(life) = self.endpoints.life(id) else { return Ok(()) };
         let (stage, network) = (life.stage, life.endpoint.network);
-        // After a restart endpoints have their addresses, and their drivers know nothing yet.
+        // After a restart, endpoints have their addresses, but the driver has no networks yet.
         if stage <= Stage::Addressed && !self.knows_network(network, User::Endpoint(id), now)? {
-            self.wait(id, Wait::Told);
+            self.wait(id, Wait::NetworkOrAddress);
             return Ok(());
         }
         let definition = self.db.definition(network).ok_or(Refusal::NoNetwork(network))?;
@@ -30,38 +30,38 @@ impl Node {
         match stage {
             Stage::Gone => self.claim_name(id, now)?,
             Stage::Named => self.ask_for_address(id, definition, now),
-            Stage::Addressed => self.introduce(id, definition, now)?,
-            Stage::Made => self.enter(id, definition),
+            Stage::Addressed => self.create_in_driver(id, definition, now)?,
+            Stage::Made => self.join_sandbox(id, definition),
             Stage::Joined => {}
         }
         Ok(())
     }
 
     pub(super) fn wait(&mut self, id: EndpointId, wait: Wait) {
-        if let Some(doing) = self.endpoints.life_mut(id).and_then(|life| life.doing.as_mut()) {
-            doing.wait = wait;
+        if let Some(transition) = self.endpoints.life_mut(id).and_then(|life| life.transition.as_mut()) {
+            transition.wait = wait;
         }
     }
 
     pub(super) fn ask_driver(&mut self, id: EndpointId, step: Step, work: Work) {
         self.wait(id, Wait::Driver(step));
-        self.work(Subject::Endpoint(id), work);
+        self.start_operation(Subject::Endpoint(id), work);
     }
 
     fn make_mut(&mut self, id: EndpointId) -> Option<&mut Make> {
-        self.endpoints.life_mut(id)?.doing.as_mut()?.make.as_deref_mut()
+        self.endpoints.life_mut(id)?.transition.as_mut()?.make.as_deref_mut()
     }
 
-    /// Takes the name in the whole network, as far as this node has heard of it.
+    /// Claims the name in the whole network, based on this node's copy of the table.
     fn claim_name(&mut self, id: EndpointId, now: Instant) -> Result<(), Refusal> {
         let Some(life) = self.endpoints.life_mut(id) else { return Ok(()) };
         let (network, name) = (life.endpoint.network, life.endpoint.name.clone());
         if !life.endpoint.is_known_outside() {
             let value = id.to_string().into_bytes();
-            let standing = self.db.entry(network, NAMES_TABLE, &name);
-            // A crash left it, and it is yet to be deleted.
-            let is_stray = standing.is_some_and(|entry| self.is_stray(&entry));
-            let claimed = if is_stray {
+            let existing = self.db.entry(network, NAMES_TABLE, &name);
+            // The entry was left by a crash and has not been deleted yet.
+            let is_orphan = existing.is_some_and(|entry| self.is_orphan(&entry));
+            let claimed = if is_orphan {
                 self.db.update_entry(network, NAMES_TABLE, &name, value, now)
             } else {
                 self.db.create_entry(network, NAMES_TABLE, &name, value, now)
@@ -78,7 +78,7 @@ impl Node {
         Ok(())
     }
 
-    /// Asks for the next address that the endpoint lacks.
+    /// Requests the next address that the endpoint lacks.
     fn ask_for_address(&mut self, id: EndpointId, definition: Box<Definition>, now: Instant) {
         let network = definition.id;
         loop {
@@ -108,14 +108,14 @@ impl Node {
                 within: ask.within,
                 purpose: Purpose::Endpoint(id),
             };
-            let ticket = self.endpoints.next_ticket(Asker::Endpoint(id));
-            self.wait(id, Wait::Told);
+            let ticket = self.endpoints.next_ticket(Requester::Endpoint(id));
+            self.wait(id, Wait::NetworkOrAddress);
             return self.ipam.request(ticket, request, now);
         }
     }
 
-    /// Hears how ipam answered for an endpoint. Where a segment is full the next one may have room;
-    /// an address that was asked for by name is in one only.
+    /// Handles ipam's response for an endpoint. If the segment is full, the next one is tried. An
+    /// explicitly requested address has only one segment.
     pub(crate) fn address_granted(
         &mut self,
         id: EndpointId,
@@ -123,7 +123,7 @@ impl Node {
         now: Instant,
     ) {
         self.wait(id, Wait::Nothing);
-        self.endpoints.stirred.push_back(id);
+        self.endpoints.runnable.push_back(id);
         let Some(make) = self.make_mut(id) else { return };
         let network = make.network;
         let error = match result {
@@ -138,11 +138,11 @@ impl Node {
             self.release_address(id, address, now);
         }
         if !may_go_on || !is_another {
-            self.turn_back(id, Refusal::Address { network, asked, error });
+            self.roll_back(id, Refusal::Address { network, asked, error });
         }
     }
 
-    /// Notes the addresses of an endpoint that has all.
+    /// Stores an endpoint's addresses once all are allocated.
     pub(super) fn set_addresses(&mut self, id: EndpointId, addresses: &[IpNetwork]) {
         let Some(life) = self.endpoints.life(id) else { return };
         let network = life.endpoint.network;
@@ -168,16 +168,16 @@ impl Node {
         }
     }
 
-    /// Lets the driver know the endpoint.
-    fn introduce(
+    /// Creates the endpoint in the driver.
+    fn create_in_driver(
         &mut self,
         id: EndpointId,
         definition: Box<Definition>,
         now: Instant,
     ) -> Result<(), Refusal> {
-        if let Some(look_again) = self.conflict(id, &definition, now)? {
-            self.wait(id, Wait::Until(look_again));
-            self.note_due(look_again, id);
+        if let Some(retry_at) = self.conflict(id, &definition, now)? {
+            self.wait(id, Wait::Until(retry_at));
+            self.note_due(retry_at, id);
             return Ok(());
         }
         let stamp = Stamp { lamport: self.db.lamport(), node: self.id };
@@ -185,7 +185,7 @@ impl Node {
         let Some(life) = self.endpoints.life_mut(id) else { return Ok(()) };
         let endpoint = &mut life.endpoint;
         life.is_at_plugin = !is_built_in || definition.ipam != IPAM;
-        let taken = life.doing.as_ref().map_or(Taken::First, |doing| doing.taken);
+        let taken = life.transition.as_ref().map_or(Taken::First, |transition| transition.taken);
         if taken == Taken::First {
             endpoint.stamp = stamp;
         }
@@ -198,15 +198,15 @@ impl Node {
         Ok(())
     }
 
-    /// Lets the driver put the endpoint into its sandbox.
-    fn enter(&mut self, id: EndpointId, definition: Box<Definition>) {
+    /// Has the driver join the endpoint to its sandbox.
+    fn join_sandbox(&mut self, id: EndpointId, definition: Box<Definition>) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
-        let Some(doing) = &mut life.doing else { return };
-        let (taken, entry) = (doing.taken, doing.entry.take());
+        let Some(transition) = &mut life.transition else { return };
+        let (taken, entry) = (transition.taken, transition.entry.take());
         let (sandbox, is_named) = match entry {
             None => return,
-            Some(Entry::Again(sandbox)) => (sandbox, true),
-            Some(Entry::New(place)) => {
+            Some(JoinTarget::Again(sandbox)) => (sandbox, true),
+            Some(JoinTarget::New(place)) => {
                 let is_plugins = |network| {
                     let known = self.db.definition(network);
                     known.is_some_and(|known| !Definition::is_built_in(&known.driver))
@@ -236,7 +236,7 @@ impl Node {
         self.ask_driver(id, Step::Join, work);
     }
 
-    /// An endpoint is in its sandbox: the other nodes are told.
+    /// Announces an endpoint that has joined its sandbox to the other nodes.
     pub(super) fn joined(
         &mut self,
         id: EndpointId,
@@ -258,14 +258,14 @@ impl Node {
         life.endpoint.stale = false;
         life.stage = Stage::Joined;
         if let Some(refusal) = failure {
-            self.turn_back(id, refusal);
+            self.roll_back(id, refusal);
         }
     }
 }
 
 impl Node {
-    /// Tells the other nodes something of an endpoint, as long as it is in its sandbox. What an
-    /// earlier start told them stands as it is.
+    /// Publishes a table entry for as long as the endpoint is in its sandbox. An identical entry
+    /// from a previous run is kept.
     pub(crate) fn publish(
         &mut self,
         network: NetworkId,
@@ -274,9 +274,9 @@ impl Node {
         now: Instant,
     ) -> Result<(), TableError> {
         let TableEntry { table, key, value } = entry;
-        let standing = self.db.entry(network, &table, &key);
-        match standing.filter(|entry| entry.owner == self.id) {
-            Some(standing) if *standing.value == *value => {}
+        let existing = self.db.entry(network, &table, &key);
+        match existing.filter(|entry| entry.owner == self.id) {
+            Some(existing) if *existing.value == *value => {}
             Some(_) => self.db.update_entry(network, &table, &key, value, now)?,
             None => self.db.create_entry(network, &table, &key, value, now)?,
         }
@@ -288,7 +288,7 @@ impl Node {
     }
 }
 
-/// The MAC that follows from an address.
+/// The MAC derived from an IP address.
 fn derived(address: IpNetwork) -> Mac {
     match address {
         IpNetwork::V4(v4) => Mac::from_ipv4(v4.ip()),

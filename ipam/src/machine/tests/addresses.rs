@@ -1,4 +1,4 @@
-//! What one node gives out.
+//! Address allocation on a single node.
 
 use std::time::Duration;
 
@@ -56,7 +56,7 @@ fn a_slash_16_is_filled_to_its_last_usable_address() {
 }
 
 #[test]
-fn serial_goes_on_after_the_last_and_wraps() {
+fn serial_allocation_continues_and_wraps() {
     let (mut cluster, space) = alone("10.0.0.0/29");
     let serial = |cluster: &mut Cluster, e| {
         address(&cluster.ask(0, request(space, Want::Serial, e))).to_string()
@@ -114,7 +114,7 @@ fn the_same_endpoint_gets_the_same_address() {
 }
 
 #[test]
-fn a_released_address_rests_and_a_boot_begins_its_rest_anew() {
+fn restart_resets_the_reuse_delay() {
     let (mut cluster, space) = alone("10.0.0.0/24");
     let first = address(&cluster.any(0, space, 1));
     cluster.release(0, space, first, 1);
@@ -129,7 +129,7 @@ fn a_released_address_rests_and_a_boot_begins_its_rest_anew() {
 }
 
 #[test]
-fn who_names_an_address_that_nothing_has_gets_it_at_once() {
+fn explicit_request_ignores_the_reuse_delay() {
     let (mut cluster, space) = alone("10.0.0.0/24");
     let named = ip("10.0.0.50");
     let pauses = [0, 1, 40, 59, 61, 3600];
@@ -140,7 +140,7 @@ fn who_names_an_address_that_nothing_has_gets_it_at_once() {
         cluster.release(0, space, named, e);
         cluster.run(Duration::from_secs(pause));
     }
-    // A boot begins the rest anew, and for these that means nothing.
+    // A restart resets the reuse delay, which explicit requests ignore.
     cluster.exact(0, space, "10.0.0.50", 7).unwrap();
     cluster.release(0, space, named, 7);
     cluster.kill(0);
@@ -149,7 +149,7 @@ fn who_names_an_address_that_nothing_has_gets_it_at_once() {
 }
 
 #[test]
-fn a_full_pool_uses_the_address_again_that_rested_longest() {
+fn full_pool_reuses_the_oldest_released_address() {
     let (mut cluster, space) = alone("10.0.0.0/28");
     let given: Vec<_> = (0..25)
         .map(|e| {
@@ -168,7 +168,7 @@ fn a_full_pool_uses_the_address_again_that_rested_longest() {
 }
 
 #[test]
-fn an_endpoint_that_asks_twice_while_all_rest_gets_one_address() {
+fn duplicate_request_in_a_full_pool_gets_one_address() {
     let mut cluster = Cluster::new(2, 1);
     cluster.kill(1);
     let space = cluster.define(&definition(1, 0, "10.0.0.0/29"));
@@ -185,7 +185,7 @@ fn an_endpoint_that_asks_twice_while_all_rest_gets_one_address() {
 }
 
 #[test]
-fn release_of_what_is_not_bound_to_the_asker_does_nothing() {
+fn release_by_another_endpoint_does_nothing() {
     let (mut cluster, space) = alone("10.0.0.0/24");
     let first = cluster.any(0, space, 1);
     cluster.release(0, space, address(&first), 2);
@@ -195,7 +195,7 @@ fn release_of_what_is_not_bound_to_the_asker_does_nothing() {
 }
 
 #[test]
-fn gateway_and_auxiliary_addresses_are_taken_at_birth_on_every_node() {
+fn gateway_and_auxiliary_addresses_are_reserved_on_every_node() {
     let mut cluster = Cluster::new(2, 1);
     let mut network = definition(1, 0, "10.0.0.0/28");
     network.subnets[0].gateway = Some(ip("10.0.0.1"));
@@ -286,15 +286,15 @@ fn an_ipv6_pool_is_no_slower_for_its_size() {
 }
 
 #[test]
-fn an_address_is_handed_on_to_another_endpoint_without_a_rest() {
+fn rebind_moves_an_address_without_a_reuse_delay() {
     let (mut cluster, space) = alone("10.0.0.0/29");
     let given = address(&cluster.exact(0, space, "10.0.0.3", 1));
     address(&cluster.exact(0, space, "10.0.0.4", 2));
     let mut rebind = |from, to| cluster.rebind(0, space, given, from, to);
-    assert!(!rebind(3, 4), "it is another's");
-    assert!(!rebind(1, 2), "that one has an address of the space");
+    assert!(!rebind(3, 4), "the address belongs to another endpoint");
+    assert!(!rebind(1, 2), "the target already has an address in the space");
     assert!(rebind(1, 5));
-    assert!(!rebind(1, 6), "it is handed on already");
+    assert!(!rebind(1, 6), "the address has already moved");
     cluster.kill(0);
     cluster.start(0);
     assert_eq!(cluster.exact(0, space, "10.0.0.3", 1), Err(Error::IpAlreadyAllocated));

@@ -1,5 +1,5 @@
-//! A cluster in memory: machines, their disks, a wire that loses, doubles and reorders, and facts
-//! that spread by push and by anti-entropy. It obeys the durability law as the agent does.
+//! An in-memory cluster: allocators, their disks, a network that loses, duplicates and reorders
+//! packets, and facts that spread by push and anti-entropy. It follows the agent's durability rule.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,12 +18,12 @@ use crate::{Error, join_allocations, join_ranges};
 
 pub(super) type Answer = Result<Granted, Error>;
 
-/// Where the next crash of a node happens.
+/// The point at which a node next crashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Crash {
-    /// Nothing of the drain is durable, nothing was sent.
+    /// Nothing from the drain is durable, and nothing was sent.
     BeforeCommit,
-    /// All of it is durable, nothing was sent.
+    /// The whole drain is durable, but nothing was sent.
     AfterCommit,
 }
 
@@ -53,26 +53,26 @@ pub(super) struct Cluster {
     wire: BTreeMap<(Instant, u64), (usize, Payload)>,
     sent: u64,
     random: u64,
-    /// Of a thousand packets, how many are lost, and how many arrive twice.
+    /// The packets per thousand that are lost, and that are duplicated.
     pub(super) loss: u64,
     pub(super) duplicate: u64,
     /// Facts wait for anti-entropy instead of being pushed.
     pub(super) no_push: bool,
-    /// No packets at all between live nodes of different halves.
-    pub(super) halves: Option<BTreeSet<usize>>,
+    /// One side of a partition. No packets pass between it and the other nodes.
+    pub(super) isolated: Option<BTreeSet<usize>>,
     next_sync: Instant,
     tickets: u64,
     pub(super) answers: BTreeMap<Ticket, Answer>,
     pub(super) leave_done: BTreeMap<usize, Vec<NodeId>>,
     pub(super) alarms: Vec<String>,
-    /// Who holds what, by the durable records of all nodes.
+    /// The node and endpoint of each address, from the durable records of all nodes.
     holders: BTreeMap<(Space, u128), (usize, EndpointId)>,
     released: BTreeMap<(Space, u128), Instant>,
-    /// Endpoints whose address was named: it need not have rested.
+    /// Endpoints that requested an explicit address, to which no reuse delay applies.
     named: BTreeSet<EndpointId>,
-    /// What may be bound to no endpoint.
+    /// Addresses that must not be bound to an endpoint.
     pub(super) in_use: BTreeSet<(Space, u128)>,
-    /// Who was granted which block.
+    /// The node that was granted each block.
     pub(super) blocks: BTreeMap<Block, usize>,
 }
 
@@ -139,7 +139,7 @@ impl Cluster {
             loss: 0,
             duplicate: 0,
             no_push: false,
-            halves: None,
+            isolated: None,
             next_sync: now + Duration::from_secs(1),
             tickets: 0,
             answers: BTreeMap::new(),
@@ -164,7 +164,7 @@ impl Cluster {
         (self.random >> 11) % below
     }
 
-    // ---- life and death
+    // ---- starting and stopping nodes
 
     pub(super) fn boot(&mut self, i: usize) {
         let node = &mut self.nodes[i];
@@ -177,7 +177,7 @@ impl Cluster {
         self.drain(i);
     }
 
-    /// Boots, syncs facts with everyone alive, and is ready.
+    /// Boots the node, syncs facts with all live nodes, and marks it ready.
     pub(super) fn start(&mut self, i: usize) {
         self.boot(i);
         self.members_changed();
@@ -201,7 +201,7 @@ impl Cluster {
     }
 
     fn reach(&self, i: usize, j: usize) -> bool {
-        self.halves.as_ref().is_none_or(|half| half.contains(&i) == half.contains(&j))
+        self.isolated.as_ref().is_none_or(|half| half.contains(&i) == half.contains(&j))
     }
 
     pub(super) fn members_changed(&mut self) {
@@ -217,8 +217,8 @@ impl Cluster {
         self.members_changed();
     }
 
-    /// A node is gone for good, and what it held with it.
-    pub(super) fn bury(&mut self, i: usize) {
+    /// Removes a node permanently, together with its endpoints.
+    pub(super) fn destroy(&mut self, i: usize) {
         self.kill(i);
         self.remove(i);
         let now = self.now;
@@ -228,7 +228,7 @@ impl Cluster {
 
     // ---- driving
 
-    /// Does something to a node and carries out what comes of it.
+    /// Runs `act` on a node and processes the outputs.
     pub(super) fn act<T>(
         &mut self,
         i: usize,
@@ -251,13 +251,13 @@ impl Cluster {
         ticket
     }
 
-    /// Requests any address for an endpoint, and runs until the answer is there.
+    /// Requests any address for an endpoint, and runs until the response arrives.
     pub(super) fn any(&mut self, i: usize, space: Space, e: u64) -> Answer {
         let purpose = Purpose::Endpoint(endpoint(e));
         self.ask(i, Request { space, want: Want::First, within: None, purpose })
     }
 
-    /// Requests a certain address for an endpoint.
+    /// Requests a specific address for an endpoint.
     pub(super) fn exact(&mut self, i: usize, space: Space, address: &str, e: u64) -> Answer {
         let purpose = Purpose::Endpoint(endpoint(e));
         let want = Want::Exact(address.parse().unwrap());
@@ -293,8 +293,7 @@ impl Cluster {
         });
     }
 
-    /// Lets virtual time pass.
-    /// Hands an address on; what is handed on is not bound twice.
+    /// Moves an address to another endpoint, without counting it as bound twice.
     pub(super) fn rebind(
         &mut self,
         i: usize,
@@ -328,7 +327,7 @@ impl Cluster {
         timers.chain(packet).chain([self.next_sync]).min().unwrap_or(self.next_sync)
     }
 
-    /// Goes to the next event and lets it happen.
+    /// Advances to the next event and processes it.
     pub(super) fn step(&mut self) {
         self.now = self.now.max(self.next_event());
         while let Some((&key, _)) = self.wire.iter().next().filter(|(key, _)| key.0 <= self.now) {
@@ -351,7 +350,7 @@ impl Cluster {
         }
     }
 
-    /// Two nodes tell each other all facts.
+    /// Exchanges all facts between two nodes.
     pub(super) fn sync(&mut self, i: usize, j: usize) {
         if i == j || !self.is_live(i) || !self.is_live(j) || !self.reach(i, j) {
             return;
@@ -381,7 +380,7 @@ impl Cluster {
         }
     }
 
-    /// Joins a fact into a node's disk; the full bytes when that changed them.
+    /// Merges a fact into a node's disk. Returns the full bytes if they changed.
     fn put(&mut self, i: usize, kind: FactKind, subject: &[u8], delta: &[u8]) -> Option<Vec<u8>> {
         let key = (kind, subject.to_vec());
         let facts = &mut self.nodes[i].disk.facts;
@@ -422,8 +421,8 @@ impl Cluster {
             return self.kill(i);
         }
         for (kind, subject, delta, full) in changed {
-            let hearers = if self.no_push { 0 } else { self.nodes.len() };
-            for j in (0..hearers).filter(|&j| j != i) {
+            let receivers = if self.no_push { 0 } else { self.nodes.len() };
+            for j in (0..receivers).filter(|&j| j != i) {
                 self.transmit(i, j, Payload::Fact(kind, subject.clone(), delta.clone()));
             }
             self.act(i, |ipam, now| ipam.handle_fact(kind, &subject, &full, now));
@@ -450,12 +449,12 @@ impl Cluster {
             Output::LeaveDone { unacknowledged } => {
                 self.leave_done.insert(i, unacknowledged);
             }
-            Output::Persist(_) | Output::Fact { .. } => unreachable!("taken before"),
+            Output::Persist(_) | Output::Fact { .. } => unreachable!("handled in drain"),
         }
     }
 
-    /// Writes a record, and judges: no address is bound twice, none before it has rested, but for
-    /// who named it, or where the node that gives it has no other.
+    /// Writes a record, and checks that no address is bound twice or during its reuse delay. The
+    /// delay does not apply to explicit requests, or if the node has no free address.
     fn persist(&mut self, i: usize, key: &[u8], value: Option<Vec<u8>>) {
         if let Some(Key::Endpoint(space, at)) = Key::parse(key) {
             match &value {
@@ -470,7 +469,7 @@ impl Cluster {
                     let pool = self.nodes[i].ipam.as_ref().and_then(|ipam| ipam.pools.get(&space));
                     let is_last = pool.is_none_or(|pool| pool.free_total() == 0);
                     let may = rested || is_last || self.named.contains(&bound.endpoint);
-                    assert!(may, "{} is bound before it has rested", space.show(at));
+                    assert!(may, "{} is bound during its reuse delay", space.show(at));
                     assert!(!self.in_use.contains(&(space, at)), "{} is taken", space.show(at));
                 }
                 None => {
@@ -501,12 +500,12 @@ impl Cluster {
         }
     }
 
-    /// What was sent and not delivered is lost.
-    pub(super) fn lose_wire(&mut self) {
+    /// Drops all packets in transit.
+    pub(super) fn drop_in_flight(&mut self) {
         self.wire.clear();
     }
 
-    // ---- judging
+    // ---- assertions
 
     pub(super) fn define(&mut self, definition: &Definition) -> Space {
         for i in self.live() {
@@ -528,7 +527,8 @@ impl Cluster {
         owners
     }
 
-    /// Everyone agrees, every integer of the space has an owner, and nobody raised an alarm.
+    /// Asserts that all nodes agree, every integer of the space has an owner, and no alarm was
+    /// raised.
     pub(super) fn assert_partition(&mut self, space: Space) {
         let live = self.live();
         for &i in &live {

@@ -1,4 +1,4 @@
-//! Whoever leaves is left nothing: neither what is under way to it, nor what is given later.
+//! A departing node keeps no ranges, including those in transit to it or transferred later.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::message::{AskWant, Message, TransferId};
 use crate::space::Space;
 
 const SECOND: Duration = Duration::from_secs(1);
-/// Shorter than the time after which anything is sent again.
+/// Shorter than any retry interval.
 const MOMENT: Duration = Duration::from_millis(300);
 
 fn cluster(nodes: usize) -> (Cluster, Space) {
@@ -19,7 +19,7 @@ fn cluster(nodes: usize) -> (Cluster, Space) {
 }
 
 #[test]
-fn what_was_given_to_a_leaver_and_got_lost_goes_on_to_its_heir() {
+fn lost_transfer_to_a_departing_node_reaches_its_successor() {
     let (mut cluster, space) = cluster(3);
     cluster.no_push = true;
     cluster.loss = 1000;
@@ -36,7 +36,7 @@ fn what_was_given_to_a_leaver_and_got_lost_goes_on_to_its_heir() {
 }
 
 #[test]
-fn what_a_leaver_gave_and_got_lost_is_told_before_it_is_gone() {
+fn departing_node_resends_a_lost_transfer() {
     let (mut cluster, space) = cluster(3);
     cluster.no_push = true;
     cluster.loss = 1000;
@@ -54,7 +54,7 @@ fn what_a_leaver_gave_and_got_lost_is_told_before_it_is_gone() {
 }
 
 #[test]
-fn who_is_known_to_leave_is_given_nothing_at_a_networks_birth() {
+fn departing_node_gets_no_range_of_a_new_network() {
     let (mut cluster, _) = cluster(3);
     cluster.act(1, |ipam, now| ipam.leave(now));
     cluster.run(MOMENT);
@@ -65,9 +65,9 @@ fn who_is_known_to_leave_is_given_nothing_at_a_networks_birth() {
 }
 
 #[test]
-fn who_starts_again_before_the_leaver_is_gone_hears_its_farewell_again() {
+fn restarted_peer_receives_the_leave_again() {
     let (mut cluster, _) = cluster(3);
-    // One that answers nothing keeps the leaver.
+    // An unresponsive peer delays the leave.
     let silent = cluster.nodes[2].ipam.take();
     cluster.act(1, |ipam, now| ipam.leave(now));
     cluster.run(MOMENT);
@@ -83,10 +83,10 @@ fn who_starts_again_before_the_leaver_is_gone_hears_its_farewell_again() {
 }
 
 #[test]
-fn a_late_ask_of_a_leaver_is_not_answered_and_one_of_its_next_life_is() {
+fn departing_node_gets_grants_only_after_a_restart() {
     let (mut cluster, space) = cluster(2);
-    cluster.halves = Some([1].into());
-    // The asks wait: nobody hears them.
+    cluster.isolated = Some([1].into());
+    // The partition keeps the node's own messages from arriving.
     cluster.act(1, |ipam, now| ipam.leave(now));
     let leave = |boot| Message::Leave { id: TransferId { boot, serial: 90 }, last: false };
     let ask = |boot| Message::Ask {
@@ -94,37 +94,37 @@ fn a_late_ask_of_a_leaver_is_not_answered_and_one_of_its_next_life_is() {
         subject: space.subject(),
         want: AskWant::Exact(9),
     };
-    let hear = |cluster: &mut Cluster, message: &Message| {
+    let deliver = |cluster: &mut Cluster, message: &Message| {
         let bytes = codec::encode(message);
         cluster.act(0, |ipam, now| ipam.handle_message(id(1), &bytes, now));
         cluster.owners(0, space).get(&id(1)).copied()
     };
-    let before = hear(&mut cluster, &leave(7));
-    assert_eq!(hear(&mut cluster, &ask(7)), before);
-    assert_eq!(hear(&mut cluster, &ask(8)), before.map(|owned| owned + 1));
+    let before = deliver(&mut cluster, &leave(7));
+    assert_eq!(deliver(&mut cluster, &ask(7)), before);
+    assert_eq!(deliver(&mut cluster, &ask(8)), before.map(|owned| owned + 1));
 }
 
 #[test]
-fn an_heir_that_leaves_hands_on_what_it_inherits_meanwhile() {
+fn departing_successor_hands_over_inherited_ranges() {
     let (mut cluster, space) = cluster(3);
     cluster.act(0, |ipam, now| ipam.found_cluster(&pools(), now));
     cluster.run(SECOND * 2);
     cluster.loss = 1000;
     cluster.act(1, |ipam, now| ipam.leave(now));
-    cluster.bury(0);
+    cluster.destroy(0);
     cluster.act(1, |ipam, now| ipam.inherit(&[id(0)], &[], now));
     cluster.loss = 0;
     cluster.run(SECOND * 2);
-    // It died before it had answered.
+    // Node 0 failed before it responded.
     assert_eq!(cluster.leave_done[&1], [id(0)]);
     cluster.remove(1);
     assert_eq!(cluster.owners(2, space), [(id(2), 256)].into());
-    // All but that of the network, which nobody may take again.
+    // Only the network's VNI stays, because it must never be reused.
     assert_eq!(cluster.owners(2, Space::Vni)[&id(1)], 1);
 }
 
 #[test]
-fn of_two_that_leave_at_once_neither_is_the_others_heir() {
+fn concurrently_departing_nodes_do_not_succeed_each_other() {
     let (mut cluster, space) = cluster(3);
     for leaver in [0, 1] {
         cluster.act(leaver, |ipam, now| ipam.leave(now));

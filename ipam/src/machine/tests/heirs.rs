@@ -1,4 +1,4 @@
-//! Whoever claimed that members be forgotten takes over what they own.
+//! The claimant that forgets members takes over their ranges.
 
 use std::time::Duration;
 
@@ -11,21 +11,21 @@ use crate::space::Space;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// What networkdb does until a forget is in force: the victims are down, and all who are left have
-/// told the heir what they know.
-fn forget(cluster: &mut Cluster, heir: usize, victims: &[usize]) {
+/// Simulates networkdb's part of a `Forget` claim: the victims are down, and all remaining nodes
+/// have sent their facts to the successor.
+fn forget(cluster: &mut Cluster, successor: usize, victims: &[usize]) {
     for &victim in victims {
-        cluster.bury(victim);
+        cluster.destroy(victim);
     }
     for other in cluster.live() {
-        cluster.sync(heir, other);
+        cluster.sync(successor, other);
     }
-    inherit(cluster, heir, victims);
+    inherit(cluster, successor, victims);
 }
 
-fn inherit(cluster: &mut Cluster, heir: usize, victims: &[usize]) {
+fn inherit(cluster: &mut Cluster, successor: usize, victims: &[usize]) {
     let victims: Vec<_> = victims.iter().map(|victim| id(*victim)).collect();
-    cluster.act(heir, |ipam, now| ipam.inherit(&victims, &[], now));
+    cluster.act(successor, |ipam, now| ipam.inherit(&victims, &[], now));
 }
 
 /// Three nodes, each of which owns a part.
@@ -36,12 +36,12 @@ fn three(pool: &str) -> (Cluster, Space) {
 }
 
 #[test]
-fn an_heir_has_all_that_the_forgotten_owned_and_it_rests_whole() {
+fn successor_takes_over_all_ranges_with_a_reuse_delay() {
     let (mut cluster, space) = three("10.0.0.0/28");
     let used = address(&cluster.any(0, space, 1));
     forget(&mut cluster, 1, &[0]);
-    let heir = &cluster.nodes[1].ipam.as_ref().unwrap().pools[&space];
-    assert!(!heir.is_free(space.offset(used).unwrap()));
+    let successor = &cluster.nodes[1].ipam.as_ref().unwrap().pools[&space];
+    assert!(!successor.is_free(space.offset(used).unwrap()));
     cluster.run(SECOND * 61);
     cluster.assert_partition(space);
     assert!(!cluster.owners(2, space).contains_key(&id(0)));
@@ -53,10 +53,10 @@ fn an_heir_has_all_that_the_forgotten_owned_and_it_rests_whole() {
 }
 
 #[test]
-fn what_the_forgotten_gave_away_stays_with_whoever_has_it() {
+fn ranges_granted_by_a_forgotten_node_stay_with_their_owner() {
     let (mut cluster, space) = three("10.0.0.0/24");
     cluster.no_push = true;
-    // The grant is durable at its receiver, and nobody else has heard of it.
+    // The grant is durable at its receiver, and no other node knows of it.
     cluster.exact(2, space, "10.0.0.3", 1).unwrap();
     forget(&mut cluster, 1, &[0]);
     cluster.assert_partition(space);
@@ -65,7 +65,7 @@ fn what_the_forgotten_gave_away_stays_with_whoever_has_it() {
 }
 
 #[test]
-fn an_heir_that_crashes_in_the_drain_has_all_or_nothing() {
+fn takeover_is_atomic_across_a_crash() {
     for (how, owners) in [(Crash::BeforeCommit, 3), (Crash::AfterCommit, 2)] {
         let (mut cluster, space) = three("10.0.0.0/28");
         cluster.kill(0);
@@ -79,14 +79,14 @@ fn an_heir_that_crashes_in_the_drain_has_all_or_nothing() {
 }
 
 #[test]
-fn what_is_learnt_later_is_the_heirs_too_also_after_a_restart() {
+fn successor_takes_over_ranges_learnt_after_a_restart() {
     let (mut cluster, space) = three("10.0.0.0/28");
-    cluster.halves = Some([2].into());
+    cluster.isolated = Some([2].into());
     cluster.members_changed();
     forget(&mut cluster, 1, &[0]);
     cluster.kill(1);
     cluster.start(1);
-    // A network that only the one who was away knows of.
+    // A network that only the unreachable node knows.
     let late = super::cluster::space_of(&definition(2, 0, "10.0.1.0/28"));
     let mut marks = crate::interval::IntervalMap::default();
     let (low, high) = late.bounds();
@@ -99,40 +99,40 @@ fn what_is_learnt_later_is_the_heirs_too_also_after_a_restart() {
 }
 
 #[test]
-fn a_network_that_the_forgotten_made_and_never_founded_is_founded_by_the_heir() {
+fn successor_initialises_a_forgotten_creators_network() {
     let mut cluster = Cluster::new(3, 1);
     forget(&mut cluster, 1, &[0]);
     let space = cluster.define(&definition(1, 0, "10.0.0.0/28"));
-    // Whether its maker had given anything out nobody knows.
+    // No node knows whether the creator had allocated addresses.
     cluster.run(SECOND * 61);
     cluster.any(2, space, 1).unwrap();
     cluster.assert_partition(space);
 }
 
 #[test]
-fn an_owner_that_was_away_loses_what_an_heir_took_and_goes_on() {
+fn unreachable_owner_loses_taken_over_ranges_and_continues() {
     let (mut cluster, space) = three("10.0.0.0/24");
     cluster.no_push = true;
     cluster.exact(2, space, "10.0.0.3", 1).unwrap();
-    cluster.halves = Some([2].into());
+    cluster.isolated = Some([2].into());
     cluster.members_changed();
-    // By force: the second is not asked, so the heir does not know of its address.
+    // A forced claim: node 2 is not asked, so the successor does not know of its address.
     forget(&mut cluster, 1, &[0]);
-    cluster.halves = None;
+    cluster.isolated = None;
     cluster.members_changed();
     cluster.sync(1, 2);
     let taken_over = |alarm: &String| alarm.contains("was taken over by");
     assert!(!cluster.alarms.is_empty() && cluster.alarms.iter().all(taken_over));
     let answer = cluster.any(2, space, 2);
-    assert!(answer.is_ok(), "it is not stopped: {answer:?}");
-    let heir = cluster.nodes[1].ipam.as_ref().unwrap();
+    assert!(answer.is_ok(), "the node must keep allocating: {answer:?}");
+    let successor = cluster.nodes[1].ipam.as_ref().unwrap();
     let at = space.offset("10.0.0.3".parse().unwrap()).unwrap();
-    assert_eq!(heir.pools[&space].owner(at), Some(id(1)));
+    assert_eq!(successor.pools[&space].owner(at), Some(id(1)));
     assert_eq!(cluster.owners(1, space), cluster.owners(2, space));
 }
 
 #[test]
-fn who_has_not_heard_of_owners_says_so() {
+fn knows_owners_is_false_until_facts_arrive() {
     let mut cluster = Cluster::new(2, 1);
     cluster.no_push = true;
     cluster.act(0, |ipam, now| ipam.found_cluster(&pools(), now));
@@ -144,7 +144,7 @@ fn who_has_not_heard_of_owners_says_so() {
 }
 
 #[test]
-fn an_heir_takes_no_vni_that_a_network_ever_had() {
+fn successor_never_reuses_a_vni() {
     let mut cluster = Cluster::new(2, 1);
     cluster.act(0, |ipam, now| ipam.found_cluster(&pools(), now));
     cluster.run(SECOND);
@@ -165,31 +165,31 @@ fn an_heir_takes_no_vni_that_a_network_ever_had() {
 }
 
 #[test]
-fn what_nobody_heard_of_in_a_network_of_the_forgotten_is_the_heirs_too() {
-    for heard_of_late in [false, true] {
-        unheard_of(heard_of_late);
+fn successor_takes_over_addresses_without_a_known_owner() {
+    for late_definition in [false, true] {
+        check_unowned_ranges(late_definition);
     }
 }
 
-fn unheard_of(heard_of_late: bool) {
+fn check_unowned_ranges(late_definition: bool) {
     let mut cluster = Cluster::new(3, 1);
     cluster.no_push = true;
     cluster.loss = 1000;
     let mut network = definition(1, 0, "10.0.0.0/24");
     network.subnets[0].gateway = Some("10.0.0.1".parse().unwrap());
-    let space = if heard_of_late {
+    let space = if late_definition {
         cluster.act(0, |ipam, now| ipam.on_definition(&network, now));
         super::cluster::space_of(&network)
     } else {
         cluster.define(&network)
     };
-    // Of all that its maker wrote one gift has come.
+    // Of the creator's writes, only one initial transfer has arrived.
     cluster.loss = 0;
     cluster.run(SECOND / 4 * 3);
     let before = cluster.owners(1, space);
     assert!(!before.contains_key(&id(0)) && !before.is_empty(), "{before:?}");
     forget(&mut cluster, 1, &[0]);
-    if heard_of_late {
+    if late_definition {
         for node in [1, 2] {
             cluster.act(node, |ipam, now| ipam.on_definition(&network, now));
         }
@@ -203,11 +203,11 @@ fn unheard_of(heard_of_late: bool) {
 }
 
 #[test]
-fn an_heir_that_founds_and_then_hears_of_what_another_holds_stops_nobody() {
+fn late_marks_after_a_successors_initialisation_stop_no_node() {
     let mut cluster = Cluster::new(4, 1);
     cluster.no_push = true;
-    // The maker and the last one are cut off; it gives to that one, and is lost.
-    cluster.halves = Some([0, 3].into());
+    // The creator and node 3 are partitioned. The creator grants a range to node 3, then fails.
+    cluster.isolated = Some([0, 3].into());
     cluster.members_changed();
     let network = definition(1, 0, "10.0.0.0/24");
     for node in [0, 3] {
@@ -215,13 +215,14 @@ fn an_heir_that_founds_and_then_hears_of_what_another_holds_stops_nobody() {
     }
     let space = super::cluster::space_of(&network);
     cluster.exact(3, space, "10.0.0.200", 1).unwrap();
-    cluster.bury(0);
-    // By force, since one is away; it hears of the network before it hears who owns what.
+    cluster.destroy(0);
+    // A forced claim, as node 3 is unreachable. The successor gets the definition before the
+    // ranges.
     inherit(&mut cluster, 1, &[0]);
     for node in [1, 2] {
         cluster.act(node, |ipam, now| ipam.on_definition(&network, now));
     }
-    cluster.halves = None;
+    cluster.isolated = None;
     cluster.members_changed();
     cluster.sync(1, 3);
     cluster.run(SECOND * 65);

@@ -1,6 +1,7 @@
-//! Leaders by chance: loss, doubles, crashes, splits and elections, while endpoints come and go.
-//! What the leader has in its store no endpoint gets (the harness judges each durable record), nor
-//! Swarm twice, and every next leader may repeat it.
+//! Randomised tests of Swarm leaders under loss, duplication, crashes, partitions and elections,
+//! while endpoints are created and deleted. An address in the leader's store is never assigned to
+//! an endpoint (the harness checks each durable record) or to Swarm again, and every later leader
+//! can replay it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,12 +15,12 @@ use crate::space::Space;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A Swarm: what its leader has in its store, which every next leader gets.
+/// A Swarm: its leader and the store, which every later leader receives.
 struct Raft {
     leader: usize,
     store: BTreeSet<IpAddr>,
     asked: Option<Ticket>,
-    /// What the leader has yet to repeat before it allocates.
+    /// The allocations that the leader must replay before it allocates.
     replays: Vec<IpAddr>,
     replaying: Option<(IpAddr, Ticket)>,
     replayed: u64,
@@ -39,7 +40,7 @@ impl Raft {
         }
     }
 
-    /// A node takes the lead; what the last one was asked and has not stored is lost.
+    /// Elects a leader. The previous leader's requests that are not in the store are lost.
     fn elect(&mut self, leader: usize) {
         (self.leader, self.asked, self.replaying) = (leader, None, None);
         self.replays = self.store.iter().copied().collect();
@@ -54,7 +55,7 @@ impl Raft {
             let pick = usize::try_from(cluster.random(live.len() as u64)).unwrap();
             self.elect(live[pick]);
         }
-        self.hear(cluster, space);
+        self.collect_answers(cluster, space);
         let leader = self.leader;
         if self.asked.is_some() || self.replaying.is_some() {
             return;
@@ -65,13 +66,13 @@ impl Raft {
         } else if cluster.random(3) > 0 {
             self.asked = Some(cluster.submit(leader, swarm(space, Want::Serial)));
         } else if let Some(at) = self.store.pop_first() {
-            // Out of the store first: a release that a next leader would repeat is none.
+            // Remove it from the store first, or a later leader would replay the released address.
             cluster.in_use.remove(&(space, space.offset(at).unwrap()));
             free(cluster, leader, space, at);
         }
     }
 
-    fn hear(&mut self, cluster: &mut Cluster, space: Space) {
+    fn collect_answers(&mut self, cluster: &mut Cluster, space: Space) {
         if let Some(answer) = self.asked.and_then(|ticket| cluster.answers.remove(&ticket)) {
             self.asked = None;
             if answer.is_ok() {
@@ -105,7 +106,7 @@ fn live(seed: u64) -> (u64, Vec<Vec<u8>>) {
         disturb(&mut cluster, &mut raft, space);
     }
     (cluster.loss, cluster.duplicate, cluster.no_push) = (0, 0, false);
-    cluster.halves = None;
+    cluster.isolated = None;
     for i in 0..4 {
         cluster.nodes[i].crash = None;
         if !cluster.is_live(i) {
@@ -114,7 +115,7 @@ fn live(seed: u64) -> (u64, Vec<Vec<u8>>) {
     }
     cluster.members_changed();
     cluster.run(SECOND * 90);
-    // Whoever leads repeats all at once, and everyone knows it.
+    // The leader can replay every allocation, and all nodes know them.
     let leader = raft.leader;
     for at in raft.store.clone() {
         assert_eq!(address(&replay(&mut cluster, leader, space, at)), at);
@@ -139,7 +140,7 @@ fn disturb(cluster: &mut Cluster, raft: &mut Raft, space: Space) {
         3 => cluster.kill(raft.leader),
         4 => cluster.no_push = !cluster.no_push,
         5 => {
-            cluster.halves = if cluster.halves.is_some() { None } else { Some([node].into()) };
+            cluster.isolated = if cluster.isolated.is_some() { None } else { Some([node].into()) };
             cluster.members_changed();
         }
         6 => raft.elect(node),
@@ -173,7 +174,7 @@ fn disturb(cluster: &mut Cluster, raft: &mut Raft, space: Space) {
 }
 
 #[test]
-fn no_schedule_gives_an_endpoint_what_a_leader_has_in_its_store() {
+fn address_in_a_leaders_store_is_never_assigned_to_an_endpoint() {
     let mut replayed = 0;
     for seed in 0..60 {
         println(seed);
@@ -183,7 +184,7 @@ fn no_schedule_gives_an_endpoint_what_a_leader_has_in_its_store() {
     assert_eq!(live(7), live(7));
 }
 
-/// Captured, and shown when the seed fails: run it alone to replay.
+/// Prints to the captured output, which identifies the seed if the test fails.
 #[expect(clippy::print_stdout, reason = "a failing seed must be named")]
 fn println(seed: u64) {
     println!("seed {seed}");

@@ -1,4 +1,4 @@
-//! VNIs, default pools, births and deaths of networks.
+//! VNIs, default pools, and the creation and deletion of networks.
 
 use std::time::Duration;
 
@@ -30,12 +30,12 @@ fn block(answer: Result<Granted, Error>) -> Block {
 fn subnet_of(taken: Block, n: u8, creator: usize) -> weft_api::Definition {
     match taken {
         Block::Pool(pool) => definition(n, creator, &pool.to_string()),
-        Block::Vni(_) => panic!("a VNI is no pool"),
+        Block::Vni(_) => panic!("expected a pool, got a VNI"),
     }
 }
 
 #[test]
-fn a_joiner_has_vnis_and_pools_without_asking_and_so_outlives_the_founder() {
+fn new_node_prefetches_vnis_and_pools() {
     let mut cluster = founded(3);
     cluster.kill(0);
     for node in [1, 2] {
@@ -52,7 +52,7 @@ fn a_joiner_has_vnis_and_pools_without_asking_and_so_outlives_the_founder() {
 }
 
 #[test]
-fn default_pools_skip_what_the_hosts_use_and_what_networks_use() {
+fn default_pools_avoid_host_routes_and_other_networks() {
     let mut cluster = founded(1);
     let first = block(cluster.take(0, BlockWant::Default4, &["0.0.0.0/0", "10.128.0.0/19"]));
     assert_eq!(first, pool("10.128.32.0/20"));
@@ -79,7 +79,7 @@ fn a_joiner_asks_for_blocks_that_are_not_avoided() {
 }
 
 #[test]
-fn an_unused_block_is_free_at_once_and_a_deleted_pool_after_its_rest() {
+fn reuse_delay_applies_to_deleted_pools_but_not_unused_ones() {
     let mut cluster = founded(1);
     let first = block(cluster.take(0, BlockWant::Default4, &[]));
     assert_eq!(cluster.nodes[0].ipam.as_ref().unwrap().pending_blocks(), [first]);
@@ -110,7 +110,7 @@ fn a_block_is_taken_durably() {
 }
 
 #[test]
-fn a_vni_is_never_used_again_not_even_by_an_heir() {
+fn vni_is_never_reused_even_after_a_handover() {
     let mut cluster = founded(2);
     let taken = block(cluster.take(0, BlockWant::Vni, &[]));
     let Block::Vni(vni) = taken else { panic!("{taken:?}") };
@@ -148,7 +148,7 @@ fn an_explicit_vni_comes_from_the_owner_of_its_range() {
 }
 
 #[test]
-fn low_nodes_do_not_pass_blocks_to_and_fro() {
+fn top_ups_do_not_oscillate_between_nodes() {
     let mut small = pools();
     small.default4.block_prefix = 12;
     let mut cluster = Cluster::new(2, 5);
@@ -169,7 +169,7 @@ fn low_nodes_do_not_pass_blocks_to_and_fro() {
 }
 
 #[test]
-fn the_creator_gives_two_live_members_a_part_that_needs_no_rest() {
+fn creator_transfers_usable_ranges_to_two_peers() {
     let mut cluster = Cluster::new(4, 1);
     let space = cluster.define(&definition(1, 0, "10.0.0.0/24"));
     let owners = cluster.owners(0, space);
@@ -183,7 +183,7 @@ fn the_creator_gives_two_live_members_a_part_that_needs_no_rest() {
 }
 
 #[test]
-fn a_creator_that_crashed_at_birth_founds_after_its_return() {
+fn crashed_creator_initialises_ranges_after_a_restart() {
     let mut cluster = Cluster::new(2, 1);
     let network = definition(1, 0, "10.0.0.0/24");
     cluster.nodes[0].crash = Some(super::cluster::Crash::BeforeCommit);
@@ -229,7 +229,7 @@ fn donations(disk: &super::cluster::Disk) -> usize {
 }
 
 #[test]
-fn a_network_that_comes_into_force_while_its_creator_leaves_is_founded_and_handed_over() {
+fn network_created_during_a_leave_is_initialised_and_handed_over() {
     let mut cluster = founded(3);
     cluster.act(2, |ipam, now| ipam.leave(now));
     let space = cluster.define(&definition(1, 2, "10.128.0.0/24"));

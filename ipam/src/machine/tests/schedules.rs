@@ -1,4 +1,4 @@
-//! One schedule beside each rule that it would break.
+//! Fixed schedules, each of which tests one rule of the protocol.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,15 +12,15 @@ use crate::space::Space;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Two nodes; all of the pool is the first's but what it gave the second at birth.
+/// Two nodes. The first owns the pool, except for its initial transfer to the second.
 fn pair(pool: &str) -> (Cluster, Space) {
     let mut cluster = Cluster::new(2, 1);
     let space = cluster.define(&definition(1, 0, pool));
     (cluster, space)
 }
 
-/// Two nodes; the second was away at the network's birth and owns nothing.
-fn poor_second(pool: &str) -> (Cluster, Space) {
+/// Two nodes. The second was down when the network was created, and owns nothing.
+fn pair_with_one_owner(pool: &str) -> (Cluster, Space) {
     let mut cluster = Cluster::new(2, 1);
     cluster.kill(1);
     let space = cluster.define(&definition(1, 0, pool));
@@ -35,7 +35,7 @@ fn ip(text: &str) -> IpAddr {
 #[test]
 fn two_nodes_exhaust_one_pool_to_its_last_usable_address() {
     for pool in ["10.0.0.0/24", "10.0.0.0/28", "10.0.0.0/31", "fd00::/120"] {
-        let (mut cluster, space) = poor_second(pool);
+        let (mut cluster, space) = pair_with_one_owner(pool);
         let (low, high) = space.usable();
         let usable = u64::try_from(high - low + 1).unwrap();
         for e in 0..usable {
@@ -52,7 +52,7 @@ fn two_nodes_exhaust_one_pool_to_its_last_usable_address() {
 
 #[test]
 fn first_grant_is_in_proportion_and_later_ones_double() {
-    let (mut cluster, space) = poor_second("10.0.0.0/24");
+    let (mut cluster, space) = pair_with_one_owner("10.0.0.0/24");
     let mut grants = Vec::new();
     let mut owned = 0;
     for e in 0..120 {
@@ -68,16 +68,16 @@ fn first_grant_is_in_proportion_and_later_ones_double() {
 
 #[test]
 fn a_donor_that_crashed_between_fsync_and_answer_loses_no_space() {
-    let (mut cluster, space) = poor_second("10.0.0.0/24");
+    let (mut cluster, space) = pair_with_one_owner("10.0.0.0/24");
     cluster.no_push = true;
     let request = request(space, Want::First, 1);
     let ticket = cluster.submit(1, request);
     cluster.nodes[0].crash = Some(Crash::AfterCommit);
     cluster.run(Duration::from_millis(5));
     assert!(!cluster.is_live(0));
-    cluster.lose_wire();
+    cluster.drop_in_flight();
     assert!(matches!(cluster.answer(ticket), Err(Error::NoAvailableIps(_))));
-    // The asker learns of its range from the facts alone, and may use it after a rest.
+    // The requester learns of its range only from the facts, so the reuse delay applies.
     cluster.start(0);
     cluster.run(SECOND * 62);
     cluster.kill(0);
@@ -88,7 +88,7 @@ fn a_donor_that_crashed_between_fsync_and_answer_loses_no_space() {
 
 #[test]
 fn a_donor_that_crashed_before_fsync_has_given_nothing() {
-    let (mut cluster, space) = poor_second("10.0.0.0/24");
+    let (mut cluster, space) = pair_with_one_owner("10.0.0.0/24");
     let ticket = cluster.submit(1, request(space, Want::First, 1));
     cluster.nodes[0].crash = Some(Crash::BeforeCommit);
     cluster.run(Duration::from_millis(5));
@@ -101,12 +101,12 @@ fn a_donor_that_crashed_before_fsync_has_given_nothing() {
 
 #[test]
 fn a_receiver_that_crashed_before_fsync_gets_the_same_grant_or_learns_it() {
-    let (mut cluster, space) = poor_second("10.0.0.0/24");
+    let (mut cluster, space) = pair_with_one_owner("10.0.0.0/24");
     cluster.no_push = true;
     cluster.submit(1, request(space, Want::First, 1));
     cluster.run(Duration::from_millis(4));
     cluster.kill(1);
-    cluster.lose_wire();
+    cluster.drop_in_flight();
     cluster.start(1);
     cluster.run(SECOND * 61);
     assert_eq!(cluster.owners(0, space), cluster.owners(1, space));
@@ -116,7 +116,7 @@ fn a_receiver_that_crashed_before_fsync_gets_the_same_grant_or_learns_it() {
 
 #[test]
 fn a_repeated_ask_is_answered_alike_also_after_a_restart() {
-    let (mut cluster, space) = poor_second("10.0.0.0/24");
+    let (mut cluster, space) = pair_with_one_owner("10.0.0.0/24");
     let ask = |cluster: &mut Cluster, serial| {
         let id = TransferId { boot: 77, serial };
         let ranges = vec![space.usable()];
@@ -134,7 +134,7 @@ fn a_repeated_ask_is_answered_alike_also_after_a_restart() {
     assert_eq!(ask(&mut cluster, 1), once);
     let twice = ask(&mut cluster, 2);
     assert_ne!(twice, once);
-    // Memory is bounded: what is older than all that is remembered is not answered again.
+    // Storage is bounded, so an ask older than all stored grants is ignored.
     for serial in 3..100 {
         ask(&mut cluster, serial);
     }
@@ -145,8 +145,8 @@ fn a_repeated_ask_is_answered_alike_also_after_a_restart() {
 }
 
 #[test]
-fn a_late_grant_frees_no_address_that_rests_since() {
-    let (mut cluster, space) = poor_second("10.0.0.0/30");
+fn late_grant_does_not_end_a_reuse_delay() {
+    let (mut cluster, space) = pair_with_one_owner("10.0.0.0/30");
     let taken = address(&cluster.exact(1, space, "10.0.0.2", 1));
     let marks = cluster.nodes[1].ipam.as_ref().unwrap().pools[&space].marks.clone();
     cluster.release(1, space, taken, 1);
@@ -162,8 +162,8 @@ fn a_late_grant_frees_no_address_that_rests_since() {
 }
 
 #[test]
-fn a_resting_address_is_donated_last_and_the_longest_rested_first() {
-    let (mut cluster, space) = poor_second("10.0.0.0/29");
+fn delayed_addresses_are_donated_last_and_oldest_first() {
+    let (mut cluster, space) = pair_with_one_owner("10.0.0.0/29");
     let taken: Vec<IpAddr> = (0..5).map(|e| address(&cluster.any(0, space, e))).collect();
     for e in [3, 1] {
         cluster.release(0, space, taken[e], e as u64);
@@ -179,7 +179,7 @@ fn a_resting_address_is_donated_last_and_the_longest_rested_first() {
 }
 
 #[test]
-fn who_names_an_address_on_another_node_gets_it_a_moment_after_its_release() {
+fn explicit_request_on_another_node_ignores_the_reuse_delay() {
     let (mut cluster, space) = pair("10.0.0.0/24");
     for (e, node) in (1..8).zip([0, 1, 0, 1, 1, 0, 0]) {
         let before = cluster.now;
@@ -189,7 +189,7 @@ fn who_names_an_address_on_another_node_gets_it_a_moment_after_its_release() {
         assert_eq!(other, Err(Error::IpAlreadyAllocated));
         cluster.release(node, space, given, e);
     }
-    // Whoever names it no more leaves it to rest.
+    // Without another explicit request, the reuse delay applies.
     let at = space.offset(ip("10.0.0.50")).unwrap();
     let free = |cluster: &Cluster, i: usize| {
         cluster.nodes[i].ipam.as_ref().unwrap().pools[&space].is_free(at)
@@ -200,8 +200,8 @@ fn who_names_an_address_on_another_node_gets_it_a_moment_after_its_release() {
 }
 
 #[test]
-fn a_named_address_whose_asker_gave_up_rests_where_it_came_to() {
-    let (mut cluster, space) = poor_second("10.0.0.0/24");
+fn abandoned_explicit_grant_keeps_its_reuse_delay() {
+    let (mut cluster, space) = pair_with_one_owner("10.0.0.0/24");
     let released = address(&cluster.exact(0, space, "10.0.0.50", 1));
     cluster.release(0, space, released, 1);
     let at = space.offset(released).unwrap();
@@ -216,15 +216,15 @@ fn a_named_address_whose_asker_gave_up_rests_where_it_came_to() {
 }
 
 #[test]
-fn an_explicit_address_of_another_comes_alone() {
-    let (mut cluster, space) = poor_second("10.0.0.0/24");
+fn explicit_request_transfers_a_single_address() {
+    let (mut cluster, space) = pair_with_one_owner("10.0.0.0/24");
     assert_eq!(address(&cluster.exact(1, space, "10.0.0.77", 1)), ip("10.0.0.77"));
     assert_eq!(cluster.owners(1, space)[&id(1)], 1);
     assert_eq!(cluster.exact(0, space, "10.0.0.77", 2), Err(Error::IpAlreadyAllocated));
 }
 
 #[test]
-fn an_ask_that_reaches_a_former_owner_is_sent_on() {
+fn ask_to_a_former_owner_is_redirected() {
     let mut cluster = Cluster::new(3, 1);
     cluster.kill(1);
     cluster.kill(2);
@@ -234,13 +234,13 @@ fn an_ask_that_reaches_a_former_owner_is_sent_on() {
     cluster.no_push = true;
     cluster.exact(1, space, "10.0.0.9", 1).unwrap();
     cluster.release(1, space, ip("10.0.0.9"), 1);
-    cluster.lose_wire();
+    cluster.drop_in_flight();
     cluster.exact(2, space, "10.0.0.9", 2).unwrap();
     assert_eq!(cluster.owners(2, space)[&id(2)], 1);
 }
 
 #[test]
-fn owners_that_are_away_are_named_and_those_alive_are_not() {
+fn shortage_lists_only_unreachable_owners() {
     let mut cluster = Cluster::new(3, 1);
     let space = cluster.define(&definition(1, 0, "10.0.0.0/28"));
     cluster.kill(2);
@@ -255,7 +255,7 @@ fn owners_that_are_away_are_named_and_those_alive_are_not() {
     };
     assert_eq!(shortage.away, [id(2)]);
     let text = Error::NoAvailableIps(shortage).to_string();
-    let start = "no available addresses on this pool; owners of other parts of it are away: 0303";
+    let start = "no available addresses on this pool; owners of other ranges are unreachable: 0303";
     assert!(text.starts_with(start), "{text}");
     let away = cluster.nodes[0].ipam.as_ref().unwrap().pools[&space].marks.clone();
     let away = away.iter().find(|(_, _, mark)| mark.owner == id(2)).unwrap().0;
@@ -265,20 +265,20 @@ fn owners_that_are_away_are_named_and_those_alive_are_not() {
 }
 
 #[test]
-fn a_silent_owner_is_passed_over() {
+fn unresponsive_owner_is_skipped() {
     let mut cluster = Cluster::new(3, 1);
     cluster.kill(2);
     let space = cluster.define(&definition(1, 0, "10.0.0.0/28"));
     cluster.start(2);
-    // All but the second's part is out of reach, though nobody has noticed.
-    cluster.halves = Some([0].into());
+    // Only node 1's range is reachable, but no node has detected the partition.
+    cluster.isolated = Some([0].into());
     let before = cluster.now;
     cluster.any(2, space, 1).unwrap();
     assert!(cluster.now - before < SECOND * 3);
 }
 
 #[test]
-fn a_leaver_hands_over_all_and_what_was_in_use_rests_whole() {
+fn handover_transfers_all_ranges_and_keeps_reuse_delays() {
     let (mut cluster, space) = pair("10.0.0.0/28");
     let used = address(&cluster.any(0, space, 1));
     cluster.release(0, space, used, 1);
@@ -287,7 +287,7 @@ fn a_leaver_hands_over_all_and_what_was_in_use_rests_whole() {
     assert_eq!(cluster.leave_done[&0], []);
     cluster.remove(0);
     assert_eq!(cluster.owners(1, space), [(id(1), 16)].into());
-    // What the leaver knew as rested is of use before it.
+    // Addresses that were free on the departing node are assigned before the released one.
     for e in 10..23 {
         assert_ne!(address(&cluster.any(1, space, e)), used);
     }
@@ -318,7 +318,7 @@ fn a_leave_waits_for_every_live_member_and_not_for_ever() {
 }
 
 #[test]
-fn a_leaver_keeps_what_an_endpoint_still_holds() {
+fn departing_node_keeps_addresses_of_its_endpoints() {
     let (mut cluster, space) = pair("10.0.0.0/28");
     let used = address(&cluster.any(0, space, 1));
     cluster.act(0, |ipam, now| ipam.leave(now));
@@ -353,7 +353,7 @@ fn a_leave_before_ready_waits_for_ready() {
 }
 
 #[test]
-fn a_release_reaches_the_owner_of_the_range_though_messages_and_askers_die() {
+fn release_reaches_the_owner_despite_crashes() {
     let (mut cluster, space) = pair("10.0.0.0/28");
     let gateway = |want| Request { space, want, within: None, purpose: Purpose::Gateway };
     let first = address(&cluster.ask(0, gateway(Want::First)));
@@ -366,7 +366,7 @@ fn a_release_reaches_the_owner_of_the_range_though_messages_and_askers_die() {
     cluster.run(SECOND * 5);
     let open = cluster.nodes[1].disk.records.keys().filter(|key| key[0] == 6).count();
     assert_eq!(open, 0);
-    // The second generation outlives a late copy of the first one's release.
+    // The second generation survives a delayed duplicate of the first generation's release.
     cluster.ask(0, gateway(Want::Exact(first))).unwrap();
     let at = space.offset(first).unwrap();
     let late = Message::Release { subject: space.subject(), at, generation: 1 };
@@ -396,7 +396,7 @@ fn an_allocation_without_endpoint_survives_its_owners_leave() {
 
 #[test]
 fn a_rolled_back_disk_stops_its_node() {
-    let (mut cluster, space) = poor_second("10.0.0.0/24");
+    let (mut cluster, space) = pair_with_one_owner("10.0.0.0/24");
     cluster.act(0, |ipam, now| ipam.found_cluster(&super::cluster::pools(), now));
     cluster.run(SECOND);
     let may_inherit = |cluster: &Cluster| cluster.nodes[0].ipam.as_ref().unwrap().knows_owners();
@@ -432,7 +432,7 @@ fn one_version_with_two_owners_is_an_alarm() {
 }
 
 #[test]
-fn every_reason_to_wake_is_served() {
+fn every_timer_reason_occurs() {
     use crate::output::Reason;
     let mut seen = BTreeSet::new();
     let mut cluster = Cluster::new(3, 1);

@@ -1,5 +1,6 @@
-//! Chance: loss, doubles, reorder, crashes at every point, splits; the invariants hold after each
-//! event (the harness judges each durable record), conservation and liveness once it is quiet.
+//! Randomised tests with loss, duplication, reordering, crashes at every point, and partitions. The
+//! invariants must hold after each event (the harness checks each durable record). Conservation and
+//! liveness must hold once the faults stop.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,11 +11,11 @@ use crate::Error;
 use crate::request::{Purpose, Request, Ticket, Want};
 use crate::space::Space;
 
-/// What the users of the cluster want: an endpoint stays at its node.
+/// The simulated users' requests. An endpoint stays on its node.
 #[derive(Default)]
 struct Users {
     endpoints: u64,
-    /// Asked for and not answered: the node and the ticket of its present life.
+    /// Unanswered requests: the node, and the ticket from its current boot.
     asked: BTreeMap<u64, (usize, Ticket)>,
     held: BTreeMap<u64, (usize, IpAddr)>,
 }
@@ -48,7 +49,7 @@ impl Users {
         }
     }
 
-    fn hear(&mut self, cluster: &mut Cluster) {
+    fn collect_answers(&mut self, cluster: &mut Cluster) {
         for (e, (node, ticket)) in self.asked.clone() {
             if let Some(answer) = cluster.answers.remove(&ticket) {
                 self.asked.remove(&e);
@@ -64,17 +65,17 @@ fn request(space: Space, want: Want, e: u64) -> Request {
     Request { space, want, within: None, purpose: Purpose::Endpoint(endpoint(e)) }
 }
 
-/// The longest that a question and its answer are on the way here.
+/// The longest simulated round trip.
 const ROUND_TRIP: Duration = Duration::from_micros(2 * 3200);
 
-/// What filling pools took.
+/// Statistics from filling pools.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 struct Filled {
-    /// Addresses that could be handed out, and those that were.
+    /// The number of usable addresses, and of those that were allocated.
     usable: u64,
     bound: u64,
-    /// Requests by the round trips that their answers took: none, one, and so on; the last counts
-    /// those that took more, too.
+    /// A histogram of requests by round trips, starting at zero. The last bucket includes higher
+    /// counts.
     trips: [u64; 6],
 }
 
@@ -86,7 +87,7 @@ impl Filled {
     }
 }
 
-/// One life of a cluster; returns a digest of what happened, and what its pool was good for.
+/// Runs one cluster. Returns a digest of its state, and the statistics from filling its pool.
 fn live(seed: u64, pool: &str) -> (Vec<Vec<u8>>, Filled) {
     let mut cluster = Cluster::new(4, seed);
     let network = definition(1, 0, pool);
@@ -97,10 +98,10 @@ fn live(seed: u64, pool: &str) -> (Vec<Vec<u8>>, Filled) {
         users.act(&mut cluster, space);
         let pause = 1 + cluster.random(400);
         cluster.run(Duration::from_millis(pause));
-        users.hear(&mut cluster);
+        users.collect_answers(&mut cluster);
         disturb(&mut cluster, &mut users, space);
     }
-    calm(&mut cluster, &mut users, space);
+    stop_faults(&mut cluster, &mut users, space);
     cluster.assert_partition(space);
     let filled = fill(&mut cluster, &mut users, space);
     cluster.assert_partition(space);
@@ -116,7 +117,7 @@ fn disturb(cluster: &mut Cluster, users: &mut Users, space: Space) {
         2 => cluster.kill(node),
         3 => cluster.no_push = !cluster.no_push,
         4 => {
-            cluster.halves = if cluster.halves.is_some() { None } else { Some([node].into()) };
+            cluster.isolated = if cluster.isolated.is_some() { None } else { Some([node].into()) };
             cluster.members_changed();
         }
         5..8 => restart_the_dead(cluster, users, space),
@@ -133,11 +134,11 @@ fn restart_the_dead(cluster: &mut Cluster, users: &mut Users, space: Space) {
     }
 }
 
-/// What a node was asked before it died is asked again, of the same endpoint.
+/// Repeats the requests that were pending when a node crashed, for the same endpoints.
 fn repeat_requests(cluster: &mut Cluster, users: &mut Users, node: usize, space: Space) {
     let asked: Vec<u64> =
         users.asked.iter().filter(|(_, at)| at.0 == node).map(|(&e, _)| e).collect();
-    users.hear(cluster);
+    users.collect_answers(cluster);
     for e in asked {
         if users.asked.contains_key(&e) {
             let ticket = cluster.submit(node, request(space, Want::Serial, e));
@@ -146,20 +147,20 @@ fn repeat_requests(cluster: &mut Cluster, users: &mut Users, node: usize, space:
     }
 }
 
-fn calm(cluster: &mut Cluster, users: &mut Users, space: Space) {
+fn stop_faults(cluster: &mut Cluster, users: &mut Users, space: Space) {
     (cluster.loss, cluster.duplicate, cluster.no_push) = (0, 0, false);
-    cluster.halves = None;
+    cluster.isolated = None;
     for node in &mut cluster.nodes {
         node.crash = None;
     }
     cluster.members_changed();
     restart_the_dead(cluster, users, space);
     cluster.run(Duration::from_secs(90));
-    users.hear(cluster);
+    users.collect_answers(cluster);
     assert!(users.asked.is_empty(), "unanswered: {:?}", users.asked);
 }
 
-/// While an address is free anywhere, every node gets one; then none does.
+/// Checks that every node can allocate while any address is free, and that none can afterwards.
 fn fill(cluster: &mut Cluster, users: &mut Users, space: Space) -> Filled {
     let mut filled = Filled::default();
     let (low, high) = space.usable();
@@ -180,7 +181,7 @@ fn fill(cluster: &mut Cluster, users: &mut Users, space: Space) -> Filled {
     filled
 }
 
-/// Schedules of every run of the tests; the environment may ask for more.
+/// The default number of schedules, which `WEFT_IPAM_SCHEDULES` overrides.
 const SCHEDULES: u64 = 150;
 
 #[test]
@@ -195,7 +196,7 @@ fn no_schedule_binds_twice_loses_space_or_starves() {
     }
     println(&format!("{schedules} schedules held: {filled:?}"));
     assert_eq!(filled.bound, filled.usable, "a pool is usable to its last address");
-    // An owner that has nothing left says so, and all others are asked at once.
+    // An owner without free addresses refuses and forwards the ask, which saves round trips.
     let [_, one, two, more @ ..] = filled.trips;
     let more: u64 = more.iter().sum();
     assert!(one + two > 0, "something is donated");
@@ -208,7 +209,7 @@ fn one_seed_has_one_outcome() {
     assert_ne!(live(11, "10.0.0.0/27"), live(12, "10.0.0.0/27"));
 }
 
-/// Captured, and shown when the seed fails: run it alone to replay.
+/// Prints to the captured output, which identifies the seed if the test fails.
 #[expect(clippy::print_stdout, reason = "a failing seed must be named")]
 fn println(line: &str) {
     println!("{line}");

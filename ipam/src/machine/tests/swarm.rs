@@ -1,4 +1,4 @@
-//! Allocations of a Swarm leader and their replay by the next one, by schedule.
+//! Allocations of a Swarm leader and their replay by the next leader, with fixed schedules.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use crate::space::Space;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Nodes of which only the first was there at the network's birth, and owns all of it.
-fn of_the_first(n: usize, pool: &str) -> (Cluster, Space) {
+/// A cluster in which only the first node was up when the network was created, and owns all of it.
+fn with_one_owner(n: usize, pool: &str) -> (Cluster, Space) {
     let mut cluster = Cluster::new(n, 1);
     for i in 1..n {
         cluster.kill(i);
@@ -48,7 +48,7 @@ pub(super) fn free(cluster: &mut Cluster, i: usize, space: Space, at: IpAddr) {
     cluster.act(i, |ipam, now| ipam.release(space, at, &Purpose::Swarm, now));
 }
 
-/// What a node knows an address to be allocated for.
+/// The purpose of an address's allocation, as known to node `i`.
 pub(super) fn known(cluster: &Cluster, i: usize, space: Space, at: IpAddr) -> Option<Purpose> {
     cluster.nodes[i].ipam.as_ref().unwrap().allocation(space, at)
 }
@@ -59,7 +59,7 @@ fn exact(cluster: &mut Cluster, i: usize, space: Space, at: IpAddr, e: u64) -> A
 
 #[test]
 fn each_request_of_swarm_is_a_new_address_and_order_survives_a_restart() {
-    let (mut cluster, space) = of_the_first(2, "10.0.0.0/29");
+    let (mut cluster, space) = with_one_owner(2, "10.0.0.0/29");
     assert_eq!(serial(&mut cluster, 0, space), ip("10.0.0.1"));
     assert_eq!(serial(&mut cluster, 0, space), ip("10.0.0.2"));
     free(&mut cluster, 0, space, ip("10.0.0.1"));
@@ -67,7 +67,7 @@ fn each_request_of_swarm_is_a_new_address_and_order_survives_a_restart() {
     cluster.kill(0);
     cluster.start(0);
     assert_eq!(serial(&mut cluster, 0, space), ip("10.0.0.3"));
-    // An endpoint's address counts as well, and so does what another node was given.
+    // Serial order also skips endpoint addresses, and addresses allocated for other nodes.
     let purpose = Purpose::Endpoint(endpoint(1));
     let taken = cluster.ask(0, request(space, Want::Serial, purpose));
     assert_eq!(address(&taken), ip("10.0.0.4"));
@@ -81,8 +81,8 @@ fn each_request_of_swarm_is_a_new_address_and_order_survives_a_restart() {
 }
 
 #[test]
-fn a_replay_of_what_swarm_has_succeeds_on_every_node() {
-    let (mut cluster, space) = of_the_first(3, "10.0.0.0/24");
+fn replay_of_a_swarm_allocation_succeeds_on_every_node() {
+    let (mut cluster, space) = with_one_owner(3, "10.0.0.0/24");
     let taken = serial(&mut cluster, 0, space);
     cluster.run(SECOND);
     for i in 0..3 {
@@ -98,7 +98,7 @@ fn a_replay_of_what_swarm_has_succeeds_on_every_node() {
 
 #[test]
 fn a_replay_asks_a_live_owner_which_keeps_its_range() {
-    let (mut cluster, space) = of_the_first(2, "10.0.0.0/24");
+    let (mut cluster, space) = with_one_owner(2, "10.0.0.0/24");
     let owners = cluster.owners(0, space);
     for at in ["10.0.0.9", "10.0.0.10"] {
         assert_eq!(address(&replay(&mut cluster, 1, space, ip(at))), ip(at));
@@ -110,11 +110,11 @@ fn a_replay_asks_a_live_owner_which_keeps_its_range() {
 }
 
 #[test]
-fn an_owner_that_has_it_for_swarm_already_says_so_though_the_fact_is_late() {
-    let (mut cluster, space) = of_the_first(2, "10.0.0.0/24");
+fn owner_confirms_a_replay_before_the_fact_arrives() {
+    let (mut cluster, space) = with_one_owner(2, "10.0.0.0/24");
     cluster.no_push = true;
     let taken = serial(&mut cluster, 0, space);
-    cluster.lose_wire();
+    cluster.drop_in_flight();
     assert_eq!(known(&cluster, 1, space, taken), None);
     let before = cluster.now;
     assert_eq!(address(&replay(&mut cluster, 1, space, taken)), taken);
@@ -125,7 +125,7 @@ fn an_owner_that_has_it_for_swarm_already_says_so_though_the_fact_is_late() {
 }
 
 #[test]
-fn a_replay_of_what_is_bound_otherwise_is_refused() {
+fn replay_of_an_address_with_another_purpose_is_refused() {
     let mut cluster = Cluster::new(2, 1);
     let mut network = definition(1, 0, "10.0.0.0/24");
     network.subnets[0].gateway = Some(ip("10.0.0.1"));
@@ -143,7 +143,7 @@ fn a_replay_of_what_is_bound_otherwise_is_refused() {
 }
 
 #[test]
-fn what_the_definition_sets_aside_is_not_held_though_its_fact_never_came() {
+fn reserved_address_is_not_held_even_without_its_fact() {
     let mut cluster = Cluster::new(2, 1);
     let mut network = definition(1, 0, "10.0.0.0/24");
     network.subnets[0].gateway = Some(ip("10.0.0.1"));
@@ -163,8 +163,8 @@ fn what_the_definition_sets_aside_is_not_held_though_its_fact_never_came() {
 }
 
 #[test]
-fn a_resting_address_counts_as_free_for_a_leader_that_names_it() {
-    let (mut cluster, space) = of_the_first(2, "10.0.0.0/24");
+fn explicit_swarm_request_ignores_the_reuse_delay() {
+    let (mut cluster, space) = with_one_owner(2, "10.0.0.0/24");
     for i in [0, 1] {
         let taken = serial(&mut cluster, 0, space);
         for want in [Want::Exact(taken), Want::Replay(taken)] {
@@ -181,22 +181,22 @@ fn a_resting_address_counts_as_free_for_a_leader_that_names_it() {
     }
 }
 
-/// The leader owns all, allocates an address that nobody hears of, and dies.
-fn unheard(cluster: &mut Cluster, space: Space) -> IpAddr {
+/// The leader, which owns the whole pool, allocates an address and fails before replicating it.
+fn allocate_unreplicated(cluster: &mut Cluster, space: Space) -> IpAddr {
     cluster.no_push = true;
     let taken = serial(cluster, 0, space);
     cluster.kill(0);
-    cluster.lose_wire();
+    cluster.drop_in_flight();
     cluster.no_push = false;
     assert_eq!(known(cluster, 1, space, taken), None);
     taken
 }
 
 #[test]
-fn an_address_whose_owner_is_away_is_held_and_its_owner_honours_that() {
-    let (mut cluster, space) = of_the_first(2, "10.0.0.0/24");
-    let taken = unheard(&mut cluster, space);
-    // The owner never gave this one out, but the leader's store says so.
+fn returning_owner_honours_a_hold() {
+    let (mut cluster, space) = with_one_owner(2, "10.0.0.0/24");
+    let taken = allocate_unreplicated(&mut cluster, space);
+    // The owner never allocated this address, but it is in the leader's store.
     let never = ip("10.0.0.77");
     for at in [taken, never] {
         assert_eq!(address(&replay(&mut cluster, 1, space, at)), at);
@@ -220,8 +220,8 @@ fn an_address_whose_owner_is_away_is_held_and_its_owner_honours_that() {
 
 #[test]
 fn a_hold_is_durable_before_it_is_answered() {
-    let (mut cluster, space) = of_the_first(2, "10.0.0.0/24");
-    let taken = unheard(&mut cluster, space);
+    let (mut cluster, space) = with_one_owner(2, "10.0.0.0/24");
+    let taken = allocate_unreplicated(&mut cluster, space);
     cluster.nodes[1].crash = Some(Crash::BeforeCommit);
     let ticket = cluster.submit(1, swarm(space, Want::Replay(taken)));
     assert!(!cluster.is_live(1) && !cluster.answers.contains_key(&ticket));
@@ -237,10 +237,10 @@ fn a_hold_is_durable_before_it_is_answered() {
 }
 
 #[test]
-fn what_the_owner_wrote_unheard_ends_no_hold() {
+fn unreplicated_owner_writes_do_not_end_a_hold() {
     for rounds in [1, 3] {
-        let (mut cluster, space) = of_the_first(2, "10.0.0.0/24");
-        cluster.halves = Some([0].into());
+        let (mut cluster, space) = with_one_owner(2, "10.0.0.0/24");
+        cluster.isolated = Some([0].into());
         cluster.members_changed();
         let at = ip("10.0.0.5");
         for _ in 0..rounds {
@@ -249,7 +249,7 @@ fn what_the_owner_wrote_unheard_ends_no_hold() {
             cluster.run(SECOND * 61);
         }
         replay(&mut cluster, 1, space, at).unwrap();
-        cluster.halves = None;
+        cluster.isolated = None;
         cluster.members_changed();
         cluster.run(SECOND * 62);
         for i in [0, 1] {
@@ -261,14 +261,14 @@ fn what_the_owner_wrote_unheard_ends_no_hold() {
 }
 
 #[test]
-fn an_owner_cut_off_keeps_its_endpoint_and_then_the_address_is_swarms() {
-    let (mut cluster, space) = of_the_first(2, "10.0.0.0/24");
-    cluster.halves = Some([0].into());
+fn partitioned_owner_keeps_its_endpoint_on_a_held_address() {
+    let (mut cluster, space) = with_one_owner(2, "10.0.0.0/24");
+    cluster.isolated = Some([0].into());
     cluster.members_changed();
     let at = ip("10.0.0.5");
     exact(&mut cluster, 0, space, at, 1).unwrap();
     replay(&mut cluster, 1, space, at).unwrap();
-    cluster.halves = None;
+    cluster.isolated = None;
     cluster.members_changed();
     cluster.run(SECOND * 2);
     let purpose = |cluster: &Cluster| cluster.nodes[0].ipam.as_ref().unwrap().purpose(space, at);
@@ -290,8 +290,8 @@ fn an_owner_cut_off_keeps_its_endpoint_and_then_the_address_is_swarms() {
 
 #[test]
 fn a_hold_is_released_by_its_owner_once_that_is_back() {
-    let (mut cluster, space) = of_the_first(3, "10.0.0.0/24");
-    let taken = unheard(&mut cluster, space);
+    let (mut cluster, space) = with_one_owner(3, "10.0.0.0/24");
+    let taken = allocate_unreplicated(&mut cluster, space);
     replay(&mut cluster, 1, space, taken).unwrap();
     cluster.run(SECOND);
     free(&mut cluster, 1, space, taken);
@@ -311,13 +311,13 @@ fn a_hold_is_released_by_its_owner_once_that_is_back() {
 #[test]
 fn a_replay_after_a_release_that_is_under_way_outlives_it() {
     for back in [false, true] {
-        let (mut cluster, space) = of_the_first(2, "10.0.0.0/24");
+        let (mut cluster, space) = with_one_owner(2, "10.0.0.0/24");
         let taken = serial(&mut cluster, 0, space);
         cluster.run(SECOND);
         cluster.kill(0);
         free(&mut cluster, 1, space, taken);
         if back {
-            // The owner lives, and hears of the release late.
+            // The owner is alive, and receives the release late.
             cluster.loss = 1000;
             cluster.start(0);
             cluster.run(SECOND / 2);
@@ -336,7 +336,7 @@ fn a_replay_after_a_release_that_is_under_way_outlives_it() {
 
 #[test]
 fn a_replay_waits_for_an_owner_that_is_not_ready_or_dies() {
-    let (mut cluster, space) = of_the_first(2, "10.0.0.0/24");
+    let (mut cluster, space) = with_one_owner(2, "10.0.0.0/24");
     let at = ip("10.0.0.5");
     cluster.kill(0);
     cluster.boot(0);
@@ -365,7 +365,7 @@ fn a_replay_waits_for_an_owner_that_is_not_ready_or_dies() {
 
 #[test]
 fn a_late_copy_of_an_ask_allocates_nothing() {
-    let (mut cluster, space) = of_the_first(2, "10.0.0.0/24");
+    let (mut cluster, space) = with_one_owner(2, "10.0.0.0/24");
     let at = ip("10.0.0.5");
     for terms in [Terms::Exact, Terms::Replay] {
         replay(&mut cluster, 1, space, at).unwrap();
@@ -388,9 +388,9 @@ fn a_late_copy_of_an_ask_allocates_nothing() {
 }
 
 #[test]
-fn the_heir_of_a_range_honours_what_was_held_there() {
-    let (mut cluster, space) = of_the_first(3, "10.0.0.0/24");
-    let at = unheard(&mut cluster, space);
+fn successor_honours_a_hold() {
+    let (mut cluster, space) = with_one_owner(3, "10.0.0.0/24");
+    let at = allocate_unreplicated(&mut cluster, space);
     replay(&mut cluster, 1, space, at).unwrap();
     cluster.start(0);
     cluster.act(0, |ipam, now| ipam.leave(now));
@@ -409,7 +409,7 @@ fn the_heir_of_a_range_honours_what_was_held_there() {
 #[test]
 fn two_nodes_that_ask_for_a_gateway_at_once_get_the_same() {
     for late in [0, 1, 2, 3, 4] {
-        let (mut cluster, space) = of_the_first(3, "10.0.0.0/24");
+        let (mut cluster, space) = with_one_owner(3, "10.0.0.0/24");
         cluster.no_push = true;
         let gateway = || request(space, Want::First, Purpose::Gateway);
         let mut tickets = vec![cluster.submit(1, gateway())];
@@ -423,7 +423,7 @@ fn two_nodes_that_ask_for_a_gateway_at_once_get_the_same() {
 
 #[test]
 fn a_gateway_without_address_is_the_first_or_none() {
-    let (mut cluster, space) = of_the_first(2, "10.0.0.0/24");
+    let (mut cluster, space) = with_one_owner(2, "10.0.0.0/24");
     let gateway = |want| request(space, want, Purpose::Gateway);
     assert_eq!(address(&cluster.any(1, space, 1)), ip("10.0.0.171"));
     exact(&mut cluster, 1, space, ip("10.0.0.1"), 2).unwrap();
@@ -431,7 +431,7 @@ fn a_gateway_without_address_is_the_first_or_none() {
         let refused = cluster.ask(i, gateway(Want::First));
         assert_eq!(refused, Err(Error::IpAlreadyAllocated));
     }
-    // One that is named is the gateway from then on.
+    // An explicitly requested address becomes the gateway.
     let named = address(&cluster.ask(1, gateway(Want::Exact(ip("10.0.0.9")))));
     cluster.run(SECOND);
     for i in [0, 1] {
@@ -441,7 +441,7 @@ fn a_gateway_without_address_is_the_first_or_none() {
 
 #[test]
 fn one_auxiliary_address_is_shared_by_its_name() {
-    let (mut cluster, space) = of_the_first(3, "10.0.0.0/24");
+    let (mut cluster, space) = with_one_owner(3, "10.0.0.0/24");
     let at = ip("10.0.0.9");
     let dns = |at| request(space, Want::Exact(at), Purpose::Auxiliary("dns".into()));
     cluster.no_push = true;
