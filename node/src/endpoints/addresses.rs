@@ -69,7 +69,7 @@ impl Wanted {
         for address in addresses {
             let slot = if address.is_ipv4() { &mut wanted.v4 } else { &mut wanted.v6 };
             if slot.replace(*address).is_some() {
-                return Err(ControlError::invalid("an endpoint can have only one address per family")
+                return Err(ControlError::invalid("an endpoint can have only one address of each family")
                     .with_hint("give at most one for IPv4 and one for IPv6"));
             }
             wanted.keep(definition, &format!("address `{address}`"), |subnet| {
@@ -88,7 +88,7 @@ impl Wanted {
         }
         for range in ranges {
             if wanted.ranges.iter().any(|other| other.is_ipv4() == range.is_ipv4()) {
-                return Err(ControlError::invalid("an endpoint can have only one range per family")
+                return Err(ControlError::invalid("an endpoint can have only one range of each family")
                     .with_hint("give at most one for IPv4 and one for IPv6"));
             }
             wanted.ranges.push(*range);
