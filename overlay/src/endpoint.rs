@@ -1,4 +1,4 @@
-//! An endpoint of this node: its addresses, and the sandbox it is joined to.
+//! A local endpoint: its addresses and the sandbox it is joined to.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -15,7 +15,7 @@ use crate::publish::PublishedPort;
 use crate::record::PeerRecord;
 use crate::segment::Pool;
 
-/// What an endpoint is given for its whole life.
+/// The addresses of an endpoint, fixed for its lifetime.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Addresses {
     /// IPv4; the prefix length is taken from the pool.
@@ -24,24 +24,24 @@ pub struct Addresses {
     pub v6: Option<IpNetwork>,
     /// Unicast, unique in its segment.
     pub mac: Mac,
-    /// When and by whom they were allocated.
+    /// When and by which node the addresses were allocated.
     pub stamp: Stamp,
     /// See [`crate::PeerRecord::replaces`].
     pub replaces: Option<Stamp>,
 }
 
-/// Who puts an endpoint's interface where it is used.
+/// How an endpoint's interface gets into its container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FarEnd {
-    /// We do: it is born in the sandbox under its name, addressed and routed.
+    /// Weft creates the interface in the sandbox, with its name, addresses and routes.
     Placed(Sandbox),
-    /// A container engine does: it takes the link [`crate::names::handed`] from the host's
-    /// namespace, moves it into the sandbox and sets it up there.
+    /// A container engine moves the link [`crate::names::handed`] from the host's namespace into
+    /// the sandbox and configures it there.
     Handed(HandOver),
 }
 
 impl FarEnd {
-    /// The sandbox and the name under which we make it; the host's path is empty.
+    /// The namespace path and name that the interface is created with. The host's path is empty.
     pub(crate) fn interface(&self, endpoint: EndpointId) -> (PathBuf, String) {
         match self {
             Self::Placed(sandbox) => (sandbox.path.clone(), sandbox.ifname.clone()),
@@ -62,46 +62,47 @@ impl From<HandOver> for FarEnd {
     }
 }
 
-/// Where an endpoint's interface appears.
+/// The location of an endpoint's interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sandbox {
     /// Path of the namespace.
     pub path: PathBuf,
-    /// Name of the interface there.
+    /// Name of the interface in that namespace.
     pub ifname: String,
     /// Whether this endpoint carries the sandbox's default routes.
     pub default_route: DefaultRoute,
-    /// Static routes, beside those the network needs.
+    /// Static routes, in addition to those the network needs.
     pub routes: Vec<Route>,
 }
 
 /// A sandbox joined to several networks has its default routes through one of them only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum DefaultRoute {
-    /// Through the gateway, where the network has a way out.
+    /// Through the gateway, if the network has egress.
     #[default]
     Gateway,
-    /// None through this endpoint.
+    /// No default route through this endpoint.
     Elsewhere,
 }
 
-/// An endpoint of this node, checked against its network.
+/// A local endpoint, validated against its network.
 #[derive(Debug)]
 pub(crate) struct Endpoint {
-    /// What the others are told.
+    /// The data announced to other nodes.
     pub(crate) peer: Peer,
-    /// Where it is joined to, if it is.
+    /// The container side; `None` while not joined.
     pub(crate) far: Option<FarEnd>,
-    /// Ports of the host that lead to it; none while it is not joined.
+    /// Published host ports; empty while not joined.
     pub(crate) published: BTreeSet<PublishedPort>,
-    /// How much of its traffic passes.
+    /// Bandwidth limits.
     pub(crate) limits: Limits,
     v4: Option<Pool>,
     v6: Option<Pool>,
 }
 
 impl Endpoint {
-    /// Places the addresses, which must lie in one segment: an endpoint has one interface.
+    /// Finds the pools of the addresses. They must be in one segment, because an endpoint has one
+    /// interface.
     pub(crate) fn new(
         id: EndpointId,
         addresses: Addresses,
@@ -133,7 +134,7 @@ impl Endpoint {
         })
     }
 
-    /// The pools it has addresses of.
+    /// The pools that contain its addresses.
     pub(crate) fn pools(&self) -> impl Iterator<Item = &Pool> {
         self.v4.iter().chain(&self.v6)
     }
@@ -143,13 +144,13 @@ impl Endpoint {
         self.v4_address().into_iter().chain(self.v6_address())
     }
 
-    /// An address that another endpoint has too.
+    /// Returns an address that both endpoints have.
     pub(crate) fn shares_address(&self, other: &Self) -> Option<IpAddr> {
         let v4 = self.peer.v4.filter(|ip| Some(*ip) == other.peer.v4).map(IpAddr::V4);
         v4.or_else(|| self.peer.v6.filter(|ip| Some(*ip) == other.peer.v6).map(IpAddr::V6))
     }
 
-    /// What is published while it is joined.
+    /// The record that is published while the endpoint is joined.
     pub(crate) fn record(&self) -> PeerRecord {
         let Peer { mac, vtep, stamp, replaces, .. } = self.peer;
         PeerRecord { v4: self.v4_address(), v6: self.v6_address(), mac, vtep, stamp, replaces }
@@ -178,7 +179,7 @@ pub(crate) fn family_v6(address: IpNetwork) -> Option<Ipv6Addr> {
     }
 }
 
-/// Says whether Linux takes it as the name of an interface, and `lo` and the like are not meant.
+/// Whether the name is a valid Linux interface name and not a reserved one such as `lo`.
 pub(crate) fn is_interface_name(name: &str) -> bool {
     (1..=15).contains(&name.len())
         && !["lo", ".", "..", "all", "default"].contains(&name)

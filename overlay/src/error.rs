@@ -1,4 +1,4 @@
-//! Why the planner refuses.
+//! The planner's errors.
 
 use std::net::IpAddr;
 
@@ -7,21 +7,21 @@ use weft_api::{EndpointId, Mac, NetworkId, Vni};
 
 use crate::record::RecordError;
 
-/// A call refused. None of them changes any state, and none emits an operation.
+/// A rejected call. It changes no state and emits no operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// libnetwork's `ErrNoNetwork`. The caller names a network that was not created here.
+    /// libnetwork's `ErrNoNetwork`: the network was not created on this node.
     #[error("network {0} does not exist")]
     NoNetwork(NetworkId),
-    /// The network was created here already.
+    /// The network already exists on this node.
     #[error("network {0} already exists")]
     NetworkExists(NetworkId),
-    /// The network still has endpoints here.
+    /// The network still has local endpoints.
     #[error("network {network} still has {endpoints} endpoints")]
     NetworkBusy {
         /// The network.
         network: NetworkId,
-        /// How many it has on this node.
+        /// The number of local endpoints.
         endpoints: usize,
     },
     /// The definition has no subnet.
@@ -38,37 +38,37 @@ pub enum PlanError {
         /// Its pool.
         pool: IpNetwork,
     },
-    /// Another network of this node carries the VNI.
+    /// Another network on this node uses the VNI.
     #[error("vni {vni} is used by network {by}")]
     VniTaken {
         /// The VNI.
         vni: Vni,
-        /// Who uses it.
+        /// The network that uses it.
         by: NetworkId,
     },
     /// Another network's id begins with the same digits, so the two would share kernel names.
-    #[error("network {0} has the kernel names of network {1}")]
+    #[error("network {0} would get the same device names as network {1}")]
     NameTaken(NetworkId, NetworkId),
-    /// The network is encrypted, and this node was given no keys.
+    /// The network is encrypted, and this node has no keys.
     #[error("network {0} is encrypted, and this node has no keys yet")]
     NoKeys(NetworkId),
-    /// The MTU asked for does not fit this host's uplink.
+    /// The requested MTU does not fit this host's uplink.
     #[error("mtu {asked} is too large for this host: the uplink carries at most {maximum}")]
     MtuTooLarge {
         /// From the definition.
         asked: u32,
-        /// The uplink's less the encapsulation.
+        /// The uplink's MTU minus the encapsulation overhead.
         maximum: u32,
     },
-    /// The MTU is below what the network's address families need.
+    /// The MTU is below the minimum of the network's address families.
     #[error("mtu {mtu} is too small: the network's addresses need at least {minimum}")]
     MtuTooSmall {
-        /// From the definition, or what the uplink leaves.
+        /// From the definition, or derived from the uplink's MTU.
         mtu: u32,
         /// 68 (RFC 791) or, with IPv6, 1280 (RFC 8200).
         minimum: u32,
     },
-    /// libnetwork's `ErrNoEndpoint`. The caller names an endpoint that was not created here.
+    /// libnetwork's `ErrNoEndpoint`: the endpoint was not created on this node.
     #[error("endpoint {0} does not exist")]
     NoEndpoint(EndpointId),
     /// libnetwork's `ErrEndpointExists`.
@@ -77,14 +77,14 @@ pub enum PlanError {
     /// The endpoint is joined to a sandbox: leave first.
     #[error("endpoint {0} is joined to a sandbox")]
     EndpointJoined(EndpointId),
-    /// Leave of an endpoint that no sandbox joined.
+    /// The endpoint cannot leave, because it is not joined to a sandbox.
     #[error("endpoint {0} is not joined to a sandbox")]
     NotJoined(EndpointId),
     /// An endpoint needs an address.
     #[error("endpoint {0} has no address")]
     NoAddress(EndpointId),
-    /// The address is in no pool of the network, or not one a host may have there.
-    #[error("address {address} is no host address of network {network}")]
+    /// The address is not a usable host address in any pool of the network.
+    #[error("address {address} is not a host address of network {network}")]
     AddressOutside {
         /// The network.
         network: NetworkId,
@@ -92,10 +92,10 @@ pub enum PlanError {
         address: IpAddr,
     },
     /// The IPv4 and the IPv6 address of an endpoint are in different segments.
-    #[error("pools {0} and {1} are of different segments: one endpoint cannot be in both")]
+    #[error("pools {0} and {1} are in different segments: one endpoint cannot be in both")]
     TwoSegments(IpNetwork, IpNetwork),
     /// An IPv6 address was given as IPv4, or the other way round.
-    #[error("address {0} is not of the family it was given as")]
+    #[error("address {0} has the wrong address family")]
     WrongFamily(IpNetwork),
     /// The address is the network's gateway.
     #[error("address {0} is the gateway's")]
@@ -105,25 +105,25 @@ pub enum PlanError {
     AddressTaken {
         /// The address.
         address: IpAddr,
-        /// Who has it.
+        /// The endpoint that has the address.
         by: EndpointId,
     },
-    /// The MAC is a group address, zero, or the gateway's.
-    #[error("mac {0} cannot be an endpoint's")]
+    /// The MAC is multicast, zero, or the gateway's.
+    #[error("mac {0} is not valid for an endpoint")]
     BadMac(Mac),
     /// Another endpoint of this node has the MAC in that segment.
     #[error("mac {mac} belongs to endpoint {by}")]
     MacTaken {
         /// The MAC.
         mac: Mac,
-        /// Who has it.
+        /// The endpoint that has the MAC.
         by: EndpointId,
     },
-    /// A port is to be published of an endpoint that nothing leads to from outside: its network is
-    /// internal, or has no gateway.
-    #[error("network {0} has no way out, so no port of its endpoints can be published")]
+    /// Ports cannot be published, because the network has no egress: it is internal or has no
+    /// gateway.
+    #[error("cannot publish ports: network {0} is internal or has no gateway")]
     NoWayOut(NetworkId),
-    /// The endpoint has no address to lead to, of the family of the host's address.
+    /// The endpoint has no address in the family of the host address.
     #[error("endpoint {endpoint} has no address that can be published at {address}")]
     CannotPublish {
         /// The endpoint.
@@ -134,26 +134,26 @@ pub enum PlanError {
     /// More than [`crate::publish::PUBLISHED_MAX`].
     #[error("endpoint {0} would publish {1} ports, which are too many")]
     TooManyPorts(EndpointId, usize),
-    /// The name is not one Linux gives an interface.
-    #[error("`{0}` cannot name an interface: 1 to 15 bytes without slash, colon or space")]
+    /// The name is not a valid Linux interface name.
+    #[error("invalid interface name `{0}`: use 1 to 15 bytes without slash, colon or space")]
     BadInterfaceName(String),
     /// Another endpoint has that interface name in that sandbox.
     #[error("interface {ifname} of that sandbox belongs to endpoint {by}")]
     InterfaceTaken {
         /// The interface.
         ifname: String,
-        /// Who has it.
+        /// The endpoint that has the interface.
         by: EndpointId,
     },
 }
 
-/// A table event that changed nothing. Every one is counted by [`crate::Counters`].
+/// A rejected table event. It changes nothing and is counted in [`crate::Counters`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The network was not created here.
+    /// The network was not created on this node.
     #[error("network {0} does not exist")]
     NoNetwork(NetworkId),
-    /// The event is of another table.
+    /// The event belongs to another table.
     #[error("table {0} is not the overlay's")]
     OtherTable(String),
     /// The key is not an endpoint id.
@@ -162,27 +162,27 @@ pub enum Refusal {
     /// The value is not a peer record.
     #[error("peer record of endpoint {0}: {1}")]
     Malformed(EndpointId, RecordError),
-    /// An address of the peer is no host address of the network, or the gateway's.
-    #[error("address {address} of peer {endpoint} is no host address of its network")]
+    /// An address of the peer is the gateway's, or not a host address of the network.
+    #[error("address {address} of peer {endpoint} is not a host address of its network")]
     AddressOutside {
         /// The peer.
         endpoint: EndpointId,
         /// The address.
         address: IpAddr,
     },
-    /// The peer's addresses lie in different segments, and it has one interface.
-    #[error("addresses of peer {0} are of different segments")]
+    /// The peer's addresses are in different segments, but it has only one interface.
+    #[error("addresses of peer {0} are in different segments")]
     TwoSegments(EndpointId),
-    /// The peer's MAC is a group address, zero, or the gateway's.
-    #[error("mac {mac} of peer {endpoint} cannot be an endpoint's")]
+    /// The peer's MAC is multicast, zero, or the gateway's.
+    #[error("mac {mac} of peer {endpoint} is not valid for an endpoint")]
     BadMac {
         /// The peer.
         endpoint: EndpointId,
         /// The MAC.
         mac: Mac,
     },
-    /// The peer's host has an address that no tunnel of this node reaches.
-    #[error("host address {vtep} of peer {endpoint} is not one this node can send to")]
+    /// This node's tunnels cannot reach the address of the peer's host.
+    #[error("host address {vtep} of peer {endpoint} is unreachable from this node")]
     BadVtep {
         /// The peer.
         endpoint: EndpointId,
@@ -190,6 +190,6 @@ pub enum Refusal {
         vtep: IpAddr,
     },
     /// The network has [`crate::PEERS_MAX`] peers already.
-    #[error("network {0} is full of peers")]
+    #[error("network {0} has reached the limit of remote endpoints")]
     Full(NetworkId),
 }

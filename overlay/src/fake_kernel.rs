@@ -1,7 +1,7 @@
-//! A kernel that holds what it is told: the planner's counterpart in tests and in the simulator.
+//! An in-memory kernel that executes the planner's operations in tests and in the simulator.
 //!
-//! It keeps the promises of [`crate::op`] that the planner relies on, and refuses what Linux
-//! refuses. One contract suite runs on it and on the real data plane.
+//! It provides the guarantees of [`crate::op`] that the planner relies on, and rejects the same
+//! operations as Linux. One contract suite runs against it and against the real data plane.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ use crate::op::{
 use crate::publish::PublishedPort;
 use crate::wireguard::{Found, NAMESPACE, Wireguard};
 
-/// Why the fake kernel refuses, as Linux would.
+/// An error of the fake kernel. Linux fails in the same cases.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FakeError {
     /// The operation names a namespace that is not pinned.
@@ -32,54 +32,54 @@ pub enum FakeError {
         /// The device.
         name: String,
     },
-    /// One host has one device a VNI and port.
+    /// A host can have only one device per VNI and port.
     #[error("vni {0} is in use")]
     VniInUse(Vni),
     /// The sandbox has an interface of that name.
     #[error("interface {0} exists in the sandbox")]
     InterfaceExists(String),
-    /// A port of the host leads to another endpoint.
+    /// The host port is published by another endpoint.
     #[error("port {0} is taken")]
     PortTaken(PublishedPort),
-    /// The pair that is to be adopted is not there.
+    /// The veth pair to adopt does not exist.
     #[error("port {0} is gone")]
     HandedGone(String),
 }
 
-/// The pair of an endpoint that is handed over.
+/// The veth pair of an endpoint that is handed over to a container engine.
 #[derive(Debug, Clone)]
-struct Handed {
+struct HandedPair {
     host_link: String,
-    /// Where the engine moved the far end; `None` while it waits in the host.
+    /// The sandbox that the engine moved the container end to; `None` while it is on the host.
     taken: Option<PathBuf>,
 }
 
-/// A namespace of the host's, and what it is connected to.
+/// The simulated network state of one host.
 #[derive(Debug, Clone, Default)]
 pub struct FakeKernel {
     namespaces: BTreeMap<String, ObservedNamespace>,
-    /// Endpoints' pairs by namespace and port.
+    /// Endpoints' veth pairs by namespace and port.
     pairs: BTreeMap<(String, String), EndpointLink>,
-    /// The same of those that are handed over.
-    handed: BTreeMap<(String, String), Handed>,
-    /// Ways out by the name of the host's end; the namespace is where the other end is.
-    ways: BTreeMap<String, (String, WayOut)>,
+    /// Handed-over veth pairs by namespace and port.
+    handed: BTreeMap<(String, String), HandedPair>,
+    /// Egress links by the name of the host end, with the namespace of the other end.
+    egress_links: BTreeMap<String, (String, WayOut)>,
     published: BTreeMap<EndpointId, BTreeSet<PublishedPort>>,
     wireguard: Option<Wireguard>,
-    /// What endpoints remember of others, by namespace and port.
-    memories: BTreeMap<(String, String), BTreeMap<IpAddr, Mac>>,
+    /// Endpoints' neighbour caches, by namespace and port.
+    neighbour_caches: BTreeMap<(String, String), BTreeMap<IpAddr, Mac>>,
 }
 
 impl FakeKernel {
-    /// A kernel without anything of ours.
+    /// Creates a kernel without any Weft objects.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Carries one operation out.
+    /// Executes one operation.
     ///
     /// # Errors
-    /// What it needs is not there, or what it makes is somebody else's. Nothing changed then.
+    /// A required object is missing, or a name, VNI or port is in use. Nothing is changed.
     pub fn apply(&mut self, op: &KernelOp) -> Result<(), FakeError> {
         match op {
             KernelOp::EnsureNamespace { name } => {
@@ -105,9 +105,9 @@ impl FakeKernel {
             KernelOp::EnsureLimits { namespace, port, shaper, limits } => {
                 self.ensure_limits(namespace, port, shaper, *limits)
             }
-            KernelOp::EnsureWayOut { namespace, way } => self.ensure_way_out(namespace, way),
+            KernelOp::EnsureWayOut { namespace, way } => self.ensure_egress(namespace, way),
             KernelOp::RemoveWayOut { way, .. } => {
-                self.remove_way_out(&way.host_link);
+                self.remove_egress(&way.host_link);
                 Ok(())
             }
             KernelOp::EnsurePublished { endpoint, ports } => self.publish(*endpoint, ports),
@@ -130,11 +130,11 @@ impl FakeKernel {
                 Ok(())
             }
             KernelOp::ReplaceNeighbour { namespace, device, entry } => {
-                self.asked(namespace, device)?.replace_neighbour(entry);
+                self.neighbour_device(namespace, device)?.replace_neighbour(entry);
                 Ok(())
             }
             KernelOp::RemoveNeighbour { namespace, device, entry } => {
-                if let Ok(device) = self.asked(namespace, device) {
+                if let Ok(device) = self.neighbour_device(namespace, device) {
                     device.neighbours.remove(entry);
                 }
                 Ok(())
@@ -146,7 +146,7 @@ impl FakeKernel {
         }
     }
 
-    /// Carries a batch out in order and goes on after a failure, as the executor does. Returns the
+    /// Executes a batch in order and continues after a failure, as the executor does. Returns the
     /// failures by index.
     pub fn apply_all<'a>(
         &mut self,
@@ -156,9 +156,9 @@ impl FakeKernel {
         outcomes.filter_map(|(index, outcome)| Some((index, outcome.err()?))).collect()
     }
 
-    /// Reads back all that is ours.
+    /// Reads all of Weft's kernel state.
     pub fn observe(&self) -> Observed {
-        let host_links = self.ways.keys().filter(|name| names::is_ours(name)).cloned().collect();
+        let host_links = self.egress_links.keys().filter(|name| names::is_ours(name)).cloned().collect();
         let waiting = self.handed.values().filter(|pair| pair.taken.is_none());
         let handed = waiting.map(|pair| pair.host_link.clone()).collect();
         let published = self.published.clone();
@@ -167,10 +167,10 @@ impl FakeKernel {
         Observed { namespaces: self.namespaces.clone(), host_links, handed, wireguard, published }
     }
 
-    /// A container engine moves a far end from the host into a sandbox, and sets it up there.
-    /// Returns whether it was there to take.
+    /// Simulates a container engine that moves a container end from the host into a sandbox and
+    /// sets it up. Returns whether the link was on the host.
     pub fn take(&mut self, host_link: &str, sandbox: &Path) -> bool {
-        let waits = |pair: &Handed| pair.host_link == host_link && pair.taken.is_none();
+        let waits = |pair: &HandedPair| pair.host_link == host_link && pair.taken.is_none();
         let Some((key, pair)) = self.handed.iter_mut().find(|(_, pair)| waits(pair)) else {
             return false;
         };
@@ -184,23 +184,23 @@ impl FakeKernel {
         true
     }
 
-    /// An interface in a sandbox, as its pair was made.
+    /// Returns a sandbox's interface as it was created.
     pub fn interface(&self, sandbox: &Path, ifname: &str) -> Option<&EndpointLink> {
         self.pairs.values().find(|link| is_at(link, sandbox) && link.ifname == ifname)
     }
 
-    /// The endpoint behind a port has spoken to another one, and remembers its MAC.
+    /// Adds an entry to the neighbour cache of the endpoint on a port.
     pub fn remember(&mut self, namespace: &str, port: &str, other: &Neighbour) {
         let key = (namespace.to_owned(), port.to_owned());
-        self.memories.entry(key).or_default().insert(other.ip, other.mac);
+        self.neighbour_caches.entry(key).or_default().insert(other.ip, other.mac);
     }
 
-    /// The MAC that the endpoint behind a port remembers.
+    /// Looks up a MAC in the neighbour cache of the endpoint on a port.
     pub fn remembers(&self, namespace: &str, port: &str, ip: IpAddr) -> Option<Mac> {
-        self.memories.get(&(namespace.to_owned(), port.to_owned()))?.get(&ip).copied()
+        self.neighbour_caches.get(&(namespace.to_owned(), port.to_owned()))?.get(&ip).copied()
     }
 
-    /// A sandbox vanishes, and the pairs that reach into it with it.
+    /// Deletes a sandbox, and with it the veth pairs that end there.
     pub fn vanish_sandbox(&mut self, sandbox: &Path) {
         let placed = self.pairs.iter().filter(|(_, link)| is_at(link, sandbox));
         let taken = self.handed.iter().filter(|(_, h)| h.taken.as_deref() == Some(sandbox));
@@ -221,8 +221,8 @@ impl FakeKernel {
         self.namespace(namespace)?.vxlans.get_mut(name).ok_or_else(missing)
     }
 
-    /// The device that neighbours are set on: a VXLAN device, or the bridge of one that floods.
-    fn asked(&mut self, namespace: &str, name: &str) -> Result<&mut ObservedVxlan, FakeError> {
+    /// Resolves the device of a neighbour entry: a VXLAN device, or its bridge if it floods.
+    fn neighbour_device(&mut self, namespace: &str, name: &str) -> Result<&mut ObservedVxlan, FakeError> {
         let there = &self.namespace(namespace)?.vxlans;
         let device = there.values().find(|device| device.shape.neighbours_on() == name);
         let device = device.map_or_else(|| name.to_owned(), |device| device.shape.name.clone());
@@ -299,7 +299,7 @@ impl FakeKernel {
         self.remove_link(&Place::Host, &link.host_link);
         let port = ObservedPort { bridge: link.bridge.clone(), up: true, carrier: false };
         self.namespace(namespace)?.ports.insert(link.port.clone(), port);
-        let pair = Handed { host_link: link.host_link.clone(), taken: None };
+        let pair = HandedPair { host_link: link.host_link.clone(), taken: None };
         self.handed.insert((namespace.to_owned(), link.port.clone()), pair);
         Ok(())
     }
@@ -327,7 +327,7 @@ impl FakeKernel {
 
     fn announce(&mut self, namespace: &str, ports: &[String], entry: &Neighbour) {
         for port in ports {
-            let memory = self.memories.get_mut(&(namespace.to_owned(), port.clone()));
+            let memory = self.neighbour_caches.get_mut(&(namespace.to_owned(), port.clone()));
             if let Some(mac) = memory.and_then(|memory| memory.get_mut(&entry.ip)) {
                 *mac = entry.mac;
             }
@@ -348,14 +348,14 @@ impl FakeKernel {
         Ok(())
     }
 
-    fn ensure_way_out(&mut self, namespace: &str, way: &WayOut) -> Result<(), FakeError> {
+    fn ensure_egress(&mut self, namespace: &str, way: &WayOut) -> Result<(), FakeError> {
         self.namespace(namespace)?.way_out = Some(way.network_link.clone());
-        self.ways.insert(way.host_link.clone(), (namespace.to_owned(), way.clone()));
+        self.egress_links.insert(way.host_link.clone(), (namespace.to_owned(), way.clone()));
         Ok(())
     }
 
-    fn remove_way_out(&mut self, host_link: &str) {
-        if let Some((namespace, _)) = self.ways.remove(host_link)
+    fn remove_egress(&mut self, host_link: &str) {
+        if let Some((namespace, _)) = self.egress_links.remove(host_link)
             && let Some(there) = self.namespaces.get_mut(&namespace)
         {
             there.way_out = None;
@@ -366,8 +366,8 @@ impl FakeKernel {
         self.namespaces.remove(name);
         self.pairs.retain(|(namespace, _), _| namespace != name);
         self.handed.retain(|(namespace, _), _| namespace != name);
-        self.memories.retain(|(namespace, _), _| namespace != name);
-        self.ways.retain(|_, (namespace, _)| namespace != name);
+        self.neighbour_caches.retain(|(namespace, _), _| namespace != name);
+        self.egress_links.retain(|_, (namespace, _)| namespace != name);
     }
 
     fn remove_wireguard(&mut self) {
@@ -380,8 +380,8 @@ impl FakeKernel {
     fn remove_link(&mut self, place: &Place, name: &str) {
         match place {
             Place::Host => {
-                self.remove_way_out(name);
-                let waits = |pair: &Handed| pair.host_link == name && pair.taken.is_none();
+                self.remove_egress(name);
+                let waits = |pair: &HandedPair| pair.host_link == name && pair.taken.is_none();
                 if let Some((key, _)) = self.handed.iter().find(|(_, pair)| waits(pair)) {
                     let (namespace, port) = key.clone();
                     self.remove_in_namespace(&namespace, &port);
@@ -417,10 +417,10 @@ impl FakeKernel {
         let key = (namespace.to_owned(), name.to_owned());
         self.pairs.remove(&key);
         self.handed.remove(&key);
-        self.memories.remove(&key);
+        self.neighbour_caches.remove(&key);
         if way_out {
             there.way_out = None;
-            self.ways.retain(|_, (place, _)| place != namespace);
+            self.egress_links.retain(|_, (place, _)| place != namespace);
         }
     }
 }
@@ -445,7 +445,7 @@ impl ObservedVxlan {
     }
 }
 
-/// Both want the same port of the same address.
+/// Whether both need the same port on the same host address.
 fn clash(a: &PublishedPort, b: &PublishedPort) -> bool {
     let all = |a: &PublishedPort, b: &PublishedPort| {
         a.host.is_unspecified() && a.host.is_ipv4() == b.host.is_ipv4()

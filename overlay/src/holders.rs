@@ -1,8 +1,8 @@
-//! Who has an address or a MAC that several endpoints claim.
+//! Resolves conflicts between endpoints that claim the same address or MAC.
 //!
-//! Rule: the lowest (allocation stamp, endpoint) counts, unless another claim, made later, names
-//! its stamp as the one it replaces. Whether an owner lives plays no part. So the winner is a
-//! function of the set of records, and nodes with the same records agree.
+//! The lowest (allocation stamp, endpoint) wins, unless a later claim names its stamp as replaced.
+//! Node liveness is ignored, so the winner depends only on the set of records, and nodes with the
+//! same records agree.
 
 use std::collections::btree_map::Entry;
 use std::net::IpAddr;
@@ -40,7 +40,7 @@ impl<T> Holder<T> {
     }
 }
 
-/// All claims to one thing. Nearly always there is one, and then nothing is allocated.
+/// All claims to one address or MAC. The usual single claim needs no heap allocation.
 #[derive(Debug)]
 pub(crate) struct Holders<T> {
     winner: Holder<T>,
@@ -48,7 +48,7 @@ pub(crate) struct Holders<T> {
 }
 
 impl<T> Holders<T> {
-    /// The winner, where an entry of the kernel must point at another node.
+    /// The winner, if it is on another node and therefore needs a kernel entry.
     pub(crate) fn remote(&self) -> Option<&Holder<T>> {
         match self.winner.origin {
             Origin::Peer => Some(&self.winner),
@@ -56,7 +56,7 @@ impl<T> Holders<T> {
         }
     }
 
-    /// The claim that counts.
+    /// The winning claim.
     pub(crate) fn winner(&self) -> &Holder<T> {
         &self.winner
     }
@@ -102,8 +102,8 @@ impl<T> Holders<T> {
         Some(Conflict { network, subject, winner: self.winner.claimant(), losers })
     }
 
-    /// Puts the claim that counts in the winner's place. There always is one: the latest claim
-    /// cannot be replaced, since only a later one could.
+    /// Selects the winner. One always exists: only a later claim can replace a claim, so the latest
+    /// is never replaced.
     fn elect(&mut self) {
         let replaced: Vec<(Stamp, Stamp)> =
             self.claims().filter_map(|c| c.replaces.map(|old| (old, c.stamp))).collect();
@@ -139,7 +139,7 @@ mod tests {
         }
     }
 
-    /// The lamport times of the winners when the claims come in this order, and go in this order.
+    /// The winner's Lamport time after each step, as claims are added and then removed in order.
     fn winners(claims: &[Holder<()>]) -> Vec<u64> {
         let mut map = BTreeMap::new();
         let mut seen = Vec::new();
@@ -155,21 +155,21 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_stamp_counts_in_whatever_order_claims_come() {
+    fn lowest_stamp_wins_in_any_order() {
         let (a, b, c) = (claim(1, 1, None), claim(2, 2, None), claim(3, 3, None));
         assert_eq!(winners(&[c, b, a]), [3, 2, 1, 1, 1]);
         assert_eq!(winners(&[a, b, c]), [1, 1, 1, 2, 3]);
     }
 
     #[test]
-    fn a_replaced_claim_gives_way_while_its_successor_is_there() {
+    fn replaced_claim_loses_while_successor_exists() {
         let (old, new) = (claim(1, 1, None), claim(5, 2, Some(1)));
         assert_eq!(winners(&[old, new]), [1, 5, 5]);
         assert_eq!(winners(&[new, old]), [5, 5, 1]);
     }
 
     #[test]
-    fn an_earlier_claim_cannot_replace_a_later_one_so_no_circle_closes() {
+    fn earlier_claim_cannot_replace_later_claim() {
         let (a, b) = (claim(1, 1, Some(5)), claim(5, 2, Some(1)));
         assert_eq!(winners(&[a, b]), [1, 5, 5]);
         let alone = claim(4, 4, Some(4));
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn one_stamp_twice_is_decided_by_the_endpoint() {
+    fn endpoint_id_breaks_stamp_ties() {
         let (a, b) = (claim(1, 9, None), claim(1, 2, None));
         let mut map = BTreeMap::new();
         Holders::enter(map.entry(()), a);

@@ -1,12 +1,12 @@
-//! The overlay driver: events in, kernel operations out.
+//! The overlay driver: turns events into kernel operations.
 //!
-//! [`Planner`] is pure: every call leaves operations, drained with [`Planner::poll_output`] to
-//! `None` and carried out in order, on Linux by the feature `netlink` or in tests by
-//! [`fake_kernel`]. What the kernel then holds is read back as [`observed::Observed`], and
-//! [`Planner::reconcile`] answers with the operations that repair what drifted.
+//! [`Planner`] does no I/O. After each call, drain its operations with [`Planner::poll_output`] and
+//! execute them in order: on Linux with the feature `netlink`, in tests with [`fake_kernel`]. The
+//! kernel state is read back as [`observed::Observed`], and [`Planner::reconcile`] returns the
+//! operations that repair any drift.
 //!
-//! A network becomes known, an endpoint of it joins a container's namespace, and out come the
-//! operations that build it, in order:
+//! This example creates a network and joins an endpoint to a container's namespace, which emits the
+//! operations that build the network:
 //!
 //! ```
 //! use std::collections::BTreeMap;
@@ -44,9 +44,9 @@
 //!     stamp,
 //!     replaces: None,
 //! })?;
-//! assert_eq!(planner.poll_output(), None, "nothing is built before somebody joins");
+//! assert_eq!(planner.poll_output(), None, "nothing is built before the first join");
 //!
-//! // What comes back is the record that the other nodes need.
+//! // The result is the record to publish to other nodes.
 //! let _record = planner.join(network, endpoint, Sandbox {
 //!     path: "/run/netns/web".into(),
 //!     ifname: "eth0".into(),
@@ -88,5 +88,5 @@ pub use planner::{Counters, Event, Host, Planner};
 pub use reconcile::{Drift, Kind, Knowledge, Repair};
 pub use record::{PEER_TABLE, PeerRecord, RECORD_BYTES_MAX, RecordError, decode_table_entry};
 
-/// A network has at most this many peers on other nodes.
+/// The maximum number of remote endpoints per network.
 pub const PEERS_MAX: usize = 1 << 17;

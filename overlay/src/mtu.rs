@@ -1,4 +1,4 @@
-//! What fits through a tunnel.
+//! Tunnel overhead and MTU calculation.
 
 use std::net::IpAddr;
 
@@ -8,13 +8,13 @@ use crate::planner::Host;
 /// Outer IPv4, UDP and VXLAN headers and the inner Ethernet header, in bytes (RFC 7348).
 pub const ENCAPSULATION_V4: u32 = 20 + 8 + 8 + 14;
 
-/// The same with an outer IPv6 header.
+/// The VXLAN overhead with an outer IPv6 header, in bytes.
 pub const ENCAPSULATION_V6: u32 = 40 + 8 + 8 + 14;
 
-/// What WireGuard puts around a packet, in bytes: outer IPv4 and UDP headers, its own, and its tag.
+/// The WireGuard overhead in bytes: outer IPv4 and UDP headers, WireGuard header and tag.
 pub const WIREGUARD_V4: u32 = 20 + 8 + 16 + 16;
 
-/// The same with an outer IPv6 header.
+/// The WireGuard overhead with an outer IPv6 header, in bytes.
 pub const WIREGUARD_V6: u32 = 40 + 8 + 16 + 16;
 
 /// Which address families the endpoints of a network have.
@@ -25,7 +25,7 @@ pub(crate) enum Families {
 }
 
 impl Families {
-    /// The least MTU a link of these families has (RFC 791, RFC 8200).
+    /// The minimum link MTU for these families (RFC 791, RFC 8200).
     const fn minimum(self) -> u32 {
         match self {
             Self::V4Only => 68,
@@ -44,13 +44,13 @@ pub(crate) fn largest(host: &Host, is_encrypted: bool) -> u32 {
     host.uplink_mtu.saturating_sub(overhead(host.vtep, is_encrypted))
 }
 
-/// What fits into one packet of WireGuard.
+/// The MTU of the WireGuard device.
 pub(crate) fn inside_wireguard(host: &Host) -> u32 {
     let overhead = if host.vtep.is_ipv4() { WIREGUARD_V4 } else { WIREGUARD_V6 };
     host.uplink_mtu.saturating_sub(overhead)
 }
 
-/// What tunnels put around a packet of an endpoint, to and from hosts with such addresses.
+/// The tunnel overhead per packet in bytes, for the address family of `vtep`.
 pub const fn overhead(vtep: IpAddr, is_encrypted: bool) -> u32 {
     match (vtep, is_encrypted) {
         (IpAddr::V4(_), false) => ENCAPSULATION_V4,
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_is_the_uplink_less_the_encapsulation() {
+    fn default_is_uplink_mtu_minus_overhead() {
         let over_v4 = of_network(None, Families::WithV6, maximum(&host("192.0.2.1", 1500)));
         assert_eq!(over_v4, Ok(1450));
         let over_v6 = of_network(None, Families::WithV6, maximum(&host("2001:db8::1", 1500)));
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn encryption_takes_its_part() {
+    fn encryption_reduces_the_mtu() {
         assert_eq!(largest(&host("192.0.2.1", 1500), true), 1390);
         assert_eq!(largest(&host("2001:db8::1", 1500), true), 1350);
     }
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn an_mtu_below_the_family_s_least_is_refused() {
+    fn mtu_below_family_minimum_is_refused() {
         let h = maximum(&host("192.0.2.1", 1500));
         assert_eq!(of_network(Some(68), Families::V4Only, h), Ok(68));
         let refused = |mtu, minimum| Err(PlanError::MtuTooSmall { mtu, minimum });

@@ -1,8 +1,8 @@
-//! Names of kernel objects: fixed by the ids, so that what a crash left behind is found again.
+//! Names of kernel objects. They derive from ids, so leftovers of a crash can be found again.
 //!
-//! An interface's name has at most 15 bytes. The VXLAN device, the host's end of a way out and what
-//! is handed over are born in the host's namespace, so their names differ between networks; ids
-//! are random, and a VNI belongs to one network of a cluster for ever.
+//! An interface name has at most 15 bytes. VXLAN devices, the host ends of egress links and
+//! handed-over links are created in the host's namespace, so their names must differ between
+//! networks. They do, because ids are random and a cluster never reuses a VNI for another network.
 
 use weft_api::{EndpointId, NetworkId, Vni};
 
@@ -15,23 +15,22 @@ pub fn namespace(network: NetworkId) -> String {
     format!("{NAMESPACE}{}", &digits[..DIGITS])
 }
 
-/// The host's end of a network's way out has the name of the network's namespace.
+/// The host end of a network's egress link. It has the same name as the namespace.
 pub fn host_link(network: NetworkId) -> String {
     namespace(network)
 }
 
-/// The network's end of its way out.
+/// The network end of a network's egress link.
 pub fn network_link(network: NetworkId) -> String {
     network_link_beside(&namespace(network))
 }
 
-/// The network's end that belongs to a host's end.
+/// The network end that matches a host end.
 pub(crate) fn network_link_beside(host_link: &str) -> String {
     format!("wo{}", host_link.strip_prefix(NAMESPACE).unwrap_or(host_link))
 }
 
-/// Tells whether a name in the run directory, or of a link in the host's namespace, is one that
-/// [`namespace`] gives.
+/// Whether a run directory entry or host link has a name in the format of [`namespace`].
 pub fn is_ours(name: &str) -> bool {
     has_digits(name.strip_prefix(NAMESPACE), DIGITS)
 }
@@ -51,7 +50,7 @@ pub fn vxlan(vni: Vni) -> String {
     format!("wx{vni}")
 }
 
-/// The bridge's end of an endpoint's pair.
+/// The bridge end of an endpoint's veth pair.
 pub fn port(endpoint: EndpointId) -> String {
     format!("{PORT}{}", &endpoint.to_string()[..PORT_DIGITS])
 }
@@ -59,7 +58,7 @@ pub fn port(endpoint: EndpointId) -> String {
 const PORT_DIGITS: usize = 12;
 const PORT: &str = "wp";
 
-/// The link that shapes what comes from an endpoint.
+/// The link that shapes traffic from an endpoint.
 pub fn shaper(endpoint: EndpointId) -> String {
     shaper_beside(&port(endpoint))
 }
@@ -69,24 +68,24 @@ pub(crate) fn shaper_beside(port: &str) -> String {
     format!("wi{}", port.strip_prefix(PORT).unwrap_or(port))
 }
 
-/// The host's end of a pair that a container engine takes, until it takes it.
+/// The container end of a veth pair, until a container engine moves it off the host.
 pub fn handed(endpoint: EndpointId) -> String {
     format!("{HANDED}{}", &endpoint.to_string()[..PORT_DIGITS])
 }
 
 const HANDED: &str = "wh";
 
-/// Tells whether a link in the host's namespace has a name that [`handed`] gives.
+/// Whether a host link has a name in the format of [`handed`].
 pub fn is_handed(name: &str) -> bool {
     has_digits(name.strip_prefix(HANDED), PORT_DIGITS)
 }
 
-/// Tells whether two networks would share a namespace's name.
+/// Whether two networks would get the same namespace name.
 pub(crate) fn networks_collide(a: NetworkId, b: NetworkId) -> bool {
     a.as_bytes()[..DIGITS / 2] == b.as_bytes()[..DIGITS / 2]
 }
 
-/// Tells whether two endpoints would share a port's name.
+/// Whether two endpoints would get the same port name.
 pub(crate) fn endpoints_collide(a: EndpointId, b: EndpointId) -> bool {
     a.as_bytes()[..PORT_DIGITS / 2] == b.as_bytes()[..PORT_DIGITS / 2]
 }
@@ -115,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn only_names_we_give_are_ours() {
+    fn only_generated_names_are_recognised() {
         assert!(is_ours(&namespace(NetworkId::from_bytes([0xab; 16]))));
         for name in ["weft-lab", "weft-ABABABABAB", "weft-ababababab0", "eth0", "weft-"] {
             assert!(!is_ours(name), "{name}");

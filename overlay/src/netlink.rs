@@ -1,14 +1,14 @@
-//! Carries kernel operations out, and reads back what the kernel holds.
+//! Executes kernel operations and reads the kernel state.
 //!
-//! One file per object of the kernel, one function per verb; each verb's doc names the `ip`,
-//! `bridge` or `nft` command that does the same. No such program is ever started.
+//! There is one file per kind of kernel object and one function per action. Each function documents
+//! the equivalent `ip`, `bridge` or `nft` command; these programs are never run.
 //!
-//! A [`Connection`] belongs to one network namespace for good: its socket is opened by a thread
-//! that entered it. It has one request under way at a time, so dumps never collide.
+//! A [`Connection`] is bound to one network namespace, because its socket is opened by a thread
+//! that entered it. It has one request in flight at a time, so dumps never collide.
 
 #![expect(
     clippy::wildcard_enum_match_arm,
-    reason = "the packet libraries' enums are non-exhaustive, and most of it is not ours"
+    reason = "the packet libraries' enums are non-exhaustive, and most variants are irrelevant"
 )]
 
 pub mod address;

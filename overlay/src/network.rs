@@ -1,4 +1,4 @@
-//! One network on this node: what it is made of, and what its namespace must hold.
+//! One network on this node, and the desired state of its namespace.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,18 +23,18 @@ pub(crate) struct Network {
     pub(crate) mac: Mac,
     pub(crate) mtu: u32,
     pub(crate) segments: Vec<Segment>,
-    /// None where the network is internal or has no gateway to go out through.
+    /// `None` if the network is internal or has no gateway.
     pub(crate) way: Option<WayOut>,
     pub(crate) endpoints: BTreeMap<EndpointId, Endpoint>,
     pub(crate) joined: usize,
-    /// It stays built though nobody is joined.
+    /// The namespace stays even without joined endpoints.
     pub(crate) kept: bool,
     pub(crate) peers: PeerDb,
-    /// The MTU that the definition asks for.
-    asked_mtu: Option<u32>,
+    /// The MTU in the definition.
+    requested_mtu: Option<u32>,
     families: Families,
     internal: bool,
-    /// What leaves the host leaves by WireGuard.
+    /// Traffic to other hosts goes through WireGuard.
     pub(crate) encrypted: bool,
     vtep: IpAddr,
 }
@@ -77,7 +77,7 @@ impl Network {
             joined: 0,
             kept: false,
             peers: PeerDb::new(definition.is_floating()),
-            asked_mtu: definition.mtu,
+            requested_mtu: definition.mtu,
             families,
             internal: definition.internal,
             encrypted,
@@ -85,18 +85,18 @@ impl Network {
         })
     }
 
-    /// Sends plain packets from the host's own address, which is not the one that others know.
+    /// Sets the source address of unencrypted tunnels, when it differs from the advertised one.
     pub(crate) fn send_from(&mut self, local: IpAddr) {
         for segment in self.segments.iter_mut().filter(|s| s.vxlan.origin == Origin::Host) {
             segment.vxlan.local = local;
         }
     }
 
-    /// Takes what fits through the tunnel now, where the definition asks for no MTU. Returns
-    /// whether that is another one than before.
+    /// Recomputes the MTU from the uplink, unless the definition sets one. Returns whether it
+    /// changed.
     pub(crate) fn follow(&mut self, host: &Host) -> bool {
         let maximum = mtu::largest(host, self.encrypted);
-        let Ok(mtu) = mtu::of_network(self.asked_mtu, self.families, maximum) else {
+        let Ok(mtu) = mtu::of_network(self.requested_mtu, self.families, maximum) else {
             return false;
         };
         for segment in &mut self.segments {
@@ -109,7 +109,7 @@ impl Network {
         std::mem::replace(&mut self.mtu, mtu) != mtu
     }
 
-    /// The namespace stands exactly while a sandbox is joined, or while it is kept.
+    /// The namespace exists exactly while an endpoint is joined or the network is kept.
     pub(crate) fn is_built(&self) -> bool {
         self.joined > 0 || self.kept
     }
@@ -129,7 +129,7 @@ impl Network {
         Err(why)
     }
 
-    /// Says whether an interface of this network may have the MAC.
+    /// Whether an interface in this network may use the MAC.
     pub(crate) fn admits(&self, mac: Mac) -> bool {
         mac.is_unicast() && mac != self.mac
     }
@@ -164,7 +164,7 @@ impl Network {
         Ok(endpoint)
     }
 
-    /// The operations that make the namespace with all but endpoints and peers.
+    /// The operations that create the namespace and its devices, without endpoints and peers.
     pub(crate) fn build(&self) -> impl Iterator<Item = KernelOp> {
         let namespace = &self.namespace;
         let bridges = self.segments.iter().map(|s| KernelOp::EnsureBridge {
@@ -185,8 +185,9 @@ impl Network {
             .chain(way)
     }
 
-    /// The operations that undo [`Self::build`]. VXLAN devices go first and by name: the kernel
-    /// empties a namespace some time after it is unpinned, and holds the VNI until then.
+    /// The operations that undo [`Self::build`]. VXLAN devices are removed explicitly first,
+    /// because the kernel destroys an unpinned namespace asynchronously and holds the VNI until
+    /// then.
     pub(crate) fn tear_down(&self) -> impl Iterator<Item = KernelOp> {
         let namespace = &self.namespace;
         let way = self
@@ -219,20 +220,20 @@ impl Network {
         })
     }
 
-    /// The peers, and what turns their changes into operations.
+    /// Borrows the peer database together with the converter of its changes into operations.
     pub(crate) fn programming(&mut self) -> (&mut PeerDb, Programmer<'_>) {
         let Self { peers, namespace, segments, endpoints, .. } = self;
         (peers, Programmer { namespace, segments, endpoints })
     }
 
-    /// The endpoints that are joined, with where to.
+    /// The joined endpoints and their container sides.
     pub(crate) fn joined(&self) -> impl Iterator<Item = (EndpointId, &Endpoint, &FarEnd)> {
         self.endpoints
             .iter()
             .filter_map(|(id, endpoint)| Some((*id, endpoint, endpoint.far.as_ref()?)))
     }
 
-    /// The operation that makes a joined endpoint's pair.
+    /// The operation that creates a joined endpoint's veth pair.
     pub(crate) fn ensure_endpoint(&self, id: EndpointId) -> Option<KernelOp> {
         let endpoint = self.endpoints.get(&id)?;
         let namespace = self.namespace.clone();
@@ -246,7 +247,7 @@ impl Network {
         })
     }
 
-    /// The operation that limits an endpoint's traffic, if it is limited.
+    /// The operation that applies an endpoint's bandwidth limits, if it has any.
     pub(crate) fn ensure_limits(&self, id: EndpointId) -> Option<KernelOp> {
         let endpoint = self.endpoints.get(&id).filter(|e| e.limits != Limits::default())?;
         Some(KernelOp::EnsureLimits {
@@ -263,7 +264,7 @@ impl Network {
         Some(KernelOp::EnsurePublished { endpoint: id, ports: endpoint.published.clone() })
     }
 
-    /// After its join a hand-over only ever adopts the pair.
+    /// Marks a hand-over as done, so that later operations only adopt the veth pair.
     pub(crate) fn settle(&mut self, id: EndpointId) {
         if let Some(Endpoint { far: Some(FarEnd::Handed(hand_over)), .. }) =
             self.endpoints.get_mut(&id)
@@ -296,9 +297,9 @@ impl Network {
         }
     }
 
-    /// A default route through the gateway, or else routes to the network's other pools, and what
-    /// the sandbox asks for. Segments are joined by their gateways: without one, as an internal
-    /// network may be, an endpoint reaches its own segment only.
+    /// The sandbox's static routes, plus either a default route through the gateway or routes to
+    /// the network's other pools. Gateways connect the segments, so without one (possible in an
+    /// internal network) an endpoint reaches only its own segment.
     fn routes(&self, endpoint: &Endpoint, to: &Sandbox) -> Vec<Route> {
         let default = match to.default_route {
             DefaultRoute::Gateway => !self.internal,
@@ -339,7 +340,7 @@ impl Programmer<'_> {
     pub(crate) fn op(self, change: Change) -> KernelOp {
         let namespace = self.namespace.to_owned();
         let device = |index: SegmentIndex| self.segments[index].vxlan.name.clone();
-        let asked = |index: SegmentIndex| self.segments[index].vxlan.neighbours_on().to_owned();
+        let neighbour_device = |index: SegmentIndex| self.segments[index].vxlan.neighbours_on().to_owned();
         match change {
             Change::SetFdb(at, entry) => {
                 KernelOp::ReplaceFdb { namespace, device: device(at), entry }
@@ -348,33 +349,33 @@ impl Programmer<'_> {
                 KernelOp::RemoveFdb { namespace, device: device(at), entry }
             }
             Change::SetNeighbour(at, entry) => {
-                KernelOp::ReplaceNeighbour { namespace, device: asked(at), entry }
+                KernelOp::ReplaceNeighbour { namespace, device: neighbour_device(at), entry }
             }
             Change::RemoveNeighbour(at, entry) => {
-                KernelOp::RemoveNeighbour { namespace, device: asked(at), entry }
+                KernelOp::RemoveNeighbour { namespace, device: neighbour_device(at), entry }
             }
             Change::Announce(at, entry) => KernelOp::Announce {
                 namespace,
                 bridge: self.segments[at].bridge.name.clone(),
-                ports: self.audience(at, entry.ip),
+                ports: self.recipient_ports(at, entry.ip),
                 entry,
             },
         }
     }
 
-    /// The ports of those joined to a segment, but for whoever has the address, or wants it: it
-    /// would take the announcement for that of an impostor.
-    fn audience(self, at: SegmentIndex, ip: IpAddr) -> Vec<String> {
-        let told = |e: &Endpoint| {
+    /// The ports of a segment's joined endpoints, except those that claim the address: they would
+    /// see the announcement as an address conflict.
+    fn recipient_ports(self, at: SegmentIndex, ip: IpAddr) -> Vec<String> {
+        let is_recipient = |e: &Endpoint| {
             e.far.is_some() && e.peer.segment == at && !e.peer.addresses().any(|own| own == ip)
         };
-        let told = self.endpoints.iter().filter(|(_, endpoint)| told(endpoint));
-        told.map(|(id, _)| names::port(*id)).collect()
+        let recipients = self.endpoints.iter().filter(|(_, endpoint)| is_recipient(endpoint));
+        recipients.map(|(id, _)| names::port(*id)).collect()
     }
 }
 
-/// One MAC for the gateway on every host: an endpoint that moves finds its neighbour unchanged.
-/// `0a` is locally administered, and is not what endpoints' derived MACs begin with.
+/// The gateway has the same MAC on every host, so neighbour entries stay valid when an endpoint
+/// moves. The prefix `0a` is locally administered and differs from that of derived endpoint MACs.
 fn gateway_mac(network: NetworkId) -> Mac {
     let id = network.as_bytes();
     Mac::from_bytes([0x0a, id[0], id[1], id[2], id[3], id[4]])

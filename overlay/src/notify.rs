@@ -1,4 +1,4 @@
-//! An event of the peer table, checked and taken over.
+//! Validates and applies events of the peer table.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -14,16 +14,16 @@ use crate::peer_db::Peer;
 use crate::planner::{Event, Host};
 use crate::record::PeerRecord;
 
-/// Whom an event was about.
+/// Whether an event describes a remote or a local endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Heard {
-    /// An endpoint of another node, as far as this node knows.
+pub(crate) enum EventSource {
+    /// A remote endpoint, as far as this node knows.
     Peer,
-    /// This node's VTEP: an endpoint of its own, or one that is no more.
+    /// A record with this node's VTEP: a current or former local endpoint.
     Own,
 }
 
-/// Takes one event over. A refused one leaves the peer's older record in force.
+/// Applies one event. If it is rejected, the peer's previous record stays in effect.
 pub(crate) fn apply(
     network: &mut Network,
     host: &Host,
@@ -31,18 +31,18 @@ pub(crate) fn apply(
     key: &str,
     value: &[u8],
     ops: &mut VecDeque<KernelOp>,
-) -> Result<Heard, Refusal> {
+) -> Result<EventSource, Refusal> {
     let endpoint: EndpointId = key.parse().map_err(|_| Refusal::BadKey(key.to_owned()))?;
-    let (heard, peer) = match event {
+    let (source, peer) = match event {
         Event::Create | Event::Update => {
             let record = PeerRecord::decode(value).map_err(|e| Refusal::Malformed(endpoint, e))?;
             if record.vtep == host.vtep {
-                (Heard::Own, None)
+                (EventSource::Own, None)
             } else {
-                (Heard::Peer, Some(check(network, host, endpoint, &record)?))
+                (EventSource::Peer, Some(check(network, host, endpoint, &record)?))
             }
         }
-        Event::Delete => (Heard::Peer, None),
+        Event::Delete => (EventSource::Peer, None),
     };
     let is_new = peer.is_some() && !network.peers.contains(endpoint);
     if is_new && network.peers.len() >= PEERS_MAX {
@@ -55,7 +55,7 @@ pub(crate) fn apply(
             ops.push_back(programmer.op(change));
         }
     });
-    Ok(heard)
+    Ok(source)
 }
 
 fn check(
@@ -93,7 +93,7 @@ fn check(
     Ok(Peer { segment, v4, v6, mac, vtep, stamp, replaces })
 }
 
-/// A tunnel has one family at both ends, and leads to one other host.
+/// A tunnel needs a unicast remote address in the same family as the local one.
 fn is_reachable(vtep: IpAddr, own: IpAddr) -> bool {
     let broadcast = match vtep {
         IpAddr::V4(vtep) => vtep.is_broadcast(),

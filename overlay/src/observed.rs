@@ -1,4 +1,4 @@
-//! What the kernel holds, as the executor reads it back for the reconciler.
+//! The kernel state, as the executor reads it for the reconciler.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,48 +8,44 @@ use crate::op::{Bridge, FdbEntry, Neighbour, Rates, Vxlan};
 use crate::publish::PublishedPort;
 use crate::wireguard::Found;
 
-/// Everything of ours on this host.
+/// All of Weft's kernel state on this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Observed {
     /// Network namespaces pinned in the run directory, by name.
     pub namespaces: BTreeMap<String, ObservedNamespace>,
-    /// Host ends of ways out found in the host namespace, by link name; those too of which only
-    /// rules are left.
+    /// Names of the egress links in the host's namespace, including deleted links whose rules
+    /// remain.
     pub host_links: BTreeSet<String>,
-    /// Far ends of endpoints' pairs that wait in the host namespace for a container engine, by
-    /// link name.
+    /// Names of the container ends in the host's namespace that an engine has not moved yet.
     pub handed: BTreeSet<String>,
-    /// The device that packets of encrypted networks leave by. One that is down, or does not lead
-    /// there, is left out.
+    /// The WireGuard device of encrypted networks. Omitted if it is down or not routed correctly.
     pub wireguard: Option<Found>,
-    /// Published ports by endpoint. Where what all of them need is not whole, none of an
-    /// endpoint's is there.
+    /// Published ports by endpoint. An endpoint has none here if the shared rules are incomplete.
     pub published: BTreeMap<EndpointId, BTreeSet<PublishedPort>>,
 }
 
-/// One network namespace. A bridge or VXLAN device that is down, or not set as the executor sets
-/// them, is left out: ensuring it again repairs it.
+/// One network namespace. A bridge or VXLAN device that is down or misconfigured is omitted, so
+/// that it is ensured again.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObservedNamespace {
     /// Bridges by name, their addresses in ascending order.
     pub bridges: BTreeMap<String, Bridge>,
     /// VXLAN devices by name.
     pub vxlans: BTreeMap<String, ObservedVxlan>,
-    /// Bridge ports of endpoints (veth) by name, with the bridge each is a port of and whether
-    /// it has carrier: the other end is there and up.
+    /// Endpoints' bridge ports (veth), by name.
     pub ports: BTreeMap<String, ObservedPort>,
-    /// What limits those ports, both ways or one.
+    /// The rate limits of those ports.
     pub rates: BTreeMap<String, Rates>,
-    /// Links that shape what comes from endpoints.
+    /// Links that shape traffic from endpoints.
     pub shapers: BTreeSet<String>,
-    /// The network's end of its way out, when it is there and whole (address, route).
+    /// The network end of the egress link, if it exists with its address and route.
     pub way_out: Option<String>,
 }
 
 /// One VXLAN device with its static entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObservedVxlan {
-    /// Shape.
+    /// The device's configuration.
     pub shape: Vxlan,
     /// Permanent FDB entries with a destination.
     pub fdb: BTreeSet<FdbEntry>,
@@ -62,7 +58,7 @@ pub struct ObservedVxlan {
 pub struct ObservedPort {
     /// The bridge; empty when it has none.
     pub bridge: String,
-    /// It is set up.
+    /// The port is administratively up.
     pub up: bool,
     /// Both ends are up.
     pub carrier: bool,

@@ -1,7 +1,7 @@
-//! What the planner asks of the kernel, as data.
+//! The kernel operations that the planner emits.
 //!
-//! Every operation is idempotent: `Ensure…` of what is there and `Remove…` of what is not succeed.
-//! A batch is carried out in order; neighbouring FDB and neighbour operations travel together.
+//! Every operation is idempotent: `Ensure…` succeeds if the object exists, and `Remove…` if it does
+//! not. A batch is executed in order; consecutive FDB and neighbour operations are sent together.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,14 +13,14 @@ use weft_api::{EndpointId, Mac, Vni};
 use crate::publish::PublishedPort;
 use crate::wireguard::{PublicKey, Wireguard};
 
-/// Where a link lives.
+/// The namespace of a link.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Place {
-    /// The namespace the agent runs in: the host, where the outer UDP socket lives.
+    /// The agent's own namespace, which has the outer UDP socket.
     Host,
     /// A network's namespace, pinned in the run directory under this name.
     Network(String),
-    /// A namespace somebody else made: an endpoint's sandbox, by path.
+    /// An endpoint's sandbox, by path. Weft does not create it.
     Sandbox(PathBuf),
 }
 
@@ -46,17 +46,17 @@ pub struct Bridge {
     pub addresses: Vec<IpNetwork>,
 }
 
-/// From which namespace a VXLAN device sends. It cannot change.
+/// The namespace that a VXLAN device sends from. It cannot change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Origin {
-    /// The host's: plain packets on the underlay.
+    /// The host's namespace: unencrypted packets on the underlay.
     #[default]
     Host,
-    /// The one that holds the WireGuard device and nothing else.
+    /// The namespace that holds only the WireGuard device.
     Wireguard,
 }
 
-/// A VXLAN device: created in the namespace that it sends from, living in the network's.
+/// A VXLAN device. It is created in the namespace it sends from, and placed in the network's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Vxlan {
     /// Name in the network's namespace.
@@ -71,47 +71,48 @@ pub struct Vxlan {
     pub mtu: u32,
     /// The bridge it is a port of.
     pub bridge: String,
-    /// Where it sends from.
+    /// The namespace it sends from.
     pub origin: Origin,
-    /// What of it goes to each host that its entries name.
+    /// The frames that are flooded to all hosts in its FDB.
     pub floods: Flooded,
 }
 
 impl Vxlan {
-    /// Tells whether anything goes to all hosts. Neighbours are asked themselves then, and the
-    /// bridge remembers those it is told of.
+    /// Whether any frames are flooded. If so, endpoints answer ARP and neighbour discovery
+    /// themselves, and the neighbour entries are on the bridge.
     pub fn is_flooding(&self) -> bool {
         self.floods != Flooded::Nothing
     }
 
-    /// The device whose neighbours are set: this one answers for them, unless it floods.
+    /// The device that holds the neighbour entries: this one as a proxy, or its bridge if it
+    /// floods.
     pub fn neighbours_on(&self) -> &str {
         if self.is_flooding() { &self.bridge } else { &self.name }
     }
 }
 
-/// What a segment carries to all hosts, of what has no single receiver.
+/// Which broadcast, multicast and unknown-unicast frames a segment floods to all hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Flooded {
-    /// Nothing: each host knows where everybody is.
+    /// None: each host knows the location of every endpoint.
     #[default]
     Nothing,
-    /// What asks for addresses and tells of them, and what is for a MAC that nobody knows.
+    /// ARP, neighbour discovery and unknown unicast.
     Addresses,
-    /// All of it, as one wire does.
+    /// All of them, like an Ethernet segment.
     Everything,
 }
 
-/// The pair that joins an endpoint's sandbox to its bridge; the far end is born in the sandbox.
+/// The veth pair between an endpoint's sandbox and its bridge. One end is created in the sandbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointLink {
-    /// Name of the bridge's end, in the network's namespace.
+    /// Name of the bridge end, in the network's namespace.
     pub port: String,
     /// The bridge it is a port of.
     pub bridge: String,
     /// The endpoint's namespace.
     pub sandbox: Place,
-    /// The name the interface gets there.
+    /// The interface name in the sandbox.
     pub ifname: String,
     /// Its MAC.
     pub mac: Mac,
@@ -123,35 +124,35 @@ pub struct EndpointLink {
     pub routes: Vec<Route>,
 }
 
-/// The pair of an endpoint whose far end a container engine moves into its sandbox, names,
-/// addresses and routes; until then that end waits in the host's namespace, down.
+/// A veth pair whose container end a container engine moves into the sandbox and configures. Until
+/// then that end is down, in the host's namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HandedLink {
-    /// Name of the bridge's end, in the network's namespace.
+    /// Name of the bridge end, in the network's namespace.
     pub port: String,
     /// The bridge it is a port of.
     pub bridge: String,
-    /// Name of the far end while it waits in the host's namespace.
+    /// Name of the container end while it is in the host's namespace.
     pub host_link: String,
-    /// MAC of the far end.
+    /// MAC of the container end.
     pub mac: Mac,
     /// In bytes.
     pub mtu: u32,
-    /// Whether the pair may be made.
+    /// Whether the pair may be created.
     pub hand_over: HandOver,
 }
 
-/// Whether a hand-over makes a pair. One that was taken is never made again: the far end is in a
-/// container, and the engine that could move another one there is not asking.
+/// Whether a hand-over may create the veth pair. A pair that the engine has taken is never
+/// recreated, because the engine would not move the new end into the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HandOver {
-    /// The engine waits for the far end: a pair that is not there is made.
+    /// The engine is waiting for the container end. A missing pair is created.
     First,
-    /// The far end was taken before: a pair that is not there is an error.
+    /// The engine has already taken the container end. A missing pair is an error.
     Adopted,
 }
 
-/// How much of an endpoint's traffic passes; `None` is no limit.
+/// An endpoint's bandwidth limits; `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Limits {
     /// Towards the endpoint.
@@ -161,30 +162,30 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Returns the rates alone.
+    /// Returns the rates without the bursts.
     pub fn rates(&self) -> Rates {
         let rate = |limit: Option<Limit>| limit.map(|limit| limit.rate_bytes_s);
         Rates { ingress: rate(self.ingress), egress: rate(self.egress) }
     }
 }
 
-/// A token bucket: what is too much waits.
+/// A token bucket. Excess packets are queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limit {
-    /// In bytes a second.
+    /// In bytes per second.
     pub rate_bytes_s: u64,
-    /// What may pass at once, in bytes.
+    /// The bucket size, in bytes.
     pub burst_bytes: u32,
 }
 
-/// Least burst, in bytes: the largest packet passes, and some more.
+/// The minimum burst in bytes, somewhat more than the largest packet.
 const BURST_BYTES_MIN: u64 = 32 << 10;
-/// A burst that is not given is what passes in this share of a second.
+/// The default burst is the rate divided by this number.
 const BURST_SHARE: u64 = 50;
 
 impl Limit {
-    /// Makes one of a rate in bits a second, where 0 is no limit, and a burst in bits, where 0
-    /// leaves the choice to us.
+    /// Creates a limit from a rate in bits per second and a burst in bits. A rate of 0 means no
+    /// limit, and a burst of 0 selects the default.
     pub fn of_bits(rate_bits_s: u64, burst_bits: u64) -> Option<Self> {
         if rate_bits_s == 0 {
             return None;
@@ -199,7 +200,7 @@ impl Limit {
     }
 }
 
-/// Rates at which traffic passes, in bytes a second; `None` is no limit.
+/// Rate limits in bytes per second; `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Rates {
     /// Towards the endpoint.
@@ -208,17 +209,17 @@ pub struct Rates {
     pub egress: Option<u64>,
 }
 
-/// A network's way out: a veth pair between its namespace and the host, a routing table of ours
-/// with a rule for each pool, and masquerade of what leaves.
+/// A network's egress: a veth pair between its namespace and the host, routes and routing rules for
+/// each pool, and masquerading of outgoing traffic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WayOut {
-    /// Name of the host's end.
+    /// Name of the host end.
     pub host_link: String,
-    /// Name of the network's end.
+    /// Name of the network end.
     pub network_link: String,
     /// In bytes.
     pub mtu: u32,
-    /// The network's pools, host bits zero. Empty in the removal of a leftover of which only the
+    /// The network's pools, with host bits zero. Empty when removing an orphan of which only the
     /// names are known.
     pub pools: Vec<IpNetwork>,
 }
@@ -244,102 +245,102 @@ pub struct Neighbour {
 /// One operation on the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KernelOp {
-    /// Make and pin a network's namespace, `lo` up, forwarding on.
+    /// Create and pin a network's namespace, with `lo` up and forwarding on.
     EnsureNamespace {
         /// Name in the run directory.
         name: String,
     },
-    /// Unpin it. Links in it that nothing else holds go with it.
+    /// Unpin a network's namespace. Its links are deleted with it, unless it is still in use.
     RemoveNamespace {
         /// Name in the run directory.
         name: String,
     },
-    /// Make or correct the device that packets of encrypted networks leave by, alone in its
-    /// namespace. Where a peer is heard from stays as it is, but for those that have moved.
+    /// Create or update the WireGuard device in its own namespace. Peers keep their current UDP
+    /// endpoints, except those in `moved`.
     EnsureWireguard {
-        /// Shape, keys and peers.
+        /// Configuration, keys and peers.
         device: Box<Wireguard>,
-        /// Peers that are to be looked for at another place.
+        /// Peers whose UDP endpoint must be reset.
         moved: BTreeSet<PublicKey>,
     },
-    /// Remove it with its namespace; VXLAN devices that send from there go with it.
+    /// Remove the WireGuard device, its namespace, and the VXLAN devices that send from there.
     RemoveWireguard,
-    /// Make or correct a bridge, up.
+    /// Create or repair a bridge, and set it up.
     EnsureBridge {
         /// The network's namespace.
         namespace: String,
-        /// Shape.
+        /// The desired configuration.
         bridge: Bridge,
     },
-    /// Make or correct a VXLAN device, a port of its bridge, up.
+    /// Create or repair a VXLAN device, attach it to its bridge, and set it up.
     EnsureVxlan {
         /// The network's namespace.
         namespace: String,
-        /// Shape.
+        /// The desired configuration.
         vxlan: Vxlan,
     },
-    /// Make the pair of an endpoint, both ends up, addressed and routed.
+    /// Create an endpoint's veth pair with its addresses and routes, and set both ends up.
     EnsureEndpoint {
         /// The network's namespace.
         namespace: String,
-        /// Shape.
+        /// The desired configuration.
         link: EndpointLink,
     },
-    /// Make or adopt the pair of an endpoint that is handed over: its port in place and up. What
-    /// became of the far end does not matter.
+    /// Create or adopt a veth pair for a container engine, attach its port and set the port up. The
+    /// state of the container end is ignored.
     EnsureHanded {
         /// The network's namespace.
         namespace: String,
-        /// Shape.
+        /// The desired configuration.
         link: HandedLink,
     },
-    /// Limit what passes the port of an endpoint. What comes from the endpoint passes a shaper, a
-    /// link of its own beside the port, which does not go with it.
+    /// Apply bandwidth limits to an endpoint's port. Traffic from the endpoint passes through a
+    /// shaper, a separate link that is not deleted with the port.
     EnsureLimits {
         /// The network's namespace.
         namespace: String,
-        /// The bridge's end of the endpoint's pair.
+        /// The bridge end of the endpoint's veth pair.
         port: String,
         /// Name of the shaper.
         shaper: String,
-        /// Both ways.
+        /// The limits in both directions.
         limits: Limits,
     },
-    /// Make or correct a network's way out.
+    /// Create or repair a network's egress.
     EnsureWayOut {
         /// The network's namespace.
         namespace: String,
-        /// Shape.
+        /// The desired configuration.
         way: WayOut,
     },
-    /// Remove a network's way out: links, rules, routes, masquerade.
+    /// Remove a network's egress: links, rules, routes and masquerading.
     RemoveWayOut {
         /// The network's namespace.
         namespace: String,
-        /// Shape, as it was ensured.
+        /// The configuration that was ensured.
         way: WayOut,
     },
-    /// Hold ports of the host, so that nobody else can have them, and lead what comes to them to
-    /// an endpoint. What else the endpoint published ends.
+    /// Reserve host ports and DNAT their traffic to an endpoint. This replaces the endpoint's
+    /// previously published ports.
     EnsurePublished {
         /// The endpoint.
         endpoint: EndpointId,
         /// All of its ports.
         ports: BTreeSet<PublishedPort>,
     },
-    /// Lead nothing to an endpoint any more, and let go of its ports.
+    /// Remove an endpoint's DNAT rules and release its host ports.
     RemovePublished {
         /// The endpoint.
         endpoint: EndpointId,
     },
-    /// Remove a link, and its pair with it.
+    /// Remove a link, and its veth peer if it has one.
     RemoveLink {
-        /// Where it lives.
+        /// The link's namespace.
         place: Place,
-        /// Its name there.
+        /// The link's name.
         name: String,
     },
-    /// Set an FDB entry, replacing what the MAC had.
+    /// Set an FDB entry, replacing any entry for the MAC.
     ReplaceFdb {
         /// The network's namespace.
         namespace: String,
@@ -357,7 +358,7 @@ pub enum KernelOp {
         /// The entry.
         entry: FdbEntry,
     },
-    /// Set a neighbour, replacing what the address had.
+    /// Set a neighbour entry, replacing any entry for the address.
     ReplaceNeighbour {
         /// The network's namespace.
         namespace: String,
@@ -375,17 +376,17 @@ pub enum KernelOp {
         /// The entry.
         entry: Neighbour,
     },
-    /// Tell endpoints of this host, and the bridge as their gateway, that an address has another
-    /// MAC than they may remember. Who does not remember it learns nothing, and nobody on another
-    /// host hears of it. A port, a bridge or a namespace that is gone has nobody to be told.
+    /// Announce an address's new MAC to local endpoints and to the bridge, their gateway. Only
+    /// existing cache entries are updated, and nothing is sent to other hosts. A missing port,
+    /// bridge or namespace is not an error.
     Announce {
         /// The network's namespace.
         namespace: String,
         /// The segment's bridge.
         bridge: String,
-        /// The ports of the endpoints that are told.
+        /// The ports of the receiving endpoints.
         ports: Vec<String>,
-        /// The address and the MAC it has now.
+        /// The address and its current MAC.
         entry: Neighbour,
     },
 }

@@ -1,12 +1,11 @@
-//! The peers of a network, and who has what two of them claim.
+//! A network's peers, and conflicts over their addresses and MACs.
 //!
-//! For each address and each MAC of a segment exactly one endpoint counts, and it is the same one
-//! on every node that heard the same records: see [`crate::holders`]. Everything here is indexed by
-//! what the kernel is keyed by, so that an event touches its own entries only.
+//! Each address and MAC in a segment has exactly one winning endpoint, the same on all nodes with
+//! the same records: see [`crate::holders`]. The indexes use the kernel's keys, so an event touches
+//! only its own entries.
 //!
-//! An address whose MAC is another one than before is announced: endpoints of this host may
-//! remember the one it had. That holds for one that nobody had for a while, too: see
-//! [`crate::released_addresses`].
+//! An address whose MAC changes is announced, because local endpoints may have cached the old MAC.
+//! This also applies if the address was unused in between: see [`crate::released_addresses`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -15,9 +14,9 @@ use weft_api::{EndpointId, Mac, NetworkId, Stamp};
 
 use crate::holders::{Holder, Holders, Origin};
 use crate::op::{FdbEntry, Neighbour};
-use crate::released_addresses::Gone;
+use crate::released_addresses::ReleasedAddresses;
 
-/// What several endpoints claim.
+/// The subject of a conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
     /// One address.
@@ -26,7 +25,7 @@ pub enum Subject {
     Mac(Mac),
 }
 
-/// One endpoint that claims it.
+/// An endpoint in a conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Claimant {
     /// The allocation's stamp: the lowest wins.
@@ -42,18 +41,18 @@ pub struct Claimant {
 pub struct Conflict {
     /// The network.
     pub network: NetworkId,
-    /// What they share.
+    /// The shared address or MAC.
     pub subject: Subject,
-    /// Who is programmed, on every node alike.
+    /// The endpoint that is programmed, the same on every node.
     pub winner: Claimant,
-    /// Who is not, lowest stamp first.
+    /// The other endpoints, lowest stamp first.
     pub losers: Vec<Claimant>,
 }
 
 /// A segment of its network, by index.
 pub(crate) type SegmentIndex = usize;
 
-/// What is kept of a record that passed the network's checks.
+/// A peer record that was validated against its network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Peer {
     pub(crate) segment: SegmentIndex,
@@ -76,7 +75,7 @@ impl Peer {
     }
 }
 
-/// One kernel entry that must change, or a change that endpoints must be told.
+/// A change to a kernel entry, or an announcement to local endpoints.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Change {
     SetFdb(SegmentIndex, FdbEntry),
@@ -92,20 +91,20 @@ pub(crate) struct PeerDb {
     /// Endpoints of other nodes.
     peers: BTreeMap<EndpointId, Peer>,
     /// Joined endpoints of this node. One shadows a peer of the same id.
-    here: BTreeMap<EndpointId, Peer>,
+    local: BTreeMap<EndpointId, Peer>,
     macs: BTreeMap<(SegmentIndex, Mac), Holders<()>>,
     addresses: BTreeMap<(SegmentIndex, IpAddr), Holders<Mac>>,
-    /// What addresses had that nobody has now. None of `addresses` is in it.
-    gone: Gone,
-    /// Endpoints of this node are among the neighbours: where hosts are told by whoever takes an
-    /// address, it matters who was given it.
-    lists_all: bool,
+    /// The last MACs of released addresses. Disjoint from `addresses`.
+    released: ReleasedAddresses,
+    /// Local endpoints get neighbour entries too. Floating networks need them to know the owner of
+    /// every allocated address.
+    includes_local: bool,
 }
 
 impl PeerDb {
-    /// Starts with nothing, for a network in which containers may take addresses, or not.
+    /// Creates an empty database.
     pub(crate) fn new(is_floating: bool) -> Self {
-        Self { lists_all: is_floating, ..Self::default() }
+        Self { includes_local: is_floating, ..Self::default() }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -127,33 +126,34 @@ impl PeerDb {
             Some(peer) => self.peers.insert(endpoint, peer),
             None => self.peers.remove(&endpoint),
         };
-        if !self.here.contains_key(&endpoint) {
+        if !self.local.contains_key(&endpoint) {
             let of_peer = |p| (Origin::Peer, p);
             self.exchange(endpoint, old.map(of_peer), peer.map(of_peer), emit);
         }
     }
 
-    /// Takes part on behalf of an endpoint of this node that joined.
+    /// Adds the claims of a local endpoint that joined.
     pub(crate) fn join(&mut self, endpoint: EndpointId, own: Peer, emit: impl FnMut(Change)) {
         let shadowed = self.peers.get(&endpoint).map(|p| (Origin::Peer, *p));
-        self.here.insert(endpoint, own);
+        self.local.insert(endpoint, own);
         self.exchange(endpoint, shadowed, Some((Origin::Here, own)), emit);
     }
 
-    /// Stops taking part on behalf of an endpoint of this node.
+    /// Withdraws the claims of a local endpoint.
     pub(crate) fn leave(&mut self, endpoint: EndpointId, emit: impl FnMut(Change)) {
-        let own = self.here.remove(&endpoint).map(|p| (Origin::Here, p));
+        let own = self.local.remove(&endpoint).map(|p| (Origin::Here, p));
         let shadowed = self.peers.get(&endpoint).map(|p| (Origin::Peer, *p));
         self.exchange(endpoint, own, shadowed, emit);
     }
 
-    /// Forgets what addresses had that nobody has now: no endpoint is here that could remember it.
-    pub(crate) fn forget_gone(&mut self) {
-        self.gone = Gone::default();
+    /// Forgets released addresses. Call it when no local endpoint can have cached them.
+    pub(crate) fn forget_released(&mut self) {
+        self.released = ReleasedAddresses::default();
     }
 
-    /// Takes up what a segment's neighbours had before this node knew of any. Whose MAC is another
-    /// one by now is announced; whom nobody has named yet may still come back with another one.
+    /// Compares a segment's neighbours from before a restart with the records. Changed MACs are
+    /// announced. Addresses without a record count as released, because they may return with a new
+    /// MAC.
     pub(crate) fn recall<'a>(
         &mut self,
         segment: SegmentIndex,
@@ -166,7 +166,7 @@ impl PeerDb {
                     emit(Change::Announce(segment, Neighbour { ip: *ip, mac: now }));
                 }
                 Some(_) => {}
-                None => self.gone.put((segment, *ip), *mac),
+                None => self.released.put((segment, *ip), *mac),
             }
         }
     }
@@ -189,7 +189,7 @@ impl PeerDb {
         })
     }
 
-    /// What two or more endpoints claim.
+    /// The addresses and MACs that several endpoints claim.
     pub(crate) fn conflicts(&self, network: NetworkId) -> impl Iterator<Item = Conflict> {
         let addresses = self
             .addresses
@@ -202,8 +202,8 @@ impl PeerDb {
         addresses.chain(macs)
     }
 
-    /// Replaces an endpoint's claims and emits what that changes in the kernel: new entries before
-    /// old ones go, so that a peer that moved is never without one. Announcements come last.
+    /// Replaces an endpoint's claims and emits the kernel changes. New entries come before
+    /// removals, so that a moved peer always has an entry. Announcements come last.
     fn exchange(
         &mut self,
         endpoint: EndpointId,
@@ -234,15 +234,15 @@ impl PeerDb {
                 (before, Some(now)) if *before != Some(now) => {
                     emit(Change::SetNeighbour(*segment, Neighbour { ip: *ip, mac: now }));
                 }
-                (Some(gone), None) => {
-                    emit(Change::RemoveNeighbour(*segment, Neighbour { ip: *ip, mac: *gone }));
+                (Some(released), None) => {
+                    emit(Change::RemoveNeighbour(*segment, Neighbour { ip: *ip, mac: *released }));
                 }
                 (_, _) => {}
             }
         }
         for ((segment, mac), before) in macs.iter().flatten() {
-            if let (Some(gone), None) = (before, self.fdb_entry((*segment, *mac))) {
-                emit(Change::RemoveFdb(*segment, FdbEntry { mac: *mac, vtep: *gone }));
+            if let (Some(released), None) = (before, self.fdb_entry((*segment, *mac))) {
+                emit(Change::RemoveFdb(*segment, FdbEntry { mac: *mac, vtep: *released }));
             }
         }
         for (key, before) in holders.into_iter().flatten() {
@@ -252,16 +252,16 @@ impl PeerDb {
         }
     }
 
-    /// The MAC an address has now, if it had another one `before` or when it was last heard of.
+    /// The address's current MAC, if it differs from `before` or from its MAC when it was released.
     fn changed(&mut self, key: (SegmentIndex, IpAddr), before: Option<Mac>) -> Option<Mac> {
         match (before, self.holder(key)) {
-            (Some(gone), None) => {
-                self.gone.put(key, gone);
+            (Some(released), None) => {
+                self.released.put(key, released);
                 None
             }
             (None, None) => None,
             (before, Some(now)) => {
-                before.or_else(|| self.gone.take(key)).filter(|old| *old != now).map(|_| now)
+                before.or_else(|| self.released.take(key)).filter(|old| *old != now).map(|_| now)
             }
         }
     }
@@ -274,13 +274,13 @@ impl PeerDb {
         self.listed(self.addresses.get(&key)?)
     }
 
-    /// The MAC that neighbours have for an address.
+    /// The MAC for an address's neighbour entry, if it needs one.
     fn listed(&self, holders: &Holders<Mac>) -> Option<Mac> {
-        let listed = if self.lists_all { Some(holders.winner()) } else { holders.remote() };
+        let listed = if self.includes_local { Some(holders.winner()) } else { holders.remote() };
         listed.map(|claim| claim.target)
     }
 
-    /// The MAC of whoever has an address, on whichever host.
+    /// The MAC of an address's owner, local or remote.
     fn holder(&self, key: (SegmentIndex, IpAddr)) -> Option<Mac> {
         self.addresses.get(&key).map(|holders| holders.winner().target)
     }
@@ -303,7 +303,7 @@ impl PeerDb {
     }
 }
 
-/// The kernel keys that a change of one record can concern, each once.
+/// The distinct kernel keys that a change to one record can affect.
 struct Touched {
     macs: [Option<(SegmentIndex, Mac)>; 2],
     addresses: [Option<(SegmentIndex, IpAddr)>; 4],

@@ -1,4 +1,4 @@
-//! The planner: networks, endpoints and peers in, kernel operations out.
+//! The planner, which turns networks, endpoints and peers into kernel operations.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use crate::endpoint::{self, Addresses, FarEnd};
 use crate::error::{PlanError, Refusal};
 use crate::names;
 use crate::network::Network;
-use crate::notify::{self, Heard};
+use crate::notify::{self, EventSource};
 use crate::observed::Observed;
 use crate::op::{KernelOp, Limits, Place};
 use crate::peer_db::Conflict;
@@ -19,7 +19,7 @@ use crate::reconcile::{self, Knowledge, Repair};
 use crate::record::PEER_TABLE;
 use crate::wireguard::{self, Encryption, PublicKey, Wireguard};
 
-/// The node, as its data plane sees it.
+/// This node's data plane settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Host {
     /// This node.
@@ -32,29 +32,29 @@ pub struct Host {
     pub uplink_mtu: u32,
 }
 
-/// What happened to a table entry.
+/// The kind of change to a table entry.
 pub use weft_api::driver::EventType as Event;
 
-/// What the planner refused or ignored since it was made.
+/// Counts of the events that the planner rejected or ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
     /// Events that named an unknown network or another table.
     pub misdirected: u64,
     /// Keys or values that do not decode.
     pub malformed: u64,
-    /// Records with an address, MAC or host that the network cannot have.
+    /// Records with an address, MAC or host that is invalid for the network.
     pub out_of_place: u64,
     /// Records refused because their network was full.
     pub overflow: u64,
-    /// Records that name this node's own VTEP: its own endpoints, or nobody's.
+    /// Records with this node's own VTEP: current or former local endpoints.
     pub own: u64,
 }
 
 impl Counters {
-    fn count(&mut self, outcome: &Result<Heard, Refusal>) {
+    fn count(&mut self, outcome: &Result<EventSource, Refusal>) {
         let counter = match outcome {
-            Ok(Heard::Peer) => return,
-            Ok(Heard::Own) => &mut self.own,
+            Ok(EventSource::Peer) => return,
+            Ok(EventSource::Own) => &mut self.own,
             Err(Refusal::NoNetwork(_) | Refusal::OtherTable(_)) => &mut self.misdirected,
             Err(Refusal::BadKey(_) | Refusal::Malformed(..)) => &mut self.malformed,
             Err(
@@ -91,16 +91,16 @@ pub struct Planner {
     interfaces: BTreeMap<(PathBuf, String), EndpointId>,
     ops: VecDeque<KernelOp>,
     counters: Counters,
-    /// What encrypted networks need; none until it is told.
+    /// The keys for encrypted networks; `None` until they are set.
     encryption: Option<Encryption>,
-    /// The device for encrypted networks was made.
+    /// The WireGuard device was created.
     has_wireguard: bool,
-    /// The host's own address, where `vtep` is translated to it on the way.
+    /// The host's own address, if `vtep` is a NAT address.
     local: Option<IpAddr>,
 }
 
 impl Planner {
-    /// Starts with nothing.
+    /// Creates a planner without networks.
     pub fn new(host: Host) -> Self {
         Self {
             host,
@@ -115,7 +115,7 @@ impl Planner {
         }
     }
 
-    /// Tells whom it plans for.
+    /// This node's settings.
     pub fn host(&self) -> &Host {
         &self.host
     }
@@ -126,15 +126,15 @@ impl Planner {
         self.local.unwrap_or(self.host.vtep)
     }
 
-    /// Says that others reach this host by an address that is translated to this one. To be called
-    /// before there are networks.
+    /// Sets the host's own address, if peers reach it through NAT. Call it before creating
+    /// networks.
     #[must_use]
     pub fn behind_translation(self, local: IpAddr) -> Self {
         Self { local: Some(local), ..self }
     }
 
-    /// Follows the uplink's MTU: devices of networks get what fits now, and so do interfaces of
-    /// endpoints, unless their containers chose another one.
+    /// Applies a new uplink MTU to the networks' devices and to endpoints' interfaces, except where
+    /// a container chose its own MTU.
     pub fn set_uplink_mtu(&mut self, mtu: u32) {
         self.host.uplink_mtu = mtu;
         self.ops.extend(self.ensure_wireguard(BTreeSet::new()));
@@ -167,7 +167,7 @@ impl Planner {
         Some(endpoint.peer.addresses().collect())
     }
 
-    /// Takes this node's keys for encrypted networks, and the members that have some.
+    /// Sets this node's keys and peers for encrypted networks.
     pub fn set_encryption(&mut self, encryption: Encryption) {
         if self.encryption.as_ref() == Some(&encryption) {
             return;
@@ -177,9 +177,8 @@ impl Planner {
         self.ops.extend(self.ensure_wireguard(moved));
     }
 
-    /// The device that packets of encrypted networks leave by. It stays while there is such a
-    /// network, with what other hosts agreed on with it: one that is made anew is sent what it
-    /// cannot read, until the others find out.
+    /// The WireGuard device. It stays while any encrypted network exists, to keep its sessions: a
+    /// new device cannot decrypt packets until the peers notice and repeat the handshake.
     fn wireguard(&self) -> Option<Wireguard> {
         let encryption = self.encryption.as_ref().filter(|_| self.has_wireguard)?;
         Some(Wireguard::new(encryption, &self.host))
@@ -190,10 +189,10 @@ impl Planner {
         Some(KernelOp::EnsureWireguard { device, moved })
     }
 
-    /// Makes a network known; the kernel learns of it at the first join.
+    /// Registers a network. Its kernel objects are created at the first join.
     ///
     /// # Errors
-    /// The definition cannot be carried by this host, or is here already.
+    /// This host cannot support the definition, or the network already exists.
     pub fn create_network(&mut self, definition: &Definition) -> Result<(), PlanError> {
         let id = definition.id;
         if self.networks.contains_key(&id) {
@@ -216,10 +215,10 @@ impl Planner {
         Ok(())
     }
 
-    /// Forgets a network and its peers.
+    /// Removes a network and its peers.
     ///
     /// # Errors
-    /// It is unknown, or still has endpoints here.
+    /// The network is unknown, or still has local endpoints.
     pub fn delete_network(&mut self, network: NetworkId) -> Result<(), PlanError> {
         let endpoints = self.network(network)?.endpoints.len();
         if endpoints > 0 {
@@ -235,7 +234,7 @@ impl Planner {
         Ok(())
     }
 
-    /// Forgets all networks and endpoints: what was built for them goes.
+    /// Removes all networks and endpoints, and their kernel objects.
     pub fn clear(&mut self) {
         let ids: Vec<_> = self.networks.keys().copied().collect();
         for id in ids {
@@ -251,11 +250,11 @@ impl Planner {
         }
     }
 
-    /// Keeps a network that is built, with its peers, though its last endpoint leaves: another one
-    /// is soon to come. One that is not built is not made by this.
+    /// Keeps a built network and its peers after its last endpoint leaves, because another is about
+    /// to join. Has no effect on a network that is not built.
     ///
     /// # Errors
-    /// It is unknown.
+    /// The network is unknown.
     pub fn keep(&mut self, network: NetworkId) -> Result<(), PlanError> {
         let network = self.network_mut(network)?;
         network.kept = network.is_built();
@@ -265,7 +264,7 @@ impl Planner {
     /// Ends [`Self::keep`]: removes the network's namespace if nothing is joined.
     ///
     /// # Errors
-    /// It is unknown.
+    /// The network is unknown.
     pub fn let_go(&mut self, network: NetworkId) -> Result<(), PlanError> {
         let Self { networks, ops, .. } = self;
         let found = networks.get_mut(&network).ok_or(PlanError::NoNetwork(network))?;
@@ -275,10 +274,10 @@ impl Planner {
         Ok(())
     }
 
-    /// Makes an endpoint known, with the addresses it keeps until it is deleted.
+    /// Registers an endpoint. Its addresses are fixed until it is deleted.
     ///
     /// # Errors
-    /// The network is unknown, the endpoint is here already, or it cannot have these addresses.
+    /// The network is unknown, the endpoint already exists, or the addresses are invalid or in use.
     pub fn create_endpoint(
         &mut self,
         network: NetworkId,
@@ -291,10 +290,10 @@ impl Planner {
         Ok(())
     }
 
-    /// Limits an endpoint's traffic from its next join on.
+    /// Sets an endpoint's bandwidth limits, which apply from its next join.
     ///
     /// # Errors
-    /// It is unknown, or joined.
+    /// The endpoint is unknown or joined.
     pub fn limit(
         &mut self,
         network: NetworkId,
@@ -310,10 +309,10 @@ impl Planner {
         Ok(())
     }
 
-    /// Forgets an endpoint.
+    /// Removes an endpoint.
     ///
     /// # Errors
-    /// It is unknown, or joined.
+    /// The endpoint is unknown or joined.
     pub fn delete_endpoint(
         &mut self,
         network: NetworkId,
@@ -333,8 +332,8 @@ impl Planner {
     /// publish under the endpoint's id.
     ///
     /// # Errors
-    /// It is unknown, joined already, the interface cannot have that name, or the network is
-    /// encrypted and this node has no keys.
+    /// The endpoint is unknown or already joined, the interface name is invalid or in use, or the
+    /// network is encrypted and this node has no keys.
     pub fn join(
         &mut self,
         network: NetworkId,
@@ -368,7 +367,7 @@ impl Planner {
         network.joined += 1;
         if first {
             network.peers.join(endpoint, own, |_| {});
-            network.peers.forget_gone();
+            network.peers.forget_released();
             if let Some(device) = wireguard.map(Box::new) {
                 *has_wireguard = true;
                 ops.push_back(KernelOp::EnsureWireguard { device, moved: BTreeSet::new() });
@@ -390,7 +389,7 @@ impl Planner {
     /// it is kept. The caller deletes the peer record.
     ///
     /// # Errors
-    /// It is unknown, or not joined.
+    /// The endpoint is unknown or not joined.
     pub fn leave(&mut self, network: NetworkId, endpoint: EndpointId) -> Result<(), PlanError> {
         let Self { networks, interfaces, ops, .. } = self;
         let network = networks.get_mut(&network).ok_or(PlanError::NoNetwork(network))?;
@@ -423,10 +422,10 @@ impl Planner {
         Ok(())
     }
 
-    /// The addresses at which the outside can be led to a joined endpoint.
+    /// The addresses of a joined endpoint that published ports can forward to.
     ///
     /// # Errors
-    /// It is unknown or not joined, or its network has no way out.
+    /// The endpoint is unknown or not joined, or its network has no egress.
     pub fn publishable(
         &self,
         network: NetworkId,
@@ -435,12 +434,11 @@ impl Planner {
         self.network(network)?.publishable(endpoint)
     }
 
-    /// Leads ports of the host to a joined endpoint, until it leaves. Whatever it published before
-    /// and is not among them ends.
+    /// Publishes host ports for a joined endpoint until it leaves. Replaces its previous ports.
     ///
     /// # Errors
-    /// It is unknown or not joined, its network has no way out, or a port leads to what is not its
-    /// address.
+    /// The endpoint is unknown or not joined, its network has no egress, or a port's target is not
+    /// one of its addresses.
     pub fn publish(
         &mut self,
         network: NetworkId,
@@ -460,10 +458,10 @@ impl Planner {
         Ok(())
     }
 
-    /// Leads nothing to an endpoint any more; success where nothing is.
+    /// Removes an endpoint's published ports, if it has any.
     ///
     /// # Errors
-    /// It is unknown.
+    /// The endpoint is unknown.
     pub fn unpublish(&mut self, network: NetworkId, endpoint: EndpointId) -> Result<(), PlanError> {
         let found = self.network_mut(network)?.endpoints.get_mut(&endpoint);
         let found = found.ok_or(PlanError::NoEndpoint(endpoint))?;
@@ -473,10 +471,10 @@ impl Planner {
         Ok(())
     }
 
-    /// Tells which ports of the host lead to an endpoint.
+    /// Returns an endpoint's published ports.
     ///
     /// # Errors
-    /// It is unknown.
+    /// The endpoint is unknown.
     pub fn published(
         &self,
         network: NetworkId,
@@ -486,11 +484,11 @@ impl Planner {
         found.map(|e| &e.published).ok_or(PlanError::NoEndpoint(endpoint))
     }
 
-    /// Takes a change of the peer table. For an owner that merely failed nothing comes: its data
-    /// path stays.
+    /// Applies a change to the peer table. A node failure causes no event, so the data path to that
+    /// node stays.
     ///
     /// # Errors
-    /// The event changed nothing; it is counted. The caller logs it.
+    /// The event was rejected and counted. The caller logs it.
     pub fn event_notify(
         &mut self,
         event: Event,
@@ -510,19 +508,19 @@ impl Planner {
         outcome.map(|_| ())
     }
 
-    /// Returns the next operation; drained to `None` after every call.
+    /// Returns the next operation. Drain it to `None` after every call.
     pub fn poll_output(&mut self) -> Option<KernelOp> {
         self.ops.pop_front()
     }
 
-    /// Compares what the kernel holds with what it should hold. Drain and carry out
-    /// [`Self::poll_output`] before observing, or what is under way counts as drift.
+    /// Compares the kernel state with the desired state. Drain and execute [`Self::poll_output`]
+    /// before observing, or pending operations count as drift.
     pub fn reconcile(&self, observed: &Observed, knowledge: Knowledge) -> Repair {
         reconcile::reconcile(&self.networks, self.wireguard(), observed, knowledge)
     }
 
-    /// Takes up what the kernel's neighbours had before an earlier start's endpoints were joined
-    /// again: endpoints of this host may remember that. To be called once, when all of them are.
+    /// Loads the neighbour entries from before a restart, which local endpoints may have cached,
+    /// and announces changed MACs. Call it once, after all endpoints have rejoined.
     pub fn recall(&mut self, before: &Observed) {
         let Self { networks, ops, .. } = self;
         for network in networks.values_mut().filter(|network| network.is_built()) {
@@ -538,9 +536,9 @@ impl Planner {
         }
     }
 
-    /// Finds the endpoints that were handed over and whose port is gone: their container is gone
-    /// with the far end, and nothing makes them whole again. They are to be taken out with
-    /// [`Self::leave`] before [`Self::reconcile`], which passes over them. To be observed as there.
+    /// Finds handed-over endpoints whose port was deleted with their container. They cannot be
+    /// repaired, so remove them with [`Self::leave`] before [`Self::reconcile`], which ignores
+    /// them. `observed` has the same requirements as for `reconcile`.
     pub fn vanished(&self, observed: &Observed) -> Vec<(NetworkId, EndpointId)> {
         let gone = self.networks.values().flat_map(|network| {
             let there = observed.namespaces.get(&network.namespace);
@@ -559,7 +557,7 @@ impl Planner {
         self.networks.values().flat_map(|n| n.peers.conflicts(n.id)).collect()
     }
 
-    /// Returns what was refused so far.
+    /// Returns the counts of rejected and ignored events.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }

@@ -1,4 +1,4 @@
-//! Published ports: ports of the host that lead to an endpoint's.
+//! Published ports: host ports that are forwarded to an endpoint.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use crate::endpoint::Endpoint;
 use crate::error::PlanError;
 use crate::network::Network;
 
-/// An endpoint publishes at most this many ports, each family and each host address counted.
+/// The maximum number of published ports per endpoint. Each host address counts separately.
 pub const PUBLISHED_MAX: usize = 4096;
 
 /// A protocol with ports. The numbers are IANA's, as in the IP header.
@@ -27,7 +27,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// All of them.
+    /// All protocols.
     pub const ALL: [Self; 3] = [Self::Tcp, Self::Udp, Self::Sctp];
 
     /// Finds a protocol by its number.
@@ -46,12 +46,12 @@ impl fmt::Display for Protocol {
     }
 }
 
-/// One port of the host's that leads to an endpoint.
+/// A host port that is forwarded to an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PublishedPort {
-    /// Of both ports.
+    /// The protocol of both ports.
     pub protocol: Protocol,
-    /// The host's address; the unspecified one stands for all of its family.
+    /// The host's address. The unspecified address matches all addresses of its family.
     pub host: IpAddr,
     /// The host's port.
     pub host_port: u16,
@@ -61,7 +61,7 @@ pub struct PublishedPort {
     pub port: u16,
 }
 
-/// `PROTOCOL HOST HOST_PORT TO PORT`: how a rule of the firewall remembers it.
+/// `PROTOCOL HOST HOST_PORT TO PORT`, as stored in the comment of its nftables rule.
 impl fmt::Display for PublishedPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { protocol, host, host_port, to, port } = self;
@@ -69,7 +69,7 @@ impl fmt::Display for PublishedPort {
     }
 }
 
-/// The text is not one of a published port.
+/// The text is not a valid published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a published port")]
 pub struct ParsePublishedError;
@@ -95,32 +95,30 @@ impl FromStr for PublishedPort {
     }
 }
 
-/// Which port of the host's is asked for.
+/// The requested host port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostPort {
-    /// Any that is free, of those the kernel gives to programs that do not care.
+    /// Any free ephemeral port.
     Any,
-    /// The first that is free.
+    /// The first free port in the range.
     FirstOf(RangeInclusive<u16>),
 }
 
-/// A port that is to be published, before the host's port is chosen. It is the same one for all
-/// addresses.
+/// A request to publish a port, before the host port is chosen. All addresses get the same port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PortRequest {
-    /// Of both ports.
+    /// The protocol of both ports.
     pub protocol: Protocol,
-    /// Addresses of the host's, each with the endpoint's of the same family.
+    /// Pairs of a host address and an endpoint address of the same family.
     pub addresses: Vec<(IpAddr, IpAddr)>,
-    /// Which of the host's ports.
+    /// The requested host port.
     pub host_port: HostPort,
     /// The endpoint's port.
     pub port: u16,
 }
 
 impl Network {
-    /// The addresses at which the outside can be led to an endpoint: those whose pools have a way
-    /// out.
+    /// The endpoint's addresses that published ports can forward to: those in pools with egress.
     pub(crate) fn publishable(&self, id: EndpointId) -> Result<Vec<IpAddr>, PlanError> {
         let endpoint = self.endpoints.get(&id).ok_or(PlanError::NoEndpoint(id))?;
         if endpoint.far.is_none() {
@@ -131,7 +129,7 @@ impl Network {
         Ok(own.filter(|ip| way.pools.iter().any(|pool| pool.contains(*ip))).collect())
     }
 
-    /// Checks what an endpoint is to publish.
+    /// Validates the ports that an endpoint is about to publish.
     pub(crate) fn admit_published(
         &self,
         id: EndpointId,
@@ -162,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_published_port_survives_its_text() {
+    fn published_port_round_trips_through_text() {
         for (protocol, host, to) in [
             (Protocol::Tcp, "0.0.0.0", "10.1.0.2"),
             (Protocol::Udp, "192.0.2.7", "10.1.0.2"),

@@ -1,4 +1,4 @@
-//! Desired minus observed: the operations that repair drift.
+//! Compares the desired with the observed state, and computes the operations that repair drift.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,34 +12,34 @@ use crate::op::{Bridge, KernelOp, Place, Vxlan, WayOut};
 use crate::peer_db::SegmentIndex;
 use crate::wireguard::Wireguard;
 
-/// Whether the planner has heard of every peer there is.
+/// Whether the planner has received all peer records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Knowledge {
-    /// The tables are not synced since the start: FDB entries and neighbours that nobody named yet
-    /// are kept, so that a restart does not interrupt traffic.
+    /// The tables have not synced since startup. FDB and neighbour entries without a record are
+    /// kept, so that a restart does not interrupt traffic.
     Partial,
-    /// The tables are synced: what nobody named is removed.
+    /// The tables are synced. Entries without a record are removed.
     Complete,
 }
 
-/// What kind of object drifted.
+/// The kind of object that drifted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// A network's namespace.
     Namespace,
     /// A bridge.
     Bridge,
-    /// The device that packets of encrypted networks leave by.
+    /// The WireGuard device.
     Wireguard,
     /// A VXLAN device.
     Vxlan,
-    /// An endpoint's pair.
+    /// An endpoint's veth pair.
     Port,
-    /// What limits an endpoint's traffic.
+    /// An endpoint's bandwidth limits.
     Limits,
-    /// The far end of a pair that waits in the host to be taken.
+    /// A container end that is still in the host's namespace.
     Handed,
-    /// A way out.
+    /// A network's egress.
     WayOut,
     /// An endpoint's published ports.
     Published,
@@ -52,11 +52,11 @@ pub enum Kind {
 /// How many objects of one kind drifted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Drift {
-    /// They were not there.
+    /// Objects that were missing.
     pub missing: u64,
-    /// They were there in another shape.
+    /// Objects that were misconfigured.
     pub wrong: u64,
-    /// They were there and ours, and should not have been.
+    /// Orphans: Weft's objects that should not exist.
     pub stray: u64,
 }
 
@@ -64,7 +64,7 @@ pub struct Drift {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[must_use]
 pub struct Repair {
-    /// To be carried out in this order.
+    /// The operations, in execution order.
     pub ops: Vec<KernelOp>,
     /// Counts by kind; kinds without drift are absent.
     pub drift: BTreeMap<Kind, Drift>,
@@ -84,7 +84,7 @@ impl Repair {
         }
     }
 
-    /// Tells whether the kernel held what it should.
+    /// Whether the kernel was in the desired state.
     pub fn is_clean(&self) -> bool {
         self.ops.is_empty()
     }
@@ -112,7 +112,7 @@ pub(crate) fn reconcile(
         }
         let there = there.unwrap_or(&empty);
         let mut links = Links { network, there, repair: &mut repair };
-        links.remove_strays();
+        links.remove_orphans();
         links.bridges();
         let fresh = links.vxlans();
         links.way_out(observed);
@@ -123,7 +123,7 @@ pub(crate) fn reconcile(
     repair
 }
 
-/// VXLAN devices that send from its namespace are made after it.
+/// Must run before VXLAN devices are repaired, because they send from its namespace.
 fn repair_wireguard(desired: Option<Wireguard>, observed: &Observed, repair: &mut Repair) {
     let moved = match (&desired, &observed.wireguard) {
         (None, None) => return,
@@ -133,7 +133,7 @@ fn repair_wireguard(desired: Option<Wireguard>, observed: &Observed, repair: &mu
         }
         (Some(device), Some(there)) => {
             let Some(moved) = there.repair(device) else { return };
-            // That a peer went elsewhere is nobody's fault.
+            // A peer that moved does not count as drift.
             if moved.is_empty() {
                 repair.drift(Kind::Wireguard).wrong += 1;
             }
@@ -148,7 +148,7 @@ fn repair_wireguard(desired: Option<Wireguard>, observed: &Observed, repair: &mu
     repair.ops.extend(device.map(|device| KernelOp::EnsureWireguard { device, moved }));
 }
 
-/// Removes ports that lead to endpoints which are gone, or are not published any more.
+/// Removes published ports of endpoints that are gone or no longer publish any.
 fn remove_unpublished(
     networks: &BTreeMap<NetworkId, Network>,
     observed: &Observed,
@@ -174,8 +174,8 @@ fn published(network: &Network, observed: &Observed, repair: &mut Repair) {
     }
 }
 
-/// Removes what waits in the host for nobody: a join was cut short by a crash, the agent's or the
-/// engine's. The port goes with it, wherever it is.
+/// Removes orphaned container ends from the host, left when the agent or the engine crashed during
+/// a join. This also deletes their ports.
 fn remove_untaken(
     networks: &BTreeMap<NetworkId, Network>,
     observed: &Observed,
@@ -191,18 +191,18 @@ fn remove_untaken(
     }
 }
 
-/// Removes namespaces and ways out with names of ours that no network has. They go first: a VXLAN
-/// device in one of them may hold a VNI that is about to be made again.
+/// Removes Weft's namespaces and egress links that belong to no network. This comes first, because
+/// an orphaned VXLAN device may hold a VNI that is needed again.
 fn remove_leftovers(built: &BTreeMap<&str, &Network>, observed: &Observed, repair: &mut Repair) {
     let leftover = |name: &&String| names::is_ours(name) && !built.contains_key(name.as_str());
     for link in observed.host_links.iter().filter(leftover) {
         repair.drift(Kind::WayOut).stray += 1;
-        repair.ops.push(KernelOp::RemoveWayOut { namespace: link.clone(), way: bare_way(link) });
+        repair.ops.push(KernelOp::RemoveWayOut { namespace: link.clone(), way: egress_from_name(link) });
     }
     for (name, there) in observed.namespaces.iter().filter(|(name, _)| leftover(name)) {
         repair.drift(Kind::Namespace).stray += 1;
         if there.way_out.is_some() && !observed.host_links.contains(name) {
-            let way = bare_way(name);
+            let way = egress_from_name(name);
             repair.ops.push(KernelOp::RemoveWayOut { namespace: name.clone(), way });
         }
         repair.ops.extend(there.vxlans.keys().map(|device| KernelOp::RemoveLink {
@@ -213,8 +213,8 @@ fn remove_leftovers(built: &BTreeMap<&str, &Network>, observed: &Observed, repai
     }
 }
 
-/// A way out of which only the names are known. The host's end has its namespace's name.
-fn bare_way(name: &str) -> WayOut {
+/// An egress link of which only the names are known. The host end is named like its namespace.
+fn egress_from_name(name: &str) -> WayOut {
     WayOut {
         host_link: name.to_owned(),
         network_link: names::network_link_beside(name),
@@ -245,7 +245,7 @@ impl Links<'_> {
         self.repair.ops.push(KernelOp::RemoveLink { place, name: name.to_owned() });
     }
 
-    fn remove_strays(&mut self) {
+    fn remove_orphans(&mut self) {
         let (network, there) = (self.network, self.there);
         let segments = &network.segments;
         let bridges: BTreeSet<&str> = segments.iter().map(|s| s.bridge.name.as_str()).collect();
@@ -280,7 +280,7 @@ impl Links<'_> {
         }
     }
 
-    /// Returns the devices that are made anew and hold no entry.
+    /// Returns the segments whose devices are recreated and therefore have no entries.
     fn vxlans(&mut self) -> BTreeSet<SegmentIndex> {
         let mut fresh = BTreeSet::new();
         for (index, segment) in self.network.segments.iter().enumerate() {
@@ -312,7 +312,7 @@ impl Links<'_> {
         let Some(way) = &self.network.way else {
             if host_end || inner.is_some() {
                 self.repair.drift(Kind::WayOut).stray += 1;
-                let way = bare_way(&namespace);
+                let way = egress_from_name(&namespace);
                 self.repair.ops.push(KernelOp::RemoveWayOut { namespace, way });
             }
             return;
@@ -335,7 +335,7 @@ impl Links<'_> {
                 }
                 (Some(_), _) => self.repair.drift(Kind::Port).wrong += 1,
                 (None, FarEnd::Placed(_)) => self.repair.drift(Kind::Port).missing += 1,
-                // Not ours to make again: see `Planner::vanished`.
+                // Weft cannot recreate it: see `Planner::vanished`.
                 (None, FarEnd::Handed(_)) => continue,
             }
             self.repair.ops.extend(self.network.ensure_endpoint(id));
@@ -343,8 +343,8 @@ impl Links<'_> {
         }
     }
 
-    /// Limits the traffic of a port that is as it should be. What limits a port that should not be
-    /// limited is somebody else's.
+    /// Repairs the limits of an otherwise correct port. Limits that Weft did not request belong to
+    /// another program and stay.
     fn limits(&mut self, id: EndpointId, endpoint: &Endpoint) {
         let wanted = endpoint.limits.rates();
         let there = self.there.rates.get(&names::port(id)).copied().unwrap_or_default();
@@ -356,8 +356,8 @@ impl Links<'_> {
     }
 }
 
-/// Both ends of a pair are ours to keep up, unless the far one was handed over: it may wait in the
-/// host, or be down because its container wants it so.
+/// Both ends of a pair must be up, unless the container end was handed over. That end may still be
+/// on the host, or set down by its container.
 fn works(port: &ObservedPort, far: &FarEnd) -> bool {
     match far {
         FarEnd::Placed(_) => port.carrier,
@@ -365,7 +365,7 @@ fn works(port: &ObservedPort, far: &FarEnd) -> bool {
     }
 }
 
-/// The kernel gives a bridge's addresses in its own order.
+/// The kernel lists a bridge's addresses in its own order.
 fn same_bridge(desired: &Bridge, there: &Bridge) -> bool {
     let mut addresses = there.addresses.clone();
     addresses.sort_unstable();
@@ -373,8 +373,8 @@ fn same_bridge(desired: &Bridge, there: &Bridge) -> bool {
         && (&desired.name, desired.mac, desired.mtu) == (&there.name, there.mac, there.mtu)
 }
 
-/// A VXLAN device cannot change its VNI, its port, where it sends from, whether it answers for
-/// others or, in all kernels we run on, its source.
+/// Whether a VXLAN device can be updated in place. Its VNI, port, origin, proxy setting and (on the
+/// supported kernels) source address are immutable.
 fn can_become(there: &Vxlan, desired: &Vxlan) -> bool {
     (there.vni, there.port, there.local, there.origin, there.floods)
         == (desired.vni, desired.port, desired.local, desired.origin, desired.floods)
@@ -395,18 +395,18 @@ fn entries(
             Some(_) | None => (&none.0, &none.1),
         };
         let (namespace, device) = (|| network.namespace.clone(), || device.clone());
-        let asked = || segment.vxlan.neighbours_on().to_owned();
+        let neighbour_device = || segment.vxlan.neighbours_on().to_owned();
         let drift = difference(
             network.peers.fdb(index),
             fdb,
             |e| e.mac,
             knowledge,
-            |wish| {
-                repair.ops.push(match wish {
-                    Wish::Set(entry) => {
+            |change| {
+                repair.ops.push(match change {
+                    EntryChange::Set(entry) => {
                         KernelOp::ReplaceFdb { namespace: namespace(), device: device(), entry }
                     }
-                    Wish::Remove(entry) => {
+                    EntryChange::Remove(entry) => {
                         KernelOp::RemoveFdb { namespace: namespace(), device: device(), entry }
                     }
                 });
@@ -419,15 +419,15 @@ fn entries(
             neighbours,
             |e| e.ip,
             knowledge,
-            |wish| {
-                repair.ops.push(match wish {
-                    Wish::Set(entry) => KernelOp::ReplaceNeighbour {
+            |change| {
+                repair.ops.push(match change {
+                    EntryChange::Set(entry) => KernelOp::ReplaceNeighbour {
                         namespace: namespace(),
-                        device: asked(),
+                        device: neighbour_device(),
                         entry,
                     },
-                    Wish::Remove(entry) => {
-                        KernelOp::RemoveNeighbour { namespace: namespace(), device: asked(), entry }
+                    EntryChange::Remove(entry) => {
+                        KernelOp::RemoveNeighbour { namespace: namespace(), device: neighbour_device(), entry }
                     }
                 });
             },
@@ -436,33 +436,33 @@ fn entries(
     }
 }
 
-enum Wish<E> {
+enum EntryChange<E> {
     Set(E),
     Remove(E),
 }
 
-/// Walks two sorted sequences side by side: linear in both. `key` is what the kernel replaces by,
-/// and what both are sorted by first; there is one desired entry a key.
+/// Compares two sorted sequences in linear time. `key` is the kernel's key for an entry, and the
+/// primary sort key of both. There is one desired entry per key.
 fn difference<E: Ord + Clone, K: Ord>(
     desired: impl Iterator<Item = E>,
     observed: &BTreeSet<E>,
     key: impl Fn(&E) -> K,
     knowledge: Knowledge,
-    mut wish: impl FnMut(Wish<E>),
+    mut emit: impl FnMut(EntryChange<E>),
 ) -> Drift {
     let mut drift = Drift::default();
     let mut there = observed.iter().peekable();
-    let stray = |entry: &E, drift: &mut Drift, wish: &mut dyn FnMut(Wish<E>)| match knowledge {
+    let stray = |entry: &E, drift: &mut Drift, emit: &mut dyn FnMut(EntryChange<E>)| match knowledge {
         Knowledge::Complete => {
             drift.stray += 1;
-            wish(Wish::Remove(entry.clone()));
+            emit(EntryChange::Remove(entry.clone()));
         }
         Knowledge::Partial => {}
     };
     let mut same_key = Vec::new();
     for entry in desired {
         while let Some(other) = there.next_if(|o| key(o) < key(&entry)) {
-            stray(other, &mut drift, &mut wish);
+            stray(other, &mut drift, &mut emit);
         }
         same_key.clear();
         while let Some(other) = there.next_if(|o| key(o) == key(&entry)) {
@@ -471,7 +471,7 @@ fn difference<E: Ord + Clone, K: Ord>(
         if same_key.contains(&&entry) {
             for other in same_key.iter().filter(|o| **o != &entry) {
                 drift.stray += 1;
-                wish(Wish::Remove(E::clone(other)));
+                emit(EntryChange::Remove(E::clone(other)));
             }
             continue;
         }
@@ -480,10 +480,10 @@ fn difference<E: Ord + Clone, K: Ord>(
         } else {
             drift.wrong += 1;
         }
-        wish(Wish::Set(entry));
+        emit(EntryChange::Set(entry));
     }
     for other in there {
-        stray(other, &mut drift, &mut wish);
+        stray(other, &mut drift, &mut emit);
     }
     drift
 }

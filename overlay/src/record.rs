@@ -1,4 +1,4 @@
-//! The peer record: what a node tells the others of an endpoint that joined.
+//! The peer record, which announces a joined endpoint to other nodes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,43 +11,43 @@ use weft_api::{Mac, Stamp};
 /// The table of peers. Key: the endpoint's id in text. Value: a [`PeerRecord`].
 pub const PEER_TABLE: &str = "overlay_peer_table";
 
-/// No record is longer, in bytes.
+/// The maximum size of a record, in bytes.
 pub const RECORD_BYTES_MAX: usize = 256;
 
-/// One endpoint, as the other nodes must know it to reach it.
+/// The data that other nodes need to reach an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerRecord {
     /// IPv4 address with the pool's prefix length.
     pub v4: Option<IpNetwork>,
     /// IPv6 address with the pool's prefix length.
     pub v6: Option<IpNetwork>,
-    /// Address of its interface.
+    /// The MAC of its interface.
     pub mac: Mac,
     /// The host it is on.
     pub vtep: IpAddr,
-    /// When and by whom its addresses were allocated: the lowest has an address that two claim.
+    /// When and by which node its addresses were allocated. The lowest stamp wins a conflict.
     pub stamp: Stamp,
-    /// The stamp of the record it takes the place of, after the range's owner released the
-    /// address: that one gives way, although it is lower.
+    /// The stamp of the record that this one replaces, after the range's owner released the
+    /// address. The replaced record loses despite its lower stamp.
     pub replaces: Option<Stamp>,
 }
 
-/// Why bytes are not a peer record.
+/// Why a peer record cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// Longer than [`RECORD_BYTES_MAX`].
     #[error("{0} bytes are too long")]
     TooLong(usize),
-    /// Written by a version we do not know.
+    /// The version is unknown.
     #[error("version {0} is unknown")]
     Version(u8),
-    /// Cut short, or not the layout of its version.
+    /// The record is truncated or malformed.
     #[error("the bytes are damaged")]
     Damaged,
-    /// Something follows the record.
+    /// Extra bytes follow the record.
     #[error("bytes follow the record")]
     Trailing,
-    /// A prefix length that its family does not have.
+    /// The prefix length is invalid for the address family.
     #[error("prefix length {0} is too long")]
     Prefix(u8),
     /// Neither an IPv4 nor an IPv6 address.
@@ -58,7 +58,7 @@ pub enum RecordError {
 /// The layout that follows the version byte.
 const VERSION: u8 = 1;
 
-/// What stands behind the version byte, in bincode's standard encoding. A golden test holds it.
+/// The data after the version byte, in bincode's standard encoding. A golden test pins it.
 #[derive(Serialize, Deserialize)]
 struct WireV1 {
     v4: Option<([u8; 4], u8)>,
@@ -98,10 +98,10 @@ impl PeerRecord {
         bytes
     }
 
-    /// Reads a table value. Whether its addresses belong to the network is asked elsewhere.
+    /// Decodes a table value. It does not check that the addresses belong to the network.
     ///
     /// # Errors
-    /// The bytes are no record of a version known here.
+    /// The bytes are not a valid record of a known version.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         if bytes.len() > RECORD_BYTES_MAX {
             return Err(RecordError::TooLong(bytes.len()));
@@ -135,7 +135,7 @@ impl PeerRecord {
         Ok(record)
     }
 
-    /// Names the fields for people.
+    /// The fields by name, for display.
     fn describe(&self) -> BTreeMap<String, String> {
         let mut fields = BTreeMap::from([
             ("Host IP".to_owned(), self.vtep.to_string()),
@@ -148,8 +148,9 @@ impl PeerRecord {
     }
 }
 
-/// Shows an entry of a table to people, as libnetwork's `DecodeTableEntry`: the key, and `Host IP`
-/// (the VTEP), `IPv4`, `IPv6` and `MAC` by name. Only the key when the value is no peer record.
+/// Formats a table entry for display, like libnetwork's `DecodeTableEntry`: the key, and the fields
+/// `Host IP` (the VTEP), `IPv4`, `IPv6` and `MAC`. Returns no fields if the value is not a peer
+/// record.
 pub fn decode_table_entry(
     table: &str,
     key: &str,
@@ -192,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn each_damage_has_its_name() {
+    fn each_corruption_has_its_own_error() {
         let good = record().encode();
         let mut longer = good.clone();
         longer.push(0);
@@ -210,7 +211,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_panic_and_what_decodes_survives(
+        fn decoding_never_panics_and_round_trips(
             bytes in prop::collection::vec(any::<u8>(), 0..300),
             versioned: bool,
         ) {

@@ -1,8 +1,8 @@
-//! Addresses that nobody has any more, and the MACs they had.
+//! Released addresses and their last MACs.
 //!
-//! Endpoints remember the MAC of whom they spoke to for up to a minute. An address that comes back
-//! with another one, as that of a restarted container does, has to be announced to them. There is
-//! no clock here: what went first is forgotten first, once there are too many.
+//! Endpoints cache a neighbour's MAC for up to a minute. An address that returns with a new MAC, as
+//! after a container restart, must be announced to them. There is no clock here, so the oldest
+//! entry is evicted when the table is full.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,23 +11,23 @@ use weft_api::Mac;
 
 use crate::peer_db::SegmentIndex;
 
-/// So many addresses are remembered a network. Who returns after as many others went is not
-/// announced, and is found when the endpoints' own entries have run out.
-pub(crate) const GONE_MAX: usize = 1024;
+/// The number of addresses remembered per network. An evicted address is not announced when it
+/// returns, so it is reachable only after the endpoints' cache entries expire.
+pub(crate) const RELEASED_MAX: usize = 1024;
 
-/// The MACs by address, and the addresses in the order in which they went.
+/// The MACs by address, and the addresses in order of release.
 #[derive(Debug, Default)]
-pub(crate) struct Gone {
+pub(crate) struct ReleasedAddresses {
     macs: BTreeMap<(SegmentIndex, IpAddr), (u64, Mac)>,
     order: BTreeMap<u64, (SegmentIndex, IpAddr)>,
     next: u64,
 }
 
-impl Gone {
-    /// Remembers what an address had.
+impl ReleasedAddresses {
+    /// Records an address's last MAC.
     pub(crate) fn put(&mut self, key: (SegmentIndex, IpAddr), mac: Mac) {
         self.take(key);
-        if self.macs.len() >= GONE_MAX
+        if self.macs.len() >= RELEASED_MAX
             && let Some((_, first)) = self.order.pop_first()
         {
             self.macs.remove(&first);
@@ -37,7 +37,7 @@ impl Gone {
         self.next += 1;
     }
 
-    /// Returns what an address had, and forgets it.
+    /// Removes and returns an address's last MAC.
     pub(crate) fn take(&mut self, key: (SegmentIndex, IpAddr)) -> Option<Mac> {
         let (number, mac) = self.macs.remove(&key)?;
         self.order.remove(&number);
@@ -58,26 +58,26 @@ mod tests {
     }
 
     #[test]
-    fn what_went_last_is_taken_once() {
-        let mut gone = Gone::default();
-        gone.put(key(1), mac(1));
-        gone.put(key(1), mac(2));
-        assert_eq!((gone.macs.len(), gone.order.len()), (1, 1));
-        assert_eq!(gone.take(key(1)), Some(mac(2)));
-        assert_eq!(gone.take(key(1)), None);
+    fn latest_mac_is_returned_once() {
+        let mut released = ReleasedAddresses::default();
+        released.put(key(1), mac(1));
+        released.put(key(1), mac(2));
+        assert_eq!((released.macs.len(), released.order.len()), (1, 1));
+        assert_eq!(released.take(key(1)), Some(mac(2)));
+        assert_eq!(released.take(key(1)), None);
     }
 
     #[test]
-    fn what_went_first_is_forgotten_first() {
-        let mut gone = Gone::default();
-        for n in 0..GONE_MAX {
-            gone.put(key(n), mac(1));
+    fn oldest_entry_is_evicted_first() {
+        let mut released = ReleasedAddresses::default();
+        for n in 0..RELEASED_MAX {
+            released.put(key(n), mac(1));
         }
-        gone.put(key(0), mac(2));
-        gone.put(key(GONE_MAX), mac(3));
-        assert_eq!((gone.macs.len(), gone.order.len()), (GONE_MAX, GONE_MAX));
-        assert_eq!(gone.take(key(1)), None, "the first but for the one that went again");
-        assert_eq!(gone.take(key(0)), Some(mac(2)));
-        assert_eq!(gone.take(key(GONE_MAX)), Some(mac(3)));
+        released.put(key(0), mac(2));
+        released.put(key(RELEASED_MAX), mac(3));
+        assert_eq!((released.macs.len(), released.order.len()), (RELEASED_MAX, RELEASED_MAX));
+        assert_eq!(released.take(key(1)), None, "the oldest, since key 0 was renewed");
+        assert_eq!(released.take(key(0)), Some(mac(2)));
+        assert_eq!(released.take(key(RELEASED_MAX)), Some(mac(3)));
     }
 }

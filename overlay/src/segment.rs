@@ -10,7 +10,7 @@ use crate::names;
 use crate::op::{Bridge, Flooded, Origin, Vxlan};
 use crate::planner::Host;
 
-/// One address pool, as a segment needs it.
+/// An address pool of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Pool {
     pub(crate) net: IpNetwork,
@@ -30,16 +30,16 @@ impl Pool {
             .expect("the prefix length of a network suits its own family");
         let pool = Self { net, gateway: None };
         if let Some(gateway) = gateway
-            && (!net.contains(gateway) || pool.sets_aside(gateway))
+            && (!net.contains(gateway) || pool.is_reserved(gateway))
         {
             return Err(PlanError::GatewayOutside { gateway, pool: net });
         }
         Ok(Self { gateway, ..pool })
     }
 
-    /// The network's own address and, in IPv4, the broadcast address are no host's. A pool of one
-    /// or two addresses has neither (RFC 3021, RFC 6164).
-    fn sets_aside(&self, ip: IpAddr) -> bool {
+    /// Whether this is the network address or the IPv4 broadcast address. A pool of one or two
+    /// addresses reserves neither (RFC 3021, RFC 6164).
+    fn is_reserved(&self, ip: IpAddr) -> bool {
         match self.net {
             IpNetwork::V4(net) => {
                 net.prefix() < 31 && (ip == net.network() || ip == net.broadcast())
@@ -48,12 +48,12 @@ impl Pool {
         }
     }
 
-    /// Says whether a host may have an address of this pool.
+    /// Checks that an endpoint may use this address in the pool.
     pub(crate) fn place(&self, ip: IpAddr) -> Result<(), Misplaced> {
         if Some(ip) == self.gateway {
             return Err(Misplaced::Gateway);
         }
-        if !self.net.contains(ip) || self.sets_aside(ip) {
+        if !self.net.contains(ip) || self.is_reserved(ip) {
             return Err(Misplaced::Outside);
         }
         Ok(())
@@ -79,7 +79,7 @@ pub(crate) struct Segment {
     pub(crate) vxlan: Vxlan,
 }
 
-/// Groups a definition's subnets by VNI, in the order in which the VNIs first stand there.
+/// Groups a definition's subnets by VNI, in order of first appearance.
 pub(crate) fn of_definition(
     definition: &Definition,
     host: &Host,

@@ -1,7 +1,7 @@
-//! What packets of encrypted networks leave by: one WireGuard device a host, alone in a namespace.
+//! The WireGuard configuration for encrypted networks: one device per host, alone in a namespace.
 //!
-//! The VXLAN devices of encrypted networks send from that namespace, and it holds nothing else. So
-//! plain text has no way out, and there is no rule that could be missing or be flushed.
+//! The VXLAN devices of encrypted networks send from that namespace. It has no other link, so
+//! plaintext cannot leak, and no firewall rule is needed that could be missing or flushed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,15 +15,15 @@ use crate::planner::Host;
 pub const NAMESPACE: &str = "weft-wireguard";
 /// The device in it.
 pub const DEVICE: &str = "wg0";
-/// How long keys are good for that two hosts agreed on.
+/// The lifetime of WireGuard session keys.
 pub const KEYS_MAX: Duration = Duration::from_secs(180);
 
-/// 32 secret bytes. Their `Debug` form does not show them.
+/// 32 secret bytes, hidden from `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret([u8; 32]);
 
 impl Secret {
-    /// Takes the bytes as they are.
+    /// Wraps the bytes unchanged.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
@@ -45,7 +45,7 @@ impl fmt::Debug for Secret {
 pub struct PublicKey([u8; 32]);
 
 impl PublicKey {
-    /// Takes the bytes as they are.
+    /// Wraps the bytes unchanged.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
@@ -63,12 +63,12 @@ impl fmt::Debug for PublicKey {
     }
 }
 
-/// This node's part: its private key, and who the others are.
+/// This node's private key, port and peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Encryption {
     /// The private half of its key pair.
     pub private: Secret,
-    /// The UDP port at which it takes encrypted packets.
+    /// The UDP port for encrypted packets.
     pub port: u16,
     /// The other members, by their public keys.
     pub peers: BTreeMap<PublicKey, Peer>,
@@ -77,18 +77,18 @@ pub struct Encryption {
 /// Another member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// The end of its tunnels. Nothing else is taken from it, and nothing else sent to it.
+    /// The peer's tunnel address, which is its only allowed IP.
     pub vtep: IpAddr,
-    /// Where its packets go until it is heard from elsewhere.
+    /// The peer's initial UDP endpoint. WireGuard updates it when the peer roams.
     pub endpoint: SocketAddr,
-    /// What both have of the cluster's key.
+    /// The preshared key, derived from the cluster key.
     pub preshared: Secret,
 }
 
-/// The device, as a host needs it.
+/// The configuration of a host's WireGuard device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wireguard {
-    /// The end of this host's tunnels.
+    /// This host's tunnel address.
     pub vtep: IpAddr,
     /// In bytes.
     pub mtu: u32,
@@ -102,8 +102,7 @@ impl Wireguard {
         Self { vtep: host.vtep, mtu, encryption: encryption.clone() }
     }
 
-    /// Tells whether the kernel's device is this one. Where a peer is heard from is the peer's
-    /// affair.
+    /// Whether the kernel's device matches. Peers' UDP endpoints are ignored, because peers roam.
     fn is(&self, there: &Self) -> bool {
         let (own, other) = (&self.encryption, &there.encryption);
         let same = |(one, other): ((&PublicKey, &Peer), (&PublicKey, &Peer))| {
@@ -116,30 +115,30 @@ impl Wireguard {
     }
 }
 
-/// The device as it was found.
+/// The observed WireGuard device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
-    /// Its shape. Of a peer the endpoint is where it was last heard from.
+    /// Its configuration, with each peer's current UDP endpoint.
     pub device: Wireguard,
-    /// Peers that have not been heard of for as long as keys are good for.
+    /// Peers without a handshake within the lifetime of session keys.
     pub silent: BTreeSet<PublicKey>,
 }
 
 impl Found {
-    /// Tells what is to be put right: nothing where the device is as wanted, else the peers that
-    /// are to be looked for where their nodes say that they are.
+    /// Returns `None` if the device needs no repair. Otherwise returns the peers whose UDP endpoint
+    /// must be reset to the advertised one.
     pub(crate) fn repair(&self, wanted: &Wireguard) -> Option<BTreeSet<PublicKey>> {
-        let is_astray = |(key, peer): &(&PublicKey, &Peer)| {
+        let is_stale = |(key, peer): &(&PublicKey, &Peer)| {
             let found = self.device.encryption.peers.get(key);
             self.silent.contains(key) && found.is_some_and(|found| found.endpoint != peer.endpoint)
         };
-        let astray = wanted.encryption.peers.iter().filter(is_astray);
-        let astray: BTreeSet<_> = astray.map(|(key, _)| *key).collect();
-        (!astray.is_empty() || !wanted.is(&self.device)).then_some(astray)
+        let stale = wanted.encryption.peers.iter().filter(is_stale);
+        let stale: BTreeSet<_> = stale.map(|(key, _)| *key).collect();
+        (!stale.is_empty() || !wanted.is(&self.device)).then_some(stale)
     }
 }
 
-/// Finds the peers that are to be looked for at another place than before.
+/// The peers whose advertised UDP endpoint has changed.
 pub(crate) fn moved(before: Option<&Encryption>, now: &Encryption) -> BTreeSet<PublicKey> {
     let has_moved = |key: &PublicKey, peer: &Peer| {
         let known = before.and_then(|before| before.peers.get(key));
@@ -169,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_is_heard_from_elsewhere_is_no_drift_and_one_that_says_so_has_moved() {
+    fn roaming_is_not_drift_but_new_advertised_endpoint_is_a_move() {
         let (here, there) = (encryption("192.0.2.2:51820"), encryption("198.51.100.9:7"));
         let device =
             |encryption| Wireguard { vtep: "192.0.2.1".parse().unwrap(), mtu: 1440, encryption };

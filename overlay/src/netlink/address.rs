@@ -26,15 +26,15 @@ fn message(index: u32, address: IpNetwork) -> AddressMessage {
     message.attributes.push(AddressAttribute::Local(address.ip()));
     message.attributes.push(AddressAttribute::Address(address.ip()));
     if address.is_ipv6() {
-        // Our own allocation is unique; to wait a second for the proof would drop first packets.
+        // Allocated addresses are unique, and the second that DAD takes would drop early packets.
         message.header.flags = AddressHeaderFlags::Nodad;
         message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
     }
     message
 }
 
-/// Adds an address, IPv6 without duplicate address detection; the same one is kept:
-/// `ip address replace ADDRESS dev NAME nodad`.
+/// Adds an address if it is missing, for IPv6 without duplicate address detection: `ip address
+/// replace ADDRESS dev NAME nodad`.
 ///
 /// # Errors
 /// When the link is absent, or IPv6 is off on it.
@@ -48,7 +48,7 @@ pub async fn add(
     connection.change(doing, (request, NLM_F_CREATE | NLM_F_REPLACE)).await
 }
 
-/// Removes an address; an absent one is a success: `ip address delete ADDRESS dev NAME`.
+/// Removes an address if it exists: `ip address delete ADDRESS dev NAME`.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -62,7 +62,7 @@ pub async fn remove(
     removed.tolerate(&[Errno::EADDRNOTAVAIL, Errno::ENODEV])
 }
 
-/// Reads the addresses of all links by index, IPv6 link-local ones left out: `ip address show`.
+/// Lists all addresses except IPv6 link-local ones, by link index: `ip address show`.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -77,7 +77,7 @@ fn decode(message: RouteNetlinkMessage) -> Option<(u32, IpNetwork)> {
     if message.header.family == AddressFamily::Inet6 && message.header.scope == AddressScope::Link {
         return None;
     }
-    // IPv4 has the own address in LOCAL and the other end's in ADDRESS; IPv6 has only the latter.
+    // IPv4 has the local address in LOCAL and the peer's in ADDRESS. IPv6 uses only ADDRESS.
     let mut own = None;
     for attribute in &message.attributes {
         match attribute {

@@ -1,7 +1,7 @@
-//! Announcements: frames that say unasked which MAC an address has.
+//! Gratuitous ARP and unsolicited neighbour advertisements.
 //!
-//! A frame is written to the bridge's end of an endpoint's pair and so comes out in the sandbox. It
-//! does not pass the bridge, so no other port sees it, and the tunnel least of all.
+//! Each frame is sent on the bridge end of an endpoint's veth pair, so it arrives in the sandbox.
+//! It bypasses the bridge and reaches neither other ports nor the tunnel.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -20,11 +20,11 @@ use super::error::NetlinkError;
 use super::namespace::{Namespace, run_in};
 use crate::op::Neighbour;
 
-/// What a port may answer whose endpoint is not there (any more), or takes nothing now: it is down,
-/// removed meanwhile, or full. The next announcement finds it.
-const NOT_NOW: [Errno; 4] = [Errno::ENETDOWN, Errno::ENXIO, Errno::ENODEV, Errno::ENOBUFS];
+/// Errors from a port that is down, removed or full. They are ignored, and the next announcement
+/// retries.
+const TRANSIENT_ERRORS: [Errno; 4] = [Errno::ENETDOWN, Errno::ENXIO, Errno::ENODEV, Errno::ENOBUFS];
 
-/// One address and who is told.
+/// An address to announce, and the recipients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Announcement {
     /// Names of ports in the network's namespace.
@@ -33,11 +33,11 @@ pub struct Announcement {
     pub entry: Neighbour,
 }
 
-/// Sends announcements from a network's namespace, `arping -U -I PORT IP` and the like for IPv6. A
-/// port that is not there is passed over. Returns an outcome for each.
+/// Sends announcements in a network's namespace, like `arping -U -I PORT IP` or its IPv6
+/// equivalent. Missing ports are skipped. Returns one result per announcement.
 ///
 /// # Errors
-/// Of each: without CAP_NET_RAW. The rest is sent all the same.
+/// An announcement fails without CAP_NET_RAW. A failure does not stop the others.
 pub async fn send(
     namespace: &Namespace,
     announcements: Vec<Announcement>,
@@ -56,7 +56,7 @@ pub async fn send(
 }
 
 fn send_here(announcements: &[Announcement]) -> Vec<Result<(), Errno>> {
-    // Protocol 0: such a socket sends, and nothing that arrives is copied to it.
+    // With protocol 0 the socket can send, but receives no packets.
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let opened = socket(AddressFamily::Packet, SockType::Raw, flags, None)
         .and_then(|socket| Ok((socket, links()?)));
@@ -69,7 +69,7 @@ fn send_here(announcements: &[Announcement]) -> Vec<Result<(), Errno>> {
         let mut outcome = Ok(());
         for link in announcement.ports.iter().filter_map(|port| links.get(port)) {
             match sendto(socket.as_raw_fd(), &frame, link, MsgFlags::empty()) {
-                Err(errno) if !NOT_NOW.contains(&errno) => outcome = outcome.and(Err(errno)),
+                Err(errno) if !TRANSIENT_ERRORS.contains(&errno) => outcome = outcome.and(Err(errno)),
                 Ok(_) | Err(_) => {}
             }
         }
@@ -78,7 +78,7 @@ fn send_here(announcements: &[Announcement]) -> Vec<Result<(), Errno>> {
     announcements.iter().map(send).collect()
 }
 
-/// The links of this namespace as addresses of packet sockets.
+/// The packet socket addresses of this namespace's links.
 fn links() -> Result<BTreeMap<String, LinkAddr>, Errno> {
     let found = getifaddrs()?.filter_map(|interface| {
         let address = interface.address.filter(|a| a.family() == Some(AddressFamily::Packet))?;
@@ -88,7 +88,7 @@ fn links() -> Result<BTreeMap<String, LinkAddr>, Errno> {
 }
 
 const BROADCAST: [u8; 6] = [0xff; 6];
-/// All nodes of the link, ff02::1, and the MAC of that group (RFC 2464, 7).
+/// The all-nodes multicast group ff02::1, and its MAC (RFC 2464, 7).
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 
@@ -100,8 +100,8 @@ fn frame(entry: &Neighbour) -> Vec<u8> {
     }
 }
 
-/// An ARP announcement (RFC 5227, 3): a request whose sender and target are the address. Linux
-/// takes its MAC over into an entry it has, however new that is.
+/// An ARP announcement (RFC 5227, 3): a request with the address as sender and target. Linux
+/// updates an existing entry from it, even a very recent one.
 fn arp(ip: Ipv4Addr, mac: Mac) -> Vec<u8> {
     let request = ArpEthIpv4Packet {
         operation: ArpOperation::REQUEST,
@@ -118,7 +118,7 @@ fn arp(ip: Ipv4Addr, mac: Mac) -> Vec<u8> {
     frame
 }
 
-/// An unsolicited neighbour advertisement (RFC 4861, 7.2.6) that overrides what is remembered.
+/// An unsolicited neighbour advertisement (RFC 4861, 7.2.6) that overrides cached entries.
 fn advertisement(ip: Ipv6Addr, mac: Mac) -> Vec<u8> {
     /// Receivers drop neighbour discovery with any other hop limit.
     const HOP_LIMIT: u8 = 255;
@@ -153,18 +153,18 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_address_is_announced_with_a_sum_that_holds() {
+    fn ipv6_announcement_has_valid_checksum() {
         let frame = frame(&entry("fd01::2"));
         let (ethernet, packet) = frame.split_at(14);
         assert_eq!(ethernet[..6], [0x33, 0x33, 0, 0, 0, 1]);
         let (header, message) = packet.split_at(40);
         assert_eq!(header[..8], [0x60, 0, 0, 0, 0, 32, 58, 255]);
         assert_eq!(message[..2], [136, 0]);
-        assert_eq!(message[4..8], [0x20, 0, 0, 0], "it overrides, and answers nobody");
-        assert_eq!(message[8..24], header[8..24], "who has the address speaks");
+        assert_eq!(message[4..8], [0x20, 0, 0, 0], "override set, solicited clear");
+        assert_eq!(message[8..24], header[8..24], "the target is the source");
         assert_eq!(message[24..], [2, 1, 0x02, 0x42, 0x0a, 0x01, 0x00, 0x02]);
         let pseudo = [&header[8..40], &[0, 0, 0, 32, 0, 0, 0, 58], message].concat();
         let words = pseudo.chunks(2).map(|word| u32::from(u16::from_be_bytes([word[0], word[1]])));
-        assert_eq!(words.sum::<u32>() % 0xffff, 0, "the checksum of RFC 1071 holds");
+        assert_eq!(words.sum::<u32>() % 0xffff, 0, "the RFC 1071 checksum is valid");
     }
 }

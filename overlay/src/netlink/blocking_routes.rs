@@ -1,6 +1,6 @@
-//! Pools that a route of the host's main table bars: `blackhole`, `unreachable` or `prohibit`, as
-//! routers have for private prefixes. It leads nowhere, so a pool takes nothing away from the host;
-//! but the kernel's search ends with it, before it comes to our table.
+//! Handles pools that a `blackhole`, `unreachable` or `prohibit` route in the host's main table
+//! covers, as is common for private prefixes on routers. Such a route carries no traffic, so the
+//! pool does not conflict with it. But it ends the route lookup before Weft's table is reached.
 
 use std::collections::BTreeSet;
 
@@ -15,39 +15,40 @@ use super::egress::TABLE;
 use super::error::{NetlinkError, Tolerate};
 use super::route::{self, Entry, MAIN};
 
-/// Behind all that anybody else has for the same destination.
+/// Ranks after other programs' routes to the same destination.
 const METRIC: u32 = u32::MAX - 1;
 
-/// Routes each such pool in the main table as well, and no other pool.
+/// Copies the routes of blocked pools into the main table, and removes copies that are no longer
+/// needed.
 ///
 /// # Errors
-/// When the kernel refuses. What was done until then stays.
+/// When the kernel refuses. Earlier changes stay.
 pub async fn open(connection: &mut Connection) -> Result<(), NetlinkError> {
     let routes = route::list(connection).await?;
     let pools: Vec<&Entry> = routes.iter().filter(|entry| entry.table == TABLE).collect();
     if pools.is_empty() {
         return Ok(());
     }
-    let barring = route::barring(connection, MAIN).await?;
+    let blocking = route::blocking(connection, MAIN).await?;
     for pool in pools {
         let copy = Entry { table: MAIN, ..pool.clone() };
         let others = routes.iter().filter(|entry| entry.table == MAIN && **entry != copy);
-        let leading = others.map(|entry| entry.route.to).collect();
-        // One of the pool's own prefix could be replaced only: it stays as it is.
-        let barred = closest(&barring, pool.route.to).filter(|bits| *bits < pool.route.to.prefix());
-        let is_barred = barred > closest(&leading, pool.route.to);
+        let forwarding = others.map(|entry| entry.route.to).collect();
+        // A blocking route with the pool's exact prefix would have to be replaced, so it stays.
+        let blocked = closest(&blocking, pool.route.to).filter(|bits| *bits < pool.route.to.prefix());
+        let is_blocked = blocked > closest(&forwarding, pool.route.to);
         let mut message = route::message(&copy);
         message.attributes.push(RouteAttribute::Priority(METRIC));
         let to = pool.route.to;
-        match (is_barred, routes.contains(&copy)) {
+        match (is_blocked, routes.contains(&copy)) {
             (true, false) => {
                 let request = RouteNetlinkMessage::NewRoute(message);
-                let doing = || format!("lead to {to} in spite of a route that bars it");
+                let doing = || format!("add a route to {to} that overrides a blocking route");
                 connection.change(doing, (request, NLM_F_CREATE)).await?;
             }
             (false, true) => {
                 let request = RouteNetlinkMessage::DelRoute(message);
-                let doing = || format!("leave {to} to the host's own routes");
+                let doing = || format!("remove the route to {to} from the main table");
                 connection.change(doing, (request, 0)).await.tolerate(&[Errno::ESRCH])?;
             }
             (true, true) | (false, false) => {}
@@ -56,7 +57,7 @@ pub async fn open(connection: &mut Connection) -> Result<(), NetlinkError> {
     Ok(())
 }
 
-/// The longest prefix that covers a pool: the kernel takes that.
+/// The length of the longest prefix that covers a pool, which is the one the kernel selects.
 fn closest(prefixes: &BTreeSet<IpNetwork>, pool: IpNetwork) -> Option<u8> {
     let covers = |prefix: &&IpNetwork| {
         prefix.prefix() <= pool.prefix()

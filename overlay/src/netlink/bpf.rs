@@ -19,7 +19,7 @@ pub(super) fn failed(
 
 pub(super) fn program(loaded: &mut Ebpf, name: &str) -> Result<OwnedFd, NetlinkError> {
     let doing = || format!("load eBPF program `{name}`");
-    let found = loaded.program_mut(name).expect("the object has it");
+    let found = loaded.program_mut(name).expect("the eBPF object defines this name");
     let program: &mut SchedClassifier = found.try_into().map_err(|e| failed(&doing(), e))?;
     program.load().map_err(|error| failed(&doing(), error))?;
     let fd = program.fd().map_err(|error| failed(&doing(), error))?;
@@ -30,11 +30,11 @@ pub(super) fn take<T: TryFrom<Map, Error = MapError>>(
     loaded: &mut Ebpf,
     name: &str,
 ) -> Result<T, NetlinkError> {
-    let map = loaded.take_map(name).expect("the object has it");
+    let map = loaded.take_map(name).expect("the eBPF object defines this name");
     T::try_from(map).map_err(|error| failed(&format!("use eBPF map `{name}`"), error))
 }
 
-/// What is not there is removed already.
+/// Treats the removal of a missing key as success.
 pub(super) fn tolerate_absence(removed: Result<(), MapError>) -> Result<(), NetlinkError> {
     match removed {
         Ok(()) | Err(MapError::KeyNotFound) => Ok(()),

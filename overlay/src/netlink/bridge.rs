@@ -8,8 +8,8 @@ use super::error::NetlinkError;
 use super::{address, link};
 use crate::op::Bridge;
 
-/// Makes or corrects a bridge and sets it up, its addresses exactly as given:
-/// `ip link add NAME address MAC mtu BYTES type bridge mcast_snooping 0; ip link set NAME up`.
+/// Creates or repairs a bridge with exactly the given addresses, and sets it up: `ip link add NAME
+/// address MAC mtu BYTES type bridge mcast_snooping 0; ip link set NAME up`.
 ///
 /// # Errors
 /// [`NetlinkError::WrongKind`] when the name is taken by another kind.
@@ -43,14 +43,14 @@ async fn correct(connection: &mut Connection, wanted: &Bridge) -> Result<(), Net
     link::change_kind(connection, &wanted.name, message.build()).await
 }
 
-/// Multicast snooping drops neighbour discovery until a querier has spoken.
+/// Multicast snooping drops neighbour discovery until the bridge has seen a querier.
 fn snoops_multicast(found: &link::Link) -> bool {
     let Some(InfoData::Bridge(infos)) = &found.data else { return false };
     infos.iter().any(|info| matches!(info, InfoBridge::MulticastSnooping(true)))
 }
 
-/// Makes a bridge without addresses and sets it up; one of that name is kept as it is. For the
-/// underlay of a lab: `ip link add NAME type bridge; ip link set NAME up`.
+/// Creates a bridge without addresses, unless it exists, and sets it up. Used for the lab's
+/// underlay: `ip link add NAME type bridge; ip link set NAME up`.
 ///
 /// # Errors
 /// [`NetlinkError::WrongKind`] when the name is taken by another kind.
@@ -67,8 +67,8 @@ pub async fn ensure_plain(connection: &mut Connection, name: &str) -> Result<(),
     }
 }
 
-/// Sets an endpoint's port up, with nothing learnt from it and no frames to unknown MACs sent to
-/// it: `bridge link set dev NAME learning off flood off; ip link set NAME up`.
+/// Sets an endpoint's port up, with MAC learning and unknown-unicast flooding off: `bridge link set
+/// dev NAME learning off flood off; ip link set NAME up`.
 ///
 /// # Errors
 /// When the link is not a port of a bridge.
@@ -82,7 +82,7 @@ pub async fn set_endpoint_port(
     link::set_up(connection, name).await
 }
 
-/// Lets frames to MACs that nobody knows reach an endpoint: `bridge link set dev NAME flood on`.
+/// Floods unknown unicast to an endpoint's port: `bridge link set dev NAME flood on`.
 pub(crate) async fn set_open_port(
     connection: &mut Connection,
     name: &str,

@@ -1,4 +1,4 @@
-//! One netlink socket in one namespace, and the requests on it.
+//! A netlink socket in one namespace, and requests on it.
 
 use std::fmt::Debug;
 use std::future::{Future, poll_fn};
@@ -22,12 +22,13 @@ use nix::sys::socket::{setsockopt, sockopt};
 use super::error::{NetlinkError, Refusal};
 use super::namespace::{Namespace, run_in};
 
-/// How long an answer is waited for. The kernel answers in microseconds; a lost acknowledgement
-/// (ENOBUFS) would otherwise be waited for without end.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Room for the answers to a batch whose every message fails, and for large dumps.
+/// The response timeout. The kernel responds in microseconds, but a lost acknowledgement (ENOBUFS)
+/// would otherwise block forever.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Large enough for big dumps, and for the errors of a batch in which every message fails.
 const RECEIVE_BUFFER: usize = 4 << 20;
-/// Room for one transaction: the rules of a container that reaches a hundred services of thousands.
+/// Large enough for one transaction with a container's rules for a hundred services of thousands of
+/// backends.
 const SEND_BUFFER: usize = 16 << 20;
 /// Messages in one batch. At 50 to 80 octets each this stays below 16 KiB: larger batches of FDB
 /// entries are slower in the kernel than single ones (measured on 6.18).
@@ -36,8 +37,8 @@ pub(crate) const BATCH_MAX: usize = 192;
 /// A connection for links, addresses, routes, rules and neighbours.
 pub type Connection = Channel<RouteNetlinkMessage>;
 
-/// One netlink socket of one namespace. It is driven by the request under way, not by a task, so
-/// dropping it closes the socket and lets go of the namespace at once.
+/// A netlink socket in one namespace. The current request drives it, not a task, so dropping it
+/// closes the socket and releases the namespace immediately.
 pub struct Channel<T>
 where
     T: Debug + NetlinkSerializable + NetlinkDeserializable,
@@ -52,8 +53,8 @@ where
 pub(crate) type Request<T> = (T, u16);
 
 impl Channel<RouteNetlinkMessage> {
-    /// Opens a socket in a namespace. It stays there; it keeps the namespace alive as long as it
-    /// is open. Needs a tokio runtime.
+    /// Opens a socket in a namespace. The open socket keeps the namespace alive. Needs a tokio
+    /// runtime.
     ///
     /// # Errors
     /// [`NetlinkError::Io`] when the namespace cannot be entered (root is needed).
@@ -93,38 +94,38 @@ where
         socket.set_ext_ack(true).map_err(failed)?;
         socket.set_cap_ack(true).map_err(failed)?;
         if protocol == protocols::NETLINK_ROUTE {
-            where_known(socket.set_netlink_get_strict_chk(true)).map_err(failed)?;
+            ignore_unsupported(socket.set_netlink_get_strict_chk(true)).map_err(failed)?;
         }
-        // Without the right to exceed the system's bound the default has to do.
+        // Without permission to exceed the system limit, keep the default buffer sizes.
         let room = setsockopt(&*socket, sockopt::RcvBufForce, &RECEIVE_BUFFER)
             .and_then(|()| setsockopt(&*socket, sockopt::SndBufForce, &SEND_BUFFER));
         if room.is_err() {
-            tracing::debug!(fd = socket.as_raw_fd(), "netlink buffers stay small");
+            tracing::debug!(fd = socket.as_raw_fd(), "cannot enlarge netlink buffers");
         }
         let port_id = socket.bind_auto().map_err(failed)?.port_number();
         Ok(Self { driver, handle, unsolicited: Box::pin(unsolicited), port_id })
     }
 
-    /// The ID by which notifications name this socket as their cause.
+    /// The ID that identifies this socket as the origin of a notification.
     pub(crate) const fn port_id(&self) -> u32 {
         self.port_id
     }
 
-    /// Takes the answers to those messages of the last exchange that expected none.
-    pub(crate) fn unexpected_answers(&mut self) -> impl Iterator<Item = NetlinkMessage<T>> {
+    /// Drains responses to messages of the last exchange that expected none.
+    pub(crate) fn unexpected_responses(&mut self) -> impl Iterator<Item = NetlinkMessage<T>> {
         std::iter::from_fn(|| Some(self.unsolicited.next().now_or_never()??.0))
     }
 
-    /// Sends one request and waits until it is acknowledged; returns what came before that.
+    /// Sends one request and returns the messages received before its acknowledgement.
     pub(crate) async fn request(
         &mut self,
         doing: impl FnOnce() -> String,
         (message, flags): Request<T>,
     ) -> Result<Vec<T>, NetlinkError> {
-        self.converse(doing, message, flags | NLM_F_ACK).await
+        self.send_and_collect(doing, message, flags | NLM_F_ACK).await
     }
 
-    /// Sends one request whose answer does not matter beyond success.
+    /// Sends one request and discards the response.
     pub(crate) async fn change(
         &mut self,
         doing: impl FnOnce() -> String,
@@ -133,16 +134,16 @@ where
         self.request(doing, request).await.map(drop)
     }
 
-    /// Asks for all objects of a kind.
+    /// Requests all objects of a kind.
     pub(crate) async fn dump(
         &mut self,
         doing: impl FnOnce() -> String,
         message: T,
     ) -> Result<Vec<T>, NetlinkError> {
-        self.converse(doing, message, NLM_F_DUMP).await
+        self.send_and_collect(doing, message, NLM_F_DUMP).await
     }
 
-    async fn converse(
+    async fn send_and_collect(
         &mut self,
         doing: impl FnOnce() -> String,
         message: T,
@@ -171,12 +172,12 @@ where
         Ok(received)
     }
 
-    /// Sends messages as one datagram and collects the answers to those of which one is expected.
+    /// Sends messages as one datagram and collects the expected responses.
     pub(crate) async fn exchange(
         &mut self,
         messages: Vec<(NetlinkMessage<T>, ReplyExpectation)>,
     ) -> Result<Vec<NetlinkMessage<T>>, Lost> {
-        // What an earlier request left behind is of no interest to this one.
+        // Discard messages left over from earlier requests.
         while self.unsolicited.next().now_or_never().flatten().is_some() {}
         let kernel = SocketAddr::new(0, 0);
         let sent = self.handle.request_batch_with_expectation(messages, kernel);
@@ -188,11 +189,11 @@ where
         Ok(received)
     }
 
-    /// Sends requests as one datagram with one acknowledgement, for the last. Returns the refusals
-    /// by index; all other requests were carried out.
+    /// Sends requests as one datagram; only the last is acknowledged. Returns the failures by
+    /// index. All other requests succeeded.
     ///
     /// # Errors
-    /// Fails as a whole when the answers were lost: then any part may have been carried out.
+    /// The responses were lost. Any of the requests may have been executed.
     pub(crate) async fn batch(
         &mut self,
         doing: impl Fn() -> String,
@@ -221,8 +222,8 @@ where
         self.refusals(&last, count).ok_or_else(|| NetlinkError::Overrun { doing: doing() })
     }
 
-    /// Collects the refusals of a batch whose last message was just answered. The kernel answers
-    /// in order, so those of earlier messages have all arrived. `None` when answers were lost.
+    /// Collects the failures of a batch after the response to its last message. The kernel responds
+    /// in order, so all earlier failures have arrived. Returns `None` if responses were lost.
     fn refusals(
         &mut self,
         last: &NetlinkMessage<T>,
@@ -250,7 +251,7 @@ where
         Some(refusals)
     }
 
-    /// Drives the socket until the next answer.
+    /// Drives the socket until the next response.
     async fn next<S>(&mut self, answers: &mut S) -> Result<Option<NetlinkMessage<T>>, Lost>
     where
         S: Stream<Item = NetlinkMessage<T>> + Unpin,
@@ -264,13 +265,13 @@ where
                 Poll::Pending => Poll::Pending,
             }
         });
-        within(ANSWER_TIMEOUT, answer).await.unwrap_or(Err(Lost::Timeout))
+        within(RESPONSE_TIMEOUT, answer).await.unwrap_or(Err(Lost::Timeout))
     }
 }
 
-/// Waits for an answer in two halves. The kernel does its work while the request is sent, and that
-/// may take longer than all of the time, as for a device with a thousand peers: then the answer is
-/// there, and has yet to be read.
+/// Waits for a response in two halves of the timeout. The kernel works during the send call, which
+/// can exceed the whole timeout, for example for a device with a thousand peers. The second half
+/// then reads the response that is already queued.
 async fn within<T>(time: Duration, answer: impl Future<Output = T>) -> Option<T> {
     let mut answer = pin!(answer);
     match tokio::time::timeout(time / 2, &mut answer).await {
@@ -279,9 +280,9 @@ async fn within<T>(time: Duration, answer: impl Future<Output = T>) -> Option<T>
     }
 }
 
-/// Lets a kernel do without an option that it does not know. One before 4.20 looks at less of what
-/// a dump is asked for and names more; whoever lists objects looks at each answer anyway.
-fn where_known(set: io::Result<()>) -> io::Result<()> {
+/// Ignores an unsupported socket option. Kernels before 4.20 filter dumps less strictly, but
+/// callers filter the results anyway.
+fn ignore_unsupported(set: io::Result<()>) -> io::Result<()> {
     match set {
         Err(error) if error.raw_os_error() == Some(Errno::ENOPROTOOPT as i32) => Ok(()),
         other => other,
@@ -295,7 +296,7 @@ pub(crate) fn message_of<T>(message: T, flags: u16) -> NetlinkMessage<T> {
     NetlinkMessage::new(header, NetlinkPayload::InnerMessage(message))
 }
 
-/// Why no answer came.
+/// Why no response arrived.
 #[derive(Debug)]
 pub(crate) enum Lost {
     Closed,
@@ -306,7 +307,7 @@ impl Lost {
     pub(crate) fn into_error(self, doing: String) -> NetlinkError {
         match self {
             Self::Closed => NetlinkError::Closed { doing },
-            Self::Timeout => NetlinkError::Timeout { doing, seconds: ANSWER_TIMEOUT.as_secs() },
+            Self::Timeout => NetlinkError::Timeout { doing, seconds: RESPONSE_TIMEOUT.as_secs() },
         }
     }
 }
@@ -331,16 +332,16 @@ mod tests {
     use crate::op::{FdbEntry, Flooded, Neighbour, Origin, Vxlan};
 
     #[test]
-    fn only_an_option_that_the_kernel_does_not_know_is_done_without() {
+    fn only_unsupported_option_is_ignored() {
         let refused = |errno: Errno| Err(io::Error::from_raw_os_error(errno as i32));
-        assert!(where_known(refused(Errno::ENOPROTOOPT)).is_ok());
-        assert!(where_known(refused(Errno::EBADF)).is_err());
-        assert!(where_known(Ok(())).is_ok());
+        assert!(ignore_unsupported(refused(Errno::ENOPROTOOPT)).is_ok());
+        assert!(ignore_unsupported(refused(Errno::EBADF)).is_err());
+        assert!(ignore_unsupported(Ok(())).is_ok());
     }
 
     #[tokio::test]
-    #[expect(clippy::disallowed_methods, reason = "a request holds its thread just so")]
-    async fn an_answer_counts_however_long_its_request_took_to_send() {
+    #[expect(clippy::disallowed_methods, reason = "a real request blocks its thread too")]
+    async fn slow_send_does_not_time_out() {
         let time = Duration::from_millis(100);
         let slow = async {
             std::thread::sleep(time * 2);
@@ -350,8 +351,8 @@ mod tests {
         assert_eq!(within(time, std::future::pending::<()>()).await, None);
     }
 
-    /// Two VXLAN devices in a namespace, each with a peer and a neighbour; their indexes.
-    async fn peopled(namespace: &Namespace) -> [u32; 2] {
+    /// Creates two VXLAN devices, each with an FDB entry and a neighbour. Returns their indexes.
+    async fn populate(namespace: &Namespace) -> [u32; 2] {
         let mut connection = Connection::open(namespace).await.unwrap();
         let mut host = Connection::open(namespace).await.unwrap();
         bridge::ensure_plain(&mut connection, "br").await.unwrap();
@@ -382,9 +383,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_kernel_that_filters_no_dump_is_understood_alike() {
+    async fn unfiltered_dumps_give_the_same_results() {
         let namespace = namespace::make_anonymous().unwrap();
-        let indexes = peopled(&namespace).await;
+        let indexes = populate(&namespace).await;
         let mut strict = Connection::open(&namespace).await.unwrap();
         let mut lax = Connection::open(&namespace).await.unwrap();
         let socket = lax.driver.socket_mut().socket_mut();

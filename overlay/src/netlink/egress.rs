@@ -1,14 +1,14 @@
-//! A network's way out: a veth pair between its namespace and the host, routed there by a table of
-//! ours, masqueraded by the host.
+//! A network's egress: a veth pair between its namespace and the host, routes in Weft's own tables,
+//! and masquerading on the host.
 //!
 //! Each pool has two routes over the pair, and `policy` selects one. The route in `TABLE` delivers.
 //! The route in `DISCARD_TABLE` has a next hop that does not exist, so the network's namespace
 //! drops the frame. A `blackhole` route would make reverse path filters drop all egress as well.
 //!
-//! The transit addresses are the same for every network: all routes over the pair name the link
-//! and take the next hop on trust, and both ends know each other's MAC for good, so no ARP is
-//! needed and the host's reverse path filter has nothing to object to. IPv4 transit is
-//! 169.254.237.252/30, IPv6 transit two fixed link-local addresses.
+//! All networks use the same transit addresses. Every route over the pair names the link and is
+//! `onlink`, and both ends have permanent neighbour entries, so no ARP is needed and the host's
+//! reverse path filter accepts the packets. IPv4 uses 169.254.237.252/30, and IPv6 two fixed
+//! link-local addresses.
 
 pub(crate) mod policy;
 pub mod unreachable;
@@ -31,19 +31,19 @@ use super::route::{self, Entry, MAIN, Onlink};
 use super::{address, neigh, sysctl, veth};
 use crate::op::{Neighbour, Route, WayOut};
 
-/// Routing table of the host that holds the pools' routes. They never stand in the main table:
-/// Docker's engine takes pools from what is free there, and would go round in circles.
+/// The host's routing table for pools. The main table is avoided, because Docker Engine looks there
+/// for free subnets and would keep rejecting the pools.
 pub const TABLE: u32 = 7950;
-/// Priority of the rules that look the table up: before the main table's.
+/// Priority of the rules that look up the table. They precede the main table's rule.
 pub const RULE_PRIORITY: u32 = 7950;
 /// Routing table for forwarded packets that our nftables rules have not admitted.
 pub(crate) const DISCARD_TABLE: u32 = 7951;
-/// All routing tables of ours.
+/// All of Weft's routing tables.
 pub(crate) const TABLES: [u32; 3] = [TABLE, DISCARD_TABLE, unreachable::TABLE];
 /// Priorities of the rules for pools.
 pub(crate) const POOL_PRIORITIES: RangeInclusive<u32> =
     policy::MARK_PRIORITY..=policy::DISCARD_PRIORITY;
-/// All priorities of ours.
+/// All of Weft's rule priorities.
 pub(crate) const PRIORITIES: RangeInclusive<u32> = policy::MARK_PRIORITY..=unreachable::PRIORITY;
 /// The packet mark bit that admits a forwarded packet to a network. CNI's `portmap` masquerades
 /// packets with 0x2000, and Kubernetes uses the two bits above that.
@@ -51,18 +51,18 @@ pub const MARK: u32 = 0x1000;
 /// The conntrack mark bit of endpoints' connections. It is the same in all releases, so that open
 /// connections survive an upgrade and a rollback.
 pub(crate) const CONNECTION_MARK: u32 = 0x2000;
-/// Routes this wide stand for a default route, as VPNs set them to leave the real one in place:
-/// two halves of IPv4, and up to a /7 of IPv6.
+/// Routes up to this prefix length count as default routes. VPNs use them to override the real one:
+/// two /1 routes for IPv4, and up to /7 for IPv6.
 const DEFAULT_V4_MAX: u8 = 1;
 const DEFAULT_V6_MAX: u8 = 7;
-/// Link group of both ends: how our links are told, here and in nftables ("we").
+/// Link group of both ends ("we" in ASCII). It identifies egress links here and in nftables.
 pub const GROUP: u32 = 0x7765;
 
 const HOST_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 237, 253);
 const NETWORK_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 237, 254);
 const HOST_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x7765, 0x6674, 1);
 const NETWORK_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x7765, 0x6674, 2);
-/// MAC address of the host's end of every way out.
+/// MAC address of the host end of every egress link.
 pub const HOST_MAC: Mac = Mac::from_bytes([0x02, 0x77, 0x65, 0x66, 0x74, 0x01]);
 const NETWORK_MAC: Mac = Mac::from_bytes([0x02, 0x77, 0x65, 0x66, 0x74, 0x02]);
 /// The next hop that does not exist.
@@ -70,13 +70,13 @@ const DISCARD_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 237, 252);
 const DISCARD_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x7765, 0x6674, 3);
 const DISCARD_MAC: Mac = Mac::from_bytes([0x02, 0x77, 0x65, 0x66, 0x74, 0x03]);
 
-/// A namespace with the connection into it.
+/// A namespace and its netlink connection.
 pub(crate) struct Side<'a> {
     pub(crate) connection: &'a mut Connection,
     pub(crate) namespace: &'a Namespace,
 }
 
-/// One end of the transit: its own addresses, and its peer's.
+/// One end of the egress link: its own addresses and its peer's.
 struct Transit {
     v4: (Ipv4Addr, Ipv4Addr),
     v6: (Ipv6Addr, Ipv6Addr),
@@ -84,25 +84,25 @@ struct Transit {
     loopback: Loopback,
 }
 
-/// Whether packets of 127.0.0.0/8 may pass the link. Endpoints cannot send any: their network's
+/// Whether the link routes 127.0.0.0/8. Endpoints cannot send such packets, because their network's
 /// namespace drops them.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Loopback {
-    Passes,
-    Stays,
+    Routed,
+    Dropped,
 }
 
 const ON_HOST: Transit = Transit {
     v4: (HOST_V4, NETWORK_V4),
     v6: (HOST_V6, NETWORK_V6),
     peer_mac: NETWORK_MAC,
-    loopback: Loopback::Passes,
+    loopback: Loopback::Routed,
 };
 const ON_NETWORK: Transit = Transit {
     v4: (NETWORK_V4, HOST_V4),
     v6: (NETWORK_V6, HOST_V6),
     peer_mac: HOST_MAC,
-    loopback: Loopback::Stays,
+    loopback: Loopback::Dropped,
 };
 
 fn has_family(pools: &[IpNetwork], v6: Family) -> bool {
@@ -115,10 +115,10 @@ enum Family {
     V6,
 }
 
-/// Makes or completes a way out. A pair that was made now and cannot be completed is undone.
+/// Creates or completes a network's egress. On failure, a newly created veth pair is removed.
 ///
-/// Turns forwarding on in the host where it is off. With IPv6, interfaces that take their routes
-/// from router advertisements are told to go on doing so (`accept_ra` 2).
+/// Enables forwarding on the host. With IPv6, interfaces that accept router advertisements are set
+/// to `accept_ra` 2, so that they continue to do so.
 pub(crate) async fn ensure(
     mut host: Side<'_>,
     mut network: Side<'_>,
@@ -142,7 +142,7 @@ pub(crate) async fn ensure(
     }
     let completed = complete(&mut host, &mut network, firewall, way).await;
     if completed.is_err() && !whole {
-        // The first failure is what the caller has to know.
+        // Report the original error, not a cleanup error.
         let _ = remove(host.connection, firewall, &way.host_link, &way.pools).await;
     }
     let restored = completed?;
@@ -164,14 +164,14 @@ async fn ensure_rules(
     firewall.ensure(ways).await
 }
 
-/// A link of that name that somebody else made is not touched.
+/// Fails for a link that Weft did not create, so that it is left alone.
 fn ours(found: &Link) -> Result<(), NetlinkError> {
     if found.kind == "veth" && found.group == GROUP {
         return Ok(());
     }
-    let found_kind = format!("{} of somebody else", found.kind);
+    let found_kind = format!("{} of another program", found.kind);
     let name = found.name.clone();
-    Err(NetlinkError::WrongKind { name, found: found_kind, wanted: "way out" })
+    Err(NetlinkError::WrongKind { name, found: found_kind, wanted: "Weft egress link" })
 }
 
 /// Returns the pools that were not masqueraded.
@@ -181,7 +181,7 @@ async fn complete(
     firewall: &mut Firewall,
     way: &WayOut,
 ) -> Result<Vec<IpNetwork>, NetlinkError> {
-    // Rules before routes: no packet passes unfiltered, and no pool hides a route of the host.
+    // Add rules before routes, so that no packet passes unfiltered and no pool hides a host route.
     Firewall::open(network.namespace).await?.guard_sources(&way.pools).await?;
     let restored = ensure_rules(host.connection, firewall, &[way]).await?;
     let inner = set_end(network, &way.network_link, way, &ON_NETWORK).await?;
@@ -213,7 +213,7 @@ async fn route_pools(
     Ok(())
 }
 
-/// Restores the host's rules for several ways out, and the routes of those whose link is up.
+/// Restores the host's rules for several egress links, and the routes of those that are up.
 pub(crate) async fn restore(
     host: &mut Connection,
     firewall: &mut Firewall,
@@ -241,9 +241,9 @@ async fn set_end(
     if has_family(&way.pools, Family::V6) {
         sysctl::write_all(side.namespace, &settings)?;
     }
-    if transit.loopback == Loopback::Passes {
-        // The host's own programs may ask 127.0.0.1 for a published port. Where the host's own
-        // routes lead a pool elsewhere, a strict filter would drop what its endpoints send.
+    if transit.loopback == Loopback::Routed {
+        // Host processes may connect to a published port on 127.0.0.1. If the host routes a pool
+        // elsewhere, a strict `rp_filter` would drop its endpoints' packets.
         let settings = [(key("ipv4", "route_localnet"), "1"), (key("ipv4", "rp_filter"), "2")];
         sysctl::write_all(side.namespace, &settings)?;
     }
@@ -269,7 +269,7 @@ async fn set_end(
     Ok(found.index)
 }
 
-/// The default routes of the families the pools have.
+/// The default routes for the pools' address families.
 fn defaults(pools: &[IpNetwork]) -> BTreeSet<IpNetwork> {
     pools.iter().copied().map(everything).collect()
 }
@@ -298,7 +298,7 @@ pub(crate) fn pool_routes(pool: IpNetwork, link: u32) -> [Entry; 2] {
     })
 }
 
-/// Tells whether a route of the host counts as a default one, over which pools win.
+/// Whether a host route counts as a default route, over which pools take precedence.
 pub fn stands_for_default(route: IpNetwork) -> bool {
     route.prefix() <= default_prefix_max(route)
 }
@@ -307,16 +307,16 @@ fn default_prefix_max(family_of: IpNetwork) -> u8 {
     if family_of.is_ipv4() { DEFAULT_V4_MAX } else { DEFAULT_V6_MAX }
 }
 
-/// Turns forwarding on for the families the pools have.
+/// Enables forwarding for the pools' address families.
 fn forward(host: &Namespace, pools: &[IpNetwork]) -> Result<(), NetlinkError> {
     if has_family(pools, Family::V4) {
         sysctl::write_all(host, &[("ipv4/ip_forward".to_owned(), "1")])?;
     }
     let forwards_v6 = || sysctl::read(host, "ipv6/conf/all/forwarding");
     if has_family(pools, Family::V6) && forwards_v6()?.as_deref() != Some("1") {
-        // A router ignores advertisements unless told otherwise: the host would lose its default
-        // route minutes later.
-        for name in listens_to_routers(host)? {
+        // With forwarding on, router advertisements are ignored by default, and the host would lose
+        // its default route minutes later.
+        for name in interfaces_accepting_ra(host)? {
             sysctl::write_all(host, &[(format!("ipv6/conf/{name}/accept_ra"), "2")])?;
         }
         sysctl::write_all(host, &[("ipv6/conf/all/forwarding".to_owned(), "1")])?;
@@ -325,7 +325,7 @@ fn forward(host: &Namespace, pools: &[IpNetwork]) -> Result<(), NetlinkError> {
 }
 
 /// Interfaces with `accept_ra` 1.
-fn listens_to_routers(host: &Namespace) -> Result<Vec<String>, NetlinkError> {
+fn interfaces_accepting_ra(host: &Namespace) -> Result<Vec<String>, NetlinkError> {
     run_in(host, || {
         let names = fs::read_dir("/proc/sys/net/ipv6/conf").into_iter().flatten().flatten();
         let listens = |name: &String| {
@@ -336,9 +336,9 @@ fn listens_to_routers(host: &Namespace) -> Result<Vec<String>, NetlinkError> {
     })
 }
 
-/// Removes a way out: rules, routes, masquerade, the pair. Only its name has to be known: its pools
-/// are those given, those it is masqueraded for and those that are routed to it. Forwarding stays
-/// on: others may have come to rely on it.
+/// Removes a network's egress: rules, routes, masquerading and the veth pair. The link name is
+/// enough: `pools` is extended by the pools that are masqueraded for or routed to the link.
+/// Forwarding stays on, because other software may rely on it by now.
 pub(crate) async fn remove(
     host: &mut Connection,
     firewall: &mut Firewall,
@@ -357,10 +357,10 @@ pub(crate) async fn remove(
     let (to_link, kept): (Vec<Entry>, Vec<Entry>) = routes.partition(of_link);
     pools.extend(to_link.iter().map(|entry| entry.route.to));
     let kept = kept.iter().map(|entry| entry.route.to).collect();
-    // Its routes and its other end go with the link. Until then the rules have to stay, or the
-    // pools would hide routes of the host.
+    // Deleting the link deletes its routes and its peer. The rules must stay until then, or the
+    // pools would hide host routes.
     link::remove(host, host_link).await?;
     let outcome = policy::remove(host, &pools, &kept).await;
-    // Last: its comments are what is left to know the pools by, should a removal have failed.
+    // Remove these rules last: after a failed removal, only their comments record the pools.
     outcome.and(firewall.remove(host_link).await)
 }

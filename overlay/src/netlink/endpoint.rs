@@ -1,7 +1,7 @@
-//! The pair that joins an endpoint's sandbox to its bridge.
+//! The veth pair between an endpoint's sandbox and its bridge.
 //!
-//! Its far end is born in the sandbox, or waits in the host for a container engine that moves it
-//! there. What waits is told by its name and [`HANDED_GROUP`]: another link of that name is left
+//! The container end is created in the sandbox, or on the host for a container engine to move. On
+//! the host it is identified by its name and [`HANDED_GROUP`]; any other link of that name is left
 //! alone.
 
 mod mtu;
@@ -17,15 +17,15 @@ use super::{bridge, fdb, veth};
 use crate::names;
 use crate::op::{EndpointLink, HandOver, HandedLink};
 
-/// Link group of far ends that were handed over ("wh"). They keep it in their container, where an
-/// agent may run and have links of its own, so it is not that of ways out.
+/// Link group of container ends that are handed to an engine ("wh" in ASCII). It differs from the
+/// egress group, because links keep their group in the container, where another agent may run.
 pub const HANDED_GROUP: u32 = 0x7768;
 
-/// Makes the pair, or completes the one that is there and ours. A pair that cannot be completed is
-/// undone; a port left without its other end is replaced.
+/// Creates the veth pair, or completes Weft's existing one. On failure, a new pair is removed. A
+/// port without its container end is replaced.
 ///
-/// The bridge learns nothing: the endpoint's MAC is set on its port for good, and frames to a MAC
-/// that the bridge does not know go to the tunnel alone, not to every other endpoint.
+/// MAC learning is off. The endpoint's MAC gets a static FDB entry, and unknown unicast goes only
+/// to the tunnel, not to other endpoints.
 ///
 /// # Errors
 /// [`NetlinkError::InterfaceExists`] when the sandbox has an interface of that name that is not
@@ -36,25 +36,25 @@ pub async fn ensure(
     wanted: &EndpointLink,
 ) -> Result<(), NetlinkError> {
     let bridge_index = link::get(network, &wanted.bridge).await?.index;
-    // Not kept: an open socket would keep a sandbox alive whose owner has removed it.
+    // Not cached: an open socket would keep a deleted sandbox alive.
     let mut inside = Connection::open(sandbox).await?;
     let port = link::find(network, &wanted.port).await?;
     let far = link::find(&mut inside, &wanted.ifname).await?;
-    // Indices start anew in each namespace, so equal ones alone prove little.
+    // Link indices are per namespace, so the peer's namespace must match too.
     let here = match &port {
         Some(port) => port.peer_namespace == link::number_of(network, sandbox).await?,
         None => false,
     };
     let made = match (&port, &far) {
-        (Some(port), Some(far)) if are_pair(port, far) && here => Made::Before,
+        (Some(port), Some(far)) if are_pair(port, far) && here => Created::Before,
         (_, Some(_)) => return Err(sandbox::exists(&wanted.ifname, sandbox)),
         (Some(_), None) => {
             link::remove(network, &wanted.port).await?;
-            Made::Now
+            Created::Now
         }
-        (None, None) => Made::Now,
+        (None, None) => Created::Now,
     };
-    if made == Made::Now {
+    if made == Created::Now {
         let near = veth::End::named(&wanted.port);
         let far = veth::End { mac: Some(wanted.mac), ..veth::End::named(&wanted.ifname) };
         veth::create(network, &near, &far, sandbox, wanted.mtu).await?;
@@ -64,19 +64,18 @@ pub async fn ensure(
         None => wanted.mtu,
     };
     let completed = complete(network, bridge_index, &mut inside, sandbox, (wanted, mtu)).await;
-    if completed.is_err() && made == Made::Now {
-        // The first failure is what the caller has to know.
+    if completed.is_err() && made == Created::Now {
+        // Report the original error, not a cleanup error.
         let _ = link::remove(network, &wanted.port).await;
     }
     completed
 }
 
-/// Makes the pair with its far end in the host's namespace, down; or completes the port that is
-/// there, whatever became of its far end. A pair that cannot be completed is undone.
+/// Creates the veth pair with its container end down in the host's namespace, or completes the
+/// existing port wherever its peer is. On failure, a new pair is removed.
 ///
 /// # Errors
-/// [`NetlinkError::HandedGone`] when a pair is to be adopted that is not there. Nothing was
-/// changed.
+/// [`NetlinkError::HandedGone`] when the pair to adopt does not exist. Nothing was changed.
 pub async fn ensure_handed(
     network: &mut Connection,
     (host, host_namespace): (&mut Connection, &Namespace),
@@ -91,16 +90,16 @@ pub async fn ensure_handed(
                 // A veth silently drops packets that exceed the receiving end's MTU.
                 mtu = port.mtu;
             }
-            Made::Before
+            Created::Before
         }
         (None, HandOver::Adopted) => return Err(NetlinkError::HandedGone(wanted.port.clone())),
-        (None, HandOver::First) => Made::Now,
+        (None, HandOver::First) => Created::Now,
     };
-    if made == Made::Now {
+    if made == Created::Now {
         if let Some(left) = link::find(host, &wanted.host_link).await? {
             if !is_handed(&left) {
-                let found = format!("{} of somebody else", left.kind);
-                let wanted = "link that waits for its container";
+                let found = format!("{} of another program", left.kind);
+                let wanted = "Weft container interface";
                 return Err(NetlinkError::WrongKind { name: left.name, found, wanted });
             }
             link::remove(host, &wanted.host_link).await?;
@@ -113,25 +112,25 @@ pub async fn ensure_handed(
     let port =
         Port { name: &wanted.port, bridge: (&wanted.bridge, bridge_index), mac: wanted.mac, mtu };
     let completed = port.complete(network).await;
-    if completed.is_err() && made == Made::Now {
-        // The first failure is what the caller has to know.
+    if completed.is_err() && made == Created::Now {
+        // Report the original error, not a cleanup error.
         let _ = link::remove(network, &wanted.port).await;
     }
     completed
 }
 
-/// Tells whether a link of the host's is a far end that waits to be taken.
+/// Whether a host link is a container end that an engine has not moved yet.
 pub(crate) fn is_handed(link: &Link) -> bool {
     link.kind == "veth" && link.group == HANDED_GROUP && names::is_handed(&link.name)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Made {
+enum Created {
     Before,
     Now,
 }
 
-/// Each names the other's index.
+/// Whether each link is the other's veth peer, by index.
 pub(crate) fn are_pair(a: &Link, b: &Link) -> bool {
     let veth = a.kind == "veth" && b.kind == "veth";
     veth && a.peer == Some(b.index) && b.peer == Some(a.index)
@@ -161,7 +160,7 @@ async fn complete(
     sandbox::configure(inside, sandbox, &interface).await
 }
 
-/// The bridge's end of a pair.
+/// The bridge end of a veth pair.
 struct Port<'a> {
     name: &'a str,
     bridge: (&'a str, u32),
@@ -170,7 +169,7 @@ struct Port<'a> {
 }
 
 impl Port<'_> {
-    /// Sets it up as a port of its bridge, behind which the MAC is.
+    /// Attaches the port to its bridge, sets it up, and adds the static FDB entry.
     async fn complete(&self, network: &mut Connection) -> Result<(), NetlinkError> {
         let port = link::get(network, self.name).await?;
         let (bridge, bridge_index) = self.bridge;

@@ -1,68 +1,68 @@
-//! What the kernel refused, in words.
+//! Errors of kernel operations.
 
 use std::fmt;
 use std::path::PathBuf;
 
 use netlink_packet_core::ErrorMessage;
 
-/// An operation on the kernel that failed. What it had half made is undone where its verb says so.
+/// A failed kernel operation. Partial changes are undone only where the function documents it.
 #[derive(Debug, thiserror::Error)]
 pub enum NetlinkError {
     /// The kernel refused a request.
     #[error("{doing}: {refusal}")]
     Refused {
-        /// What was being done, for example "create bridge `br0`".
+        /// The failed action, for example "create bridge `br0`".
         doing: String,
-        /// Error number and text of the kernel.
+        /// The kernel's error number and message.
         refusal: Refusal,
     },
-    /// The kernel did not answer in time; the state is not known.
-    #[error("{doing}: no answer from the kernel in {seconds} s")]
+    /// The kernel did not respond in time; the state is unknown.
+    #[error("{doing}: no response from the kernel in {seconds} s")]
     Timeout {
-        /// What was being done.
+        /// The failed action.
         doing: String,
-        /// How long it was waited.
+        /// The timeout.
         seconds: u64,
     },
-    /// Answers were lost because the socket's buffer was full; the state is not known.
-    #[error("{doing}: answers of the kernel were lost (receive buffer full)")]
+    /// Responses were lost because the socket buffer was full; the state is unknown.
+    #[error("{doing}: kernel responses were lost (receive buffer full)")]
     Overrun {
-        /// What was being done.
+        /// The failed action.
         doing: String,
     },
     /// The socket is closed.
     #[error("{doing}: netlink socket closed")]
     Closed {
-        /// What was being done.
+        /// The failed action.
         doing: String,
     },
-    /// Part of a batch that failed as a whole; whether this one was carried out is not known.
+    /// The operation's batch failed as a whole, so its own result is unknown.
     #[error("{doing}")]
     Unknown {
-        /// What happened to the batch.
+        /// The batch's error.
         doing: String,
     },
     /// A call other than netlink failed.
     #[error("{doing}: {source}")]
     Io {
-        /// What was being done.
+        /// The failed action.
         doing: String,
         /// The cause.
         source: std::io::Error,
     },
-    /// The kernel knows no WireGuard devices.
+    /// The kernel does not support WireGuard.
     #[error("this kernel has no WireGuard, which encrypted networks need")]
     NoWireguard,
-    /// Another program has the port of encrypted tunnels.
+    /// Another program uses the WireGuard port.
     #[error("UDP port {0} of this host, which encrypted networks need, is in use")]
     WireguardPortTaken(u16),
     /// The path does not exist (any more).
     #[error("network namespace `{0}` does not exist")]
     NamespaceGone(PathBuf),
-    /// The path exists and is something else.
+    /// The path exists but is not a network namespace.
     #[error("`{0}` is not a network namespace")]
     NotNamespace(PathBuf),
-    /// The sandbox has an interface of that name that is not ours. Nothing was changed.
+    /// The sandbox has an interface of that name that Weft did not create. Nothing was changed.
     #[error("interface `{ifname}` exists in `{}`", sandbox.display())]
     InterfaceExists {
         /// The name.
@@ -70,14 +70,13 @@ pub enum NetlinkError {
         /// The sandbox.
         sandbox: PathBuf,
     },
-    /// The pair that is to be adopted is not there: its far end went with its container. Nothing
-    /// was changed.
-    #[error("port `{0}` is gone, and the interface that was handed over with it")]
+    /// The veth pair to adopt was deleted with its container. Nothing was changed.
+    #[error("bridge port `{0}` and its container interface no longer exist")]
     HandedGone(String),
-    /// A program of the host, or another endpoint, has the port. Nothing was changed.
+    /// A host process or another endpoint uses the port. Nothing was changed.
     #[error("{protocol} port `{at}` of this host is in use")]
     PortTaken {
-        /// Of the port.
+        /// The port's protocol.
         protocol: crate::publish::Protocol,
         /// Address and port.
         at: std::net::SocketAddr,
@@ -90,9 +89,9 @@ pub enum NetlinkError {
     WrongKind {
         /// Its name.
         name: String,
-        /// What it is.
+        /// The existing link's kind.
         found: String,
-        /// What was asked.
+        /// The expected kind.
         wanted: &'static str,
     },
     /// Another VXLAN device has the VNI on this port. Nothing was changed.
@@ -102,17 +101,17 @@ pub enum NetlinkError {
         vni: u32,
         /// The UDP port.
         port: u16,
-        /// The device that has it, and where it is.
+        /// The device that uses the VNI, and its location.
         holder: String,
     },
 }
 
-/// Error number and, where it gave one, sentence of the kernel (extended acknowledgement).
+/// The kernel's error number and optional message (extended acknowledgement).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
     /// Positive error number.
     pub errno: i32,
-    /// The kernel's own words, for example "VXLAN ID must be lower than 16777216".
+    /// The kernel's message, for example "VXLAN ID must be lower than 16777216".
     pub message: Option<String>,
 }
 
@@ -132,7 +131,7 @@ const EXT_ACK_TEXT: u16 = 1;
 const ECHOED_HEADER: usize = 16;
 
 impl Refusal {
-    /// Decodes an answer. The request's payload is never kept: it could hold a secret.
+    /// Decodes an error response. The request's payload is dropped, because it could hold a secret.
     pub(crate) fn decode(answer: &ErrorMessage) -> Option<Self> {
         let errno = -answer.code?.get();
         let attributes = answer.header.get(ECHOED_HEADER..).unwrap_or_default();
@@ -140,7 +139,7 @@ impl Refusal {
     }
 }
 
-/// Finds the text among the attributes behind the echoed header.
+/// Finds the message among the attributes that follow the echoed header.
 fn ext_ack_text(mut attributes: &[u8]) -> Option<String> {
     while let [l0, l1, t0, t1, ..] = *attributes {
         let length = usize::from(u16::from_ne_bytes([l0, l1]));
@@ -156,7 +155,7 @@ fn ext_ack_text(mut attributes: &[u8]) -> Option<String> {
 }
 
 impl NetlinkError {
-    /// The error number of the kernel, where the kernel refused or a call failed.
+    /// The error number, if the kernel rejected a request or a system call failed.
     pub fn errno(&self) -> Option<i32> {
         match self {
             Self::Refused { refusal, .. } => Some(refusal.errno),
@@ -178,18 +177,18 @@ impl NetlinkError {
         }
     }
 
-    /// True when the kernel or a call answered this error number.
+    /// Whether the error has this error number.
     pub fn is(&self, errno: nix::errno::Errno) -> bool {
         self.errno() == Some(errno as i32)
     }
 
-    /// True when the host lacks something, or somebody else there has it: to try again is no use.
+    /// Whether the host lacks a feature or has a port conflict, so that a retry cannot help.
     pub fn is_the_hosts(&self) -> bool {
         matches!(self, Self::PortTaken { .. } | Self::NoWireguard | Self::WireguardPortTaken(_))
     }
 
-    /// True when answers were lost, and the socket they were to come by is of no more use.
-    pub(crate) fn lost_answers(&self) -> bool {
+    /// Whether responses were lost, which makes the socket unusable.
+    pub(crate) fn lost_responses(&self) -> bool {
         matches!(
             self,
             Self::Timeout { .. }
@@ -204,9 +203,9 @@ impl NetlinkError {
     }
 }
 
-/// Turns an expected refusal into success.
+/// Treats expected errors as success.
 pub(crate) trait Tolerate {
-    /// Success when the error is one of these.
+    /// Returns success if the error number is in `errnos`.
     fn tolerate(self, errnos: &[nix::errno::Errno]) -> Result<(), NetlinkError>;
 }
 
@@ -224,14 +223,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_words_are_found_behind_other_attributes() {
+    fn kernel_message_is_found_after_other_attributes() {
         let mut bytes = vec![8, 0, 2, 0, 9, 9, 9, 9];
         bytes.extend([9, 0, 1, 0, b'n', b'o', b't', b'!', 0, 0, 0, 0]);
         assert_eq!(ext_ack_text(&bytes).as_deref(), Some("not!"));
     }
 
     #[test]
-    fn damaged_attributes_have_no_words() {
+    fn malformed_attributes_yield_no_message() {
         assert_eq!(ext_ack_text(&[0, 0, 0, 0, 0, 0]), None);
         assert_eq!(ext_ack_text(&[200, 0, 1, 0, b'x']), None);
         assert_eq!(ext_ack_text(&[]), None);

@@ -1,4 +1,4 @@
-//! Carries kernel operations out, in order, and goes on after a failure.
+//! Executes kernel operations in order, and continues after a failure.
 
 mod address_claims;
 mod announcements;
@@ -24,7 +24,7 @@ use weft_api::EndpointId;
 
 use super::connection::Connection;
 use super::error::NetlinkError;
-use super::fast_path::{Carries, Shortcut};
+use super::fast_path::{LinkUsage, FastPath};
 use super::flood_lists::Floods;
 use super::link::Link;
 use super::namespace::{self, Namespace};
@@ -36,7 +36,7 @@ use crate::op::{EndpointLink, HandedLink, KernelOp, Origin, Place, Vxlan, WayOut
 use crate::publish::{PortRequest, PublishedPort};
 use crate::wireguard::{DEVICE, NAMESPACE, PublicKey, Wireguard};
 
-/// The one place that changes this host's network.
+/// Makes all changes to this host's network configuration.
 ///
 /// ```no_run
 /// use weft_overlay::netlink::Executor;
@@ -63,19 +63,19 @@ pub struct Executor {
     /// Set while the host's bridges are guarded even without a local endpoint.
     standing_guard: Option<bridge_guard::Target>,
     counts: peer_counters::Counts,
-    /// This kernel has no rules for frames of bridges.
+    /// Set once the kernel is found to lack nftables support for bridges.
     unguarded: bool,
-    /// The port of tunnels that the host keeps no connections of.
+    /// The VXLAN port that is exempt from conntrack.
     untracked: Option<u16>,
-    shortcut: Option<Shortcut>,
-    shortcut_failure: Option<String>,
-    /// Whether the port that is being ensured was there before.
-    port: Carries,
+    fast_path: Option<FastPath>,
+    fast_path_failure: Option<String>,
+    /// Whether the port of the current operation already existed.
+    port: LinkUsage,
 }
 
 impl Executor {
-    /// An executor for the namespace this thread is in. Networks' namespaces are pinned in the
-    /// folder `netns` of the run directory.
+    /// Creates an executor for this thread's namespace. Network namespaces are pinned in the
+    /// `netns` folder of the run directory.
     ///
     /// # Errors
     /// Without root.
@@ -83,7 +83,7 @@ impl Executor {
         Self::new_in(Namespace::current()?, run_dir)
     }
 
-    /// An executor for another host namespace: several hosts can live in one process.
+    /// Creates an executor for another host namespace, so one process can run several hosts.
     ///
     /// # Errors
     /// Without root.
@@ -100,9 +100,9 @@ impl Executor {
             counts: peer_counters::Counts::default(),
             unguarded: false,
             untracked: None,
-            shortcut: None,
-            shortcut_failure: None,
-            port: Carries::Nothing,
+            fast_path: None,
+            fast_path_failure: None,
+            port: LinkUsage::Nothing,
         })
     }
 
@@ -116,9 +116,8 @@ impl Executor {
         self.connections.pin_path(name)
     }
 
-    /// Carries the operations out in order. Neighbouring FDB and neighbour operations travel
-    /// together, and so do announcements. Returns the failures by index; all others were carried
-    /// out.
+    /// Executes the operations in order. Consecutive FDB and neighbour operations are batched, and
+    /// so are announcements. Returns the failures by index; all other operations succeeded.
     pub async fn apply(&mut self, ops: Vec<KernelOp>) -> Vec<(usize, NetlinkError)> {
         let mut failures = Vec::new();
         let mut position = 0;
@@ -157,7 +156,7 @@ impl Executor {
             }
             position += 1;
         }
-        if failures.iter().any(|(_, error)| error.lost_answers()) {
+        if failures.iter().any(|(_, error)| error.lost_responses()) {
             self.connections.reset();
         }
         failures.sort_by_key(|(position, _)| *position);
@@ -174,7 +173,7 @@ impl Executor {
         {
             let outcome = match self.connections.network(namespace).await {
                 Ok(network) => announcements::apply(network, &ops, failures).await,
-                Err(error) => absent_is_done(error),
+                Err(error) => ignore_missing_namespace(error),
             };
             failures.extend(outcome.err().zip(ops.first()).map(|(error, (at, _))| (*at, error)));
         }
@@ -216,7 +215,7 @@ impl Executor {
                 let network = self.connections.network(namespace).await?;
                 qdisc::ensure_limits(&mut network.connection, port, shaper, limits).await
             }
-            KernelOp::EnsureWayOut { namespace, way } => self.ensure_way_out(namespace, way).await,
+            KernelOp::EnsureWayOut { namespace, way } => self.ensure_egress(namespace, way).await,
             KernelOp::RemoveWayOut { way, .. } => {
                 let (host, firewall) = self.connections.outside().await?;
                 egress::remove(host, firewall, &way.host_link, &way.pools).await
@@ -235,18 +234,17 @@ impl Executor {
             | KernelOp::RemoveFdb { .. }
             | KernelOp::ReplaceNeighbour { .. }
             | KernelOp::RemoveNeighbour { .. } => {
-                unreachable!("operations on entries travel by `apply_entries`")
+                unreachable!("`apply_entries` handles FDB and neighbour operations")
             }
-            KernelOp::Announce { .. } => unreachable!("announcements travel by `announce`"),
+            KernelOp::Announce { .. } => unreachable!("`announce` handles announcements"),
         }
     }
 
-    /// Chooses ports of the host for an endpoint, and holds them until its ports are removed. What
-    /// it holds already and fits is chosen again. One that could not be chosen leaves all others
-    /// as they were.
+    /// Chooses host ports for an endpoint and reserves them until its ports are removed. Matching
+    /// ports that it already holds are reused. If a request fails, no reservation changes.
     ///
     /// # Errors
-    /// [`NetlinkError::PortTaken`] names the last one that was tried.
+    /// [`NetlinkError::PortTaken`] names the last port that was tried.
     pub fn choose_ports(
         &mut self,
         endpoint: EndpointId,
@@ -262,13 +260,13 @@ impl Executor {
             sysctl::write_all(&made, &network_settings())
         });
         made.await
-            .map_err(|e| NetlinkError::io("make a namespace", std::io::Error::other(e)))??;
+            .map_err(|e| NetlinkError::io("create a namespace", std::io::Error::other(e)))??;
         let network = self.connections.network(name).await?;
         link::set_up(&mut network.connection, "lo").await
     }
 
-    /// Links are removed before the namespace: the kernel takes them down later, and until then
-    /// their VNIs would be taken.
+    /// Removes the links first. The kernel destroys a namespace asynchronously, and the VNIs would
+    /// stay in use until then.
     async fn remove_namespace(&mut self, name: &str) -> Result<(), NetlinkError> {
         let path = self.pin_path(name);
         let mut outcome = Ok(());
@@ -293,7 +291,7 @@ impl Executor {
         let path = self.pin_path(NAMESPACE);
         let made = tokio::task::spawn_blocking(move || wireguard::make_place(&path));
         made.await
-            .map_err(|e| NetlinkError::io("make a namespace", std::io::Error::other(e)))??;
+            .map_err(|e| NetlinkError::io("create a namespace", std::io::Error::other(e)))??;
         let (host, place) = self.connections.host_and_wireguard().await?;
         let place = place.ok_or_else(|| NetlinkError::NamespaceGone(NAMESPACE.into()))?;
         let ensured = wireguard::ensure(host, place, device, moved).await;
@@ -303,8 +301,8 @@ impl Executor {
         ensured
     }
 
-    /// The device goes first, and with it its port of the host: the kernel empties a namespace some
-    /// time after it is unpinned.
+    /// Removes the device first to free its UDP port, because the kernel destroys an unpinned
+    /// namespace asynchronously.
     async fn remove_wireguard(&mut self) -> Result<(), NetlinkError> {
         let mut removed = Ok(());
         if let Some(place) = self.connections.wireguard().await? {
@@ -314,18 +312,18 @@ impl Executor {
         removed.and(namespace::unpin(self.pin_path(NAMESPACE)))
     }
 
-    /// Reads what the WireGuard device knows of its peers; nothing where there is none. Those that
-    /// are to be greeted are asked for keys.
+    /// Reads the state of the WireGuard peers; empty if there is no device. Also triggers a
+    /// handshake with the peers in `greeted`.
     ///
     /// # Errors
-    /// When the kernel refuses to tell.
+    /// When the kernel query fails.
     pub async fn wireguard_peers(
         &mut self,
         greeted: &BTreeSet<PublicKey>,
     ) -> Result<BTreeMap<PublicKey, PeerState>, NetlinkError> {
         match self.connections.wireguard().await? {
             Some(place) => {
-                wireguard::greet(&place.namespace, greeted).await?;
+                wireguard::start_handshakes(&place.namespace, greeted).await?;
                 wireguard::peers(&place.namespace).await
             }
             None => Ok(BTreeMap::new()),
@@ -338,7 +336,7 @@ impl Executor {
         let origin = match (wanted.origin, both.wireguard) {
             (Origin::Host, place) => (both.host, place.map(|place| &place.namespace)),
             (Origin::Wireguard, Some(place)) => (&mut place.connection, Some(&place.namespace)),
-            // It could not be made before this.
+            // An earlier operation failed to create the WireGuard device.
             (Origin::Wireguard, None) => return Err(NetlinkError::NoWireguard),
         };
         let made =
@@ -349,7 +347,7 @@ impl Executor {
         }
     }
 
-    /// Finds who has a VNI: a leftover in the host or in another pinned namespace.
+    /// Builds the error that names the VNI's user: a leftover on the host or in a pinned namespace.
     async fn name_holder(&mut self, wanted: &Vxlan) -> NetlinkError {
         let holder = self.find_holder(wanted).await.ok().flatten();
         let unknown = || "a device in a namespace that is not pinned here".to_owned();
@@ -400,23 +398,23 @@ impl Executor {
         endpoint::ensure_handed(&mut both.network.connection, host, wanted).await
     }
 
-    /// Tells whether a network's namespace is pinned and holds this link. Changes nothing.
+    /// Whether a network's namespace is pinned and contains this link.
     ///
     /// # Errors
-    /// When the kernel refuses to tell.
+    /// When the kernel query fails.
     pub async fn has_link(&mut self, namespace: &str, name: &str) -> Result<bool, NetlinkError> {
         if !namespace::is_pinned(self.pin_path(namespace)) {
             return Ok(false);
         }
         let network = self.connections.network(namespace).await?;
         let found = link::find(&mut network.connection, name).await;
-        if found.as_ref().is_err_and(NetlinkError::lost_answers) {
+        if found.as_ref().is_err_and(NetlinkError::lost_responses) {
             self.connections.reset();
         }
         Ok(found?.is_some())
     }
 
-    async fn ensure_way_out(&mut self, namespace: &str, way: &WayOut) -> Result<(), NetlinkError> {
+    async fn ensure_egress(&mut self, namespace: &str, way: &WayOut) -> Result<(), NetlinkError> {
         let both = self.connections.both(namespace).await?;
         let host = egress::Side { connection: both.host, namespace: both.host_namespace };
         let network = egress::Side {
@@ -426,7 +424,7 @@ impl Executor {
         egress::ensure(host, network, both.firewall, way).await
     }
 
-    /// A place that is gone has taken its links along.
+    /// Succeeds if the namespace is gone, because its links were deleted with it.
     async fn remove_link(&mut self, place: &Place, name: &str) -> Result<(), NetlinkError> {
         match place {
             Place::Host => {
@@ -443,11 +441,11 @@ impl Executor {
                 Ok(network) => {
                     link::remove_soon(&mut network.connection, &network.namespace, name).await
                 }
-                Err(error) => absent_is_done(error),
+                Err(error) => ignore_missing_namespace(error),
             },
             Place::Sandbox(path) => match Namespace::open(path) {
                 Ok(sandbox) => link::remove(&mut Connection::open(&sandbox).await?, name).await,
-                Err(error) => absent_is_done(error),
+                Err(error) => ignore_missing_namespace(error),
             },
         }
     }
@@ -460,21 +458,21 @@ impl Executor {
         }
     }
 
-    /// Reads back all that is ours. A device that is down or not set as ours are is left out, so
-    /// that the reconciler ensures it again.
+    /// Reads all of Weft's kernel state. A device that is down or misconfigured is omitted, so that
+    /// the reconciler repairs it.
     ///
     /// # Errors
-    /// When the kernel refuses to tell.
+    /// When the kernel query fails.
     pub async fn observe(&mut self) -> Result<Observed, NetlinkError> {
         let observed = self.read_all().await;
         match &observed {
             Ok(observed) => {
-                self.compare_floods(observed).await;
-                self.compare_tracking(observed).await;
+                self.reconcile_floods(observed).await;
+                self.reconcile_notrack(observed).await;
                 self.reconcile_filter(observed).await;
-                self.compare_shortcut(observed).await;
+                self.reconcile_fast_path(observed).await;
             }
-            Err(error) if error.lost_answers() => self.connections.reset(),
+            Err(error) if error.lost_responses() => self.connections.reset(),
             Err(_) => {}
         }
         observed
@@ -508,43 +506,43 @@ impl Executor {
     }
 }
 
-/// Parts operations by namespace, in order, each with its index.
+/// Groups operations by namespace, in order, each with its index.
 fn by_namespace<'a, T>(
     first: usize,
     ops: &'a [KernelOp],
     read: impl Fn(&'a KernelOp) -> Option<(&'a str, T)>,
 ) -> BTreeMap<&'a str, Vec<(usize, T)>> {
-    let mut parted: BTreeMap<&str, Vec<(usize, T)>> = BTreeMap::new();
+    let mut grouped: BTreeMap<&str, Vec<(usize, T)>> = BTreeMap::new();
     for (offset, op) in ops.iter().enumerate() {
         if let Some((namespace, op)) = read(op) {
-            parted.entry(namespace).or_default().push((first + offset, op));
+            grouped.entry(namespace).or_default().push((first + offset, op));
         }
     }
-    parted
+    grouped
 }
 
-fn absent_is_done(error: NetlinkError) -> Result<(), NetlinkError> {
+fn ignore_missing_namespace(error: NetlinkError) -> Result<(), NetlinkError> {
     let gone = matches!(error, NetlinkError::NamespaceGone(_) | NetlinkError::NotNamespace(_));
     if gone { Ok(()) } else { Err(error) }
 }
 
-/// Settings of a network's namespace: it routes for its endpoints and says nothing by itself.
+/// Sysctls of a network's namespace: it routes for its endpoints and sends no traffic of its own.
 fn network_settings() -> Vec<(String, &'static str)> {
     [
         ("ipv4/ip_forward", "1"),
         ("ipv6/conf/all/forwarding", "1"),
-        // Addresses are allocated; to wait a second for the proof would drop first packets.
+        // Allocated addresses are unique, and the second that DAD takes would drop early packets.
         ("ipv6/conf/all/accept_dad", "0"),
         ("ipv6/conf/default/accept_dad", "0"),
         ("ipv6/conf/all/disable_ipv6", "0"),
         ("ipv6/conf/default/disable_ipv6", "0"),
-        // The gateway is asked on its own bridge only.
+        // Answer ARP for a gateway only on its own bridge.
         ("ipv4/conf/all/arp_ignore", "1"),
         ("ipv4/conf/all/rp_filter", "0"),
         ("ipv4/conf/default/rp_filter", "0"),
         ("ipv4/conf/all/send_redirects", "0"),
         ("ipv4/conf/default/send_redirects", "0"),
-        // Bridged frames are nobody's to filter here, and are quicker without.
+        // Bridged frames need no iptables filtering here, and are faster without it.
         ("bridge/bridge-nf-call-iptables", "0"),
         ("bridge/bridge-nf-call-ip6tables", "0"),
         ("bridge/bridge-nf-call-arptables", "0"),

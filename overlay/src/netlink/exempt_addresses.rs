@@ -1,5 +1,5 @@
-//! Single addresses that pools never take from the host, though no route of its own but the
-//! default one leads to them: other members of the cluster, name servers.
+//! Addresses that pools must never capture, even if the host reaches them only by its default
+//! route: cluster members and DNS servers.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,11 +12,11 @@ use super::egress::{DISCARD_TABLE, TABLE};
 use super::error::NetlinkError;
 use super::route;
 
-/// Makes these addresses, and no others, pass our tables over: `ip route add throw ADDRESS table
-/// TABLE`. The host goes on looking in its own tables for them.
+/// Makes exactly these addresses skip Weft's routing tables, so that the lookup continues in the
+/// host's own: `ip route add throw ADDRESS table TABLE`.
 ///
 /// # Errors
-/// When the kernel refuses. What was done until then stays.
+/// When the kernel refuses. Earlier changes stay.
 pub async fn set(
     connection: &mut Connection,
     addresses: &BTreeSet<IpAddr>,

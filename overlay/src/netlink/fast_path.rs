@@ -1,9 +1,9 @@
-//! The shortcut: packets of endpoints pass by bridge and VXLAN device (`fast_path/fast_path.c`).
+//! The eBPF fast path, which bypasses the bridge and the VXLAN device (`fast_path/fast_path.c`).
 //!
-//! It is a copy of what the kernel holds anyway, made as that is programmed: which endpoints are
-//! behind ports of this host, and which behind other hosts. What is not in it takes the plain way,
-//! so it may lack anything, and must not have more than there is. An agent that starts takes away
-//! what an earlier one left and begins anew; between the two, programs and copy work on.
+//! Its maps mirror the kernel's forwarding state: the port of each local endpoint and the host of
+//! each remote one. Packets without a map entry take the bridge path, so a missing entry is
+//! harmless, but a stale one is not. A starting agent removes the previous fast path and builds a
+//! new one. While no agent runs, the programs and maps keep working.
 
 mod hook;
 mod host;
@@ -18,24 +18,24 @@ use std::net::IpAddr;
 
 use weft_api::Mac;
 
-pub(crate) use self::hook::Carries;
+pub(crate) use self::hook::LinkUsage;
 pub use self::maps::Packets;
 use self::maps::{Maps, Place, Programs, Settings, Use};
-pub(crate) use self::previous::{retire_inside, retire_passages, retire_uplink};
+pub(crate) use self::previous::{detach_from_network, remove_transit_veths, detach_from_host};
 pub(crate) use self::traffic::traffic;
 use super::connection::Connection;
 use super::egress::Side;
 use super::error::NetlinkError;
-use super::peer_hosts::{Roster, Station};
+use super::peer_hosts::{RemoteEndpoints, EndpointKey};
 use super::tc::{self, Program};
 use super::traffic::Traffic;
 use super::{fdb, link, sysctl, veth};
 use crate::op::{FdbEntry, Origin, Vxlan};
 
-/// Link group of both ends of a passage ("ws").
+/// Link group of both ends of a transit veth ("ws" in ASCII).
 pub const GROUP: u32 = 0x7773;
 
-/// What the programs need to know of this host.
+/// This host's tunnel endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Own {
     /// The outer source address of its tunnels.
@@ -44,56 +44,56 @@ pub struct Own {
     pub port: u16,
 }
 
-/// What of its host the shortcut has to know, and cannot see.
+/// Host state that the caller determines for the fast path.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Around {
-    /// Whether the uplink has packets of networks to carry.
-    pub(crate) carries: Carries,
-    /// The host's firewall has a rule for what tunnels send.
+pub(crate) struct HostConditions {
+    /// Whether the uplink already carries overlay traffic.
+    pub(crate) usage: LinkUsage,
+    /// The host's firewall has a rule that matches outgoing VXLAN packets.
     pub(crate) watched: bool,
     /// The host's firewall drops some outgoing packets.
     pub(crate) filters_output: bool,
 }
 
-/// How the shortcut is.
+/// The fast path's status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Status {
-    /// Packets that took it.
+    /// Packet counters.
     pub packets: Packets,
-    /// Endpoints of this host that use it.
+    /// The number of local endpoints that use the fast path.
     pub ports: usize,
-    /// Endpoints on other hosts that it leads to.
+    /// The number of remote endpoints that it knows.
     pub peers: usize,
-    /// Why packets to other hosts take the plain way, though those from them need not.
+    /// Why packets to other hosts take the bridge path. Incoming packets may be unaffected.
     pub obstacle: Option<Obstacle>,
-    /// What was missing or wrong in it, and was mended.
+    /// The number of missing or wrong objects that were repaired.
     pub repairs: u64,
 }
 
-/// What keeps packets to other hosts from the shortcut.
+/// Why packets to other hosts cannot take the fast path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
     /// No Ethernet link has the host's address.
     NoUplink,
     /// The kernel is older than 6.1.
     Kernel,
-    /// The host has IPsec policies, which the programs would pass by. Nor do packets from other
-    /// hosts take it.
+    /// The host has IPsec policies, which the programs would bypass. This also affects packets from
+    /// other hosts.
     Ipsec,
-    /// The host's firewall has a rule for what tunnels send.
+    /// The host's firewall has a rule that matches outgoing VXLAN packets.
     Firewall,
 }
 
-/// The programs, what they know, and where they are.
+/// The fast path's programs, maps and attachment points.
 #[derive(Debug)]
-pub(crate) struct Shortcut {
+pub(crate) struct FastPath {
     own: Own,
     programs: Programs,
     maps: Maps,
     uplink: Option<u32>,
     /// The uplink was replaced, and has no program yet.
     uplink_changed: bool,
-    /// Packets from other hosts are seen there.
+    /// The receiving program is attached to the uplink.
     attached: bool,
     /// Why packets from other hosts may not reach the program on the uplink.
     receive_restriction: Option<&'static str>,
@@ -101,21 +101,21 @@ pub(crate) struct Shortcut {
     /// The host's firewall drops tunnel packets to some peer.
     has_blocked_peers: bool,
     obstacle: Option<Obstacle>,
-    /// The largest packet of an endpoint that fits into one of the uplink.
+    /// The largest inner packet that fits the uplink's MTU.
     mtu: u32,
-    roster: Roster,
-    /// Hosts that are reached by the uplink, and those that are yet to be looked for.
-    proven: BTreeSet<IpAddr>,
-    unproven: BTreeSet<IpAddr>,
-    /// What was counted of hosts while they had endpoints before.
-    gone: BTreeMap<IpAddr, Traffic>,
-    /// Endpoints behind ports of this host.
-    here: BTreeMap<Station, u32>,
+    remotes: RemoteEndpoints,
+    /// Hosts verified as reachable through the uplink, and hosts not checked yet.
+    verified: BTreeSet<IpAddr>,
+    unverified: BTreeSet<IpAddr>,
+    /// Traffic totals of hosts from before their map entries were removed.
+    past_traffic: BTreeMap<IpAddr, Traffic>,
+    /// The port index of each local endpoint.
+    local_ports: BTreeMap<EndpointKey, u32>,
     /// By VXLAN device.
     segments: BTreeMap<String, Segment>,
-    /// Ports whose traffic is limited, by namespace.
+    /// Ports with bandwidth limits, by namespace.
     limited: BTreeSet<(String, String)>,
-    /// The number that a segment got at last.
+    /// The most recently assigned segment number.
     last: u16,
     repairs: u64,
 }
@@ -125,7 +125,7 @@ struct Segment {
     number: u16,
     namespace: String,
     bridge: String,
-    passage: maps::Segment,
+    transit: maps::Segment,
     /// MACs of endpoints, by port.
     ports: BTreeMap<String, Mac>,
 }
@@ -138,15 +138,15 @@ fn inner_name(vni: u32) -> String {
     format!("wt{vni}")
 }
 
-impl Shortcut {
-    /// Loads the programs. Nothing takes the shortcut before there are segments.
+impl FastPath {
+    /// Loads the programs. No packet takes the fast path until a segment is added.
     pub(crate) async fn start(
         own: Own,
         host: &mut Side<'_>,
-        around: Around,
+        host_conditions: HostConditions,
     ) -> Result<Self, NetlinkError> {
         let (programs, maps) = maps::load()?;
-        let mut shortcut = Self {
+        let mut fast_path = Self {
             own,
             programs,
             maps,
@@ -158,28 +158,28 @@ impl Shortcut {
             has_blocked_peers: false,
             obstacle: Some(Obstacle::NoUplink),
             mtu: 0,
-            roster: Roster::default(),
-            proven: BTreeSet::new(),
-            unproven: BTreeSet::new(),
-            gone: BTreeMap::new(),
-            here: BTreeMap::new(),
+            remotes: RemoteEndpoints::default(),
+            verified: BTreeSet::new(),
+            unverified: BTreeSet::new(),
+            past_traffic: BTreeMap::new(),
+            local_ports: BTreeMap::new(),
             segments: BTreeMap::new(),
             limited: BTreeSet::new(),
             last: 0,
             repairs: 0,
         };
-        shortcut.follow_host(host, around).await?;
-        Ok(shortcut)
+        fast_path.follow_host(host, host_conditions).await?;
+        Ok(fast_path)
     }
 
-    /// Leads all packets the plain way. Whoever comes next may be of a release that does not know
-    /// the programs, and takes away what they need.
-    pub(crate) fn rest(&mut self) -> Result<(), NetlinkError> {
+    /// Sends all packets over the bridge path. The next agent may be a release without the fast
+    /// path, which would delete objects that the programs need.
+    pub(crate) fn disable(&mut self) -> Result<(), NetlinkError> {
         let (own, port) = (self.own.address, self.own.port);
         self.maps.set_host(&Settings { own, uplink: 0, port, used: Use::Nothing, has_rules: false })
     }
 
-    /// Takes a segment up, with the peers that its device has already.
+    /// Adds a segment, with the peers that are already in its device's FDB.
     pub(crate) async fn ensure_segment(
         &mut self,
         host: &mut Side<'_>,
@@ -197,44 +197,44 @@ impl Shortcut {
             Some(number) => number,
             None => self.free_number()?,
         };
-        let passage = match self.ensure_passage(host, network, (number, vxlan)).await {
-            Ok(passage) => passage,
+        let transit = match self.ensure_transit_veth(host, network, (number, vxlan)).await {
+            Ok(transit) => transit,
             Err(error) => {
-                // Its packets take the plain way until there is one.
+                // The segment uses the bridge path until it has a transit veth.
                 let (vni, none) = (vxlan.vni.into(), 0);
                 let closed = maps::Segment { vni, inner: none, outer: none, mtu: none };
                 self.maps.set_segment(number, &closed)?;
                 return Err(error);
             }
         };
-        self.maps.set_segment(number, &passage)?;
-        self.maps.set_passage(number, host.namespace, passage.outer)?;
+        self.maps.set_segment(number, &transit)?;
+        self.maps.set_transit_veth(number, host.namespace, transit.outer)?;
         let segment = self.segments.entry(vxlan.name.clone()).or_insert_with(|| Segment {
             number,
             namespace: name.to_owned(),
             bridge: vxlan.bridge.clone(),
-            passage,
+            transit,
             ports: BTreeMap::new(),
         });
-        segment.passage = passage;
+        segment.transit = transit;
         segment.bridge.clone_from(&vxlan.bridge);
         let device = link::get(network.connection, &vxlan.name).await?.index;
         let peers = fdb::list(network.connection, device).await?;
         self.mirror(number, &peers.into_iter().collect())
     }
 
-    /// The next number that no segment has. Those of segments that are gone wait for their turn.
+    /// The next unused segment number. Freed numbers are reused only after wrapping around.
     fn free_number(&mut self) -> Result<u16, NetlinkError> {
         let taken: BTreeSet<u16> = self.segments.values().map(|segment| segment.number).collect();
         let mut numbers = (self.last + 1..maps::SEGMENTS).chain(1..=self.last);
         let full = || std::io::Error::from(std::io::ErrorKind::StorageFull);
-        let doing = "take one more segment into the shortcut";
+        let doing = "add a segment to the eBPF fast path";
         let free = numbers.find(|number| !taken.contains(number));
         self.last = free.ok_or_else(|| NetlinkError::io(doing, full()))?;
         Ok(self.last)
     }
 
-    async fn ensure_passage(
+    async fn ensure_transit_veth(
         &self,
         host: &mut Side<'_>,
         network: &mut Side<'_>,
@@ -253,8 +253,8 @@ impl Shortcut {
             let (near, far) = (end(&outer), end(&inner));
             veth::create(host.connection, &near, &far, network.namespace, mtu).await?;
         }
-        // Nobody is to talk on it. The kernel tells programs of routes where packets may be
-        // forwarded from.
+        // The transit veth must send no traffic of its own. The programs' route lookups need
+        // forwarding enabled on it.
         let silent = |name: &str| (format!("ipv6/conf/{name}/disable_ipv6"), "1");
         let forwards = |family| (format!("{family}/conf/{outer}/forwarding"), "1");
         let mut settings = vec![silent(&outer), forwards("ipv4")];
@@ -265,26 +265,26 @@ impl Shortcut {
         sysctl::write_all(network.namespace, &[silent(&inner)])?;
         let index = link::get(host.connection, &outer).await?.index;
         let program = Program { name: "to_host", program: &self.programs.to_host, class: 0 };
-        hook::attach(host.connection, (index, Carries::Nothing), tc::FAST_PATH, &program).await?;
+        hook::attach(host.connection, (index, LinkUsage::Nothing), tc::FAST_PATH, &program).await?;
         let inner_index = link::get(network.connection, &inner).await?.index;
         let program =
             Program { name: "to_endpoint", program: &self.programs.to_endpoint, class: number };
-        hook::attach(network.connection, (inner_index, Carries::Nothing), tc::FAST_PATH, &program)
+        hook::attach(network.connection, (inner_index, LinkUsage::Nothing), tc::FAST_PATH, &program)
             .await?;
         link::set_up(host.connection, &outer).await?;
         link::set_up(network.connection, &inner).await?;
         Ok(maps::Segment { vni, inner: inner_index, outer: index, mtu: mtu.min(self.mtu) })
     }
 
-    /// Leads the packets of a segment the plain way: its device goes, and may come again.
+    /// Moves a segment to the bridge path. Its device is being deleted, but may be recreated.
     pub(crate) fn close_segment(&mut self, device: &str) -> Result<(), NetlinkError> {
         let Some(segment) = self.segments.get(device) else { return Ok(()) };
-        let (number, vni) = (segment.number, segment.passage.vni);
+        let (number, vni) = (segment.number, segment.transit.vni);
         self.maps.set_segment(number, &maps::Segment { vni, inner: 0, outer: 0, mtu: 0 })?;
         self.mirror(number, &BTreeSet::new())
     }
 
-    /// Forgets a segment and everybody in it; its namespace goes.
+    /// Removes a segment and its endpoints before its namespace is deleted.
     pub(crate) async fn remove_segment(
         &mut self,
         host: &mut Connection,
@@ -292,15 +292,15 @@ impl Shortcut {
     ) -> Result<(), NetlinkError> {
         self.close_segment(device)?;
         let Some(segment) = self.segments.remove(device) else { return Ok(()) };
-        self.maps.remove_segment(segment.passage.vni)?;
+        self.maps.remove_segment(segment.transit.vni)?;
         for mac in segment.ports.values() {
-            self.here.remove(&(segment.number, *mac));
+            self.local_ports.remove(&(segment.number, *mac));
             self.maps.remove_station((segment.number, *mac))?;
         }
-        link::remove(host, &outer_name(segment.passage.vni)).await
+        link::remove(host, &outer_name(segment.transit.vni)).await
     }
 
-    /// The devices of a namespace that have a segment here.
+    /// The VXLAN devices of a namespace that have a fast path segment.
     pub(crate) fn devices_in(&self, namespace: &str) -> Vec<String> {
         let inside = self.segments.iter().filter(|(_, segment)| segment.namespace == namespace);
         inside.map(|(device, _)| device.clone()).collect()
@@ -310,12 +310,11 @@ impl Shortcut {
         self.segments.values_mut().find(|s| s.namespace == namespace && s.bridge == bridge)
     }
 
-    /// Lets an endpoint use the shortcut, and others reach it by that. One whose traffic is limited
-    /// does not.
+    /// Adds a local endpoint to the fast path, unless it has bandwidth limits.
     pub(crate) async fn ensure_port(
         &mut self,
         (namespace, network): (&str, &mut Connection),
-        (bridge, name, carries): (&str, &str, Carries),
+        (bridge, name, usage): (&str, &str, LinkUsage),
         mac: Mac,
     ) -> Result<(), NetlinkError> {
         let Some(number) = self.segment_of(namespace, bridge).map(|segment| segment.number) else {
@@ -327,47 +326,47 @@ impl Shortcut {
         let index = link::get(network, name).await?.index;
         let program =
             Program { name: "from_endpoint", program: &self.programs.from_endpoint, class: number };
-        if !hook::attach(network, (index, carries), tc::FAST_PATH, &program).await? {
+        if !hook::attach(network, (index, usage), tc::FAST_PATH, &program).await? {
             return Ok(());
         }
-        self.here.insert((number, mac), index);
+        self.local_ports.insert((number, mac), index);
         self.copy((number, mac))?;
         let before =
             self.segment_of(namespace, bridge).and_then(|s| s.ports.insert(name.to_owned(), mac));
         match before.filter(|before| *before != mac) {
-            Some(before) => self.let_go((number, before)),
+            Some(before) => self.remove_local((number, before)),
             None => Ok(()),
         }
     }
 
-    /// Nobody is led to a port any more.
+    /// Stops redirecting packets to a port.
     pub(crate) fn remove_port(&mut self, namespace: &str, name: &str) -> Result<(), NetlinkError> {
         self.limited.remove(&(namespace.to_owned(), name.to_owned()));
         let inside = self.segments.values_mut().filter(|s| s.namespace == namespace);
         let found = inside.filter_map(|s| Some((s.number, s.ports.remove(name)?, &s.ports))).next();
-        // Its successor may have its MAC already.
+        // A successor may already use the same MAC.
         let found = found.filter(|(_, mac, others)| !others.values().any(|other| other == mac));
         let Some((number, mac, _)) = found else { return Ok(()) };
-        self.let_go((number, mac))
+        self.remove_local((number, mac))
     }
 
-    /// An endpoint is not behind a port of this host any more; it may be behind another host.
-    fn let_go(&mut self, station: Station) -> Result<(), NetlinkError> {
-        self.here.remove(&station);
+    /// Removes a local endpoint. The same MAC may now belong to a remote endpoint.
+    fn remove_local(&mut self, station: EndpointKey) -> Result<(), NetlinkError> {
+        self.local_ports.remove(&station);
         self.copy(station)
     }
 
-    /// Tells the programs where an endpoint is.
-    fn copy(&mut self, station: Station) -> Result<(), NetlinkError> {
-        let port = self.here.get(&station).map(|port| Place::Port(*port));
-        let host = self.roster.host_of(station).filter(|host| self.proven.contains(host));
+    /// Writes an endpoint's location to the map.
+    fn copy(&mut self, station: EndpointKey) -> Result<(), NetlinkError> {
+        let port = self.local_ports.get(&station).map(|port| Place::Port(*port));
+        let host = self.remotes.host_of(station).filter(|host| self.verified.contains(host));
         match port.or(host.map(Place::Host)) {
             Some(place) => self.maps.set_station(station, place),
             None => self.maps.remove_station(station),
         }
     }
 
-    /// A port is to be limited: its packets take the plain way from now on.
+    /// Moves a port to the bridge path before it gets bandwidth limits.
     pub(crate) async fn release_port(
         &mut self,
         (namespace, network): (&str, &mut Connection),
@@ -381,7 +380,7 @@ impl Shortcut {
         }
     }
 
-    /// An endpoint is behind another host: as the device of its segment was told.
+    /// Mirrors a new FDB entry of a VXLAN device.
     pub(crate) fn set_peer(&mut self, device: &str, peer: &FdbEntry) -> Result<(), NetlinkError> {
         match self.segments.get(device).map(|segment| segment.number) {
             Some(number) => self.place(number, peer),
@@ -389,7 +388,7 @@ impl Shortcut {
         }
     }
 
-    /// An endpoint is not behind that host any more.
+    /// Mirrors the removal of an FDB entry.
     pub(crate) fn remove_peer(
         &mut self,
         device: &str,
@@ -402,36 +401,36 @@ impl Shortcut {
     }
 
     fn place(&mut self, segment: u16, peer: &FdbEntry) -> Result<(), NetlinkError> {
-        let hosts = self.roster.set((segment, peer.mac), peer.vtep);
-        if let Some(host) = hosts.came {
-            self.unproven.insert(host);
+        let hosts = self.remotes.set((segment, peer.mac), peer.vtep);
+        if let Some(host) = hosts.added {
+            self.unverified.insert(host);
             self.maps.add_member(host)?;
         }
-        if let Some(host) = hosts.left {
+        if let Some(host) = hosts.removed {
             self.forget_host(host)?;
         }
         self.copy((segment, peer.mac))
     }
 
     fn displace(&mut self, segment: u16, peer: &FdbEntry) -> Result<(), NetlinkError> {
-        let Some(hosts) = self.roster.remove((segment, peer.mac), peer.vtep) else { return Ok(()) };
-        if let Some(host) = hosts.left {
+        let Some(hosts) = self.remotes.remove((segment, peer.mac), peer.vtep) else { return Ok(()) };
+        if let Some(host) = hosts.removed {
             self.forget_host(host)?;
         }
         self.copy((segment, peer.mac))
     }
 
     fn forget_host(&mut self, host: IpAddr) -> Result<(), NetlinkError> {
-        self.proven.remove(&host);
-        self.unproven.remove(&host);
-        *self.gone.entry(host).or_default() += self.maps.traffic(host);
+        self.verified.remove(&host);
+        self.unverified.remove(&host);
+        *self.past_traffic.entry(host).or_default() += self.maps.traffic(host);
         self.maps.remove_member(host)
     }
 
-    /// Makes the peers of a segment those that its device has.
+    /// Replaces a segment's peers with its device's FDB entries.
     fn mirror(&mut self, segment: u16, peers: &BTreeSet<FdbEntry>) -> Result<(), NetlinkError> {
         let entry = |(mac, vtep)| FdbEntry { mac, vtep };
-        let known: BTreeSet<FdbEntry> = self.roster.of_segment(segment).map(entry).collect();
+        let known: BTreeSet<FdbEntry> = self.remotes.of_segment(segment).map(entry).collect();
         for peer in known.difference(peers) {
             self.displace(segment, peer)?;
         }
@@ -441,7 +440,7 @@ impl Shortcut {
         Ok(())
     }
 
-    /// This host's address, as tunnels have it.
+    /// This host's tunnel address.
     pub(crate) fn address(&self) -> IpAddr {
         self.own.address
     }
@@ -451,9 +450,9 @@ impl Shortcut {
         self.own.port
     }
 
-    /// Tells whether there are hosts to be looked for.
-    pub(crate) fn has_unproven(&self) -> bool {
-        !self.unproven.is_empty()
+    /// Whether the route to some host has not been checked yet.
+    pub(crate) fn has_unverified(&self) -> bool {
+        !self.unverified.is_empty()
     }
 
     /// All segments: the namespace and the VXLAN device of each.
@@ -461,12 +460,12 @@ impl Shortcut {
         self.segments.iter().map(|(device, s)| (s.namespace.clone(), device.clone())).collect()
     }
 
-    /// Makes the copy in the kernel what it should be.
-    pub(crate) fn compare_copy(&mut self) -> Result<(), NetlinkError> {
-        let proven = self.roster.iter().filter(|(_, host)| self.proven.contains(host));
-        let mut wanted: BTreeMap<Station, Place> =
-            proven.map(|(station, host)| (station, Place::Host(host))).collect();
-        wanted.extend(self.here.iter().map(|(station, port)| (*station, Place::Port(*port))));
+    /// Reconciles the `stations` map with the desired state.
+    pub(crate) fn reconcile_map(&mut self) -> Result<(), NetlinkError> {
+        let verified = self.remotes.iter().filter(|(_, host)| self.verified.contains(host));
+        let mut wanted: BTreeMap<EndpointKey, Place> =
+            verified.map(|(station, host)| (station, Place::Host(host))).collect();
+        wanted.extend(self.local_ports.iter().map(|(station, port)| (*station, Place::Port(*port))));
         let there = self.maps.stations();
         let mut outcome = Ok(());
         for station in there.keys().filter(|station| !wanted.contains_key(station)) {
@@ -478,8 +477,8 @@ impl Shortcut {
         outcome
     }
 
-    /// Ensures a segment and its ports again.
-    pub(crate) async fn mend_segment(
+    /// Repairs a segment and its ports.
+    pub(crate) async fn repair_segment(
         &mut self,
         host: &mut Side<'_>,
         (name, network): (&str, &mut Side<'_>),
@@ -487,10 +486,10 @@ impl Shortcut {
     ) -> Result<(), NetlinkError> {
         let Some(segment) = self.segments.get(&vxlan.name) else { return Ok(()) };
         let ports = segment.ports.clone();
-        let passage = segment.passage.inner;
+        let transit = segment.transit.inner;
         self.ensure_segment(host, (name, &mut *network), vxlan).await?;
-        let now = self.segments.get(&vxlan.name).map(|segment| segment.passage.inner);
-        self.repairs += u64::from(now != Some(passage));
+        let now = self.segments.get(&vxlan.name).map(|segment| segment.transit.inner);
+        self.repairs += u64::from(now != Some(transit));
         for (port, mac) in ports {
             let Some(found) = link::find(network.connection, &port).await? else {
                 self.remove_port(name, &port)?;
@@ -500,25 +499,24 @@ impl Shortcut {
                 continue;
             }
             self.repairs += 1;
-            let port = (vxlan.bridge.as_str(), port.as_str(), Carries::Nothing);
+            let port = (vxlan.bridge.as_str(), port.as_str(), LinkUsage::Nothing);
             self.ensure_port((name, &mut *network.connection), port, mac).await?;
         }
         Ok(())
     }
 
-    /// What came from a host and went there since the agent's start.
+    /// The traffic to and from a host since the agent started.
     pub(crate) fn traffic(&self, host: IpAddr) -> Traffic {
         let mut all = self.maps.traffic(host);
-        all += self.gone.get(&host).copied().unwrap_or_default();
+        all += self.past_traffic.get(&host).copied().unwrap_or_default();
         all
     }
 
-    /// How it is.
     pub(crate) fn status(&self) -> Status {
         Status {
             packets: self.maps.packets(),
             ports: self.segments.values().map(|segment| segment.ports.len()).sum(),
-            peers: self.roster.len(),
+            peers: self.remotes.len(),
             obstacle: self.obstacle,
             repairs: self.repairs,
         }

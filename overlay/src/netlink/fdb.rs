@@ -1,4 +1,4 @@
-//! Forwarding entries: behind which host, or which port, a MAC is.
+//! FDB entries, which map a MAC to a remote host or a bridge port.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -38,26 +38,26 @@ pub(crate) fn replace_request(index: u32, entry: &FdbEntry) -> Request<RouteNetl
 }
 
 /// The request `bridge fdb delete MAC dev NAME dst VTEP self`. An entry that has moved to another
-/// host is not removed; the kernel answers as if it were absent.
+/// host stays, and the kernel responds as if it were absent.
 pub(crate) fn remove_request(index: u32, entry: &FdbEntry) -> Request<RouteNetlinkMessage> {
     (RouteNetlinkMessage::DelNeighbour(remote(index, entry)), 0)
 }
 
-/// The MAC of entries for what has no single receiver. Such an entry has many destinations.
-const ANYBODY: Mac = Mac::from_bytes([0; 6]);
+/// The MAC of the flood entry, which can have many destinations.
+const FLOOD_MAC: Mac = Mac::from_bytes([0; 6]);
 
 /// The request `bridge fdb append 00:00:00:00:00:00 dev NAME dst VTEP self permanent`.
 pub(crate) fn flood_request(index: u32, vtep: IpAddr) -> Request<RouteNetlinkMessage> {
-    let message = remote(index, &FdbEntry { mac: ANYBODY, vtep });
+    let message = remote(index, &FdbEntry { mac: FLOOD_MAC, vtep });
     (RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE | NLM_F_APPEND)
 }
 
 /// The request `bridge fdb delete 00:00:00:00:00:00 dev NAME dst VTEP self`.
-pub(crate) fn spare_request(index: u32, vtep: IpAddr) -> Request<RouteNetlinkMessage> {
-    remove_request(index, &FdbEntry { mac: ANYBODY, vtep })
+pub(crate) fn remove_flood_request(index: u32, vtep: IpAddr) -> Request<RouteNetlinkMessage> {
+    remove_request(index, &FdbEntry { mac: FLOOD_MAC, vtep })
 }
 
-/// Says behind which port of a bridge a MAC is: `bridge fdb replace MAC dev PORT master static`.
+/// Maps a MAC to a bridge port: `bridge fdb replace MAC dev PORT master static`.
 ///
 /// # Errors
 /// When the link is not a port of a bridge.
@@ -74,14 +74,14 @@ pub async fn replace_static(
     connection.change(doing, (request, NLM_F_CREATE | NLM_F_REPLACE)).await
 }
 
-/// Reads a VXLAN device's permanent entries with a destination: `bridge fdb show dev NAME`. Where
-/// it floods to is not among them.
+/// Reads a VXLAN device's permanent entries with a destination, except for the flood list: `bridge
+/// fdb show dev NAME`.
 ///
 /// # Errors
 /// When the kernel refuses.
 pub async fn list(connection: &mut Connection, index: u32) -> Result<Vec<FdbEntry>, NetlinkError> {
     let all = list_all(connection, index).await?;
-    Ok(all.into_iter().filter(|entry| entry.mac != ANYBODY).collect())
+    Ok(all.into_iter().filter(|entry| entry.mac != FLOOD_MAC).collect())
 }
 
 /// Reads the hosts that a VXLAN device floods to.
@@ -90,7 +90,7 @@ pub(crate) async fn flooded(
     index: u32,
 ) -> Result<BTreeSet<IpAddr>, NetlinkError> {
     let all = list_all(connection, index).await?;
-    Ok(all.into_iter().filter(|entry| entry.mac == ANYBODY).map(|entry| entry.vtep).collect())
+    Ok(all.into_iter().filter(|entry| entry.mac == FLOOD_MAC).map(|entry| entry.vtep).collect())
 }
 
 async fn list_all(connection: &mut Connection, index: u32) -> Result<Vec<FdbEntry>, NetlinkError> {
@@ -98,7 +98,7 @@ async fn list_all(connection: &mut Connection, index: u32) -> Result<Vec<FdbEntr
     message.header.family = AddressFamily::Bridge;
     message.header.ifindex = index;
     let request = RouteNetlinkMessage::GetNeighbour(message);
-    let found = connection.dump(|| "list forwarding entries".to_owned(), request).await?;
+    let found = connection.dump(|| "list FDB entries".to_owned(), request).await?;
     Ok(found.iter().filter_map(|message| decode(message, index)).collect())
 }
 

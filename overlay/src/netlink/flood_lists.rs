@@ -1,5 +1,5 @@
-//! Where VXLAN devices flood to: what has no single receiver is copied to each host that the
-//! device's entries name. It follows those entries, so nobody has to plan it.
+//! Flood lists of VXLAN devices. Flooded frames are copied to each host in the device's FDB. The
+//! lists are derived from the FDB, so the planner does not manage them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,11 +9,11 @@ use weft_api::Mac;
 
 use super::connection::{BATCH_MAX, Connection, Request};
 use super::error::{NetlinkError, Refusal};
-use super::peer_hosts::{Hosts, Roster};
+use super::peer_hosts::{HostChange, RemoteEndpoints};
 use super::{fdb, link};
 use crate::op::{FdbEntry, Vxlan};
 
-/// All devices have one segment each.
+/// Each device has one segment, so the number is constant.
 const SEGMENT: u16 = 0;
 
 /// The devices that flood, by namespace and name.
@@ -25,11 +25,11 @@ pub(crate) struct Floods {
 #[derive(Debug)]
 struct Device {
     bridge: String,
-    roster: Roster,
+    remotes: RemoteEndpoints,
 }
 
 impl Floods {
-    /// Takes a device up as it is, or lets go of one that does not flood.
+    /// Reconciles a device's flood list with its FDB, or forgets a device that does not flood.
     pub(crate) async fn ensure(
         &mut self,
         (namespace, network): (&str, &mut Connection),
@@ -41,20 +41,20 @@ impl Floods {
             return Ok(());
         }
         let index = link::get(network, &vxlan.name).await?.index;
-        let mut roster = Roster::default();
+        let mut remotes = RemoteEndpoints::default();
         for FdbEntry { mac, vtep } in fdb::list(network, index).await? {
-            roster.set((SEGMENT, mac), vtep);
+            remotes.set((SEGMENT, mac), vtep);
         }
-        let wanted: BTreeSet<IpAddr> = roster.hosts().collect();
+        let wanted: BTreeSet<IpAddr> = remotes.hosts().collect();
         let there = fdb::flooded(network, index).await?;
         let missing = wanted.difference(&there).map(|host| fdb::flood_request(index, *host));
-        let stray = there.difference(&wanted).map(|host| fdb::spare_request(index, *host));
-        send(network, missing.chain(stray).collect()).await?;
-        self.devices.insert(key, Device { bridge: vxlan.bridge.clone(), roster });
+        let stale = there.difference(&wanted).map(|host| fdb::remove_flood_request(index, *host));
+        send(network, missing.chain(stale).collect()).await?;
+        self.devices.insert(key, Device { bridge: vxlan.bridge.clone(), remotes });
         Ok(())
     }
 
-    /// Tells whether a bridge is of a segment that floods.
+    /// Whether a bridge belongs to a segment that floods.
     pub(crate) fn has_bridge(&self, namespace: &str, bridge: &str) -> bool {
         self.devices
             .iter()
@@ -67,18 +67,18 @@ impl Floods {
         here.map(|(_, device)| device.bridge.clone()).collect()
     }
 
-    /// Tells whether any device floods.
+    /// Whether no device floods.
     pub(crate) fn is_empty(&self) -> bool {
         self.devices.is_empty()
     }
 
-    /// An entry of a device was set, or removed. Returns what that means for where it floods to.
-    pub(crate) fn follow(&mut self, at: (&str, &str), mac: Mac, change: Change) -> Hosts {
+    /// Records an FDB change, and returns the resulting change to the flood list.
+    pub(crate) fn follow(&mut self, at: (&str, &str), mac: Mac, change: Change) -> HostChange {
         let key = (at.0.to_owned(), at.1.to_owned());
-        let Some(device) = self.devices.get_mut(&key) else { return Hosts::default() };
+        let Some(device) = self.devices.get_mut(&key) else { return HostChange::default() };
         match change {
-            Change::Set(host) => device.roster.set((SEGMENT, mac), host),
-            Change::Removed(host) => device.roster.remove((SEGMENT, mac), host).unwrap_or_default(),
+            Change::Set(host) => device.remotes.set((SEGMENT, mac), host),
+            Change::Removed(host) => device.remotes.remove((SEGMENT, mac), host).unwrap_or_default(),
         }
     }
 
@@ -88,45 +88,45 @@ impl Floods {
     }
 }
 
-/// What became of an entry.
+/// A change to an FDB entry.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Change {
     Set(IpAddr),
     Removed(IpAddr),
 }
 
-/// Floods to hosts that came, and not to those that left.
+/// Adds new hosts to a device's flood list and removes departed ones.
 pub(crate) async fn apply(
     network: &mut Connection,
     device: &str,
-    changes: &[Hosts],
+    changes: &[HostChange],
 ) -> Result<(), NetlinkError> {
     let Some(index) = link::find(network, device).await?.map(|link| link.index) else {
         return Ok(());
     };
-    // In the order of events a host may have left and come again: the last word counts.
+    // A host may have been removed and added again. The last change wins.
     let mut last: BTreeMap<IpAddr, bool> = BTreeMap::new();
     for hosts in changes {
-        last.extend(hosts.left.map(|host| (host, false)));
-        last.extend(hosts.came.map(|host| (host, true)));
+        last.extend(hosts.removed.map(|host| (host, false)));
+        last.extend(hosts.added.map(|host| (host, true)));
     }
     let requests = last.into_iter().map(|(host, comes)| {
-        if comes { fdb::flood_request(index, host) } else { fdb::spare_request(index, host) }
+        if comes { fdb::flood_request(index, host) } else { fdb::remove_flood_request(index, host) }
     });
     send(network, requests.collect()).await
 }
 
-/// What is there already, or is gone, is as it should be.
+/// Sends the requests, ignoring entries that already exist or are already gone.
 async fn send(
     network: &mut Connection,
     requests: Vec<Request<netlink_packet_route::RouteNetlinkMessage>>,
 ) -> Result<(), NetlinkError> {
-    let doing = || "change where a segment floods to".to_owned();
+    let doing = || "update a segment's flood list".to_owned();
     let mut requests = requests.into_iter().peekable();
     while requests.peek().is_some() {
         let refusals = network.batch(doing, requests.by_ref().take(BATCH_MAX).collect()).await?;
-        let is_so = |refusal: &Refusal| [EEXIST, ENOENT].iter().any(|e| *e as i32 == refusal.errno);
-        if let Some((_, refusal)) = refusals.into_iter().find(|(_, refusal)| !is_so(refusal)) {
+        let is_harmless = |refusal: &Refusal| [EEXIST, ENOENT].iter().any(|e| *e as i32 == refusal.errno);
+        if let Some((_, refusal)) = refusals.into_iter().find(|(_, refusal)| !is_harmless(refusal)) {
             return Err(NetlinkError::Refused { doing: doing(), refusal });
         }
     }

@@ -15,41 +15,41 @@ use super::connection::Connection;
 use super::error::{NetlinkError, Tolerate};
 use super::namespace::Namespace;
 
-/// How often it is looked whether a link is gone.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+/// The interval for polling whether a link is gone.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// What is read of a link.
+/// The attributes of a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
-    /// Number in its namespace.
+    /// Index in its namespace.
     pub index: u32,
     /// Name in its namespace.
     pub name: String,
-    /// Kind, for example `bridge`; empty for what is not virtual.
+    /// Kind, for example `bridge`; empty for a physical device.
     pub kind: String,
     /// MAC; `None` for a link without one of six octets.
     pub mac: Option<Mac>,
     /// In bytes.
     pub mtu: u32,
-    /// Set up.
+    /// Administratively up.
     pub up: bool,
     /// Both ends are up.
     pub carrier: bool,
     /// Index of the bridge it is a port of.
     pub master: Option<u32>,
-    /// Index of the link it is tied to; of a veth, the other end, in whatever namespace that is.
+    /// Index of the lower link, or of a veth's peer, which may be in another namespace.
     pub peer: Option<u32>,
-    /// Number that this namespace gives the other end's; `None` when both ends are in one.
+    /// The id of the peer's namespace; `None` if both ends are in the same one.
     pub peer_namespace: Option<i32>,
     /// Group (`ip link set group`); 0 by default.
     pub group: u32,
-    /// Who is on it is asked by ARP or neighbour discovery; not so on a tunnel.
+    /// The link uses ARP or neighbour discovery, unlike a tunnel.
     pub(crate) resolves: bool,
     pub(crate) data: Option<InfoData>,
 }
 
 impl Link {
-    /// Reads a message of the kernel.
+    /// Decodes a kernel message.
     fn decode(message: LinkMessage) -> Self {
         let flags = message.header.flags;
         let mut link = Self {
@@ -108,21 +108,21 @@ impl Link {
 /// Finds a link: `ip link show NAME`.
 ///
 /// # Errors
-/// When the kernel refuses for another reason than its absence.
+/// When the query fails for a reason other than a missing link.
 pub async fn find(connection: &mut Connection, name: &str) -> Result<Option<Link>, NetlinkError> {
     let message = LinkMessageBuilder::<LinkUnspec>::new().name(name).build();
     let request = (RouteNetlinkMessage::GetLink(message), 0);
-    match connection.request(|| format!("look for link `{name}`"), request).await {
+    match connection.request(|| format!("look up link `{name}`"), request).await {
         Ok(found) => Ok(found.into_iter().find_map(decode)),
         Err(error) if error.is(Errno::ENODEV) => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-/// Finds a link that has to be there.
+/// Finds a link that must exist.
 ///
 /// # Errors
-/// [`NetlinkError::NoLink`] when it is not.
+/// [`NetlinkError::NoLink`] when it does not.
 pub async fn get(connection: &mut Connection, name: &str) -> Result<Link, NetlinkError> {
     find(connection, name).await?.ok_or_else(|| NetlinkError::NoLink(name.to_owned()))
 }
@@ -141,10 +141,10 @@ fn decode(message: RouteNetlinkMessage) -> Option<Link> {
     if let RouteNetlinkMessage::NewLink(link) = message { Some(Link::decode(link)) } else { None }
 }
 
-/// Removes a link; an absent one is a success: `ip link delete NAME`.
+/// Removes a link if it exists: `ip link delete NAME`.
 ///
 /// # Errors
-/// When the kernel refuses, for a physical device say.
+/// When the kernel refuses, for example for a physical device.
 pub async fn remove(connection: &mut Connection, name: &str) -> Result<(), NetlinkError> {
     let message = LinkMessageBuilder::<LinkUnspec>::new().name(name).build();
     let request = (RouteNetlinkMessage::DelLink(message), 0);
@@ -152,8 +152,8 @@ pub async fn remove(connection: &mut Connection, name: &str) -> Result<(), Netli
     removed.tolerate(&[Errno::ENODEV])
 }
 
-/// Like [`remove`], and returns as soon as the link is gone. The kernel answers only when its last
-/// readers are through, tens of milliseconds later, though nobody can see the link any more.
+/// Like [`remove`], but returns as soon as the link disappears. The kernel responds only after its
+/// last readers have finished, tens of milliseconds later.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -163,13 +163,13 @@ pub async fn remove_soon(
     name: &str,
 ) -> Result<(), NetlinkError> {
     let Some(found) = find(connection, name).await? else { return Ok(()) };
-    // By index: another link may soon have the name.
+    // Delete by index, because another link may soon reuse the name.
     let mut message = LinkMessage::default();
     message.header.index = found.index;
     let request = (RouteNetlinkMessage::DelLink(message), 0);
     let mut remover = Connection::open(namespace).await?;
     let (runtime, own) = (tokio::runtime::Handle::current(), name.to_owned());
-    // The kernel works in the thread that sends.
+    // The kernel does the work in the sending thread, which blocks.
     let mut removal = tokio::task::spawn_blocking(move || {
         let removed = runtime.block_on(remover.change(|| format!("remove link `{own}`"), request));
         removed.tolerate(&[Errno::ENODEV])
@@ -180,7 +180,7 @@ pub async fn remove_soon(
                 let broken = |e| NetlinkError::io("remove a link", std::io::Error::other(e));
                 return removed.map_err(broken)?;
             }
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
         if find(connection, name).await?.is_none_or(|there| there.index != found.index) {
             return Ok(());
@@ -191,7 +191,7 @@ pub async fn remove_soon(
 /// Sets a link up: `ip link set NAME up`.
 ///
 /// # Errors
-/// [`NetlinkError::Refused`] when there is none.
+/// [`NetlinkError::Refused`] when the link does not exist.
 pub async fn set_up(connection: &mut Connection, name: &str) -> Result<(), NetlinkError> {
     set(connection, name, LinkMessageBuilder::<LinkUnspec>::new().name(name).up()).await
 }
@@ -199,7 +199,7 @@ pub async fn set_up(connection: &mut Connection, name: &str) -> Result<(), Netli
 /// Sets a link down: `ip link set NAME down`.
 ///
 /// # Errors
-/// [`NetlinkError::Refused`] when there is none.
+/// [`NetlinkError::Refused`] when the link does not exist.
 pub async fn set_down(connection: &mut Connection, name: &str) -> Result<(), NetlinkError> {
     set(connection, name, LinkMessageBuilder::<LinkUnspec>::new().name(name).down()).await
 }
@@ -207,7 +207,7 @@ pub async fn set_down(connection: &mut Connection, name: &str) -> Result<(), Net
 /// Sets the MTU: `ip link set NAME mtu BYTES`.
 ///
 /// # Errors
-/// When there is none, or its kind does not take this MTU.
+/// When the link does not exist or does not support this MTU.
 pub async fn set_mtu(
     connection: &mut Connection,
     name: &str,
@@ -216,7 +216,7 @@ pub async fn set_mtu(
     set(connection, name, LinkMessageBuilder::<LinkUnspec>::new().name(name).mtu(mtu)).await
 }
 
-/// Reads the other end of a veth, in whatever namespace it is.
+/// Reads a veth's peer, in any namespace.
 pub(crate) async fn peer_of(
     connection: &mut Connection,
     near: &Link,
@@ -225,7 +225,7 @@ pub(crate) async fn peer_of(
     let mut message = LinkMessage::default();
     message.header.index = near.peer.ok_or_else(missing)?;
     message.attributes.extend(near.peer_namespace.map(LinkAttribute::IfNetnsId));
-    let doing = || format!("look for the other end of `{}`", near.name);
+    let doing = || format!("look up the veth peer of `{}`", near.name);
     let found = connection.request(doing, (RouteNetlinkMessage::GetLink(message), 0)).await?;
     let found = found.into_iter().find_map(decode);
     found.filter(|far| far.peer == Some(near.index)).ok_or_else(missing)
@@ -245,7 +245,7 @@ pub async fn set_master(
         .await
 }
 
-/// Changes a link. Several attributes travel in one request.
+/// Changes several attributes of a link in one request.
 pub(crate) async fn set<T>(
     connection: &mut Connection,
     name: &str,
@@ -255,7 +255,7 @@ pub(crate) async fn set<T>(
     connection.change(|| format!("change link `{name}`"), request).await
 }
 
-/// Creates a link; one of that name is EEXIST.
+/// Creates a link. Fails with EEXIST if the name is taken.
 pub(crate) async fn create(
     connection: &mut Connection,
     doing: impl FnOnce() -> String,
@@ -265,7 +265,7 @@ pub(crate) async fn create(
     connection.change(doing, request).await
 }
 
-/// Changes what only its kind knows: `ip link set NAME type KIND ...`.
+/// Changes kind-specific attributes: `ip link set NAME type KIND ...`.
 pub(crate) async fn change_kind(
     connection: &mut Connection,
     name: &str,
@@ -275,7 +275,7 @@ pub(crate) async fn change_kind(
     connection.change(|| format!("change link `{name}`"), request).await
 }
 
-/// The number that the connection's namespace gives another: `ip netns list-id`.
+/// The id of another namespace, as seen from the connection's: `ip netns list-id`.
 pub(crate) async fn number_of(
     connection: &mut Connection,
     namespace: &Namespace,
@@ -284,7 +284,7 @@ pub(crate) async fn number_of(
     let fd = namespace.as_fd().as_raw_fd();
     message.attributes.push(NsidAttribute::Fd(fd.cast_unsigned()));
     let request = (RouteNetlinkMessage::GetNsId(message), 0);
-    let found = connection.request(|| "number a namespace".to_owned(), request).await?;
+    let found = connection.request(|| "look up a namespace id".to_owned(), request).await?;
     Ok(found.iter().find_map(|answer| match answer {
         RouteNetlinkMessage::NewNsId(message) => {
             message.attributes.iter().find_map(|attribute| match attribute {

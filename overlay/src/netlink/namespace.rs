@@ -1,4 +1,4 @@
-//! Network namespaces: opened, entered, made, pinned.
+//! Opens, enters, creates and pins network namespaces.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,10 +14,10 @@ use nix::sys::statfs::{NSFS_MAGIC, fstatfs, statfs};
 
 use super::error::NetlinkError;
 
-/// The namespace of the thread that looks. `self` would be the main thread's.
+/// The calling thread's namespace. `/proc/self` would give the main thread's.
 const THREAD_NAMESPACE: &str = "/proc/thread-self/ns/net";
 
-/// A network namespace, held open: it lives at least as long as this.
+/// An open handle that keeps a network namespace alive.
 #[derive(Debug)]
 pub struct Namespace {
     file: OwnedFd,
@@ -26,15 +26,15 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// Opens a namespace by path: a pinned one, `/proc/PID/ns/net`, or what a runtime made.
+    /// Opens a namespace by path: a pinned one, `/proc/PID/ns/net`, or one that a runtime created.
     ///
     /// # Errors
-    /// [`NetlinkError::NamespaceGone`] when nothing is there, [`NetlinkError::NotNamespace`] when
-    /// something else is.
+    /// [`NetlinkError::NamespaceGone`] when the path does not exist, [`NetlinkError::NotNamespace`]
+    /// when it is not a namespace.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, NetlinkError> {
         let path = path.as_ref();
         let file = File::open(path).map_err(|error| match error.raw_os_error() {
-            // A process that ends takes its directory in /proc along in the midst of the open.
+            // A process can exit during the open, which removes its /proc directory.
             Some(code)
                 if [Errno::ENOENT as i32, Errno::ESRCH as i32, Errno::ENOTDIR as i32]
                     .contains(&code) =>
@@ -43,7 +43,7 @@ impl Namespace {
             }
             _ => NetlinkError::io(format!("open network namespace `{}`", path.display()), error),
         })?;
-        let described = || format!("look at network namespace `{}`", path.display());
+        let described = || format!("inspect network namespace `{}`", path.display());
         let kind = fstatfs(&file).map_err(|e| NetlinkError::io(described(), e))?;
         if kind.filesystem_type() != NSFS_MAGIC {
             return Err(NetlinkError::NotNamespace(path.to_owned()));
@@ -68,7 +68,7 @@ impl Namespace {
         Self::open(format!("/proc/{pid}/ns/net"))
     }
 
-    /// Opens it once more.
+    /// Duplicates the handle.
     ///
     /// # Errors
     /// When the process has no descriptor left.
@@ -78,12 +78,12 @@ impl Namespace {
         Ok(Self { file, path: self.path.clone(), inode: self.inode })
     }
 
-    /// Where it was opened.
+    /// The path it was opened from.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Tells namespaces apart while they are held open.
+    /// The inode number, which identifies a namespace while it is open.
     pub fn inode(&self) -> u64 {
         self.inode
     }
@@ -95,8 +95,8 @@ impl AsFd for Namespace {
     }
 }
 
-/// Runs a closure on a thread of its own inside a namespace and waits for it. Sockets opened and
-/// processes started there stay there: `ip netns exec`.
+/// Runs a closure on a new thread inside a namespace and waits for it, like `ip netns exec`.
+/// Sockets and processes that it creates stay in that namespace.
 ///
 /// # Errors
 /// When the namespace cannot be entered (root is needed), or the closure panicked.
@@ -111,7 +111,7 @@ pub fn run_in<R: Send>(
         .map_err(|errno| NetlinkError::io(doing(), errno))
 }
 
-/// Runs a closure on a thread of its own, whose namespace it may change, and waits for it.
+/// Runs a closure on a new thread, so that it can change namespace, and waits for it.
 fn on_own_thread<R: Send>(closure: impl FnOnce() -> R + Send) -> io::Result<R> {
     thread::scope(|scope| {
         let thread =
@@ -120,8 +120,8 @@ fn on_own_thread<R: Send>(closure: impl FnOnce() -> R + Send) -> io::Result<R> {
     })
 }
 
-/// Makes a namespace and pins it at a path; one that is pinned there already is kept. A file left
-/// where a namespace was pinned before (after a reboot, say) is used again: `ip netns add`.
+/// Creates a namespace and pins it at a path, unless one is already pinned there: `ip netns add`. A
+/// leftover pin file, for example after a reboot, is reused.
 ///
 /// The directory must exist; see [`prepare_directory`].
 ///
@@ -132,7 +132,7 @@ pub fn make_pinned(path: impl AsRef<Path>) -> Result<Namespace, NetlinkError> {
     if is_pinned(path) {
         return Namespace::open(path);
     }
-    let doing = || format!("make network namespace `{}`", path.display());
+    let doing = || format!("create network namespace `{}`", path.display());
     fs::OpenOptions::new()
         .create(true)
         .append(true)
@@ -144,21 +144,21 @@ pub fn make_pinned(path: impl AsRef<Path>) -> Result<Namespace, NetlinkError> {
     };
     let pinned = on_own_thread(pin).and_then(|result| result.map_err(io::Error::from));
     if let Err(error) = pinned {
-        // The file is of no use; that it cannot be removed either is not the news.
+        // Report the original error, not a cleanup error.
         let _ = fs::remove_file(path);
         return Err(NetlinkError::io(doing(), error));
     }
     Namespace::open(path)
 }
 
-/// Makes a namespace that lasts as long as it is held open: `unshare -n`.
+/// Creates a namespace that exists only while it is held open: `unshare -n`.
 ///
 /// # Errors
 /// Without root.
 pub fn make_anonymous() -> Result<Namespace, NetlinkError> {
     let make = || unshare(CloneFlags::CLONE_NEWNET).map(|()| Namespace::current());
     let made = on_own_thread(make).and_then(|result| result.map_err(io::Error::from));
-    made.map_err(|error| NetlinkError::io("make a network namespace", error))?
+    made.map_err(|error| NetlinkError::io("create a network namespace", error))?
 }
 
 /// True when a namespace is pinned at the path.
@@ -166,8 +166,8 @@ pub fn is_pinned(path: impl AsRef<Path>) -> bool {
     statfs(path.as_ref()).is_ok_and(|kind| kind.filesystem_type() == NSFS_MAGIC)
 }
 
-/// Takes the pin away; the namespace ends when nothing else holds it. An absent one is a success:
-/// `ip netns delete`.
+/// Unpins a namespace if it is pinned: `ip netns delete`. The namespace is destroyed when its last
+/// user is gone.
 ///
 /// # Errors
 /// Without root.
@@ -209,8 +209,8 @@ pub fn list_pinned(directory: impl AsRef<Path>) -> Result<Vec<String>, NetlinkEr
     Ok(names)
 }
 
-/// Makes the directory for pins, and makes mounts in it seen from other mount namespaces: where the
-/// mount it is on is not shared, it is bound onto itself and shared, as `ip netns` does.
+/// Creates the pin directory and makes its mounts propagate to other mount namespaces. If its mount
+/// is not shared, it is bind-mounted onto itself and shared, as `ip netns` does.
 ///
 /// # Errors
 /// Without root.
@@ -234,11 +234,11 @@ pub fn prepare_directory(directory: impl AsRef<Path>) -> Result<(), NetlinkError
         .map_err(|e| failed(e.into()))
 }
 
-/// Unpins all namespaces of a directory and undoes [`prepare_directory`]; the directory goes too
-/// when nothing else is in it.
+/// Unpins all namespaces in a directory and undoes [`prepare_directory`]. Removes the directory if
+/// it is empty.
 ///
 /// # Errors
-/// The first failure; the rest is tried all the same.
+/// The first failure. The remaining steps are still attempted.
 pub fn release_directory(directory: impl AsRef<Path>) -> Result<(), NetlinkError> {
     let directory = directory.as_ref();
     let mut outcome = Ok(());
@@ -254,7 +254,7 @@ pub fn release_directory(directory: impl AsRef<Path>) -> Result<(), NetlinkError
         let unmounted = umount2(&canonical, MntFlags::MNT_DETACH);
         outcome = outcome.and(unmounted.map_err(|e| failed(e.into())));
     }
-    // What somebody else put there stays.
+    // Keep the directory if it contains other files.
     let _ = fs::remove_dir(&canonical);
     outcome
 }
@@ -275,7 +275,7 @@ impl Mounts {
         Self(mounts.collect())
     }
 
-    /// The mount a path is on: the longest mount point above it, the last mounted of equals.
+    /// The mount that contains a path: the longest mount point, and the latest of equal ones.
     fn of(&self, path: &Path) -> Option<&(PathBuf, bool)> {
         self.0
             .iter()
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn an_absent_path_is_a_namespace_gone() {
+    fn missing_path_is_namespace_gone() {
         let error = Namespace::open("/nonexistent/ns").expect_err("absent");
         assert!(matches!(error, NetlinkError::NamespaceGone(_)), "{error}");
     }

@@ -1,4 +1,4 @@
-//! Neighbours: which MAC an address has.
+//! Neighbour (ARP and NDP) entries.
 
 use std::net::IpAddr;
 
@@ -15,7 +15,7 @@ use super::connection::{Connection, Request};
 use super::error::{NetlinkError, Tolerate};
 use crate::op::Neighbour;
 
-/// What a removal may meet when the entry, or its device, is gone.
+/// The errors of a removal whose entry or device is already gone.
 pub(crate) const ABSENT: [Errno; 2] = [Errno::ENOENT, Errno::ENODEV];
 
 pub(crate) fn address_of(ip: IpAddr) -> NeighbourAddress {
@@ -25,7 +25,7 @@ pub(crate) fn address_of(ip: IpAddr) -> NeighbourAddress {
     }
 }
 
-/// Reads an address; the packet library leaves those of bridge entries as octets.
+/// Decodes an address. The packet library leaves the addresses of FDB entries as raw octets.
 pub(crate) fn ip_of(address: &NeighbourAddress) -> Option<IpAddr> {
     match address {
         NeighbourAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
@@ -78,8 +78,8 @@ pub async fn replace(
     connection.change(|| format!("set neighbour {}", entry.ip), replace_request(index, entry)).await
 }
 
-/// Corrects the MAC of a neighbour that the link has learnt, to be confirmed when it is next used;
-/// one it does not know is a success: `ip neighbour change IP lladdr MAC dev NAME nud stale`.
+/// Updates the MAC of a learned neighbour, if it exists, and marks it for confirmation on next use:
+/// `ip neighbour change IP lladdr MAC dev NAME nud stale`.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -89,7 +89,7 @@ pub async fn correct(
     entry: &Neighbour,
 ) -> Result<(), NetlinkError> {
     let request = (with_mac(index, entry, NeighbourState::Stale), NLM_F_REPLACE);
-    let corrected = connection.change(|| format!("correct neighbour {}", entry.ip), request).await;
+    let corrected = connection.change(|| format!("update neighbour {}", entry.ip), request).await;
     corrected.tolerate(&ABSENT)
 }
 
@@ -105,16 +105,16 @@ pub async fn list(connection: &mut Connection, index: u32) -> Result<Vec<Neighbo
     Ok(found.iter().filter_map(|message| decode(message, index)).collect())
 }
 
-/// What a link remembers of an address.
+/// An entry of a link's neighbour cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Memory {
     /// The address.
     pub ip: IpAddr,
-    /// Its MAC; none where nobody answered for it.
+    /// Its MAC; `None` if it is unresolved.
     pub mac: Option<Mac>,
 }
 
-/// Reads all that a link remembers, learnt or set: `ip neighbour show dev NAME`.
+/// Reads all neighbour entries of a link, learned or static: `ip neighbour show dev NAME`.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -126,14 +126,14 @@ pub async fn remembered(
     message.attributes.push(NeighbourAttribute::IfIndex(index));
     let request = RouteNetlinkMessage::GetNeighbour(message);
     let found = connection.dump(|| "list neighbours".to_owned(), request).await?;
-    let silent = [NeighbourState::Failed, NeighbourState::Incomplete];
-    let memory = |message: &RouteNetlinkMessage| {
+    let unresolved = [NeighbourState::Failed, NeighbourState::Incomplete];
+    let decode_entry = |message: &RouteNetlinkMessage| {
         let RouteNetlinkMessage::NewNeighbour(message) = message else { return None };
-        let (ip, mac) = ends(message);
-        let mac = mac.filter(|_| !silent.contains(&message.header.state));
+        let (ip, mac) = ip_and_mac(message);
+        let mac = mac.filter(|_| !unresolved.contains(&message.header.state));
         Some(Memory { ip: ip?, mac }).filter(|_| message.header.ifindex == index)
     };
-    Ok(found.iter().filter_map(memory).collect())
+    Ok(found.iter().filter_map(decode_entry).collect())
 }
 
 fn decode(message: &RouteNetlinkMessage, index: u32) -> Option<Neighbour> {
@@ -141,11 +141,11 @@ fn decode(message: &RouteNetlinkMessage, index: u32) -> Option<Neighbour> {
     if message.header.ifindex != index || message.header.state != NeighbourState::Permanent {
         return None;
     }
-    let (ip, mac) = ends(message);
+    let (ip, mac) = ip_and_mac(message);
     Some(Neighbour { ip: ip?, mac: mac? })
 }
 
-fn ends(message: &NeighbourMessage) -> (Option<IpAddr>, Option<Mac>) {
+fn ip_and_mac(message: &NeighbourMessage) -> (Option<IpAddr>, Option<Mac>) {
     let (mut ip, mut mac) = (None, None);
     for attribute in &message.attributes {
         match attribute {

@@ -1,27 +1,27 @@
-//! How many neighbours the kernel remembers. One table a family serves all namespaces, and counts
-//! what was learnt in each; beyond its bounds it forgets, or refuses, neighbours that are in use.
+//! Size limits of the kernel's neighbour tables. All namespaces share one table per address family.
+//! Above its limits, the kernel evicts or rejects entries that are in use.
 
 use super::error::NetlinkError;
 use super::namespace::Namespace;
 use super::sysctl;
 
-/// Bounds that serve thousands of containers: the ones Docker's overlay sets.
+/// The limits that Docker's overlay driver sets, enough for thousands of containers.
 const BOUNDS: [(&str, u32); 3] =
     [("gc_thresh1", 8192), ("gc_thresh2", 49_152), ("gc_thresh3", 65_536)];
 
-/// A bound that is lower than it should be.
+/// A limit that is too low.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Low {
     /// Its path below /proc/sys/net.
     pub key: String,
-    /// What it is.
+    /// The current value.
     pub is: u32,
-    /// What it should be at least.
+    /// The required minimum.
     pub wanted: u32,
 }
 
-/// Lists the bounds that are too low. They are seen in the machine's first namespace alone; in any
-/// other one there are none: `sysctl net.ipv4.neigh.default.gc_thresh1`.
+/// Lists the limits that are too low: `sysctl net.ipv4.neigh.default.gc_thresh1`. They exist only
+/// in the initial network namespace, so the list is empty in any other.
 ///
 /// # Errors
 /// When one could not be read.
@@ -40,8 +40,8 @@ pub fn low(host: &Namespace) -> Result<Vec<Low>, NetlinkError> {
     Ok(low)
 }
 
-/// Raises what is too low, and lowers nothing: `sysctl -w net.ipv4.neigh.default.gc_thresh1=8192`.
-/// Returns what was.
+/// Raises the limits that are too low, and returns their previous values: `sysctl -w
+/// net.ipv4.neigh.default.gc_thresh1=8192`.
 ///
 /// # Errors
 /// When one could not be read or written.

@@ -1,44 +1,44 @@
-//! Our rules in nftables: masquerade of what leaves, no way between networks, and a way through
-//! where another's chain drops what is forwarded.
+//! Weft's nftables rules. They masquerade egress, isolate networks from each other, and accept
+//! Weft's traffic in third-party chains that drop forwarded packets.
 //!
 //! ```text
 //! table inet weft {
-//!   chain forward {                       # made once, the same for all networks
+//!   chain forward {                       # shared by all networks
 //!     type filter hook forward priority filter; policy accept;
 //!     iifgroup OURS ct state invalid drop # it would leave without NAT
 //!     iifgroup OURS oifname "docker*" ct state new ct status & dnat == 0 drop
 //!     oifgroup OURS ct status dnat accept # to a published port, or by the operator's own rule
 //!     iifgroup OURS oifgroup OURS drop    # from one network to another
 //!     oifgroup OURS ct state established,related accept
-//!     oifgroup OURS drop                  # nobody comes in who was not asked
+//!     oifgroup OURS drop                  # unsolicited inbound traffic
 //!   }
-//!   chain marking {                      # the connections of endpoints, and what comes in of them
+//!   chain marking {                      # marks endpoints' connections and their inbound packets
 //!     type filter hook prerouting priority mangle; policy accept;
 //!     iifgroup OURS ct mark set ct mark | BIT
 //!     iifgroup OURS ct status snat ct status dnat meta mark set mark | MARK
 //!     iifgroup != OURS ct mark & BIT != 0 meta mark set mark | MARK
 //!   }
-//!   chain marking-own {                   # the same for this host's programs
+//!   chain marking-own {                   # the same for locally generated packets
 //!     type route hook output priority mangle; policy accept;
 //!     ct mark & BIT != 0 meta mark set mark | MARK
 //!   }
-//!   chain admitting {                     # after DNAT by others, and their changes of marks
+//!   chain admitting {                     # after third-party DNAT and mark changes
 //!     type filter hook prerouting priority 200; policy accept;
 //!     mark & MARK == 0 ct status snat,dnat fib daddr oifname "weft-*" meta mark set mark | MARK
 //!   }
-//!   chain postrouting {                   # one rule a pool
+//!   chain postrouting {                   # one rule per pool
 //!     type nat hook postrouting priority srcnat; policy accept;
 //!     ip saddr POOL ip daddr != POOL oifgroup != OURS masquerade comment "weft HOSTLINK POOL"
 //!   }
 //! }
 //! ```
-//! The host forwards a packet into a network only with MARK, and then also where its own routes
-//! cover the pool (`egress::policy`).
+//! The host forwards a packet into a network only if it has MARK, and then even if the host's own
+//! routes cover the pool (`egress::policy`).
 //!
-//! An accept in one table does not overrule a drop in another, so where a FORWARD chain of the
-//! tables `ip filter` and `ip6 filter` drops by policy (Docker's, ufw's), accept rules for each of
-//! our links stand at its head, or in DOCKER-USER where Docker leaves rules alone. They are made
-//! of what `iptables` can read.
+//! An accept in one table does not override a drop in another. So if the FORWARD chain of `ip
+//! filter` or `ip6 filter` has a drop policy (Docker, ufw), accept rules for each egress link are
+//! inserted at its head, or in DOCKER-USER, which Docker leaves alone. These rules use only
+//! expressions that `iptables` can read.
 
 pub(crate) mod claims;
 mod connections;
@@ -74,11 +74,11 @@ use super::error::NetlinkError;
 use super::namespace::Namespace;
 use crate::op::WayOut;
 
-/// Our table.
+/// Weft's table.
 const TABLE: &str = "weft";
-/// The chain of other people's tables that matters.
+/// The iptables chain for forwarded packets.
 const FORWARD: &str = "FORWARD";
-/// Docker jumps there first and never changes what is in it.
+/// Docker jumps to this chain first and never changes its rules.
 const DOCKER_USER: &str = "DOCKER-USER";
 /// The number of the hook `forward`, the same in each family.
 const FORWARD_HOOK: u32 = 2;
@@ -86,11 +86,11 @@ const PREROUTING_HOOK: u32 = 0;
 const INPUT_HOOK: u32 = 1;
 const OUTPUT_HOOK: u32 = 3;
 const POSTROUTING_HOOK: u32 = 4;
-/// Behind the lookup of connections, before changes of destinations.
+/// After conntrack, before DNAT.
 const MANGLE: i32 = -150;
 /// After DNAT and the usual filter chains.
 const BEFORE_ROUTING: i32 = 200;
-/// How the names of our links on the host begin (`names::host_link`).
+/// The name prefix of egress links on the host (`names::host_link`).
 const LINK_PREFIX: &str = "weft-";
 
 fn ours(chain: &str) -> ChainId {
@@ -114,7 +114,7 @@ fn masquerade(pool: IpNetwork) -> Expressions {
         .masquerade()
 }
 
-/// A chain that is called from a hook, and its rules with their comments, in order.
+/// A base chain, and its rules with their comments, in order.
 struct Base {
     chain: ChainId,
     hook: Hook,
@@ -122,14 +122,14 @@ struct Base {
 }
 
 impl Base {
-    fn is_whole(&self, present: &[Rule]) -> bool {
+    fn is_complete(&self, present: &[Rule]) -> bool {
         let comments = present.iter().map(|rule| rule.comment.as_deref());
         comments.eq(self.rules.iter().map(|(comment, _)| Some(*comment)))
     }
 }
 
-/// The chains that all ways out share. Rules are compared by comment: a changed rule needs a new
-/// comment, or an upgrade keeps the old rule.
+/// The chains that all egress links share. Rules are compared by comment: a changed rule needs a
+/// new comment, or an upgrade keeps the old rule.
 fn shared() -> [Base; 4] {
     let from = |is| Expressions::default().group(Meta::InGroup, is, GROUP);
     let to = |rule: Expressions| rule.group(Meta::OutGroup, Is::Equal, GROUP);
@@ -169,26 +169,26 @@ fn shared() -> [Base; 4] {
     ]
 }
 
-/// A chain that drops what is forwarded, and the rules it has for one of our links.
+/// A third-party chain that drops forwarded packets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Obstacle {
-    /// Where it stands, as `nft` writes it: `ip filter FORWARD`.
+    /// The chain in `nft` notation: `ip filter FORWARD`.
     pub chain: String,
-    /// Whether our accept rules go there. A chain of another table has to be opened by hand.
+    /// Whether Weft adds accept rules for it. Chains in other tables must be opened manually.
     pub handled: Handled,
 }
 
-/// Whether an obstacle is ours to pass.
+/// Whether Weft adds accept rules for an obstacle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Handled {
-    /// Accept rules for our links stand there as long as there are ways out.
+    /// Weft keeps accept rules there while any network has egress.
     ByUs,
-    /// Not known well enough to put rules in.
+    /// Weft does not know this chain and adds no rules.
     ByNobody,
 }
 
 impl Firewall {
-    /// Adds the rules that these ways out lack. Returns the pools that were not masqueraded.
+    /// Adds the missing rules for these egress links. Returns the pools that were not masqueraded.
     pub(crate) async fn ensure(
         &mut self,
         ways: &[&WayOut],
@@ -215,7 +215,7 @@ impl Firewall {
                 }
             }
         }
-        for chain in self.dropping().await?.into_iter().filter_map(|(_, passage)| passage) {
+        for chain in self.dropping().await?.into_iter().filter_map(|(_, target)| target) {
             let present = self.comments(&chain).await?;
             for way in ways {
                 changes.extend(missing_accepts(&chain, &present, &way.host_link));
@@ -234,7 +234,7 @@ impl Firewall {
         doing: &str,
         changes: Vec<Change>,
     ) -> Result<(), NetlinkError> {
-        /// At less than 700 octets each they fit a socket's default send buffer.
+        /// At under 700 octets each, this many changes fit a socket's default send buffer.
         const CHANGES_MAX: usize = 128;
         let mut changes = changes.into_iter().peekable();
         while changes.peek().is_some() {
@@ -244,11 +244,11 @@ impl Firewall {
         Ok(())
     }
 
-    /// What makes a chain whole; its rules are replaced where one is missing.
+    /// The changes that repair a base chain. If its rules differ, all of them are replaced.
     async fn completed(&mut self, base: Base) -> Result<Vec<Change>, NetlinkError> {
         let mut changes = Vec::new();
         let present = self.rules(&base.chain).await?;
-        if !base.is_whole(&present) {
+        if !base.is_complete(&present) {
             changes.push(rule::add_table(Family::Inet, TABLE));
             changes.push(rule::add_chain(&base.chain, base.hook));
             changes.extend(present.iter().map(rule::delete_rule));
@@ -259,7 +259,7 @@ impl Firewall {
         Ok(changes)
     }
 
-    /// Removes what a way out had, and our table with the last.
+    /// Removes an egress link's rules, and Weft's table with the last link.
     pub(crate) async fn remove(&mut self, link: &str) -> Result<(), NetlinkError> {
         let (forward, postrouting) = (ours("forward"), ours("postrouting"));
         let chains = self.chains().await?;
@@ -274,11 +274,11 @@ impl Firewall {
                 changes.extend(gone.iter().map(rule::delete_rule));
             }
         }
-        // Not only where a chain drops now: its policy may have changed since.
-        let passages = chains.into_iter().map(|chain| chain.id).filter(is_passage);
+        // Also check chains that do not drop now, because their policy may have changed.
+        let accept_chains = chains.into_iter().map(|chain| chain.id).filter(is_accept_chain);
         let comments = [Meta::InName, Meta::OutName].map(|meta| accept_comment(link, meta));
-        for passage in passages {
-            let rules = self.rules(&passage).await?;
+        for target in accept_chains {
+            let rules = self.rules(&target).await?;
             let of_link =
                 |rule: &&Rule| rule.comment.as_ref().is_some_and(|c| comments.contains(c));
             changes.extend(rules.iter().filter(of_link).map(rule::delete_rule));
@@ -286,7 +286,7 @@ impl Firewall {
         self.transact(|| format!("remove nftables rules for `{link}`"), changes).await
     }
 
-    /// The pools that are masqueraded for a link, or for any: also for one that is gone.
+    /// All masqueraded pools with their links, including links that no longer exist.
     pub(crate) async fn masqueraded(
         &mut self,
     ) -> Result<BTreeSet<(String, IpNetwork)>, NetlinkError> {
@@ -298,23 +298,23 @@ impl Firewall {
         Ok(parsed.collect())
     }
 
-    /// Reads what stands for our links.
-    pub(crate) async fn standing(&mut self) -> Result<Standing, NetlinkError> {
-        let mut standing = Standing { shared: true, ..Standing::default() };
+    /// Reads the installed egress rules.
+    pub(crate) async fn installed(&mut self) -> Result<InstalledRules, NetlinkError> {
+        let mut installed = InstalledRules { shared: true, ..InstalledRules::default() };
         for base in shared() {
-            standing.shared &= base.is_whole(&self.rules(&base.chain).await?);
+            installed.shared &= base.is_complete(&self.rules(&base.chain).await?);
         }
-        standing.masquerades = self.comments(&ours("postrouting")).await?;
-        for passage in self.dropping().await?.into_iter().filter_map(|(_, passage)| passage) {
-            standing.passages.push(self.comments(&passage).await?);
+        installed.masquerades = self.comments(&ours("postrouting")).await?;
+        for target in self.dropping().await?.into_iter().filter_map(|(_, target)| target) {
+            installed.accept_chains.push(self.comments(&target).await?);
         }
-        Ok(standing)
+        Ok(installed)
     }
 
-    /// The chains that drop what is forwarded, other than our own.
+    /// The third-party chains that drop forwarded packets.
     pub(crate) async fn obstacles(&mut self) -> Result<BTreeSet<Obstacle>, NetlinkError> {
         let dropping = self.dropping().await?;
-        let obstacles = dropping.into_iter().map(|(chain, passage)| {
+        let obstacles = dropping.into_iter().map(|(chain, target)| {
             let family = match chain.family {
                 Family::Any | Family::Inet => "inet",
                 Family::Ip => "ip",
@@ -323,30 +323,30 @@ impl Firewall {
             };
             Obstacle {
                 chain: format!("{family} {} {}", chain.table, chain.chain),
-                handled: if passage.is_some() { Handled::ByUs } else { Handled::ByNobody },
+                handled: if target.is_some() { Handled::ByUs } else { Handled::ByNobody },
             }
         });
         Ok(obstacles.collect())
     }
 
-    /// The chains that drop what is forwarded, each with the chain our accept rules go into.
+    /// The chains that drop forwarded packets, each with the chain for Weft's accept rules.
     async fn dropping(&mut self) -> Result<Vec<(ChainId, Option<ChainId>)>, NetlinkError> {
         let chains = self.chains().await?;
         let dropping = chains.iter().filter(|chain| {
             chain.drops && chain.hook == Some(FORWARD_HOOK) && chain.id.table != TABLE
         });
-        let with_passage = dropping.map(|chain| {
+        let with_target = dropping.map(|chain| {
             let user = ChainId { chain: DOCKER_USER.to_owned(), ..chain.id.clone() };
-            let passage = if !is_passage(&chain.id) {
+            let target = if !is_accept_chain(&chain.id) {
                 None
             } else if chains.iter().any(|chain| chain.id == user) {
                 Some(user)
             } else {
                 Some(chain.id.clone())
             };
-            (chain.id.clone(), passage)
+            (chain.id.clone(), target)
         });
-        Ok(with_passage.collect())
+        Ok(with_target.collect())
     }
 
     async fn comments(&mut self, chain: &ChainId) -> Result<BTreeSet<String>, NetlinkError> {
@@ -384,8 +384,8 @@ pub(crate) fn affects_our_rules(kind: u16, body: &[u8]) -> bool {
     }
 }
 
-/// A chain of iptables' tables that our accept rules may stand in.
-fn is_passage(id: &ChainId) -> bool {
+/// Whether this is an iptables chain that may hold Weft's accept rules.
+fn is_accept_chain(id: &ChainId) -> bool {
     let table = id.table == "filter" && matches!(id.family, Family::Ip | Family::Ip6);
     table && (id.chain == FORWARD || id.chain == DOCKER_USER)
 }
@@ -395,23 +395,23 @@ fn masquerades(rule: &Rule, link: &str) -> bool {
     rule.comment.as_ref().is_some_and(|comment| comment.starts_with(&prefix))
 }
 
-/// Our rules as they stand.
+/// The installed egress rules.
 #[derive(Debug, Default)]
-pub(crate) struct Standing {
-    /// The chains that all ways out share are whole.
+pub(crate) struct InstalledRules {
+    /// The shared chains are complete.
     shared: bool,
     masquerades: BTreeSet<String>,
-    /// Comments of each chain that our accept rules go into.
-    passages: Vec<BTreeSet<String>>,
+    /// The rule comments of each chain that needs Weft's accept rules.
+    accept_chains: Vec<BTreeSet<String>>,
 }
 
-impl Standing {
-    /// Everything that a way out with these pools needs is there.
+impl InstalledRules {
+    /// Whether all rules for an egress link with these pools are installed.
     pub(crate) fn serves(&self, link: &str, pools: &BTreeSet<IpNetwork>) -> bool {
         let accepts = [Meta::InName, Meta::OutName].map(|meta| accept_comment(link, meta));
         let passes = |comments: &BTreeSet<String>| accepts.iter().all(|c| comments.contains(c));
         let masquerade =
             |pool: &IpNetwork| self.masquerades.contains(&masquerade_comment(link, *pool));
-        self.shared && pools.iter().all(masquerade) && self.passages.iter().all(passes)
+        self.shared && pools.iter().all(masquerade) && self.accept_chains.iter().all(passes)
     }
 }

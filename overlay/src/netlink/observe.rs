@@ -1,4 +1,4 @@
-//! Reads back what the kernel holds of ours.
+//! Reads Weft's kernel state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -12,8 +12,8 @@ use super::endpoint::{are_pair, is_handed};
 use super::error::NetlinkError;
 use super::link::Link;
 use super::namespace::Namespace;
-use super::nft::{Firewall, Standing};
-use super::qdisc::{self, Disciplines};
+use super::nft::{Firewall, InstalledRules};
+use super::qdisc::{self, Qdiscs};
 use super::route::{Entry, MAIN};
 use super::rule::Policy;
 use super::{address, fast_path, fdb, link, neigh, route, rule, sysctl, vxlan};
@@ -21,23 +21,23 @@ use crate::names;
 use crate::observed::{ObservedNamespace, ObservedPort, ObservedVxlan};
 use crate::op::{Bridge, Rates};
 
-/// What the host namespace holds.
+/// Weft's state in the host's namespace.
 #[derive(Debug, Default)]
 pub(crate) struct ObservedHost {
-    /// Host ends of ways out.
+    /// Host ends of egress links.
     links: Vec<Link>,
-    /// Far ends that wait to be taken, by name.
+    /// Names of the container ends that an engine has not moved yet.
     pub(crate) handed: BTreeSet<String>,
     /// Links and pools that have rules, though the link may be gone.
     masqueraded: BTreeSet<(String, IpNetwork)>,
     routes: Vec<Entry>,
     ruled: BTreeSet<IpNetwork>,
-    standing: Standing,
-    /// The host's settings are as ways out need them: others set them, too.
+    installed: InstalledRules,
+    /// The host's sysctls have the values that egress needs. Other programs can change them.
     forwards: bool,
 }
 
-/// Reads the host's side of all ways out, and what waits there to be taken.
+/// Reads the host side of all egress links, and the container ends that are still on the host.
 pub(crate) async fn host(
     namespace: &Namespace,
     connection: &mut Connection,
@@ -58,12 +58,12 @@ pub(crate) async fn host(
     let pools = routes.iter().filter(|entry| entry.table == TABLE).map(|entry| entry.route.to);
     let ruled = pools.filter(|pool| policy::is_complete(&present, *pool));
     let ruled = ruled.collect();
-    let standing = firewall.standing().await?;
+    let installed = firewall.installed().await?;
     let forwards = sysctl::hold(namespace, &settings)?;
-    Ok(ObservedHost { links, handed, masqueraded, routes, ruled, standing, forwards })
+    Ok(ObservedHost { links, handed, masqueraded, routes, ruled, installed, forwards })
 }
 
-/// What a pool's way out needs of the host: `sysctl --system` and other programs may undo it.
+/// The host sysctls for a pool's egress. `sysctl --system` and other programs may reset them.
 fn settings(link: &str, pool: IpNetwork) -> Vec<(String, &'static str)> {
     match pool {
         IpNetwork::V4(_) => vec![
@@ -79,13 +79,13 @@ fn settings(link: &str, pool: IpNetwork) -> Vec<(String, &'static str)> {
 }
 
 impl ObservedHost {
-    /// Names of host ends, of those too of which only rules are left.
+    /// Names of the egress links, including deleted links whose rules remain.
     pub(crate) fn names(&self) -> BTreeSet<String> {
         let there = self.links.iter().map(|link| link.name.clone());
         there.chain(self.masqueraded.iter().map(|(link, _)| link.clone())).collect()
     }
 
-    /// The pools of a way out whose host side is whole: up, each pool routed and masqueraded.
+    /// The pools of an egress link, if its host side is up and routes and masquerades all of them.
     fn served_pools(&self, inner: &Link) -> Option<BTreeSet<IpNetwork>> {
         let outer = self.links.iter().find(|outer| are_pair(outer, inner))?;
         let routes: Vec<_> = self.routes.iter().filter(|entry| entry.link == outer.index).collect();
@@ -97,13 +97,13 @@ impl ObservedHost {
             routes.iter().any(|there| there.table == wanted.table && there.route == wanted.route)
         });
         let whole = self.forwards && outer.up && outer.mtu == inner.mtu && !pools.is_empty();
-        let ruled = pools.is_subset(&self.ruled) && self.standing.serves(&outer.name, &pools);
+        let ruled = pools.is_subset(&self.ruled) && self.installed.serves(&outer.name, &pools);
         (whole && routed && ruled).then_some(pools)
     }
 }
 
-/// Reads one network of the host that this thread is on, by the folder of pins and its name there.
-/// Unlike an executor, this changes nothing. Of a network that is not there nothing is found.
+/// Reads one network on this thread's host, given the pin directory and the namespace's name.
+/// Unlike an executor, it changes nothing. A missing network gives an empty result.
 ///
 /// # Errors
 /// Without root.
@@ -117,8 +117,8 @@ pub async fn observe_network(pins: &Path, name: &str) -> Result<ObservedNamespac
     network(&mut Connection::open(&inside).await?, &outside, wireguard.as_ref()).await
 }
 
-/// Reads a network's namespace. A device that is down, or not set as ours are, is left out:
-/// ensuring it again repairs it.
+/// Reads a network's namespace. A device that is down or misconfigured is omitted, so that it is
+/// ensured again.
 pub(crate) async fn network(
     connection: &mut Connection,
     host: &ObservedHost,
@@ -143,8 +143,8 @@ pub(crate) async fn network(
             "vxlan" => {
                 if let Some(shape) = vxlan::observed(link, &master(link), encrypted) {
                     let fdb = fdb::list(connection, link.index).await?.into_iter().collect();
-                    let asked = link.master.filter(|_| shape.is_flooding()).unwrap_or(link.index);
-                    let neighbours = neigh::list(connection, asked).await?;
+                    let neighbour_link = link.master.filter(|_| shape.is_flooding()).unwrap_or(link.index);
+                    let neighbours = neigh::list(connection, neighbour_link).await?;
                     let neighbours = neighbours.into_iter().collect();
                     let vxlan = ObservedVxlan { shape, fdb, neighbours };
                     observed.vxlans.insert(link.name.clone(), vxlan);
@@ -154,7 +154,7 @@ pub(crate) async fn network(
                 observed.shapers.insert(link.name.clone());
             }
             "veth" if link.group == GROUP => {
-                let whole = way_out_is_whole(connection, link, &addresses, host).await?;
+                let whole = egress_is_complete(connection, link, &addresses, host).await?;
                 observed.way_out = whole.then(|| link.name.clone());
             }
             "veth" if link.group == fast_path::GROUP => {}
@@ -167,20 +167,20 @@ pub(crate) async fn network(
         }
     }
     if !observed.ports.is_empty() {
-        let disciplines = qdisc::list(connection).await?;
+        let qdiscs = qdisc::list(connection).await?;
         let ports = links.iter().filter(|link| observed.ports.contains_key(&link.name));
-        observed.rates = ports.filter_map(|port| rates(port, &links, &disciplines)).collect();
+        observed.rates = ports.filter_map(|port| rates(port, &links, &qdiscs)).collect();
     }
     Ok(observed)
 }
 
-/// A shaper that is down, or that nothing leads to, shapes nothing.
-fn rates(port: &Link, links: &[Link], disciplines: &Disciplines) -> Option<(String, Rates)> {
-    let of = |link: &Link| disciplines.rates.get(&link.index).copied();
+/// A port's effective rates. A shaper counts only if it is up and traffic is redirected to it.
+fn rates(port: &Link, links: &[Link], qdiscs: &Qdiscs) -> Option<(String, Rates)> {
+    let of = |link: &Link| qdiscs.rates.get(&link.index).copied();
     let shaper = names::shaper_beside(&port.name);
     let shaper = links.iter().find(|link| link.name == shaper && link.up);
-    let led = disciplines.led.get(&port.index);
-    let egress = shaper.filter(|shaper| led.is_some_and(|led| led.contains(&shaper.index)));
+    let redirects = qdiscs.redirects.get(&port.index);
+    let egress = shaper.filter(|shaper| redirects.is_some_and(|redirects| redirects.contains(&shaper.index)));
     let egress = egress.and_then(of);
     let rates = Rates { ingress: of(port), egress };
     (rates != Rates::default()).then(|| (port.name.clone(), rates))
@@ -201,7 +201,7 @@ fn bridge(link: &Link, addresses: &BTreeSet<(u32, IpNetwork)>) -> Option<Bridge>
     })
 }
 
-async fn way_out_is_whole(
+async fn egress_is_complete(
     connection: &mut Connection,
     link: &Link,
     addresses: &BTreeSet<(u32, IpNetwork)>,
@@ -209,12 +209,12 @@ async fn way_out_is_whole(
 ) -> Result<bool, NetlinkError> {
     let Some(pools) = host.served_pools(link).filter(|_| link.carrier) else { return Ok(false) };
     let routes = route::list(connection).await?;
-    let leads_out = |entry: &Entry| {
+    let is_default_route = |entry: &Entry| {
         entry.link == link.index && entry.table == MAIN && entry.route.to.prefix() == 0
     };
     let addressed = addresses.iter().any(|(index, _)| *index == link.index);
     Ok(pools.iter().all(|pool| {
-        let is_default = |e: &Entry| leads_out(e) && e.route.to.is_ipv6() == pool.is_ipv6();
+        let is_default = |e: &Entry| is_default_route(e) && e.route.to.is_ipv6() == pool.is_ipv6();
         routes.iter().any(is_default) && (addressed || pool.is_ipv6())
     }))
 }

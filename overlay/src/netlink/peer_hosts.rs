@@ -1,51 +1,51 @@
-//! Who is behind which host, and which hosts have somebody.
+//! Tracks the host of each remote endpoint, and the hosts that have endpoints.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_api::Mac;
 
-/// An endpoint's MAC in a segment, which has a number on this host.
-pub(crate) type Station = (u16, Mac);
+/// An endpoint's host-local segment number and MAC.
+pub(crate) type EndpointKey = (u16, Mac);
 
-/// The endpoints on other hosts, and how many each of those has.
+/// The remote endpoints, and their number per host.
 #[derive(Debug, Default)]
-pub(crate) struct Roster {
-    places: BTreeMap<Station, IpAddr>,
+pub(crate) struct RemoteEndpoints {
+    places: BTreeMap<EndpointKey, IpAddr>,
     hosts: BTreeMap<IpAddr, usize>,
 }
 
-/// What a change means for the hosts as a whole.
+/// The change to the set of hosts that an update caused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Hosts {
-    /// It has somebody now, and had nobody.
-    pub(crate) came: Option<IpAddr>,
-    /// It has nobody any more.
-    pub(crate) left: Option<IpAddr>,
+pub(crate) struct HostChange {
+    /// A host that gained its first endpoint.
+    pub(crate) added: Option<IpAddr>,
+    /// A host that lost its last endpoint.
+    pub(crate) removed: Option<IpAddr>,
 }
 
-impl Roster {
-    /// Says behind which host an endpoint is.
-    pub(crate) fn set(&mut self, station: Station, host: IpAddr) -> Hosts {
+impl RemoteEndpoints {
+    /// Sets an endpoint's host.
+    pub(crate) fn set(&mut self, station: EndpointKey, host: IpAddr) -> HostChange {
         let before = self.places.insert(station, host);
         if before == Some(host) {
-            return Hosts::default();
+            return HostChange::default();
         }
         let count = self.hosts.entry(host).or_default();
         *count += 1;
-        let came = (*count == 1).then_some(host);
-        Hosts { came, left: before.filter(|before| self.let_go(*before)) }
+        let added = (*count == 1).then_some(host);
+        HostChange { added, removed: before.filter(|before| self.decrement(*before)) }
     }
 
-    /// Forgets an endpoint, if it is behind that host. Returns whether it was.
-    pub(crate) fn remove(&mut self, station: Station, host: IpAddr) -> Option<Hosts> {
+    /// Removes an endpoint if it is on that host, and otherwise returns `None`.
+    pub(crate) fn remove(&mut self, station: EndpointKey, host: IpAddr) -> Option<HostChange> {
         self.places.get(&station).filter(|place| **place == host)?;
         self.places.remove(&station);
-        Some(Hosts { came: None, left: Some(host).filter(|host| self.let_go(*host)) })
+        Some(HostChange { added: None, removed: Some(host).filter(|host| self.decrement(*host)) })
     }
 
-    /// The host that an endpoint is behind.
-    pub(crate) fn host_of(&self, station: Station) -> Option<IpAddr> {
+    /// An endpoint's host.
+    pub(crate) fn host_of(&self, station: EndpointKey) -> Option<IpAddr> {
         self.places.get(&station).copied()
     }
 
@@ -57,22 +57,22 @@ impl Roster {
     }
 
     /// All endpoints, with their hosts.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (Station, IpAddr)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (EndpointKey, IpAddr)> {
         self.places.iter().map(|(station, host)| (*station, *host))
     }
 
-    /// The hosts that have somebody.
+    /// The hosts that have endpoints.
     pub(crate) fn hosts(&self) -> impl Iterator<Item = IpAddr> {
         self.hosts.keys().copied()
     }
 
-    /// How many endpoints there are.
+    /// The number of endpoints.
     pub(crate) fn len(&self) -> usize {
         self.places.len()
     }
 
-    /// One less is behind a host. Tells whether that was the last one.
-    fn let_go(&mut self, host: IpAddr) -> bool {
+    /// Decrements a host's endpoint count. Returns whether it reached zero.
+    fn decrement(&mut self, host: IpAddr) -> bool {
         let Some(count) = self.hosts.get_mut(&host) else { return false };
         *count -= 1;
         if *count == 0 {
@@ -86,21 +86,21 @@ impl Roster {
 mod tests {
     use super::*;
 
-    fn station(last: u8) -> Station {
+    fn station(last: u8) -> EndpointKey {
         (7, Mac::from_bytes([2, 0, 0, 0, 0, last]))
     }
 
     #[test]
-    fn a_host_is_there_as_long_as_somebody_is_behind_it() {
+    fn host_is_listed_while_it_has_endpoints() {
         let (a, b) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
-        let mut roster = Roster::default();
-        assert_eq!(roster.set(station(1), a), Hosts { came: Some(a), left: None });
-        assert_eq!(roster.set(station(2), a), Hosts::default());
-        assert_eq!(roster.set(station(2), a), Hosts::default(), "told twice");
-        assert_eq!(roster.set(station(1), b), Hosts { came: Some(b), left: None });
-        assert_eq!(roster.remove(station(1), a), None, "it has moved");
-        assert_eq!(roster.remove(station(2), a), Some(Hosts { came: None, left: Some(a) }));
-        assert_eq!(roster.of_segment(7).collect::<Vec<_>>(), [(station(1).1, b)]);
-        assert_eq!(roster.of_segment(8).count(), 0);
+        let mut remotes = RemoteEndpoints::default();
+        assert_eq!(remotes.set(station(1), a), HostChange { added: Some(a), removed: None });
+        assert_eq!(remotes.set(station(2), a), HostChange::default());
+        assert_eq!(remotes.set(station(2), a), HostChange::default(), "set twice");
+        assert_eq!(remotes.set(station(1), b), HostChange { added: Some(b), removed: None });
+        assert_eq!(remotes.remove(station(1), a), None, "it has moved");
+        assert_eq!(remotes.remove(station(2), a), Some(HostChange { added: None, removed: Some(a) }));
+        assert_eq!(remotes.of_segment(7).collect::<Vec<_>>(), [(station(1).1, b)]);
+        assert_eq!(remotes.of_segment(8).count(), 0);
     }
 }

@@ -1,6 +1,6 @@
-//! Ports of the host that are held: a socket is bound to each, so that nobody else can have it and
-//! one that somebody has is refused. What comes is led away by the firewall before; a connection
-//! that comes all the same is refused by the kernel, since nobody listens.
+//! Reserves published host ports by binding a socket to each, so that conflicts with other programs
+//! are detected in both directions. DNAT redirects the traffic before it reaches the socket. Any
+//! connection that still arrives is refused, because the socket does not listen.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -17,11 +17,11 @@ use super::error::NetlinkError;
 use super::namespace::{Namespace, run_in};
 use crate::publish::{HostPort, PortRequest, Protocol, PublishedPort};
 
-/// The kernel offers what is free at the first address, which the others may have taken.
+/// The kernel picks a port that is free on the first address, but it may be taken on the others.
 const ATTEMPTS_MAX: usize = 64;
 
-/// A socket bound to a port. Kernels have no sockets of SCTP without its module, so its ports are
-/// held by none, and none is chosen by the kernel.
+/// A socket bound to a port. SCTP sockets need a kernel module, so SCTP ports are neither reserved
+/// nor chosen by the kernel.
 type Holder = Option<OwnedFd>;
 
 /// The ports held for each endpoint.
@@ -29,8 +29,8 @@ type Holder = Option<OwnedFd>;
 pub(crate) struct Ports(BTreeMap<EndpointId, BTreeMap<PublishedPort, Holder>>);
 
 impl Ports {
-    /// Chooses and holds a port of the host for each request. What the endpoint holds already and
-    /// fits is kept; nothing new is held after a failure.
+    /// Chooses and reserves a host port for each request. Matching ports that the endpoint already
+    /// holds are reused. After a failure, no new port is reserved.
     pub(crate) fn choose(
         &mut self,
         host: &Namespace,
@@ -53,7 +53,7 @@ impl Ports {
         Ok(chosen)
     }
 
-    /// Holds exactly these ports for an endpoint. After a failure those that could be are held.
+    /// Reserves exactly these ports for an endpoint. After a failure, earlier reservations stay.
     pub(crate) fn hold(
         &mut self,
         host: &Namespace,
@@ -70,13 +70,13 @@ impl Ports {
         Ok(())
     }
 
-    /// Lets go of an endpoint's ports.
+    /// Releases an endpoint's ports.
     pub(crate) fn release(&mut self, endpoint: EndpointId) {
         self.0.remove(&endpoint);
     }
 }
 
-/// What is held already and answers a request: one port, at all of its addresses.
+/// Finds a reserved port that satisfies the request on all of its addresses.
 fn kept(
     held: &BTreeMap<PublishedPort, Holder>,
     request: &PortRequest,
@@ -128,13 +128,13 @@ fn choose(request: &PortRequest) -> Result<BTreeMap<PublishedPort, Holder>, Netl
     if let Some(settled) = chosen {
         return settled;
     }
-    let doing = format!("choose a port of the host for {} {}", request.protocol, request.port);
+    let doing = format!("choose a host port for {} {}", request.protocol, request.port);
     let none = || NetlinkError::io(doing, Errno::EADDRNOTAVAIL);
     Err(refused.unwrap_or_else(none))
 }
 
-/// A port that the kernel would give to a program that does not care. It is not held: one that a
-/// stream was not bound to by number is lost when it stops to listen.
+/// Gets a free ephemeral port from the kernel, without reserving it. A TCP socket that was bound to
+/// port 0 would lose its port when it stops listening.
 fn offered(protocol: Protocol, host: IpAddr) -> Option<u16> {
     let probe = socket_for(protocol, host).ok().flatten()?;
     bind(probe.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(host, 0))).ok()?;
@@ -143,7 +143,7 @@ fn offered(protocol: Protocol, host: IpAddr) -> Option<u16> {
     v4.or_else(|| name.as_sockaddr_in6().map(SockaddrIn6::port))
 }
 
-/// Holds one port at all addresses.
+/// Reserves one port on all addresses of the request.
 fn hold_at_all(
     request: &PortRequest,
     host_port: u16,
@@ -155,9 +155,9 @@ fn hold_at_all(
     held.collect()
 }
 
-/// Binds a socket. A stream's is bound as one that shares, since connections of an earlier holder
-/// may not be forgotten yet, so it has to listen once: only that finds out whether somebody else
-/// has the port. Then it shares no more, and nobody else can listen. A datagram's never shares.
+/// Binds a socket. TCP uses `SO_REUSEADDR`, because connections of an earlier owner may linger.
+/// With that option only `listen` detects a conflict, so the socket listens briefly. The option is
+/// then cleared, so that no other socket can listen. UDP never uses it.
 fn hold(protocol: Protocol, at: SocketAddr) -> Result<Holder, NetlinkError> {
     let bound = || -> nix::Result<Holder> {
         let Some(holder) = socket_for(protocol, at.ip())? else { return Ok(None) };
@@ -173,7 +173,7 @@ fn hold(protocol: Protocol, at: SocketAddr) -> Result<Holder, NetlinkError> {
     };
     bound().map_err(|errno| match errno {
         Errno::EADDRINUSE => NetlinkError::PortTaken { protocol, at },
-        errno => NetlinkError::io(format!("hold {protocol} port `{at}`"), errno),
+        errno => NetlinkError::io(format!("reserve {protocol} port `{at}`"), errno),
     })
 }
 

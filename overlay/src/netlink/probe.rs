@@ -1,5 +1,5 @@
-//! Where probes of the tunnels arrive: a VXLAN device on the containers' own port, alone in a
-//! namespace that lasts as long as whoever holds it.
+//! The receiver of tunnel probes: a VXLAN device on the same UDP port as container traffic, alone
+//! in an anonymous namespace.
 
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd};
@@ -12,27 +12,28 @@ use super::link;
 use super::namespace::{Namespace, make_anonymous};
 use super::sysctl;
 
-/// The VNI of probes. The kernel takes it, and no network can have it: [`weft_api::Vni`] begins at
-/// 1, Docker's at 4096.
+/// The VNI of probes. The kernel accepts it, and no network can use it: [`weft_api::Vni`] starts at
+/// 1, and Docker's VNIs at 4096.
 pub const VNI: u32 = 0;
 
-/// The device's name. It is born in the host's namespace, where no link of a network is called so.
+/// The device's name. It is created in the host's namespace, where no network's link has this name.
 const LINK: &str = "weft-probe";
 
-/// Makes the device, up, and returns its namespace: `ip netns add X; ip link add weft-probe netns X
-/// type vxlan id 0 dstport PORT local LOCAL nolearning; ip -n X link set weft-probe up`.
+/// Creates the device, sets it up, and returns its namespace: `ip netns add X; ip link add
+/// weft-probe netns X type vxlan id 0 dstport PORT local LOCAL nolearning; ip -n X link set
+/// weft-probe up`.
 ///
-/// It takes frames and sends none: without a destination the kernel has nowhere to send them.
+/// The device only receives frames, because it has no remote destination.
 ///
 /// # Errors
 /// EADDRINUSE when another program has the port, EEXIST while another device has the VNI on it.
 pub async fn make(host: &Namespace, port: u16, local: IpAddr) -> Result<Namespace, NetlinkError> {
     let namespace = make_anonymous()?;
-    // Nothing but probes is to be seen there.
+    // Disable IPv6, so that probes are the only traffic in the namespace.
     let quiet = [("ipv6/conf/all/disable_ipv6", "1"), ("ipv6/conf/default/disable_ipv6", "1")];
     let quiet = quiet.map(|(key, value)| (key.to_owned(), value));
     if let Err(error) = sysctl::write_all(&namespace, &quiet) {
-        tracing::debug!(%error, "the namespace of probes speaks IPv6");
+        tracing::debug!(%error, "cannot disable IPv6 in the probe namespace");
     }
     let device = LinkVxlan::new(LINK, VNI)
         .port(port)
@@ -48,10 +49,10 @@ pub async fn make(host: &Namespace, port: u16, local: IpAddr) -> Result<Namespac
     Ok(namespace)
 }
 
-/// Tells whether the device is there and up.
+/// Whether the device exists and is up.
 ///
 /// # Errors
-/// When the kernel refuses to tell.
+/// When the kernel query fails.
 pub async fn stands(namespace: &Namespace) -> Result<bool, NetlinkError> {
     let found = link::find(&mut Connection::open(namespace).await?, LINK).await?;
     Ok(found.is_some_and(|link| link.up))

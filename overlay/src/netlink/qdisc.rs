@@ -1,9 +1,8 @@
-//! Queueing disciplines: what limits the traffic of an endpoint, on its port in the network's
-//! namespace.
+//! Qdiscs that limit an endpoint's bandwidth, on its port in the network's namespace.
 //!
-//! Towards the endpoint the port itself is shaped. From the endpoint, frames are led through an
-//! intermediate device (ifb) that is shaped, and come back to where they were: that delays what is
-//! too much, where a policer would drop it.
+//! Traffic to the endpoint is shaped on the port itself. Traffic from the endpoint is redirected
+//! through a shaped `ifb` device and then continues on its path. This delays excess packets, where
+//! a policer would drop them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,15 +31,15 @@ const RATE64: u16 = 4;
 const BURST: u16 = 6;
 /// TC_LINKLAYER_ETHERNET: the kernel computes times itself.
 const ETHERNET: u8 = 1;
-/// Where in `tc_tbf_qopt` its first rate begins.
+/// The offset of the first rate in `tc_tbf_qopt`.
 const RATE_AT: usize = 8;
-/// The queue holds what passes in this share of a second, beyond the burst.
+/// The queue holds the burst plus the rate divided by this number.
 const QUEUED_SHARE: u64 = 40;
 
-/// Limits a port both ways, or one; what is limited already gets the new rate.
+/// Sets or updates a port's limits in one or both directions.
 ///
 /// # Errors
-/// The port is not there, or the kernel has no `tbf` or `ifb`.
+/// The port does not exist, or the kernel has no `tbf` or `ifb`.
 pub async fn ensure_limits(
     network: &mut Connection,
     port: &str,
@@ -59,7 +58,7 @@ pub async fn ensure_limits(
     let shaper_index = link::get(network, shaper).await?.index;
     shape(network, shaper, shaper_index, limit).await?;
     link::set_up(network, shaper).await?;
-    lead_through(network, port, port_index, shaper_index).await
+    redirect_to_shaper(network, port, port_index, shaper_index).await
 }
 
 /// `tc qdisc replace dev NAME root tbf rate RATE burst BYTES limit BYTES`.
@@ -94,9 +93,9 @@ async fn shape(
 }
 
 /// `tc qdisc add dev PORT ingress; tc filter add dev PORT ingress protocol all u32 match u32 0 0
-/// action mirred egress redirect dev SHAPER`. What is led there already is led on; what is led
-/// elsewhere, or nowhere, is led anew.
-async fn lead_through(
+/// action mirred egress redirect dev SHAPER`. A correct filter is kept, and a wrong one is
+/// replaced.
+async fn redirect_to_shaper(
     network: &mut Connection,
     port: &str,
     index: u32,
@@ -114,7 +113,7 @@ async fn lead_through(
     tc::detach(network, index, tc::OLD_LIMIT).await
 }
 
-/// A filter that every frame fits, which goes on as one that leaves by `shaper`.
+/// A filter that redirects every frame to the egress of `shaper`.
 fn redirect(index: u32, shaper: u32) -> TcMessage {
     let mut mirror = TcMirror::default();
     mirror.generic.action = TcActionType::Stolen;
@@ -158,23 +157,23 @@ fn target_of(filter: &TcMessage) -> Option<u32> {
     })
 }
 
-/// What limits the links of a namespace.
+/// The qdiscs and redirects that limit the links of a namespace.
 #[derive(Debug, Default)]
-pub(crate) struct Disciplines {
-    /// Rates of shaped links in bytes a second, by index.
+pub(crate) struct Qdiscs {
+    /// Rates of shaped links in bytes per second, by index.
     pub(crate) rates: BTreeMap<u32, u64>,
-    /// Links whose frames are seen as they come in, each with where they are led.
-    pub(crate) led: BTreeMap<u32, BTreeSet<u32>>,
+    /// The redirect targets of each link that has an ingress qdisc.
+    pub(crate) redirects: BTreeMap<u32, BTreeSet<u32>>,
 }
 
-/// Reads what limits the links: `tc qdisc show`, and `tc filter show` where frames are seen.
+/// Reads the limits of all links: `tc qdisc show`, and `tc filter show` for ingress qdiscs.
 ///
 /// # Errors
 /// When the kernel refuses.
-pub(crate) async fn list(network: &mut Connection) -> Result<Disciplines, NetlinkError> {
+pub(crate) async fn list(network: &mut Connection) -> Result<Qdiscs, NetlinkError> {
     let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
-    let mut found = Disciplines::default();
-    for answer in network.dump(|| "list queueing disciplines".to_owned(), request).await? {
+    let mut found = Qdiscs::default();
+    for answer in network.dump(|| "list qdiscs".to_owned(), request).await? {
         let RouteNetlinkMessage::NewQueueDiscipline(message) = answer else { continue };
         let index = message.header.index.cast_unsigned();
         let kind = message.attributes.iter().find_map(|attribute| match attribute {
@@ -184,7 +183,7 @@ pub(crate) async fn list(network: &mut Connection) -> Result<Disciplines, Netlin
         match kind {
             Some("tbf") => found.rates.extend(rate_of(&message).map(|rate| (index, rate))),
             Some("ingress" | "clsact") => {
-                found.led.insert(index, BTreeSet::new());
+                found.redirects.insert(index, BTreeSet::new());
             }
             _ => {}
         }
@@ -193,7 +192,7 @@ pub(crate) async fn list(network: &mut Connection) -> Result<Disciplines, Netlin
         // Without a shaper, reading the filters of every port would find nothing.
         return Ok(found);
     }
-    for (index, targets) in &mut found.led {
+    for (index, targets) in &mut found.redirects {
         *targets = tc::filters(network, *index).await?.iter().filter_map(target_of).collect();
     }
     Ok(found)

@@ -18,14 +18,14 @@ use super::egress;
 use super::error::{NetlinkError, Tolerate};
 use crate::op::Route;
 
-/// How the kernel says that no route leads somewhere.
+/// The errors of a route lookup for an unreachable address.
 const UNREACHABLE: [Errno; 4] =
     [Errno::ENETUNREACH, Errno::EHOSTUNREACH, Errno::EACCES, Errno::EINVAL];
 
 /// The main routing table.
 pub const MAIN: u32 = RouteHeader::RT_TABLE_MAIN as u32;
 
-/// A route as the kernel takes it.
+/// A kernel route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Entry {
     /// Destination and next hop.
@@ -38,12 +38,12 @@ pub struct Entry {
     pub onlink: Onlink,
 }
 
-/// Whether the kernel takes the next hop on trust.
+/// The route's `onlink` flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Onlink {
     /// The next hop has to be reachable by a prefix of the link.
     No,
-    /// It is on the link because we say so.
+    /// The next hop is assumed to be on the link.
     Yes,
 }
 
@@ -91,8 +91,8 @@ fn describe(entry: &Entry) -> String {
     }
 }
 
-/// Sets a route, replacing what the destination had in the table:
-/// `ip route replace TO via VIA dev NAME table TABLE`.
+/// Sets a route, replacing the table's route to that destination: `ip route replace TO via VIA dev
+/// NAME table TABLE`.
 ///
 /// # Errors
 /// When the next hop is not reachable by the link.
@@ -102,7 +102,7 @@ pub async fn replace(connection: &mut Connection, entry: &Entry) -> Result<(), N
     connection.change(doing, (request, NLM_F_CREATE | NLM_F_REPLACE)).await
 }
 
-/// Removes a route; an absent one is a success: `ip route delete TO dev NAME table TABLE`.
+/// Removes a route if it exists: `ip route delete TO dev NAME table TABLE`.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -144,8 +144,8 @@ pub(crate) async fn set_all(
     Ok(())
 }
 
-/// Reads the destinations for which a table says that nothing leads there.
-pub(crate) async fn barring(
+/// Reads the destinations of a table's `blackhole`, `unreachable` and `prohibit` routes.
+pub(crate) async fn blocking(
     connection: &mut Connection,
     table: u32,
 ) -> Result<BTreeSet<IpNetwork>, NetlinkError> {
@@ -175,7 +175,7 @@ async fn destinations(
     Ok(dump(connection).await?.into_iter().filter_map(destination).collect())
 }
 
-/// Reads all unicast routes that lead out by a link, of all tables: `ip route show table all`.
+/// Reads the unicast routes with an output link, from all tables: `ip route show table all`.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -183,7 +183,7 @@ pub async fn list(connection: &mut Connection) -> Result<Vec<Entry>, NetlinkErro
     Ok(dump(connection).await?.into_iter().filter_map(decode).collect())
 }
 
-/// `ip route get ADDRESS`; nothing where no route leads there.
+/// `ip route get ADDRESS`; empty if there is no route.
 async fn look_up(
     connection: &mut Connection,
     ip: IpAddr,
@@ -193,22 +193,22 @@ async fn look_up(
     message.header.destination_prefix_length = if ip.is_ipv4() { 32 } else { 128 };
     message.attributes.push(RouteAttribute::Destination(address(ip)));
     let request = (RouteNetlinkMessage::GetRoute(message), 0);
-    match connection.request(|| format!("look for the way to {ip}"), request).await {
+    match connection.request(|| format!("look up the route to {ip}"), request).await {
         Err(error) if UNREACHABLE.iter().any(|errno| error.is(*errno)) => Ok(Vec::new()),
         found => found,
     }
 }
 
-/// By what a packet leaves.
+/// The result of a route lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Way {
     /// Index of the link.
     pub link: u32,
-    /// The router; none where the address is on the link.
+    /// The gateway; `None` if the address is on the link.
     pub via: Option<IpAddr>,
 }
 
-/// Asks how an address is reached: `ip route get ADDRESS`. `None` where no route leads there.
+/// Looks up the route to an address: `ip route get ADDRESS`. `None` if there is no route.
 ///
 /// # Errors
 /// When the kernel refuses for another reason.
@@ -218,7 +218,7 @@ pub async fn way_to(connection: &mut Connection, ip: IpAddr) -> Result<Option<Wa
     Ok(entry.map(|Entry { route, link, .. }| Way { link, via: route.via }))
 }
 
-/// Tells whether there is a default route, of either family.
+/// Whether there is a default route in either address family.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -285,7 +285,7 @@ fn decode(message: RouteNetlinkMessage) -> Option<Entry> {
     Some(Entry { route: Route { to, via }, link: link?, table, onlink })
 }
 
-/// Where a route has no destination: everything.
+/// The destination of a route that has no destination attribute.
 fn unspecified(family: AddressFamily) -> Option<IpAddr> {
     match family {
         AddressFamily::Inet => Some(Ipv4Addr::UNSPECIFIED.into()),

@@ -1,4 +1,4 @@
-//! Rules that choose a routing table.
+//! Policy routing rules.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -14,33 +14,32 @@ use super::connection::Connection;
 use super::egress;
 use super::error::{NetlinkError, Tolerate};
 
-/// Priorities of the rules that each namespace begins with: its tables `local`, `main`, `default`.
+/// Priorities of each namespace's initial rules, for the tables `local`, `main` and `default`.
 const KERNELS_OWN: [u32; 3] = [0, 32766, 32767];
 
 /// The rule `to DESTINATION lookup TABLE` at a priority.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rule {
-    /// Which destinations.
+    /// The destination prefix.
     pub to: IpNetwork,
-    /// Which table.
+    /// The routing table.
     pub table: u32,
-    /// Rules of lower numbers come first.
+    /// Rules with lower numbers come first.
     pub priority: u32,
 }
 
-/// A rule with all that ours can say.
+/// A rule with an optional mark and prefix suppression.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lookup {
-    /// Which destinations; all of a family by a prefix length of 0.
+    /// The destination prefix. A length of 0 matches the whole address family.
     pub to: IpNetwork,
-    /// Which table.
+    /// The routing table.
     pub table: u32,
-    /// Rules of lower numbers come first.
+    /// Rules with lower numbers come first.
     pub priority: u32,
     /// Only packets whose mark has these bits: `fwmark BITS/BITS`.
     pub mark: Option<u32>,
-    /// Routes of the table with a prefix as short as this, or shorter, do not count:
-    /// `suppress_prefixlength NUMBER`.
+    /// Ignore routes with this prefix length or less: `suppress_prefixlength NUMBER`.
     pub suppress: Option<u8>,
 }
 
@@ -98,7 +97,7 @@ fn message(policy: &Policy) -> RuleMessage {
     message
 }
 
-/// Adds a rule; the same one is kept: `ip rule add to POOL lookup TABLE priority NUMBER`.
+/// Adds a rule if it is missing: `ip rule add to POOL lookup TABLE priority NUMBER`.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -106,7 +105,7 @@ pub async fn ensure(connection: &mut Connection, rule: &Rule) -> Result<(), Netl
     ensure_lookup(connection, &rule.into()).await
 }
 
-/// Adds a rule with all that it says; the same one is kept.
+/// Adds a rule with its optional attributes, if it is missing.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -124,7 +123,7 @@ pub(crate) async fn ensure_policy(
     added.tolerate(&[Errno::EEXIST])
 }
 
-/// Removes a rule; an absent one is a success: `ip rule delete to POOL lookup TABLE`.
+/// Removes a rule if it exists: `ip rule delete to POOL lookup TABLE`.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -132,7 +131,7 @@ pub async fn remove(connection: &mut Connection, rule: &Rule) -> Result<(), Netl
     remove_lookup(connection, &rule.into()).await
 }
 
-/// Removes a rule with all that it says; an absent one is a success.
+/// Removes a rule with these optional attributes, if it exists.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -174,7 +173,7 @@ pub(crate) async fn policies(connection: &mut Connection) -> Result<Vec<Policy>,
     Ok(found.iter().filter_map(decode).collect())
 }
 
-/// Tells whether packets are routed by rules that neither the kernel nor Weft has made.
+/// Whether there are routing rules other than the kernel's and Weft's.
 pub(crate) async fn has_others(connection: &mut Connection) -> Result<bool, NetlinkError> {
     let is_known = |rule: &Lookup| {
         KERNELS_OWN.contains(&rule.priority) || egress::PRIORITIES.contains(&rule.priority)
@@ -198,7 +197,7 @@ fn decode(message: &RouteNetlinkMessage) -> Option<Policy> {
             RuleAttribute::Table(number) => table = *number,
             RuleAttribute::Priority(number) => priority = *number,
             RuleAttribute::FwMark(bits) if *bits > 0 => mark = Some(*bits),
-            // All bits set stand for none that is suppressed.
+            // A value with all bits set means no suppression.
             RuleAttribute::SuppressPrefixLen(length) => suppress = u8::try_from(*length).ok(),
             RuleAttribute::SuppressIfGroup(group) if *group != u32::MAX => {
                 suppress_group = Some(*group)

@@ -1,4 +1,4 @@
-//! What happens inside a sandbox: an interface is addressed and routed, or moved in.
+//! Configures interfaces in a sandbox, and moves them in and out.
 
 use std::os::fd::{AsFd, AsRawFd};
 
@@ -13,19 +13,19 @@ use super::route::{self, Entry, MAIN, Onlink};
 use super::{address, link, sysctl};
 use crate::op::Route;
 
-/// Neighbours are asked for this often in milliseconds, and this many times, for one second in
-/// all. The kernel asks once a second, so a packet that is earlier than the news of its target
-/// would wait a second; here a question costs nothing, since the tunnel answers it on this host.
-const NEIGHBOUR_PATIENCE: [(&str, &str); 2] = [("retrans_time_ms", "20"), ("mcast_solicit", "50")];
+/// Retry neighbour resolution every 20 ms, for one second in total. By default the kernel retries
+/// once per second, which would delay a packet that is sent before its target's entry arrives. The
+/// requests are cheap, because the local VXLAN device answers them.
+const NEIGHBOUR_RETRIES: [(&str, &str); 2] = [("retrans_time_ms", "20"), ("mcast_solicit", "50")];
 
-/// An interface as it shall be in a sandbox.
+/// The desired configuration of an interface in a sandbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Interface {
-    /// Its name there.
+    /// Its name in the sandbox.
     pub ifname: String,
-    /// Its MAC; `None` keeps what it has.
+    /// Its MAC; `None` keeps the current one.
     pub mac: Option<Mac>,
-    /// In bytes; `None` keeps what it has.
+    /// In bytes; `None` keeps the current MTU.
     pub mtu: Option<u32>,
     /// Addresses with prefix lengths.
     pub addresses: Vec<IpNetwork>,
@@ -33,11 +33,11 @@ pub struct Interface {
     pub routes: Vec<Route>,
 }
 
-/// Addresses and routes an interface that is in the sandbox already, and sets it and `lo` up.
-/// What else a container set on it stays, and so does a route that was moved to another table.
+/// Adds addresses and routes to an interface in the sandbox, and sets it and `lo` up. The
+/// container's own settings stay, as do routes that were moved to another table.
 ///
 /// # Errors
-/// [`NetlinkError::NoLink`] when it is not there, or a next hop out of reach.
+/// [`NetlinkError::NoLink`] when the interface does not exist. Also when a next hop is unreachable.
 pub async fn configure(
     connection: &mut Connection,
     namespace: &Namespace,
@@ -58,7 +58,7 @@ pub async fn configure(
         change = change.address(mac.octets().to_vec());
     }
     link::set(connection, &wanted.ifname, change).await?;
-    ask_neighbours_often(namespace, wanted);
+    set_neighbour_retries(namespace, wanted);
     for address in &wanted.addresses {
         address::add(connection, found.index, *address).await?;
     }
@@ -83,8 +83,8 @@ pub async fn configure(
     Ok(())
 }
 
-/// Where /proc/sys is read-only the kernel's own pace stays, which is slower and no less right.
-fn ask_neighbours_often(namespace: &Namespace, wanted: &Interface) {
+/// Speeds up neighbour retries. On failure the kernel's defaults stay, which are only slower.
+fn set_neighbour_retries(namespace: &Namespace, wanted: &Interface) {
     let families = [
         ("ipv4", wanted.addresses.iter().any(IpNetwork::is_ipv4)),
         ("ipv6", wanted.addresses.iter().any(IpNetwork::is_ipv6)),
@@ -93,18 +93,17 @@ fn ask_neighbours_often(namespace: &Namespace, wanted: &Interface) {
         .into_iter()
         .filter(|(_, present)| *present)
         .flat_map(|(family, _)| {
-            NEIGHBOUR_PATIENCE
+            NEIGHBOUR_RETRIES
                 .map(|(key, value)| (format!("{family}/neigh/{}/{key}", wanted.ifname), value))
         })
         .collect();
     if let Err(error) = sysctl::write_all(namespace, &settings) {
-        tracing::debug!(%error, "neighbours are asked for at the kernel's pace");
+        tracing::debug!(%error, "cannot shorten the neighbour retry interval");
     }
 }
 
-/// Moves a link out of another namespace into the sandbox under its final name, and configures it;
-/// moved back under its old name when that fails:
-/// `ip link set NAME netns SANDBOX name IFNAME`.
+/// Moves a link from another namespace into the sandbox, renames it and configures it: `ip link set
+/// NAME netns SANDBOX name IFNAME`. On failure, it is moved back under its old name.
 ///
 /// # Errors
 /// [`NetlinkError::InterfaceExists`] when the sandbox has one of that name; nothing was changed.
@@ -122,7 +121,7 @@ pub async fn move_in(
     relocate(connection, name, sandbox, &wanted.ifname).await?;
     let configured = configure(&mut inside, sandbox, wanted).await;
     if configured.is_err() {
-        // The first failure is what the caller has to know.
+        // Report the original error, not a cleanup error.
         let _ = relocate(&mut inside, &wanted.ifname, origin, name).await;
     }
     configured
@@ -131,7 +130,7 @@ pub async fn move_in(
 /// Moves a link back out of a sandbox: `ip link set IFNAME netns HOST name NAME`.
 ///
 /// # Errors
-/// When it is not there, or the name is taken outside.
+/// When the link does not exist, or the name is taken in the target namespace.
 pub async fn move_out(
     sandbox: &Namespace,
     ifname: &str,
@@ -154,7 +153,7 @@ async fn relocate(
     link::set(connection, name, change).await
 }
 
-/// The first of `PREFIX0`, `PREFIX1`, … that the sandbox does not have: a remote driver names only
+/// The first of `PREFIX0`, `PREFIX1`, … that is free in the sandbox. A remote driver supplies only
 /// the prefix.
 ///
 /// # Errors

@@ -1,5 +1,5 @@
-//! Kernel settings of a namespace, by files of /proc/sys/net. They belong to the namespace of the
-//! thread that opens them, so they are written by a thread inside it.
+//! A namespace's sysctls in /proc/sys/net. The files belong to the namespace of the thread that
+//! opens them, so they are accessed from a thread inside it.
 
 use std::fs;
 use std::io;
@@ -10,9 +10,9 @@ use nix::sched::{CloneFlags, unshare};
 use super::error::NetlinkError;
 use super::namespace::{Namespace, run_in};
 
-/// Writes settings in order: `sysctl -w KEY=VALUE`. Keys are paths below /proc/sys/net, so that a
-/// dot in an interface's name does no harm. What this kernel lacks is passed over. Runtimes give
-/// containers a read-only /proc/sys; the settings are written all the same.
+/// Writes settings in order: `sysctl -w KEY=VALUE`. Keys are paths below /proc/sys/net, so
+/// interface names may contain dots. Keys that this kernel lacks are ignored. This also works in a
+/// container with a read-only /proc/sys.
 ///
 /// # Errors
 /// The first setting that could not be written.
@@ -32,7 +32,7 @@ pub fn read(namespace: &Namespace, key: &str) -> Result<Option<String>, NetlinkE
     })?
 }
 
-/// Tells whether settings have these values. What this kernel lacks is passed over.
+/// Whether the settings have these values. Keys that this kernel lacks are ignored.
 ///
 /// # Errors
 /// When the namespace cannot be entered.
@@ -63,8 +63,8 @@ fn write_here(key: &str, value: &str) -> Result<(), NetlinkError> {
     }
 }
 
-/// Gives this thread a /proc of its own that can be written. It is seen by nobody else and ends
-/// with the thread; mounts that others take away meanwhile go here as well.
+/// Mounts a private, writable /proc that lasts as long as this thread. Unmounts in the parent mount
+/// namespace still propagate here.
 fn mount_own_proc() -> io::Result<()> {
     let none = None::<&str>;
     let hardened = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;

@@ -1,8 +1,8 @@
 //! Ingress filters of `tc`, and the order in which they run. They outlive the agent.
 //!
-//! The kernel stops a link for some milliseconds when `clsact` comes or goes, and drops what the
-//! link should send. So it is added to links that carry nothing yet, and stays; only filters come
-//! and go.
+//! The kernel pauses a link for a few milliseconds when `clsact` is added or removed, and drops its
+//! outgoing packets. So the qdisc is added only to idle links and never removed; only the filters
+//! change.
 
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, AsRawFd};
@@ -24,7 +24,7 @@ const CLASS: u16 = 3;
 const PROGRAM: u16 = 6;
 const NAME: u16 = 7;
 const FLAGS: u16 = 8;
-/// TCA_BPF_FLAG_ACT_DIRECT: the program says what becomes of the packet.
+/// TCA_BPF_FLAG_ACT_DIRECT: the program returns the verdict.
 const DIRECT: u32 = 1;
 /// The parent of ingress filters, with either qdisc.
 const FILTERS: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_INGRESS };
@@ -63,7 +63,7 @@ impl Qdisc {
     }
 }
 
-/// A program, and what it is told.
+/// A program to attach, and its class id.
 pub(super) struct Program<'a, F> {
     pub(super) name: &'a str,
     pub(super) program: &'a F,
@@ -146,7 +146,7 @@ pub(super) async fn is_attached(
     Ok(filters(connection, link).await?.iter().any(|filter| is_in(filter, slot)))
 }
 
-/// `tc filter del dev LINK ingress prio PRIORITY handle HANDLE`; an absent one is a success.
+/// `tc filter del dev LINK ingress prio PRIORITY handle HANDLE`, if the filter exists.
 pub(super) async fn detach(
     connection: &mut Connection,
     link: u32,
@@ -158,10 +158,10 @@ pub(super) async fn detach(
     removed.tolerate(&[Errno::ENOENT, Errno::EINVAL, Errno::ENODEV])
 }
 
-/// Links whose incoming packets programs may see: `tc qdisc show | grep clsact`.
+/// The links that have a `clsact` qdisc: `tc qdisc show | grep clsact`.
 pub(super) async fn hooked(connection: &mut Connection) -> Result<BTreeSet<u32>, NetlinkError> {
     let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
-    let found = connection.dump(|| "list queueing disciplines".to_owned(), request).await?;
+    let found = connection.dump(|| "list qdiscs".to_owned(), request).await?;
     let found = found.iter().filter(|answer| kind(answer) == Some(Qdisc::Clsact));
     Ok(found.filter_map(index).collect())
 }
@@ -173,8 +173,8 @@ pub(super) async fn qdisc(
 ) -> Result<Option<Qdisc>, NetlinkError> {
     let header = header(link, TcHandle::INGRESS);
     let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::from_parts(header, vec![]));
-    let doing = || format!("look what sees the packets of link {link}");
-    // The answer is a notice, which goes to those who listen, and to who asks only with an echo.
+    let doing = || format!("read the ingress qdisc of link {link}");
+    // The kernel responds with a notification, which the requester receives only with NLM_F_ECHO.
     match connection.request(doing, (request, NLM_F_ECHO)).await {
         Err(error) if error.is(Errno::ENOENT) => Ok(None),
         found => Ok(found?.iter().find_map(kind)),

@@ -1,4 +1,4 @@
-//! What went over links, as the kernel counts it.
+//! The kernel's traffic counters of links.
 
 use std::ops::AddAssign;
 
@@ -10,22 +10,22 @@ use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 use super::connection::Connection;
 use super::error::NetlinkError;
 
-/// What went over a link since it was made. Segments of TCP that travel as one packet are one.
+/// A link's traffic since its creation. A TCP GSO or GRO packet counts as one packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Traffic {
-    /// What came in by it.
+    /// Received traffic.
     pub received: Flow,
-    /// What went out by it.
+    /// Sent traffic.
     pub sent: Flow,
 }
 
-/// What went through the tunnels of a network. The two are counted apart: a device lives as long as
-/// its network is in use, and what the shortcut counted begins anew with each agent.
+/// A network's tunnel traffic. The paths are counted separately, because a device's counters last
+/// while its network is in use, and the fast path's restart with the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Tunnelled {
-    /// By the VXLAN devices.
+    /// Traffic through the VXLAN devices.
     pub device: Traffic,
-    /// By the shortcut, where it is in use.
+    /// Traffic through the fast path, if it is in use.
     pub shortcut: Option<Traffic>,
 }
 
@@ -36,7 +36,7 @@ pub struct Flow {
     pub packets: u64,
     /// Their bytes, with the headers that a container's interface sees.
     pub bytes: u64,
-    /// Packets that got lost there, and are not among the others.
+    /// Dropped packets. They are not included in `packets`.
     pub dropped: u64,
 }
 
@@ -72,10 +72,10 @@ impl From<Stats64> for Traffic {
     }
 }
 
-/// Reads what went over a link: `ip -s link show NAME`. Over an absent one nothing did.
+/// Reads a link's counters: `ip -s link show NAME`. They are zero for a missing link.
 ///
 /// # Errors
-/// When the kernel refuses for another reason than its absence.
+/// When the query fails for a reason other than a missing link.
 pub async fn of(connection: &mut Connection, name: &str) -> Result<Traffic, NetlinkError> {
     let message = LinkMessageBuilder::<LinkUnspec>::new().name(name).build();
     let request = (RouteNetlinkMessage::GetLink(message), 0);

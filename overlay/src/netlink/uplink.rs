@@ -1,4 +1,4 @@
-//! What the host's own network looks like, and what its kernel can do.
+//! Inspects the host's own network configuration and its kernel's features.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -14,11 +14,10 @@ use super::nft::{Firewall, Obstacle};
 use super::{address, bridge, egress, link, route, veth, vxlan};
 use crate::op::{Bridge, Flooded, Origin, Vxlan, WayOut};
 
-/// Finds the link that holds an address: the MTU of tunnels follows from its MTU. `None` when no
-/// link has the address.
+/// Finds the link that has an address, if any. The tunnel MTU derives from this link's MTU.
 ///
 /// # Errors
-/// When the kernel refuses to tell.
+/// When the kernel query fails.
 pub async fn find(connection: &mut Connection, ip: IpAddr) -> Result<Option<Link>, NetlinkError> {
     let addresses = address::list(connection).await?;
     let Some((index, _)) = addresses.into_iter().find(|(_, address)| address.ip() == ip) else {
@@ -27,30 +26,29 @@ pub async fn find(connection: &mut Connection, ip: IpAddr) -> Result<Option<Link
     Ok(link::list(connection).await?.into_iter().find(|link| link.index == index))
 }
 
-/// Lists the host's own addresses, loopback and link-local ones left out.
+/// Lists the host's addresses, except loopback and link-local ones.
 ///
 /// # Errors
-/// When the kernel refuses to tell.
+/// When the kernel query fails.
 pub async fn addresses(connection: &mut Connection) -> Result<BTreeSet<IpNetwork>, NetlinkError> {
     let addresses = address::list(connection).await?.into_iter().map(|(_, address)| address);
     Ok(addresses.filter(|address| !is_local(address.ip())).collect())
 }
 
-/// What a host reaches without us.
+/// The prefixes that a host reaches without Weft.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reach {
-    /// Prefixes that are on a link of its own, its addresses' among them: who is there is a
-    /// neighbour, as its gateway is.
+    /// Directly connected prefixes, including those of the host's own addresses.
     pub on_link: BTreeSet<IpNetwork>,
-    /// Prefixes that another router leads to, or a tunnel.
+    /// Prefixes that are reached through a router or a tunnel.
     pub routed: BTreeSet<IpNetwork>,
 }
 
-/// Reads what the host reaches by its addresses and routes, all tables but ours, default routes
-/// and link-local prefixes left out.
+/// Reads the prefixes that the host reaches by its addresses and routes. Omits Weft's routes,
+/// default routes and link-local prefixes.
 ///
 /// # Errors
-/// When the kernel refuses to tell.
+/// When the kernel query fails.
 pub async fn reach(connection: &mut Connection) -> Result<Reach, NetlinkError> {
     let links = link::list(connection).await?;
     let resolves = |index| links.iter().any(|link| link.index == index && link.resolves);
@@ -73,11 +71,11 @@ pub async fn reach(connection: &mut Connection) -> Result<Reach, NetlinkError> {
     Ok(reach)
 }
 
-/// Lists the prefixes that the host routes or has an address in, all tables but ours, default
-/// routes and link-local ones left out. [`reach`] tells them apart as well.
+/// Lists the prefixes that the host routes or has an address in. Omits Weft's tables, default
+/// routes and link-local prefixes. [`reach`] also separates on-link from routed prefixes.
 ///
 /// # Errors
-/// When the kernel refuses to tell.
+/// When the kernel query fails.
 pub async fn prefixes(connection: &mut Connection) -> Result<BTreeSet<IpNetwork>, NetlinkError> {
     let mut prefixes: BTreeSet<IpNetwork> = addresses(connection).await?;
     let routes = route::list(connection).await?.into_iter();
@@ -96,7 +94,7 @@ fn is_local(ip: IpAddr) -> bool {
     }
 }
 
-/// Lists the chains of other people's firewalls that drop what is forwarded.
+/// Lists the third-party firewall chains that drop forwarded packets.
 ///
 /// # Errors
 /// When the kernel has no nftables.
@@ -104,19 +102,19 @@ pub async fn obstacles(host: &Namespace) -> Result<BTreeSet<Obstacle>, NetlinkEr
     Firewall::open(host).await?.obstacles().await
 }
 
-/// One thing a kernel has to be able to do.
+/// A kernel feature that the overlay needs.
 #[derive(Debug)]
 pub struct Feature {
-    /// What it is, for example "VXLAN over IPv6".
+    /// The feature's name, for example "VXLAN over IPv6".
     pub name: &'static str,
     /// Why it does not work; `Ok` when it does.
     pub outcome: Result<(), NetlinkError>,
 }
 
-/// Tries everything that the overlay needs in namespaces of its own, which go when it returns.
+/// Tests all features that the overlay needs, in temporary namespaces.
 ///
 /// # Errors
-/// When not even a namespace can be made: without root.
+/// When no namespace can be created, for example without root.
 pub async fn features() -> Result<Vec<Feature>, NetlinkError> {
     let (host, network) = (make_anonymous()?, make_anonymous()?);
     let mut outside = Connection::open(&host).await?;

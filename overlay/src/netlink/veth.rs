@@ -1,4 +1,4 @@
-//! Veth pairs: two links, what enters one leaves the other.
+//! Veth pairs.
 
 use std::os::fd::AsRawFd;
 
@@ -11,19 +11,19 @@ use super::error::NetlinkError;
 use super::link;
 use super::namespace::Namespace;
 
-/// One end of a pair to be made.
+/// One end of a pair to create.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct End {
-    /// Its name where it will live.
+    /// Its name in its final namespace.
     pub name: String,
     /// Its MAC; `None` leaves the choice to the kernel.
     pub mac: Option<Mac>,
-    /// Group (`ip link set group`), by which ours are told; 0 is the default.
+    /// The link group (`ip link set group`), which identifies Weft's links; 0 is the default.
     pub group: u32,
 }
 
 impl End {
-    /// An end of which only the name matters.
+    /// An end with only a name set.
     pub fn named(name: impl Into<String>) -> Self {
         Self { name: name.into(), mac: None, group: 0 }
     }
@@ -40,11 +40,11 @@ impl End {
     }
 }
 
-/// Creates a pair, both ends down; the far end is born in its namespace under its final name:
+/// Creates a pair with both ends down, and `far` directly in its namespace under its final name:
 /// `ip link add NEAR mtu BYTES type veth peer name FAR netns NAMESPACE mtu BYTES`.
 ///
 /// # Errors
-/// EEXIST when either name is taken; then nothing was made.
+/// EEXIST when either name is taken. Nothing is created then.
 pub async fn create(
     connection: &mut Connection,
     near: &End,

@@ -1,4 +1,5 @@
-//! VXLAN devices: created in the namespace where the outer socket stays, living in a network's.
+//! VXLAN devices. Each is placed in a network's namespace, but its UDP socket stays in the
+//! namespace where it was created.
 
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd};
@@ -13,18 +14,18 @@ use super::link::{self, Link};
 use super::namespace::Namespace;
 use crate::op::{Flooded, Origin, Vxlan};
 
-/// Link group of devices that carry what is about addresses, and no other broadcast ("wa").
-pub(crate) const ADDRESSES_ALONE: u32 = 0x7761;
+/// Link group of devices that flood ARP and NDP but no other broadcast ("wa" in ASCII).
+pub(crate) const ADDRESS_FLOOD_GROUP: u32 = 0x7761;
 
-/// Makes or corrects a VXLAN device, a port of its bridge, up. One of another shape is replaced
-/// together with its entries.
+/// Creates or repairs a VXLAN device, attaches it to its bridge and sets it up. A device with
+/// different immutable settings is replaced, and loses its entries.
 ///
 /// `ip link add NAME netns NETWORK mtu BYTES type vxlan id VNI dstport PORT local VTEP nolearning
 /// proxy`, then inside `ip link set NAME master BRIDGE up; bridge link set dev NAME learning off`.
 ///
-/// Without learning and without a default destination nothing is flooded: frames to an unknown
-/// MAC, broadcast and multicast are dropped. `proxy` answers ARP and ND from the neighbours; a
-/// device that floods has none, and is told where to flood to.
+/// Without learning and without a default destination, unknown unicast, broadcast and multicast
+/// frames are dropped. `proxy` answers ARP and ND from the neighbour entries. A device that floods
+/// has a flood list instead of `proxy`.
 ///
 /// # Errors
 /// [`NetlinkError::Refused`] with EEXIST when another device has the VNI.
@@ -37,8 +38,8 @@ pub async fn ensure(
     ensure_from((host, None), network, namespace, wanted).await
 }
 
-/// The same for one that may send from elsewhere: the first connection is that of the namespace
-/// which it is to send from, beside the namespace that encrypted packets leave from.
+/// Like `ensure`, for any origin. `origin` is the connection to the namespace that the device sends
+/// from, and `wireguard` is the WireGuard namespace, if it exists.
 pub(crate) async fn ensure_from(
     (origin, wireguard): (&mut Connection, Option<&Namespace>),
     network: &mut Connection,
@@ -77,7 +78,7 @@ async fn create(
         .port(wanted.port)
         .learning(false)
         .proxy(!wanted.is_flooding())
-        .link_group(if wanted.floods == Flooded::Addresses { ADDRESSES_ALONE } else { 0 })
+        .link_group(if wanted.floods == Flooded::Addresses { ADDRESS_FLOOD_GROUP } else { 0 })
         .mtu(wanted.mtu)
         .setns_by_fd(namespace.as_fd().as_raw_fd());
     // The outer UDP checksum stays on, over IPv6 too: it lets the receiver merge segments (GRO).
@@ -98,18 +99,18 @@ async fn finish(network: &mut Connection, wanted: &Vxlan, bridge: u32) -> Result
     link::set_up(network, &wanted.name).await
 }
 
-/// The number by which a network's namespace knows the one that encrypted packets leave from; a
-/// device that sends from there names it. The kernel numbers it when it first tells of that device.
+/// The id of the WireGuard namespace in a network's namespace. Devices that send from there report
+/// this id. The kernel assigns it when it first reports such a device.
 pub(crate) async fn origin_number(
     network: &mut Connection,
     wireguard: Option<&Namespace>,
 ) -> Result<Option<i32>, NetlinkError> {
     let Some(namespace) = wireguard else { return Ok(None) };
-    // One that no link refers to has none.
+    // The id is negative while no link refers to the namespace.
     Ok(link::number_of(network, namespace).await?.filter(|number| *number >= 0))
 }
 
-/// The part of a device that cannot be changed while it lives.
+/// The immutable settings of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Shape {
     pub(crate) vni: u32,
@@ -121,13 +122,13 @@ pub(crate) struct Shape {
 }
 
 impl Shape {
-    /// Reads it; `None` for another kind of link. `encrypted` is [`origin_number`].
+    /// Decodes the settings; `None` for another kind of link. `encrypted` is [`origin_number`].
     pub(crate) fn of(link: &Link, encrypted: Option<i32>) -> Option<Self> {
         let Some(InfoData::Vxlan(infos)) = &link.data else { return None };
         let is_encrypted = encrypted.is_some() && link.peer_namespace == encrypted;
         let origin = if is_encrypted { Origin::Wireguard } else { Origin::Host };
         let floods = match link.group {
-            ADDRESSES_ALONE => Flooded::Addresses,
+            ADDRESS_FLOOD_GROUP => Flooded::Addresses,
             _ => Flooded::Everything,
         };
         let mut shape = Self { vni: 0, port: 0, local: None, origin, learning: true, floods };
@@ -154,13 +155,13 @@ impl Shape {
         same && self.is_ours()
     }
 
-    /// Set as we set it.
+    /// Whether the device is configured as Weft configures it.
     pub(crate) fn is_ours(&self) -> bool {
         !self.learning
     }
 }
 
-/// Reads a device back; `None` for another kind, one that is down, or one not set as ours are.
+/// Decodes a device; `None` if it is of another kind, down or misconfigured.
 pub(crate) fn observed(link: &Link, bridge: &str, encrypted: Option<i32>) -> Option<Vxlan> {
     let shape = Shape::of(link, encrypted).filter(Shape::is_ours)?;
     if !link.up {

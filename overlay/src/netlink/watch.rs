@@ -1,4 +1,4 @@
-//! Tells that a host's addresses or routes changed, whoever changed them.
+//! Notifications of changes to a host's addresses and routes, by any program.
 
 mod drift;
 
@@ -15,8 +15,8 @@ use super::error::NetlinkError;
 /// Groups of changes (linux/rtnetlink.h): RTMGRP_IPV4_IFADDR, RTMGRP_IPV4_ROUTE,
 /// RTMGRP_IPV6_IFADDR, RTMGRP_IPV6_ROUTE, and the routing rules of both families.
 const GROUPS: u32 = 0x10 | 0x40 | 0x100 | 0x400 | 0x80 | 0x4_0000;
-/// The most that is taken at once, so that a flood keeps nobody from hearing of it.
-const TAKEN_MAX: usize = 1024;
+/// The maximum number of messages per read, so that a flood cannot delay the caller forever.
+const DRAIN_MAX: usize = 1024;
 
 /// Changes of the addresses, routes and rules of one namespace: `ip monitor address route rule`.
 pub struct Changes(TokioSocket);
@@ -27,17 +27,17 @@ impl Changes {
     /// # Errors
     /// When the socket cannot be opened.
     pub fn listen() -> Result<Self, NetlinkError> {
-        let failed = |error| NetlinkError::io("listen for changes of routes", error);
+        let failed = |error| NetlinkError::io("subscribe to route changes", error);
         let mut socket = TokioSocket::new(NETLINK_ROUTE).map_err(failed)?;
         socket.socket_mut().bind(&SocketAddr::new(0, GROUPS)).map_err(failed)?;
         Ok(Self(socket))
     }
 
-    /// Waits for a change, and takes all that came with it. What was lost (ENOBUFS) is a change,
-    /// too.
+    /// Waits for a change, and drains the queued notifications. Lost notifications (ENOBUFS) count
+    /// as a change.
     pub async fn next(&mut self) {
         drop(self.0.recv_from_full().await);
-        for _ in 0..TAKEN_MAX {
+        for _ in 0..DRAIN_MAX {
             if self.0.recv_from_full().now_or_never().is_none() {
                 return;
             }

@@ -1,7 +1,7 @@
-//! The WireGuard device that packets of encrypted networks leave by.
+//! The WireGuard device for encrypted networks.
 //!
-//! Its UDP socket stays in the host's namespace, where it was made; the device is alone in one of
-//! its own. VXLAN devices of encrypted networks send from there, and have no other way.
+//! The device is alone in its own namespace, but its UDP socket stays in the host's, where it was
+//! created. VXLAN devices of encrypted networks send from that namespace, which has no other route.
 
 #![expect(clippy::disallowed_types, reason = "the executor does I/O; only the planner is pure")]
 
@@ -37,18 +37,18 @@ pub(super) struct Place {
     pub(super) connection: Connection,
 }
 
-/// What a device knows of one of its peers.
+/// The state of a WireGuard peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerState {
-    /// The end of its tunnels.
+    /// The peer's tunnel address.
     pub vtep: IpAddr,
-    /// Where it was last heard from, or is looked for.
+    /// The peer's UDP endpoint, as configured or as last seen.
     pub endpoint: Option<SocketAddr>,
-    /// When keys were last agreed on.
+    /// The time of the last handshake.
     pub last_handshake: Option<SystemTime>,
-    /// Bytes that came from it.
+    /// Bytes received from the peer.
     pub received_bytes: u64,
-    /// Bytes that went to it.
+    /// Bytes sent to the peer.
     pub sent_bytes: u64,
 }
 
@@ -60,10 +60,10 @@ impl Place {
     }
 }
 
-/// Makes the namespace: `ip netns add weft-wireguard`.
+/// Creates the namespace: `ip netns add weft-wireguard`.
 pub(super) fn make_place(path: &Path) -> Result<(), NetlinkError> {
     let made = namespace::make_pinned(path)?;
-    // Its address is the host's: to wait for the proof that nobody has it would drop first packets.
+    // The address is the host's own, and waiting for DAD would drop early packets.
     let settings = [("ipv6/conf/all/accept_dad", "0"), ("ipv6/conf/default/accept_dad", "0")];
     match sysctl::write_all(&made, &settings.map(|(key, value)| (key.to_owned(), value))) {
         Err(error) if !error.is(Errno::ENOENT) => Err(error),
@@ -72,8 +72,9 @@ pub(super) fn make_place(path: &Path) -> Result<(), NetlinkError> {
     }
 }
 
-/// Makes or corrects the device: `ip link add wg0 netns weft-wireguard type wireguard`, then inside
-/// `wg set wg0 ...; ip address add VTEP dev wg0; ip link set wg0 up; ip route add default dev wg0`.
+/// Creates or updates the device: `ip link add wg0 netns weft-wireguard type wireguard`, then
+/// inside `wg set wg0 ...; ip address add VTEP dev wg0; ip link set wg0 up; ip route add default
+/// dev wg0`.
 pub(super) async fn ensure(
     host: &mut Connection,
     place: &mut Place,
@@ -93,9 +94,9 @@ pub(super) async fn ensure(
     address::ensure_exactly(&mut place.connection, index, &[own]).await?;
     let up = link::set_up(&mut place.connection, DEVICE).await;
     up.map_err(|error| port_taken(error, encryption.port))?;
-    route::replace(&mut place.connection, &way(index, *vtep)).await?;
+    route::replace(&mut place.connection, &default_route(index, *vtep)).await?;
     if is_new {
-        // The others have keys that were agreed on with the one before it.
+        // Peers still have session keys from the previous device.
         probe(&place.namespace, encryption.peers.values().map(|peer| peer.vtep))?;
     }
     Ok(())
@@ -122,13 +123,13 @@ fn unspecified(family: IpAddr) -> IpAddr {
     }
 }
 
-/// Everything that is sent in there leaves by the device.
-fn way(index: u32, vtep: IpAddr) -> Entry {
+/// The namespace's default route, through the device.
+fn default_route(index: u32, vtep: IpAddr) -> Entry {
     let to = IpNetwork::new(unspecified(vtep), 0).expect("zero is a prefix length");
     Entry { route: Route { to, via: None }, link: index, table: MAIN, onlink: Onlink::No }
 }
 
-/// Changes what differs, so that sessions with all others go on.
+/// Applies only the differences, so that sessions with unchanged peers continue.
 async fn configure(
     configurator: &mut Configurator,
     wanted: &Encryption,
@@ -136,7 +137,7 @@ async fn configure(
 ) -> Result<(), NetlinkError> {
     let there = configurator.read().await?;
     if there.private.as_ref() != Some(&wanted.private) {
-        configurator.identify(&wanted.private).await?;
+        configurator.set_private_key(&wanted.private).await?;
     }
     let mut changes = Vec::new();
     for key in there.peers.keys().filter(|key| !wanted.peers.contains_key(key)) {
@@ -160,7 +161,7 @@ async fn configure(
 }
 
 /// Makes the kernel start a handshake with each of these peers that has no working session.
-pub(super) async fn greet(
+pub(super) async fn start_handshakes(
     namespace: &Namespace,
     peers: &BTreeSet<PublicKey>,
 ) -> Result<(), NetlinkError> {
@@ -186,25 +187,25 @@ fn probe(
     })
 }
 
-/// Reads the device back; `None` while it is absent, down or does not lead out.
+/// Reads the device; `None` if it is missing, down or has no default route.
 pub(super) async fn observe(place: &mut Place) -> Result<Option<Found>, NetlinkError> {
     let Some(device) = link::find(&mut place.connection, DEVICE).await? else { return Ok(None) };
     let addresses = address::list(&mut place.connection).await?;
     let own: Vec<_> = addresses.iter().filter(|(index, _)| *index == device.index).collect();
     let [(_, own)] = own[..] else { return Ok(None) };
     let routes = route::list(&mut place.connection).await?;
-    let leads_out = |entry: &Entry| entry.link == device.index && entry.route.to.prefix() == 0;
-    if !device.up || !routes.iter().any(leads_out) {
+    let is_default_route = |entry: &Entry| entry.link == device.index && entry.route.to.prefix() == 0;
+    if !device.up || !routes.iter().any(is_default_route) {
         return Ok(None);
     }
     let Configured { private, port, peers } =
         Configurator::open(&place.namespace).await?.read().await?;
     let Some(private) = private else { return Ok(None) };
-    let heard = |state: &PeerState| {
+    let has_session = |state: &PeerState| {
         let at = state.last_handshake;
         at.is_some_and(|at| at.elapsed().unwrap_or_default() < KEYS_MAX)
     };
-    let silent = peers.iter().filter(|(_, (state, _))| !heard(state)).map(|(key, _)| *key);
+    let silent = peers.iter().filter(|(_, (state, _))| !has_session(state)).map(|(key, _)| *key);
     let silent = silent.collect();
     let peers = peers.into_iter().map(|(key, (state, preshared))| {
         let unknown = SocketAddr::new(state.vtep, 0);
@@ -216,7 +217,7 @@ pub(super) async fn observe(place: &mut Place) -> Result<Option<Found>, NetlinkE
     Ok(Some(Found { device, silent }))
 }
 
-/// Reads what the device knows of its peers: `wg show wg0`.
+/// Reads the state of the device's peers: `wg show wg0`.
 pub(super) async fn peers(
     namespace: &Namespace,
 ) -> Result<BTreeMap<PublicKey, PeerState>, NetlinkError> {
@@ -224,11 +225,11 @@ pub(super) async fn peers(
     Ok(there.peers.into_iter().map(|(key, (state, _))| (key, state)).collect())
 }
 
-/// Tells whether this host can encrypt, by making a device that nobody sees.
+/// Checks that this host can encrypt, by creating a device in a temporary namespace.
 ///
 /// # Errors
-/// [`NetlinkError::NoWireguard`] where the kernel has none, and
-/// [`NetlinkError::WireguardPortTaken`] where another program has the port.
+/// [`NetlinkError::NoWireguard`] if the kernel lacks WireGuard, and
+/// [`NetlinkError::WireguardPortTaken`] if another program uses the port.
 pub async fn try_out(host: &Namespace, port: u16) -> Result<(), NetlinkError> {
     let namespace = make_anonymous()?;
     create(&mut Connection::open(host).await?, &namespace).await?;

@@ -1,4 +1,4 @@
-//! Claims about the planner; `model` checks it against a reference computed from scratch.
+//! Planner tests. `model` compares the planner with a reference that is computed from scratch.
 
 mod announced;
 mod encrypted;
@@ -85,7 +85,7 @@ fn open_network() -> Definition {
     }
 }
 
-/// One segment, no way out.
+/// One segment, no egress.
 fn closed_network() -> Definition {
     Definition {
         id: nid(2),
@@ -121,10 +121,10 @@ fn record(v4: &str, mac: Mac, vtep: &str, lamport: u64) -> PeerRecord {
 }
 
 fn set(planner: &mut Planner, network: u8, endpoint: u8, record: &PeerRecord) {
-    hear(planner, network, endpoint, record).unwrap();
+    receive(planner, network, endpoint, record).unwrap();
 }
 
-fn hear(
+fn receive(
     planner: &mut Planner,
     network: u8,
     endpoint: u8,
@@ -196,8 +196,8 @@ fn joined() -> Planner {
     planner
 }
 
-/// The kernel after what the planner has asked of it so far.
-fn carry_out(planner: &mut Planner, kernel: &mut FakeKernel) {
+/// Executes the planner's pending operations on the kernel.
+fn execute(planner: &mut Planner, kernel: &mut FakeKernel) {
     let ops = drain(planner);
     assert_eq!(kernel.apply_all(&ops), [], "{ops:#?}");
 }

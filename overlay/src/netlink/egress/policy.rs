@@ -29,8 +29,8 @@ pub(super) fn lookup(pool: IpNetwork, table: u32, priority: u32) -> Policy {
     Policy::new(Lookup { to: everything(pool), table, priority, mark: None, suppress: None })
 }
 
-/// The rule that prefers the host's own routes to a pool. Our routes in the main table (see
-/// `barred`) do not count.
+/// The rule that prefers the host's own routes to a pool. It ignores Weft's routes in the main
+/// table (see `blocking_routes`).
 pub(super) fn own_routes_first(pool: IpNetwork, priority: u32) -> Policy {
     let suppress = Some(default_prefix_max(pool));
     let rule = Policy::new(Lookup { to: pool, table: MAIN, priority, mark: None, suppress });

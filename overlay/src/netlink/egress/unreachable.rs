@@ -27,14 +27,14 @@ fn rules(subnet: IpNetwork) -> [Policy; 2] {
     [own_routes_first(subnet, OWN_ROUTES_PRIORITY), lookup(subnet, TABLE, PRIORITY)]
 }
 
-/// Makes exactly these subnets unreachable by the default route, except for `spared` addresses.
+/// Blocks the default route for exactly these subnets, except for the addresses in `exempt`.
 ///
 /// # Errors
 /// When the kernel refuses. Earlier changes stay.
 pub async fn set(
     host: &mut Connection,
     subnets: &BTreeSet<IpNetwork>,
-    spared: &BTreeSet<IpAddr>,
+    exempt: &BTreeSet<IpAddr>,
 ) -> Result<(), NetlinkError> {
     let wanted: BTreeSet<Policy> = subnets.iter().copied().flat_map(rules).collect();
     let present = rule::policies(host).await?.into_iter();
@@ -47,10 +47,10 @@ pub async fn set(
             added => added?,
         }
     }
-    let spared = spared.iter().filter(|ip| subnets.iter().any(|subnet| subnet.contains(**ip)));
-    let spared = spared.copied().map(IpNetwork::from).collect();
-    route::set_all(host, TABLE, RouteType::Throw, &spared).await?;
-    route::set_all(host, TABLE, RouteType::Unreachable, &(&subnets - &spared)).await?;
+    let exempt = exempt.iter().filter(|ip| subnets.iter().any(|subnet| subnet.contains(**ip)));
+    let exempt = exempt.copied().map(IpNetwork::from).collect();
+    route::set_all(host, TABLE, RouteType::Throw, &exempt).await?;
+    route::set_all(host, TABLE, RouteType::Unreachable, &(&subnets - &exempt)).await?;
     for rule in present.difference(&wanted) {
         rule::remove_policy(host, rule).await?;
     }

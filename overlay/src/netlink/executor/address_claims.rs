@@ -1,5 +1,5 @@
-//! What operations mean for who may say that an address is theirs, in networks where hosts believe
-//! what containers say.
+//! Updates the rules that restrict ARP and neighbour advertisements, in networks where hosts learn
+//! addresses from containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,12 +14,11 @@ use crate::netlink::nft::claims::Claims;
 use crate::netlink::{address, link, neigh};
 use crate::op::KernelOp;
 
-/// Changes of who has what, by namespace.
+/// Changed address owners, by namespace.
 type Moved = BTreeMap<String, BTreeMap<IpAddr, Option<Mac>>>;
 
 impl Executor {
-    /// Holds containers of a network to the addresses that were given to them, and to those that
-    /// were given to nobody.
+    /// Restricts a network's containers to their own addresses and to unallocated ones.
     pub(super) async fn guard(&mut self, namespace: &str) {
         let bridges = self.floods.bridges(namespace);
         let guarded = match self.connections.network(namespace).await {
@@ -29,7 +28,7 @@ impl Executor {
         self.report_unguarded(namespace, guarded);
     }
 
-    /// Takes note of neighbours that were set or removed. `failed` were not.
+    /// Mirrors neighbour operations, except those that `failed`.
     pub(super) async fn guard_by_entries(&mut self, ops: &[KernelOp], failed: &BTreeSet<usize>) {
         for (namespace, holders) in self.moved_holders(ops, failed) {
             let followed = match self.connections.network(&namespace).await {
@@ -62,14 +61,14 @@ impl Executor {
         moved
     }
 
-    /// Each comparison tries again, and one line says what a kernel cannot do.
+    /// Logs a failure. Every scan retries, so missing kernel support is logged only once.
     fn report_unguarded(&mut self, namespace: &str, outcome: Result<(), NetlinkError>) {
         let Err(error) = outcome else { return };
-        // Some kernels do not find the kind of chain, and others know no such family.
+        // Some kernels lack the chain type, and others the whole family.
         let lacks = [Errno::EOPNOTSUPP, Errno::EAFNOSUPPORT, Errno::ENOENT];
         let cannot = lacks.iter().any(|errno| error.is(*errno));
         if !(cannot && std::mem::replace(&mut self.unguarded, cannot)) {
-            tracing::warn!(%error, namespace, "containers may take each other's addresses here");
+            tracing::warn!(%error, namespace, "cannot filter ARP; address spoofing is possible");
         }
     }
 }
@@ -97,12 +96,12 @@ async fn follow(
     reopen_after(network, followed)
 }
 
-/// A socket whose answers were lost is of no more use.
+/// Closes the socket after lost responses, so that the next use reopens it.
 fn reopen_after(
     network: &mut Network,
     outcome: Result<(), NetlinkError>,
 ) -> Result<(), NetlinkError> {
-    if outcome.as_ref().is_err_and(NetlinkError::lost_answers) {
+    if outcome.as_ref().is_err_and(NetlinkError::lost_responses) {
         network.claims = None;
     }
     outcome

@@ -1,4 +1,4 @@
-//! Announcements of one namespace, sent together.
+//! Sends the address announcements of one namespace as a batch.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +13,11 @@ pub(super) fn place(op: &KernelOp) -> Option<&str> {
     if let KernelOp::Announce { namespace, .. } = op { Some(namespace) } else { None }
 }
 
-/// Corrects what the bridges remember as gateways, and sends to the endpoints. A bridge that is
-/// gone remembers nothing.
+/// Updates the bridges' neighbour caches and sends announcements to the endpoints. Missing bridges
+/// are skipped.
 ///
 /// # Errors
-/// When nothing could be sent. What failed by itself is among the failures, by index.
+/// When nothing could be sent. Individual failures are added to `failures`, by index.
 pub(super) async fn apply(
     network: &mut Network,
     ops: &[(usize, &KernelOp)],

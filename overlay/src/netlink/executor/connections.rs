@@ -1,4 +1,4 @@
-//! The sockets that are kept open: one in the host, one in each network's namespace.
+//! Cached netlink sockets for the host and for each network's namespace.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,7 +15,7 @@ use crate::netlink::watch::{Monitor, Notification, Scope};
 use crate::netlink::wireguard::Place;
 use crate::wireguard::NAMESPACE;
 
-/// Sockets by namespace, opened when first asked for.
+/// Sockets by namespace, opened on first use.
 #[derive(Debug)]
 pub(super) struct Connections {
     pub(super) host: Namespace,
@@ -35,13 +35,13 @@ pub(super) struct Connections {
 pub(super) struct Network {
     pub(super) namespace: Namespace,
     pub(super) connection: Connection,
-    /// Who may say what of addresses; only where somebody is asked.
+    /// The address claim rules; only in networks that flood address resolution.
     pub(super) claims: Option<Claims>,
     monitor: Option<Monitor>,
 }
 
-/// Everything a way out touches.
-pub(super) struct Both<'a> {
+/// The host's and one network's sockets, borrowed together.
+pub(super) struct HostAndNetwork<'a> {
     pub(super) host: &'a mut Connection,
     pub(super) host_namespace: &'a Namespace,
     pub(super) firewall: &'a mut Firewall,
@@ -106,7 +106,7 @@ impl Connections {
         Ok(self.to_host.as_mut().expect("it was opened above"))
     }
 
-    /// The host's socket and its firewall's.
+    /// The host's rtnetlink and nftables sockets.
     pub(super) async fn outside(
         &mut self,
     ) -> Result<(&mut Connection, &mut Firewall), NetlinkError> {
@@ -118,7 +118,7 @@ impl Connections {
         Ok((host, self.firewall.as_mut().expect("it was opened above")))
     }
 
-    /// The socket in a network's namespace. One that was pinned anew meanwhile is opened anew.
+    /// The socket in a network's namespace. It is reopened if the namespace was replaced.
     pub(super) async fn network(&mut self, name: &str) -> Result<&mut Network, NetlinkError> {
         let path = self.pin_path(name);
         let kept = self.networks.get(name).is_some_and(|n| is_at(&n.namespace, &path));
@@ -134,7 +134,7 @@ impl Connections {
         Ok(self.networks.get_mut(name).expect("it was opened above"))
     }
 
-    /// The namespace that encrypted packets leave from, where it is pinned.
+    /// The WireGuard namespace, if it is pinned.
     pub(super) async fn wireguard(&mut self) -> Result<Option<&mut Place>, NetlinkError> {
         let path = self.pin_path(NAMESPACE);
         if !self.wireguard.as_ref().is_some_and(|place| is_at(&place.namespace, &path)) {
@@ -146,7 +146,7 @@ impl Connections {
         Ok(self.wireguard.as_mut())
     }
 
-    /// The same, with the host's socket.
+    /// The host's socket and the WireGuard namespace.
     pub(super) async fn host_and_wireguard(
         &mut self,
     ) -> Result<(&mut Connection, Option<&mut Place>), NetlinkError> {
@@ -157,11 +157,11 @@ impl Connections {
     }
 
     /// The sockets of the host and of a network together.
-    pub(super) async fn both(&mut self, name: &str) -> Result<Both<'_>, NetlinkError> {
+    pub(super) async fn both(&mut self, name: &str) -> Result<HostAndNetwork<'_>, NetlinkError> {
         self.outside().await?;
         self.network(name).await?;
         self.wireguard().await?;
-        Ok(Both {
+        Ok(HostAndNetwork {
             host: self.to_host.as_mut().expect("it was opened above"),
             host_namespace: &self.host,
             firewall: self.firewall.as_mut().expect("it was opened above"),
@@ -170,7 +170,7 @@ impl Connections {
         })
     }
 
-    /// Closes the socket beside the WireGuard device, which would keep its namespace alive.
+    /// Closes the WireGuard namespace's socket, which would keep the namespace alive.
     pub(super) fn forget_wireguard(&mut self) {
         self.wireguard = None;
     }
@@ -180,7 +180,7 @@ impl Connections {
         self.networks.remove(name);
     }
 
-    /// Closes all: after lost answers it is not known what a socket will read next.
+    /// Closes all sockets. After lost responses, their next message is unpredictable.
     pub(super) fn reset(&mut self) {
         self.to_host = None;
         self.firewall = None;

@@ -1,4 +1,4 @@
-//! Neighbouring FDB and neighbour operations, sent together.
+//! Sends consecutive FDB and neighbour operations in batches.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::netlink::error::NetlinkError;
 use crate::netlink::{fdb, link, neigh};
 use crate::op::{FdbEntry, KernelOp, Neighbour};
 
-/// An operation on an entry of a device.
+/// An operation on a device's FDB or neighbour entry.
 #[derive(Clone, Copy)]
 pub(super) struct Entry<'o> {
     pub(super) namespace: &'o str,
@@ -26,7 +26,7 @@ enum Change<'o> {
 }
 
 impl<'o> Entry<'o> {
-    /// Reads an operation; `None` for one that is about anything else.
+    /// Returns `None` for any other kind of operation.
     pub(super) fn of(op: &'o KernelOp) -> Option<Self> {
         let (namespace, device, change) = match op {
             KernelOp::ReplaceFdb { namespace, device, entry } => {
@@ -77,10 +77,10 @@ impl<'o> Entry<'o> {
         let device = self.device;
         match self.change {
             Change::SetFdb(entry) => {
-                format!("set {} behind {} on `{device}`", entry.mac, entry.vtep)
+                format!("set FDB entry {} dst {} on `{device}`", entry.mac, entry.vtep)
             }
             Change::RemoveFdb(entry) => {
-                format!("remove {} behind {} on `{device}`", entry.mac, entry.vtep)
+                format!("remove FDB entry {} dst {} on `{device}`", entry.mac, entry.vtep)
             }
             Change::SetNeighbour(entry) => format!("set neighbour {} on `{device}`", entry.ip),
             Change::RemoveNeighbour(entry) => {
@@ -90,8 +90,8 @@ impl<'o> Entry<'o> {
     }
 }
 
-/// Carries out operations on entries of one namespace, in order. An absent device is a failure for
-/// what would be set and a success for what would be removed.
+/// Executes one namespace's entry operations in order. If a device is missing, additions fail and
+/// removals succeed.
 pub(super) async fn apply(
     connection: &mut Connection,
     ops: &[(usize, Entry<'_>)],
@@ -131,7 +131,7 @@ async fn send(
     requests: Vec<Request<RouteNetlinkMessage>>,
     failures: &mut Vec<(usize, NetlinkError)>,
 ) {
-    let doing = || format!("change {} forwarding entries and neighbours", sent.len());
+    let doing = || format!("change {} FDB and neighbour entries", sent.len());
     match connection.batch(doing, requests).await {
         Ok(refusals) => {
             for (place, refusal) in refusals {
@@ -143,7 +143,7 @@ async fn send(
                 }
             }
         }
-        // Nobody knows which were carried out: all are reported, under one cause.
+        // It is unknown which operations were executed, so all fail with the same cause.
         Err(error) => {
             let doing = error.to_string();
             failures.extend(
@@ -155,7 +155,7 @@ async fn send(
     }
 }
 
-/// What operations on entries of a namespace that cannot be entered come to.
+/// The failures of entry operations whose namespace cannot be entered.
 pub(super) fn unreachable(
     ops: &[(usize, Entry<'_>)],
     error: &NetlinkError,

@@ -51,7 +51,7 @@ impl Executor {
     async fn try_filter_after(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
         if !std::mem::replace(&mut self.filtering.load_attempted, true) {
             // After a rollback, 0.2.0 without its fast path cannot limit a port that has `clsact`.
-            let qdisc = if self.shortcut.is_some() { Qdisc::Clsact } else { Qdisc::Ingress };
+            let qdisc = if self.fast_path.is_some() { Qdisc::Clsact } else { Qdisc::Ingress };
             self.filtering.filter = Some(PortFilter::load(qdisc)?);
         }
         let Some(filter) = &mut self.filtering.filter else { return Ok(()) };

@@ -1,17 +1,17 @@
-//! What operations mean for segments that carry broadcast and multicast between hosts.
+//! Keeps flooding in step with kernel operations, for segments that flood between hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Executor;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::flood_lists::{self, Change};
-use crate::netlink::peer_hosts::Hosts;
+use crate::netlink::peer_hosts::HostChange;
 use crate::netlink::{bridge, link};
 use crate::observed::Observed;
 use crate::op::{KernelOp, Vxlan};
 
 impl Executor {
-    /// Does what belongs to an operation that was carried out.
+    /// Updates flooding after a successful operation.
     pub(super) async fn flood(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
         let (namespace, port, bridge) = match op {
             KernelOp::EnsureVxlan { namespace, vxlan } => {
@@ -33,13 +33,13 @@ impl Executor {
         if !self.floods.has_bridge(namespace, bridge) {
             return Ok(());
         }
-        // A container may have more MACs than its own: virtual ones of VRRP, or of macvlan.
+        // A container may have extra MACs, for example from VRRP or macvlan.
         let network = &mut self.connections.network(namespace).await?.connection;
         let index = link::get(network, port).await?.index;
         bridge::set_open_port(network, port, index).await
     }
 
-    /// Floods to the hosts that forwarding entries name now. `failed` were not set or removed.
+    /// Updates the flood lists after FDB operations, except those that `failed`.
     pub(super) async fn flood_by_entries(&mut self, ops: &[KernelOp], failed: &BTreeSet<usize>) {
         for ((namespace, device), hosts) in self.moved_floods(ops, failed) {
             let flooded = match self.connections.network(&namespace).await {
@@ -52,7 +52,7 @@ impl Executor {
         }
     }
 
-    /// What entries mean for where devices flood to, by namespace and device.
+    /// Computes the flood list changes that FDB operations cause.
     fn moved_floods(&mut self, ops: &[KernelOp], failed: &BTreeSet<usize>) -> Moved {
         let mut moved = Moved::new();
         if self.floods.is_empty() {
@@ -69,15 +69,15 @@ impl Executor {
                 _ => continue,
             };
             let hosts = self.floods.follow((namespace, device), mac, change);
-            if hosts != Hosts::default() {
+            if hosts != HostChange::default() {
                 moved.entry((namespace.clone(), device.clone())).or_default().push(hosts);
             }
         }
         moved
     }
 
-    /// Compares where segments flood to with what the kernel was seen to hold, and mends it.
-    pub(super) async fn compare_floods(&mut self, observed: &Observed) {
+    /// Reconciles the flood lists with the observed kernel state.
+    pub(super) async fn reconcile_floods(&mut self, observed: &Observed) {
         for (name, vxlan) in flooding(observed) {
             let compared = match self.connections.network(&name).await {
                 Ok(network) => self.floods.ensure((&name, &mut network.connection), &vxlan).await,
@@ -91,8 +91,8 @@ impl Executor {
     }
 }
 
-/// Changes of hosts, by namespace and device.
-type Moved = BTreeMap<(String, String), Vec<Hosts>>;
+/// Flood list changes, by namespace and device.
+type Moved = BTreeMap<(String, String), Vec<HostChange>>;
 
 /// The devices that flood, with their namespaces.
 fn flooding(observed: &Observed) -> Vec<(String, Vxlan)> {

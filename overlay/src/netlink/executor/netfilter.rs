@@ -11,14 +11,14 @@ use crate::op::{KernelOp, Origin};
 use crate::wireguard::NAMESPACE;
 
 impl Executor {
-    /// Does what belongs to an operation that was carried out.
+    /// Updates netfilter state after a successful operation.
     pub(super) async fn untrack(&mut self, op: &KernelOp) {
         if let Err(error) = self.guard_after(op).await {
-            tracing::warn!(%error, "the packet filter was not updated");
+            tracing::warn!(%error, "cannot update the nftables rules");
         }
         let done = match op {
             KernelOp::EnsureVxlan { vxlan, .. } if vxlan.origin == Origin::Host => {
-                self.pass_by(vxlan.port).await
+                self.ensure_notrack(vxlan.port).await
             }
             KernelOp::RemoveNamespace { .. } => self.track_without_networks().await,
             _ => return,
@@ -45,26 +45,26 @@ impl Executor {
         Ok(())
     }
 
-    /// Rules of ours that somebody took away are made again.
-    pub(super) async fn compare_tracking(&mut self, observed: &Observed) {
+    /// Restores conntrack exemption rules that were deleted.
+    pub(super) async fn reconcile_notrack(&mut self, observed: &Observed) {
         let devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
-        let plain = devices.map(|device| &device.shape).find(|shape| shape.origin == Origin::Host);
-        if let Some(port) = plain.map(|shape| shape.port) {
-            let compared = self.pass_by_again(port).await;
+        let unencrypted = devices.map(|device| &device.shape).find(|shape| shape.origin == Origin::Host);
+        if let Some(port) = unencrypted.map(|shape| shape.port) {
+            let compared = self.restore_notrack(port).await;
             report(compared);
         }
     }
 
-    async fn pass_by(&mut self, port: u16) -> Result<(), NetlinkError> {
+    async fn ensure_notrack(&mut self, port: u16) -> Result<(), NetlinkError> {
         let host = self.connections.host.try_clone()?;
-        self.connections.outside().await?.1.pass_by(&host, port).await?;
-        self.untracked = self.connections.outside().await?.1.passes_by(port).await?.then_some(port);
+        self.connections.outside().await?.1.ensure_notrack(&host, port).await?;
+        self.untracked = self.connections.outside().await?.1.has_notrack(port).await?.then_some(port);
         Ok(())
     }
 
-    async fn pass_by_again(&mut self, port: u16) -> Result<(), NetlinkError> {
-        // Rules of the host that mind may have come since.
-        if self.untracked == Some(port) { self.pass_by(port).await } else { Ok(()) }
+    async fn restore_notrack(&mut self, port: u16) -> Result<(), NetlinkError> {
+        // The host may have gained rules that conflict with the exemption.
+        if self.untracked == Some(port) { self.ensure_notrack(port).await } else { Ok(()) }
     }
 
     pub(super) fn has_networks(&self) -> Result<bool, NetlinkError> {
@@ -81,9 +81,9 @@ impl Executor {
     }
 }
 
-/// Packets pass either way.
+/// Only logs the error: packets also pass with conntrack.
 fn report(outcome: Result<(), NetlinkError>) {
     if let Err(error) = outcome {
-        tracing::warn!(%error, "the host keeps connections of tunnels");
+        tracing::warn!(%error, "cannot update the conntrack exemption for VXLAN");
     }
 }

@@ -1,5 +1,5 @@
-//! What goes between this host and each other one. The shortcut counts by itself; the plain way is
-//! counted from the first question on, so that it costs nothing where nobody asks.
+//! Traffic counters per peer. The fast path always counts. The bridge path is counted from the
+//! first query on, so that unused counters cost nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,20 +8,20 @@ use super::Executor;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::traffic::Traffic;
 
-/// What took the plain way. The sums never fall, though the kernel's counters begin anew when
-/// members change or somebody flushes the rules.
+/// Bridge path totals. They never decrease, although the kernel's counters reset when the
+/// membership changes or the ruleset is flushed.
 #[derive(Debug, Default)]
 pub(super) struct Counts {
-    /// By the counters that there are, when they were last read.
+    /// The last reading of the current counters.
     present: BTreeMap<IpAddr, Traffic>,
-    /// By those before them.
+    /// The totals of earlier counters.
     earlier: BTreeMap<IpAddr, Traffic>,
-    /// The kernel refused to count, and that was said.
+    /// Counting failed, and the error was logged.
     is_refused: bool,
 }
 
 impl Counts {
-    /// Takes a reading. False where it is not of the counters that were read last.
+    /// Records a reading. Returns false if the counters were replaced since the last one.
     fn follow(&mut self, read: BTreeMap<IpAddr, Traffic>) -> bool {
         let has_grown = |(now, last): (&Traffic, &Traffic)| {
             now.received.packets >= last.received.packets && now.sent.packets >= last.sent.packets
@@ -41,7 +41,7 @@ impl Counts {
         true
     }
 
-    fn begin_anew(&mut self, hosts: &BTreeSet<IpAddr>) {
+    fn reset(&mut self, hosts: &BTreeSet<IpAddr>) {
         let nothing = hosts.iter().map(|host| (*host, Traffic::default())).collect();
         for (host, traffic) in std::mem::replace(&mut self.present, nothing) {
             *self.earlier.entry(host).or_default() += traffic;
@@ -50,8 +50,8 @@ impl Counts {
 }
 
 impl Executor {
-    /// Reads what came from each of these hosts and went there, by plain tunnels of this port.
-    /// Where the kernel refuses to count the plain way, that of the shortcut is told all the same.
+    /// Reads the unencrypted VXLAN traffic on `port` to and from each host. If the kernel cannot
+    /// count the bridge path, only fast path traffic is reported.
     pub async fn traffic_by_host(
         &mut self,
         hosts: &BTreeSet<IpAddr>,
@@ -59,7 +59,7 @@ impl Executor {
     ) -> BTreeMap<IpAddr, Traffic> {
         let refusal = self.count(hosts, port).await.err();
         if let Some(error) = refusal.as_ref().filter(|_| !self.counts.is_refused) {
-            tracing::warn!(%error, "by peer, only packets of the shortcut are counted");
+            tracing::warn!(%error, "per-peer counters include only eBPF fast path traffic");
         }
         self.counts.is_refused = refusal.is_some();
         self.counts.earlier.retain(|host, _| hosts.contains(host));
@@ -74,7 +74,7 @@ impl Executor {
     }
 
     async fn count(&mut self, hosts: &BTreeSet<IpAddr>, port: u16) -> Result<(), NetlinkError> {
-        // A host without networks has nothing of ours.
+        // A host without networks must have no Weft rules.
         if !self.has_networks()? {
             return Ok(());
         }
@@ -82,16 +82,16 @@ impl Executor {
         let is_whole = self.counts.follow(firewall.counted_peers().await?);
         if !is_whole || !self.counts.present.keys().eq(hosts) {
             firewall.count_peers(hosts, port).await?;
-            self.counts.begin_anew(hosts);
+            self.counts.reset(hosts);
         }
         Ok(())
     }
 
-    /// Counts nothing on the plain way until somebody asks again.
+    /// Stops counting the bridge path until the next query.
     pub async fn stop_counting(&mut self) {
         let stopped = async { self.connections.outside().await?.1.count_no_peers().await };
         if let Err(error) = stopped.await {
-            tracing::warn!(%error, "the host goes on counting packets of tunnels");
+            tracing::warn!(%error, "cannot remove the per-peer traffic counters");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Repair of what other programs change in the kernel.
+//! Repairs kernel state that other programs changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -49,7 +49,7 @@ impl Executor {
         }
         match self.restore_together(&ways, &published).await {
             Ok(()) => ops.retain(|op| !matches!(op, KernelOp::EnsurePublished { .. })),
-            Err(error) if error.lost_answers() => self.connections.reset(),
+            Err(error) if error.lost_responses() => self.connections.reset(),
             Err(error) => tracing::debug!(%error, "rules are restored one by one"),
         }
         ops

@@ -1,4 +1,4 @@
-//! What went through the tunnels of networks.
+//! Tunnel traffic counters per network.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +7,16 @@ use weft_api::{NetworkId, Vni};
 use super::Executor;
 use crate::names;
 use crate::netlink::error::NetlinkError;
-use crate::netlink::fast_path::{self, Shortcut};
+use crate::netlink::fast_path::{self, FastPath};
 use crate::netlink::namespace;
 use crate::netlink::traffic::{self, Tunnelled};
 
 impl Executor {
-    /// Reads what went through the tunnels of networks to other hosts and came from them, by the
-    /// VXLAN devices and by the shortcut. A network that is not built here has no tunnels.
+    /// Reads each network's traffic to and from other hosts, on the VXLAN devices and on the fast
+    /// path. Networks that are not built on this host are omitted.
     ///
     /// # Errors
-    /// When the kernel refuses to tell.
+    /// When the kernel query fails.
     pub async fn tunnel_traffic(
         &mut self,
         networks: &[(NetworkId, Vec<Vni>)],
@@ -30,7 +30,7 @@ impl Executor {
             let mut sum = Tunnelled::default();
             for vni in vnis {
                 if let Err(error) = self.add_traffic(&name, *vni, &mut sum).await {
-                    if error.lost_answers() {
+                    if error.lost_responses() {
                         self.connections.reset();
                     }
                     return Err(error);
@@ -50,9 +50,9 @@ impl Executor {
         let both = self.connections.both(namespace).await?;
         let network = &mut both.network.connection;
         sum.device += traffic::of(network, &names::vxlan(vni)).await?;
-        if let Some(own) = self.shortcut.as_ref().map(Shortcut::address) {
-            let by_shortcut = fast_path::traffic(both.host, network, (own, vni)).await?;
-            *sum.shortcut.get_or_insert_default() += by_shortcut;
+        if let Some(own) = self.fast_path.as_ref().map(FastPath::address) {
+            let by_fast_path = fast_path::traffic(both.host, network, (own, vni)).await?;
+            *sum.shortcut.get_or_insert_default() += by_fast_path;
         }
         Ok(())
     }

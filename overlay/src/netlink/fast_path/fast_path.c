@@ -1,16 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
 //
-// The shortcut: packets of endpoints pass by bridge and VXLAN device. What this file does not know
-// takes the plain way, which is always there, and what is on the wire is the same either way.
+// The eBPF fast path: endpoints' packets bypass the bridge and the VXLAN device. Packets that these
+// programs cannot handle take the bridge path. Both paths use the same wire format.
 //
 //   endpoint ─ port ▸ from_endpoint ─┬─ port ─ endpoint                  on the same host
-//                                    └─ passage ▸ to_host ─ uplink ─ ─   to another one
-//   ─ ─ uplink ▸ from_host ─ passage ▸ to_endpoint ─ port ─ endpoint
+//                                    └─ transit ▸ to_host ─ uplink ─ ─   to another host
+//   ─ ─ uplink ▸ from_host ─ transit ▸ to_endpoint ─ port ─ endpoint
 //
-// Each program sees what comes in (▸) at a link. A passage is a veth pair between the namespace of a
-// segment and the host's: a program can lead packets across a pair, and into no other namespace.
-// Programs in a segment's namespace are told by their class which one it is, by a number of this
-// host's own: a class has room for 16 bits.
+// Each program runs at the ingress (▸) of a link. A transit veth ("passage" in the code) connects a
+// segment's namespace with the host's, because a program can redirect into another namespace only
+// across a veth pair. Programs in a segment's namespace read the segment from their tc class. A
+// class has only 16 bits, so it holds a host-local number instead of the VNI.
 //
 // `scripts/ebpf` compiles this.
 
@@ -28,7 +28,7 @@
 #define BIG16(x) __builtin_bswap16(x)
 #define BIG32(x) __builtin_bswap32(x)
 
-// What the kernel offers (linux/bpf.h has the words).
+// Kernel helper functions, documented in linux/bpf.h.
 static void *(*const lookup)(void *map, const void *key) = (void *)BPF_FUNC_map_lookup_elem;
 static long (*const store)(struct __sk_buff *, __u32 at, const void *from, __u32 length,
                            __u64 flags) = (void *)BPF_FUNC_skb_store_bytes;
@@ -49,26 +49,26 @@ static __u64 (*const tick)(void) = (void *)BPF_FUNC_jiffies64;
 static long (*const send_by)(__u32 link, struct bpf_redir_neigh *, int length,
                              __u64 flags) = (void *)BPF_FUNC_redirect_neigh;
 
-// Newer than 6.1. A kernel that does not know a flag refuses, and has changed nothing.
+// Flags newer than 6.1. A kernel that lacks a flag fails the call and leaves the packet unchanged.
 #define BECOMES_IPV4 (1ULL << 7)
 #define BECOMES_IPV6 (1ULL << 8)
 
-// Programs of others that see the packet after this one still do.
+// The verdict for the bridge path. Later tc filters still see the packet.
 #define PLAIN_WAY TC_ACT_UNSPEC
 #define FAMILY_IPV4 2
 #define FAMILY_IPV6 10
-// A port takes what is for others for somebody else's; whoever gets it drops that.
+// PACKET_HOST. A port marks frames for other MACs as PACKET_OTHERHOST, which receivers drop.
 #define FOR_THIS_HOST 0
 #define HAS_VNI BIG32(0x08000000)
 #define RESERVED_AFTER_VNI BIG32(0xff)
 #define CONGESTED 3
 #define FRAGMENTED BIG16(0x3fff)
-// Where outer packets come from tells the flows within apart (RFC 7348): the kernel's own range.
+// The outer source port identifies the inner flow (RFC 7348). This is the kernel's own range.
 #define SOURCE_PORTS 28231
 #define SOURCE_PORT_MIN 32768
 
 struct address {
-  __u32 words[4]; // as on the wire, IPv4 in the first
+  __u32 words[4]; // network byte order; IPv4 uses the first word
 };
 
 struct station_key {
@@ -77,11 +77,11 @@ struct station_key {
 };
 
 struct station {
-  __u32 port;          // behind which it is; 0 on another host
-  struct address host; // then, which
+  __u32 port;          // ifindex of the local port; 0 if remote
+  struct address host; // the remote endpoint's host
 };
 
-// What came from a member or went there, without its outer headers.
+// Traffic to or from a peer, without outer headers.
 struct flow {
   __u64 packets;
   __u64 bytes;
@@ -94,35 +94,35 @@ struct traffic {
 
 struct segment {
   __u32 vni;
-  __u32 inner; // its passage's end in its own namespace
-  __u32 outer; // and the one in the host's
+  __u32 inner; // ifindex of the transit veth in the segment's namespace
+  __u32 outer; // ifindex of its peer in the host's namespace
   __u32 mtu;
 };
 
 struct settings {
   struct address own;
   __u32 uplink;
-  __u16 port;      // of VXLAN, as on the wire
+  __u16 port;      // VXLAN port, in network byte order
   __u8 use;
-  __u8 has_rules;  // for routing, that others than Weft made
+  __u8 has_rules;  // the host has third-party routing rules
 };
 
-// Whom the uplink sends a flow's packets to, as the kernel said in one tick of its clock.
+// A flow's next hop on the uplink, cached for one jiffy.
 struct hop {
   __u64 tick;
   struct address to;
   __u32 source_port;
-  __u8 macs[2][ETH_ALEN]; // as in a frame
+  __u8 macs[2][ETH_ALEN]; // destination, source
 };
 
 #define HOPS 64
 
-// For which packets the shortcut is.
+// Which packets take the fast path.
 enum use { NOTHING, WITHIN_HOST_ALONE, ALL_BUT_TO_HOSTS, ALL };
 
 enum counter { WITHIN_HOST, TO_HOST, FROM_HOST, COUNTERS };
 
-// A map is told by pointers to types (BTF), so that it needs no value.
+// BTF describes a map by pointer types, so the definition needs no initialiser.
 #define MAP(name, kind, key_type, value_type, count, how) \
   struct {                                                \
     int (*type)[kind];                                    \
@@ -135,13 +135,13 @@ enum counter { WITHIN_HOST, TO_HOST, FROM_HOST, COUNTERS };
 MAP(stations, BPF_MAP_TYPE_HASH, struct station_key, struct station, 65536, BPF_F_NO_PREALLOC);
 MAP(segments, BPF_MAP_TYPE_ARRAY, __u32, struct segment, 4096, 0);
 MAP(passages, BPF_MAP_TYPE_DEVMAP, __u32, __u32, 4096, 0);
-MAP(numbers, BPF_MAP_TYPE_HASH, __u32, __u32, 4096, BPF_F_NO_PREALLOC); // of segments, by VNI
+MAP(numbers, BPF_MAP_TYPE_HASH, __u32, __u32, 4096, BPF_F_NO_PREALLOC); // segment numbers by VNI
 MAP(members, BPF_MAP_TYPE_PERCPU_HASH, struct address, struct traffic, 8192, BPF_F_NO_PREALLOC);
 MAP(host, BPF_MAP_TYPE_ARRAY, __u32, struct settings, 1, 0);
 MAP(hops, BPF_MAP_TYPE_PERCPU_ARRAY, __u32, struct hop, HOPS, 0);
 MAP(counters, BPF_MAP_TYPE_PERCPU_ARRAY, __u32, __u64, COUNTERS, 0);
 
-// What stands between the outer IP header and the inner one.
+// The headers between the outer and the inner IP header.
 struct tunnel {
   struct udphdr udp;
   __u32 flags;
@@ -153,7 +153,7 @@ struct tunnel {
 #define ADDED_BY_IPV4 ((__s32)sizeof(struct iphdr) + TUNNEL_BYTES)
 #define ADDED_BY_IPV6 ((__s32)sizeof(struct ipv6hdr) + TUNNEL_BYTES)
 
-// Headers as they are written: the first two octets are not, and align all others.
+// The outer headers. The first two octets only align the rest and are not written to the packet.
 struct outer {
   __u8 zero[2];
   struct ethhdr eth;
@@ -173,7 +173,7 @@ INLINE void count(__u32 which) {
   if (counter) *counter += 1;
 }
 
-// Counts a packet by what is to become of it, which it returns.
+// Counts a packet according to its verdict, and returns the verdict.
 INLINE int counted(struct flow *flow, __u32 bytes, int verdict) {
   if (verdict == TC_ACT_SHOT) {
     flow->dropped += 1;
@@ -189,7 +189,7 @@ INLINE struct settings *settings(void) {
   return lookup(&host, &only);
 }
 
-// Returns the start of a packet whose first octets can be read; nothing where it has fewer.
+// Returns the start of the packet if `length` octets are directly readable, otherwise null.
 INLINE void *head(struct __sk_buff *skb, __u32 length) {
   void *data = (void *)(long)skb->data;
   return data + length <= (void *)(long)skb->data_end ? data : 0;
@@ -200,8 +200,8 @@ INLINE int same(const struct address *a, const struct address *b) {
          a->words[2] == b->words[2] && a->words[3] == b->words[3];
 }
 
-// Tells whether an IPv6 packet is one by which neighbours find each other. On the plain way there
-// are rules that say who may have which address.
+// Whether an IPv6 packet is neighbour discovery. These packets must pass the bridge path's rules on
+// address ownership.
 INLINE int is_discovery(struct __sk_buff *skb, __u32 at) {
   __u8 protocol, type;
   if (load(skb, at + 6, &protocol, 1) || protocol != IPPROTO_ICMPV6) return 0;
@@ -220,14 +220,14 @@ INLINE struct station *station(__u32 segment, const __u8 *mac) {
   return lookup(&stations, &key);
 }
 
-// The kernel takes a passage that is deleted out of its map. So with no agent to mend it, or one of a
-// release that takes it for a stray, all packets of its segment take the plain way.
+// The kernel removes a deleted transit veth from the map. The segment then falls back to the bridge
+// path, even if no agent runs, or if an older release deleted the veth as an orphan.
 INLINE struct segment *standing(__u32 number) {
   return lookup(&passages, &number) ? lookup(&segments, &number) : 0;
 }
 
-// What does not fit takes the plain way, which tells its sender. Many segments of TCP, or
-// datagrams, that travel as one packet are as long as each of them will be.
+// Oversized packets take the bridge path, which notifies the sender. For a TCP or UDP GSO packet,
+// the size of each segment counts.
 INLINE int fits(struct __sk_buff *skb, __u32 mtu) {
   if (!skb->gso_size) return skb->len - ETH_HLEN <= mtu;
   __u32 headers;
@@ -259,7 +259,7 @@ INLINE int fits(struct __sk_buff *skb, __u32 mtu) {
   return headers + skb->gso_size <= mtu;
 }
 
-// Adds up words as checksums do, in whichever order of octets they lie.
+// Sums 16-bit words for an Internet checksum, which works in either byte order.
 INLINE __u32 sum_of(const void *from, int octets) {
   const __u16 *words = from;
   __u32 sum = 0;
@@ -273,9 +273,9 @@ INLINE __u16 folded(__u32 sum) {
   return (sum & 0xffff) + (sum >> 16);
 }
 
-// Finds what a packet adds to the checksum of the UDP datagram around it. Each of its own checksums
-// makes the sum of all that it covers known, so its headers tell, also where a card has yet to write
-// them. Returns 0 where a part is covered by none.
+// Computes the inner packet's contribution to the outer UDP checksum. Each inner checksum fixes the
+// sum of the data it covers, so the headers are enough, even with checksum offload. Returns 0 if
+// part of the packet is not covered by a checksum.
 INLINE int sum_of_covered(struct __sk_buff *skb, __u32 *sum) {
   __u32 length, headers;
   __u8 protocol;
@@ -288,7 +288,7 @@ INLINE int sum_of_covered(struct __sk_buff *skb, __u32 *sum) {
     headers = sizeof *ip;
     protocol = ip->protocol;
     if (protocol == IPPROTO_ICMPV6) return 0;
-    // The header's own sum is nothing. That of addresses and length is taken off again.
+    // The IPv4 header sums to zero. Subtract the pseudo-header.
     __u32 taken = sum_of(&ip->saddr, 8) + BIG16(length - headers) + BIG16(protocol);
     *sum = protocol == IPPROTO_ICMP ? 0 : (__u16)~folded(taken);
   } else {
@@ -299,7 +299,7 @@ INLINE int sum_of_covered(struct __sk_buff *skb, __u32 *sum) {
     headers = sizeof *ip;
     protocol = ip->nexthdr;
     if (protocol == IPPROTO_ICMP) return 0;
-    // Addresses and length stand in the header, and are taken off again.
+    // Addresses and length are in both the header and the pseudo-header, so they cancel out.
     *sum = sum_of(ip, 4) + sum_of(&ip->nexthdr, 2) + (__u16)~BIG16(protocol);
   }
   if (protocol == IPPROTO_UDP) {
@@ -313,16 +313,16 @@ INLINE int sum_of_covered(struct __sk_buff *skb, __u32 *sum) {
   return skb->len == ETH_HLEN + length;
 }
 
-// What both kinds of outer headers have in common.
+// Values common to outer IPv4 and IPv6 headers.
 struct around {
   __u32 hash;
-  __u8 marks; // of routers, for what is congested, where the endpoint understands it (RFC 6040)
+  __u8 marks; // ECN bits, copied from the inner packet (RFC 6040)
 };
 
 INLINE struct tunnel tunnel_of(const struct around *around, struct settings *own, __u32 vni,
                                const struct ethhdr *inner, __u16 length) {
   struct tunnel tunnel = {.flags = HAS_VNI, .vni = BIG32(vni << 8), .inner = *inner};
-  // As the kernel does, so that a connection has one port by either way.
+  // Use the kernel's formula, so that a connection has the same port on both paths.
   __u32 hash = around->hash ^ around->hash << 16;
   __u32 port = ((__u64)hash * SOURCE_PORTS) >> 32;
   tunnel.udp.source = BIG16(SOURCE_PORT_MIN + port);
@@ -336,7 +336,7 @@ INLINE __u64 encapsulated_by(__u64 protocol) {
          BPF_F_ADJ_ROOM_ENCAP_L2(ETH_HLEN) | BPF_F_ADJ_ROOM_ENCAP_L2_ETH;
 }
 
-// Puts the outer headers before a packet, and leads it to the host's namespace.
+// Adds the outer IPv4 headers and redirects the packet to the host's namespace.
 INLINE int by_ipv4(struct __sk_buff *skb, struct settings *own, struct station *to,
                    struct segment *segment, struct around *around) {
   struct ethhdr *inner = head(skb, ETH_HLEN);
@@ -360,8 +360,8 @@ INLINE int by_ipv4(struct __sk_buff *skb, struct settings *own, struct station *
   return lead_across(segment->inner, 0);
 }
 
-// The same over IPv6, where hosts refuse datagrams without a checksum. What travels as one packet
-// and leaves as many would need one for each.
+// The same for IPv6, where receivers require a UDP checksum. GSO packets are excluded, because each
+// segment would need its own.
 INLINE int by_ipv6(struct __sk_buff *skb, struct settings *own, struct station *to,
                    struct segment *segment, struct around *around) {
   struct ethhdr *inner = head(skb, ETH_HLEN);
@@ -380,7 +380,7 @@ INLINE int by_ipv6(struct __sk_buff *skb, struct settings *own, struct station *
   __builtin_memcpy(&outer.ip.daddr, &to->host, sizeof outer.ip.daddr);
   sum += sum_of(&outer.ip.saddr, 32) + BIG16(length) + BIG16(IPPROTO_UDP);
   sum = folded(sum + sum_of(&outer.tunnel, TUNNEL_BYTES));
-  // A checksum of 0 would say that there is none.
+  // A checksum of 0 means "no checksum".
   outer.tunnel.udp.check = sum == 0xffff ? 0xffff : ~sum;
   if (make_room(skb, ADDED_BY_IPV6, BPF_ADJ_ROOM_MAC, encapsulated_by(BPF_F_ADJ_ROOM_ENCAP_L3_IPV6)))
     return PLAIN_WAY;
@@ -396,7 +396,7 @@ INLINE int to_another_host(struct __sk_buff *skb, struct settings *own, struct s
   if (own->use != ALL || !data) return PLAIN_WAY;
   __u8 marks = skb->protocol == BIG16(ETH_P_IP) ? data[ETH_HLEN + 1] : data[ETH_HLEN + 1] >> 4;
   struct around around = {.hash = hash_of(skb), .marks = marks & 3};
-  // IPv4 stands in the first word, and no IPv6 host has zeros behind it.
+  // An IPv4 address is the first word followed by zeros, which no IPv6 host address matches.
   int is_ipv4 = !own->own.words[1] && !own->own.words[2] && !own->own.words[3];
   return is_ipv4 ? by_ipv4(skb, own, to, segment, &around)
                  : by_ipv6(skb, own, to, segment, &around);
@@ -419,7 +419,7 @@ SECTION("classifier") int from_endpoint(struct __sk_buff *skb) {
   return lead_across(to->port, 0);
 }
 
-// Sends a packet that has its outer headers, and tells to whom.
+// Sends an encapsulated packet, and stores its destination in `to`.
 INLINE int by_uplink(struct __sk_buff *skb, struct address *to) {
   struct settings *own = settings();
   if (!own) return TC_ACT_SHOT;
@@ -444,8 +444,8 @@ INLINE int by_uplink(struct __sk_buff *skb, struct address *to) {
   }
   way.sport = udp->source;
   way.dport = udp->dest;
-  // Route and neighbour are asked for once in a tick, 10 ms at most. That packet goes by the
-  // neighbour's entry, so that the kernel knows it to be in use.
+  // Route and neighbour are looked up once per jiffy (at most 10 ms). That packet is sent through
+  // the neighbour entry, so that the kernel sees the entry in use.
   struct hop now = {.tick = tick(), .source_port = way.sport};
   __builtin_memcpy(&now.to, way.ipv6_dst, sizeof now.to);
   *to = now.to;
@@ -459,13 +459,13 @@ INLINE int by_uplink(struct __sk_buff *skb, struct address *to) {
   if (own->has_rules) way.ifindex = own->uplink;
   long found =
       route(skb, &way, sizeof way, own->has_rules ? BPF_FIB_LOOKUP_OUTPUT : BPF_FIB_LOOKUP_DIRECT);
-  // The kernel does not tell where forwarding is off, and looks itself.
+  // The lookup fails if forwarding is off. Let the kernel route the packet itself.
   if (found == BPF_FIB_LKUP_RET_FWD_DISABLED) return send_by(own->uplink, 0, 0, 0);
-  // What has to be cut is: its link is known all the same. All else leads nowhere.
+  // FRAG_NEEDED still reports the link. Any other result means that there is no route.
   if (found != BPF_FIB_LKUP_RET_SUCCESS && found != BPF_FIB_LKUP_RET_NO_NEIGH &&
       found != BPF_FIB_LKUP_RET_FRAG_NEEDED)
     return TC_ACT_SHOT;
-  // Older kernels tell of a neighbour that has not answered yet, with zeros for its MAC.
+  // Older kernels report success with a zero MAC for an unresolved neighbour.
   int is_known = found == BPF_FIB_LKUP_RET_SUCCESS && sum_of(way.dmac, ETH_ALEN);
   if (is_known && way.ifindex == own->uplink) {
     __builtin_memcpy(now.macs[0], way.dmac, ETH_ALEN);
@@ -502,7 +502,7 @@ INLINE int is_merged_tcp(struct __sk_buff *skb, __u32 at, __u16 protocol) {
          at + sizeof ip + BIG16(ip.payload_len) == skb->len;
 }
 
-// Takes the outer headers off, and leads a packet to its segment's namespace.
+// Removes the outer headers and redirects the packet to its segment's namespace.
 INLINE int to_segment(struct __sk_buff *skb, struct settings *own, struct address *from,
                       struct tunnel *tunnel, __s32 added) {
   if (tunnel->udp.dest != own->port || tunnel->flags != HAS_VNI) return PLAIN_WAY;
@@ -533,14 +533,14 @@ INLINE int to_segment(struct __sk_buff *skb, struct settings *own, struct addres
     }
   }
   if (make_room(skb, -added, BPF_ADJ_ROOM_MAC, how)) return PLAIN_WAY;
-  // Of the checksums that the card has verified the outermost is gone.
+  // The outermost checksum that the network card verified has been removed.
   verified(skb, BPF_CSUM_LEVEL_DEC);
   if (store(skb, 0, &inner, sizeof inner, 0)) return counted(&member->received, 0, TC_ACT_SHOT);
   count(FROM_HOST);
   return counted(&member->received, skb->len, lead_across(segment->outer, 0));
 }
 
-// The same for a packet that is not all at hand.
+// Like `head`, but first pulls the data into the linear area if necessary.
 INLINE void *gather(struct __sk_buff *skb, __u32 length) {
   void *data = head(skb, length);
   if (data || skb->len < length || pull(skb, length)) return data;
@@ -559,7 +559,7 @@ SECTION("classifier") int from_host(struct __sk_buff *skb) {
     if (ip->protocol != IPPROTO_UDP || ip->ihl != 5 || ip->frag_off & FRAGMENTED) return PLAIN_WAY;
     if (ip->version != 4 || folded(sum_of(ip, sizeof *ip)) != 0xffff) return PLAIN_WAY;
     if (BIG16(ip->tot_len) != skb->len - ETH_HLEN) return PLAIN_WAY;
-    // The plain way tells the endpoint that routers are congested.
+    // The bridge path copies the ECN congestion mark to the inner packet.
     if ((ip->tos & 3) == CONGESTED) return PLAIN_WAY;
     __builtin_memcpy(&from, &ip->saddr, sizeof ip->saddr);
     __builtin_memcpy(&to, &ip->daddr, sizeof ip->daddr);
@@ -587,5 +587,5 @@ SECTION("classifier") int to_endpoint(struct __sk_buff *skb) {
   return to && to->port ? lead_across(to->port, 0) : TC_ACT_SHOT;
 }
 
-// Without this the kernel offers no routes.
+// The route lookup helper requires a GPL-compatible licence.
 char terms[] SECTION("license") = "GPL";

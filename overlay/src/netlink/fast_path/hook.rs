@@ -6,25 +6,25 @@ use crate::netlink::connection::Connection;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::tc::{self, Program, Qdisc, Slot};
 
-/// Whether a link may be stopped for the time that it takes to add a qdisc.
+/// Whether a link carries traffic. Adding a qdisc pauses the link briefly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Carries {
-    /// It is new, or broken anyway.
+pub(crate) enum LinkUsage {
+    /// The link is new or already broken, so a pause is harmless.
     Nothing,
-    /// It is in use: a program is attached only if `clsact` is there already.
+    /// The link is in use. A program is attached only if `clsact` already exists.
     Packets,
 }
 
 /// Attaches a program, except to a link with an `ingress` qdisc. Returns whether it did.
 pub(super) async fn attach<F: AsFd>(
     connection: &mut Connection,
-    (link, carries): (u32, Carries),
+    (link, usage): (u32, LinkUsage),
     slot: Slot,
     program: &Program<'_, F>,
 ) -> Result<bool, NetlinkError> {
-    let qdisc = match carries {
-        Carries::Nothing => Some(tc::ensure_qdisc(connection, link, Qdisc::Clsact).await?),
-        Carries::Packets => tc::qdisc(connection, link).await?,
+    let qdisc = match usage {
+        LinkUsage::Nothing => Some(tc::ensure_qdisc(connection, link, Qdisc::Clsact).await?),
+        LinkUsage::Packets => tc::qdisc(connection, link).await?,
     };
     if qdisc != Some(Qdisc::Clsact) {
         return Ok(false);

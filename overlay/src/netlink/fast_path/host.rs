@@ -1,4 +1,4 @@
-//! What of the host decides whether packets may take the shortcut, and by which way they leave.
+//! Inspects the host to decide whether packets may take the fast path, and through which uplink.
 
 use std::io;
 use std::net::IpAddr;
@@ -14,16 +14,16 @@ use crate::netlink::namespace::{Namespace, run_in};
 use crate::netlink::{link, rule, uplink};
 
 /// NETLINK_XFRM (linux/netlink.h).
-const IPSEC: isize = 6;
-/// XFRM_MSG_NEWSPDINFO and XFRM_MSG_GETSPDINFO (linux/xfrm.h): numbers of policies, their request.
-const POLICIES: u16 = 0x24;
-const COUNT_POLICIES: u16 = 0x25;
-/// Where a netlink message has its type, and where this one has the numbers of policies for what
-/// comes in, leaves and is forwarded: behind its header, its flags and an attribute's header.
+const NETLINK_XFRM: isize = 6;
+/// XFRM_MSG_NEWSPDINFO and XFRM_MSG_GETSPDINFO (linux/xfrm.h): the policy counts and their request.
+const XFRM_MSG_NEWSPDINFO: u16 = 0x24;
+const XFRM_MSG_GETSPDINFO: u16 = 0x25;
+/// Offsets of the message type, and of the inbound, outbound and forward policy counts. The counts
+/// follow the netlink header, the flags and an attribute header.
 const TYPE_AT: usize = 4;
-const NUMBERS: std::ops::Range<usize> = 24..36;
+const POLICY_COUNTS: std::ops::Range<usize> = 24..36;
 
-/// The link that tunnels leave by.
+/// The link that tunnel packets leave through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Uplink {
     pub(super) index: u32,
@@ -33,19 +33,19 @@ pub(super) struct Uplink {
     pub(super) bridged: bool,
 }
 
-/// What was found.
+/// The result of inspecting the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct HostState {
     pub(super) uplink: Option<Uplink>,
-    /// Others than the kernel and Weft have rules by which packets are routed.
+    /// The host has routing rules other than the kernel's and Weft's.
     pub(super) has_rules: bool,
     has_ipsec: bool,
-    /// The kernel lets packets to other hosts take the shortcut.
+    /// The kernel lets the programs add tunnel headers.
     sends: bool,
 }
 
-impl Found {
-    /// `watched` says that the host's firewall has a say in what tunnels send.
+impl HostState {
+    /// `watched` means that the host's firewall has a rule for outgoing VXLAN packets.
     pub(super) fn obstacle(&self, watched: bool) -> Option<Obstacle> {
         if self.uplink.is_none() {
             Some(Obstacle::NoUplink)
@@ -59,19 +59,19 @@ impl Found {
     }
 }
 
-/// For which packets the shortcut is, with what is in its way.
+/// Which packets can take the fast path despite an obstacle.
 pub(super) const fn used(obstacle: Option<Obstacle>) -> Use {
     match obstacle {
         None => Use::All,
         Some(Obstacle::Kernel | Obstacle::Firewall) => Use::AllButToHosts,
-        // Policies may demand that what comes in was encrypted.
+        // IPsec policies may require incoming packets to be encrypted.
         Some(Obstacle::NoUplink | Obstacle::Ipsec) => Use::WithinHost,
     }
 }
 
-pub(super) async fn look(host: &mut Side<'_>, own: IpAddr) -> Result<Found, NetlinkError> {
+pub(super) async fn look(host: &mut Side<'_>, own: IpAddr) -> Result<HostState, NetlinkError> {
     let link = uplink::find(host.connection, own).await?;
-    // An address that no cable leads to is reached by whichever link the routes name.
+    // An address on a dummy or loopback link is reached through whichever link the routes select.
     let leads_out = |kind: &str, name: &str| kind != "dummy" && name != "lo";
     let uplink = link.filter(|link| link.mac.is_some() && leads_out(&link.kind, &link.name));
     let mut bridged = uplink.as_ref().is_some_and(|link| link.kind == "bridge");
@@ -82,7 +82,7 @@ pub(super) async fn look(host: &mut Side<'_>, own: IpAddr) -> Result<Found, Netl
     }
     let uplink = uplink.map(|link| Uplink { index: link.index, mtu: link.mtu, bridged });
     let has_rules = rule::has_others(host.connection).await?;
-    Ok(Found {
+    Ok(HostState {
         uplink,
         has_rules,
         has_ipsec: has_policies(host.namespace)?,
@@ -90,14 +90,14 @@ pub(super) async fn look(host: &mut Side<'_>, own: IpAddr) -> Result<Found, Netl
     })
 }
 
-/// Tells whether IPsec has a say in what the host sends and takes: `ip xfrm policy count`. A kernel
-/// that does not know it has none; where it does not answer as it should, there may be some.
+/// Whether the host has IPsec policies: `ip xfrm policy count`. A kernel without IPsec has none. An
+/// unexpected response counts as having some.
 fn has_policies(host: &Namespace) -> Result<bool, NetlinkError> {
     let answer = run_in(host, || -> io::Result<Vec<u8>> {
-        let socket = Socket::new(IPSEC)?;
+        let socket = Socket::new(NETLINK_XFRM)?;
         let mut request = Vec::with_capacity(20);
         request.extend(20_u32.to_ne_bytes());
-        request.extend(COUNT_POLICIES.to_ne_bytes());
+        request.extend(XFRM_MSG_GETSPDINFO.to_ne_bytes());
         request.extend(1_u16.to_ne_bytes());
         request.extend([0; 12]);
         socket.send_to(&request, &SocketAddr::new(0, 0), 0)?;
@@ -105,8 +105,8 @@ fn has_policies(host: &Namespace) -> Result<bool, NetlinkError> {
     })?;
     Ok(match answer {
         Ok(answer) => {
-            let is_answer = answer.get(TYPE_AT..TYPE_AT + 2) == Some(&POLICIES.to_ne_bytes());
-            !is_answer || answer.get(NUMBERS).is_none_or(|numbers| numbers != [0; 12])
+            let is_answer = answer.get(TYPE_AT..TYPE_AT + 2) == Some(&XFRM_MSG_NEWSPDINFO.to_ne_bytes());
+            !is_answer || answer.get(POLICY_COUNTS).is_none_or(|numbers| numbers != [0; 12])
         }
         Err(error) => error.raw_os_error() != Some(Errno::EPROTONOSUPPORT as i32),
     })

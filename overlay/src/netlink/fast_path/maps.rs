@@ -1,4 +1,4 @@
-//! The maps and programs of `fast_path.c` in the kernel. Their bytes are made here.
+//! Loads the programs of `fast_path.c`, and encodes the keys and values of its maps.
 
 use std::borrow::BorrowMut;
 use std::collections::BTreeMap;
@@ -16,19 +16,18 @@ use weft_api::Mac;
 use crate::netlink::bpf::{failed, program, take, tolerate_absence};
 use crate::netlink::error::NetlinkError;
 use crate::netlink::namespace::{Namespace, run_in};
-use crate::netlink::peer_hosts::Station;
+use crate::netlink::peer_hosts::EndpointKey;
 use crate::netlink::traffic::{Flow, Traffic};
 
-/// What `scripts/ebpf` makes of the source beside it.
+/// The object that `scripts/ebpf` compiles from `fast_path.c`.
 static OBJECT: &[u8] = aya::include_bytes_aligned!("fast_path.o");
 
-/// A release of Linux: its first two numbers.
+/// A Linux version: major and minor number.
 type Release = (u32, u32);
 
-/// The oldest kernel that has what the programs need.
+/// The oldest kernel that supports the programs.
 const OLDEST: Release = (5, 10);
-/// The first on which they are tried that lets them put outer headers before a packet: 5.10 does
-/// not.
+/// The oldest tested kernel that lets the programs add outer headers. 5.10 does not.
 const SENDS_TO_HOSTS: Release = (6, 1);
 
 type StationKey = [u8; 8];
@@ -39,27 +38,27 @@ type Counted = [[u64; 3]; 2];
 /// Where an endpoint is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Place {
-    /// Behind a port of this host, by its index.
+    /// On a local port, by link index.
     Port(u32),
-    /// Behind another host.
+    /// On another host.
     Host(IpAddr),
 }
 
-/// How many segments the programs know at once, and one more: numbers begin with 1.
+/// The maximum number of segments plus one: numbers start at 1.
 pub(super) const SEGMENTS: u16 = 4096;
 
-/// A segment's passage and what fits.
+/// A segment's transit veth and MTU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Segment {
     pub(super) vni: u32,
-    /// The passage's end in the segment's namespace.
+    /// The index of the transit veth in the segment's namespace.
     pub(super) inner: u32,
-    /// And the one in the host's.
+    /// The index of its peer in the host's namespace.
     pub(super) outer: u32,
     pub(super) mtu: u32,
 }
 
-/// For which packets the shortcut is, as the programs have it.
+/// Which packets take the fast path. Mirrors `enum use` in the C source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Use {
@@ -69,7 +68,7 @@ pub(super) enum Use {
     All = 3,
 }
 
-/// What the programs know of this host.
+/// The host settings that the programs read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Settings {
     pub(super) own: IpAddr,
@@ -79,10 +78,10 @@ pub(super) struct Settings {
     pub(super) has_rules: bool,
 }
 
-/// Packets that took the shortcut, since the agent's start.
+/// Packets that took the fast path since the agent started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Packets {
-    /// From one endpoint of this host to another one.
+    /// Between two local endpoints.
     pub within_host: u64,
     /// To endpoints on other hosts.
     pub to_hosts: u64,
@@ -90,7 +89,7 @@ pub struct Packets {
     pub from_hosts: u64,
 }
 
-/// What sees packets as they come in, by where that is.
+/// The tc ingress programs.
 #[derive(Debug)]
 pub(super) struct Programs {
     pub(super) from_endpoint: OwnedFd,
@@ -99,7 +98,7 @@ pub(super) struct Programs {
     pub(super) to_endpoint: OwnedFd,
 }
 
-/// The programs' memory.
+/// The programs' maps.
 pub(super) struct Maps {
     stations: HashMap<MapData, StationKey, StationValue>,
     segments: Array<MapData, [u32; 4]>,
@@ -116,9 +115,9 @@ impl fmt::Debug for Maps {
     }
 }
 
-/// Loads everything: 7 ms.
+/// Loads the programs and maps, which takes about 7 ms.
 pub(super) fn load() -> Result<(Programs, Maps), NetlinkError> {
-    let doing = "load the programs of the shortcut";
+    let doing = "load the eBPF fast path";
     if kernel()? < OLDEST {
         return Err(failed(doing, io::Error::other("Linux 5.10 or later is needed")));
     }
@@ -146,13 +145,13 @@ fn kernel() -> Result<Release, NetlinkError> {
     Ok(release(&system.release().to_string_lossy()))
 }
 
-/// Reads `6.1.0-41-amd64`.
+/// Parses a release such as `6.1.0-41-amd64`.
 fn release(text: &str) -> Release {
     let mut numbers = text.split(['.', '-']).map_while(|number| number.parse().ok());
     (numbers.next().unwrap_or_default(), numbers.next().unwrap_or_default())
 }
 
-/// Tells whether packets to other hosts can take the shortcut on this kernel.
+/// Whether packets to other hosts can take the fast path on this kernel.
 pub(super) fn sends_to_hosts() -> Result<bool, NetlinkError> {
     Ok(kernel()? >= SENDS_TO_HOSTS)
 }
@@ -165,18 +164,18 @@ impl Maps {
         value[20..22].copy_from_slice(&settings.port.to_be_bytes());
         value[22] = settings.used as u8;
         value[23] = settings.has_rules.into();
-        self.host.set(0, value, 0).map_err(|e| failed("tell the shortcut of this host", e))
+        self.host.set(0, value, 0).map_err(|e| failed("write the fast path's host settings", e))
     }
 
     pub(super) fn set_segment(&mut self, number: u16, to: &Segment) -> Result<(), NetlinkError> {
         let value = [to.vni, to.inner, to.outer, to.mtu];
         let set = self.segments.set(number.into(), value, 0);
         let set = set.and_then(|()| self.numbers.insert(to.vni, u32::from(number), 0));
-        set.map_err(|error| failed("tell the shortcut of a segment", error))
+        set.map_err(|error| failed("update a segment of the fast path", error))
     }
 
-    /// Names the host's end of a segment's passage. The kernel forgets it when the link goes.
-    pub(super) fn set_passage(
+    /// Registers the host end of a segment's transit veth. Deleting the link removes the entry.
+    pub(super) fn set_transit_veth(
         &mut self,
         number: u16,
         host: &Namespace,
@@ -186,31 +185,31 @@ impl Maps {
             return Ok(());
         }
         let set = run_in(host, || self.passages.set(number.into(), link, None, 0))?;
-        set.map_err(|error| failed("tell the shortcut of a passage", error))
+        set.map_err(|error| failed("add a transit veth to the fast path", error))
     }
 
     pub(super) fn remove_segment(&mut self, vni: u32) -> Result<(), NetlinkError> {
         remove(&mut self.numbers, &vni)
     }
 
-    pub(super) fn set_station(&mut self, at: Station, place: Place) -> Result<(), NetlinkError> {
+    pub(super) fn set_station(&mut self, at: EndpointKey, place: Place) -> Result<(), NetlinkError> {
         let mut value = [0; 20];
         match place {
             Place::Port(index) => value[..4].copy_from_slice(&index.to_ne_bytes()),
             Place::Host(host) => value[4..].copy_from_slice(&address(host)),
         }
         let set = self.stations.insert(key(at), value, 0);
-        set.map_err(|error| failed("tell the shortcut of an endpoint", error))
+        set.map_err(|error| failed("add an endpoint to the fast path", error))
     }
 
-    pub(super) fn remove_station(&mut self, at: Station) -> Result<(), NetlinkError> {
+    pub(super) fn remove_station(&mut self, at: EndpointKey) -> Result<(), NetlinkError> {
         remove(&mut self.stations, &key(at))
     }
 
     pub(super) fn add_member(&mut self, host: IpAddr) -> Result<(), NetlinkError> {
-        let doing = "tell the shortcut of a host";
-        let processors = nr_cpus().map_err(|(_, error)| failed(doing, error))?;
-        let nothing = PerCpuValues::try_from(vec![Counted::default(); processors]);
+        let doing = "add a peer to the fast path";
+        let cpus = nr_cpus().map_err(|(_, error)| failed(doing, error))?;
+        let nothing = PerCpuValues::try_from(vec![Counted::default(); cpus]);
         let nothing = nothing.map_err(|error| failed(doing, error))?;
         let added = self.members.insert(address(host), nothing, 0);
         added.map_err(|error| failed(doing, error))
@@ -220,12 +219,12 @@ impl Maps {
         tolerate_absence(self.members.remove(&address(host)))
     }
 
-    /// Reads where all endpoints are, as the programs know it.
-    pub(super) fn stations(&self) -> BTreeMap<Station, Place> {
+    /// Reads all endpoint locations from the map.
+    pub(super) fn stations(&self) -> BTreeMap<EndpointKey, Place> {
         self.stations.iter().flatten().map(|(key, value)| (station(&key), place(&value))).collect()
     }
 
-    /// Reads what came from a host and went there.
+    /// Reads the traffic to and from a host.
     pub(super) fn traffic(&self, host: IpAddr) -> Traffic {
         self.members.get(&address(host), 0).map(|counted| sum(&counted)).unwrap_or_default()
     }
@@ -239,7 +238,7 @@ impl Maps {
     }
 }
 
-/// Adds up what each processor counted.
+/// Sums the per-CPU counters.
 fn sum(counted: &PerCpuValues<Counted>) -> Traffic {
     let flow = |[packets, bytes, dropped]: [u64; 3]| Flow { packets, bytes, dropped };
     counted.iter().fold(Traffic::default(), |mut sum, [received, sent]| {
@@ -255,14 +254,14 @@ fn remove<K: Pod, V: Pod>(
     tolerate_absence(map.remove(key))
 }
 
-fn key((segment, mac): Station) -> StationKey {
+fn key((segment, mac): EndpointKey) -> StationKey {
     let mut key = [0; 8];
     key[..2].copy_from_slice(&segment.to_ne_bytes());
     key[2..].copy_from_slice(&mac.octets());
     key
 }
 
-fn station(key: &StationKey) -> Station {
+fn station(key: &StationKey) -> EndpointKey {
     let [a, b, mac @ ..] = *key;
     (u16::from_ne_bytes([a, b]), Mac::from_bytes(mac))
 }
@@ -275,7 +274,7 @@ fn place(value: &StationValue) -> Place {
     }
 }
 
-/// IPv4 stands in the first four octets, and zeros behind it, which no IPv6 host has.
+/// Encodes IPv4 as four octets followed by zeros, which no IPv6 host address matches.
 fn address(ip: IpAddr) -> [u8; 16] {
     match ip {
         IpAddr::V4(ip) => {
@@ -296,13 +295,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn releases_are_told_apart() {
+    fn kernel_releases_are_parsed() {
         assert!(release("5.10.0-36-amd64") < SENDS_TO_HOSTS && release("5.9") < OLDEST);
         assert_eq!(release("6.1.0-41-amd64"), SENDS_TO_HOSTS);
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn keys_and_addresses_round_trip() {
         let at = (4095, Mac::from_bytes([2, 0x42, 10, 1, 0, 2]));
         assert_eq!(station(&key(at)), at);
         for host in ["192.0.2.1", "2001:db8::1"] {

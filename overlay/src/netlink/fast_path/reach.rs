@@ -1,5 +1,5 @@
-//! Asks the host's routing and firewall how they treat tunnel packets to a peer. The fast path
-//! bypasses both, so it may only send what the host would send through the uplink.
+//! Checks how the host's routing and firewall treat tunnel packets to a peer. The fast path
+//! bypasses both, so it may only send packets that the host would send through the uplink.
 
 use std::collections::BTreeSet;
 use std::io;

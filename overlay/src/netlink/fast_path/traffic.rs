@@ -1,4 +1,4 @@
-//! What took the shortcut between hosts, by segment: what came in at the ends of its passage.
+//! Fast path traffic between hosts per segment, from the receive counters of its transit veth.
 
 use std::net::IpAddr;
 
@@ -10,16 +10,16 @@ use crate::netlink::connection::Connection;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::traffic::{self, Flow, Traffic};
 
-/// Reads what a segment sent to other hosts and got from them past its VXLAN device. `own` is this
-/// host's address there.
+/// Reads a segment's fast path traffic to and from other hosts. `own` is this host's tunnel
+/// address.
 pub(crate) async fn traffic(
     host: &mut Connection,
     network: &mut Connection,
     (own, vni): (IpAddr, Vni),
 ) -> Result<Traffic, NetlinkError> {
     let received = traffic::of(network, &inner_name(vni.into())).await?.received;
-    // These have their outer headers already.
+    // These packets are counted with their outer headers.
     let out = traffic::of(host, &outer_name(vni.into())).await?.received;
-    let around = out.packets.saturating_mul(mtu::overhead(own, false).into());
-    Ok(Traffic { received, sent: Flow { bytes: out.bytes.saturating_sub(around), ..out } })
+    let overhead_bytes = out.packets.saturating_mul(mtu::overhead(own, false).into());
+    Ok(Traffic { received, sent: Flow { bytes: out.bytes.saturating_sub(overhead_bytes), ..out } })
 }

@@ -5,20 +5,20 @@ use std::net::IpAddr;
 
 use super::host::{self, Uplink};
 use super::maps::Settings;
-use super::{Around, Carries, Shortcut, hook, reach};
+use super::{HostConditions, LinkUsage, FastPath, hook, reach};
 use crate::mtu;
 use crate::netlink::connection::Connection;
 use crate::netlink::egress::Side;
 use crate::netlink::error::NetlinkError;
-use crate::netlink::peer_hosts::Station;
+use crate::netlink::peer_hosts::EndpointKey;
 use crate::netlink::tc::{self, Program};
 
-impl Shortcut {
-    /// Looks where packets to and from other hosts pass, and by which routes.
+impl FastPath {
+    /// Rechecks the uplink, the obstacles and the routes to other hosts.
     pub(crate) async fn follow_host(
         &mut self,
         host: &mut Side<'_>,
-        Around { carries, watched, filters_output }: Around,
+        HostConditions { usage, watched, filters_output }: HostConditions,
     ) -> Result<(), NetlinkError> {
         let found = host::look(host, self.own.address).await?;
         let uplink = found.uplink.map(|uplink| uplink.index);
@@ -39,22 +39,22 @@ impl Shortcut {
         self.mtu = fits.saturating_sub(mtu::overhead(self.own.address, false));
         self.uplink = uplink;
         self.receive_restriction = match found.uplink {
-            Some(uplink) => self.receive_on(host.connection, uplink, carries).await?,
+            Some(uplink) => self.receive_on(host.connection, uplink, usage).await?,
             None => None,
         };
         (self.filters_output, self.has_blocked_peers) = (filters_output, false);
-        // Routes may lead elsewhere by now. The copy is compared after this.
-        self.unproven.clear();
-        self.proven = self.beyond_uplink(host, self.roster.hosts().collect()).await?;
+        // Routes may have changed. The caller reconciles the map afterwards.
+        self.unverified.clear();
+        self.verified = self.routed_via_uplink(host, self.remotes.hosts().collect()).await?;
         Ok(())
     }
 
-    /// Attaches the receiving program if that is safe. Returns what keeps packets from it.
+    /// Attaches the receiving program if that is safe. Returns why packets may not reach it.
     async fn receive_on(
         &mut self,
         host: &mut Connection,
         uplink: Uplink,
-        carries: Carries,
+        usage: LinkUsage,
     ) -> Result<Option<&'static str>, NetlinkError> {
         if uplink.bridged {
             return Ok(Some("not used for incoming packets, because the uplink is a bridge"));
@@ -65,7 +65,7 @@ impl Shortcut {
             self.repairs += u64::from(self.attached);
             // A new uplink has just interrupted the traffic, so its qdisc may do so too.
             let may_stall = self.attached || std::mem::take(&mut self.uplink_changed);
-            let link = (uplink.index, if may_stall { Carries::Nothing } else { carries });
+            let link = (uplink.index, if may_stall { LinkUsage::Nothing } else { usage });
             let program =
                 Program { name: "from_host", program: &self.programs.from_host, class: 0 };
             self.attached = hook::attach(host, link, tc::UPLINK, &program).await?;
@@ -85,10 +85,10 @@ impl Shortcut {
         self.has_blocked_peers.then_some(blocked).or(self.receive_restriction)
     }
 
-    /// Finds the hosts that the uplink leads to. Those beyond another link, such as a VPN's, are
-    /// reached the plain way. So are those to which full packets do not pass: the plain way
-    /// cuts them, or tells their senders.
-    async fn beyond_uplink(
+    /// Selects the hosts that are routed through the uplink. Hosts behind another link, such as a
+    /// VPN, use the bridge path. So do hosts whose route has a smaller MTU, because the bridge path
+    /// fragments packets or notifies the sender.
+    async fn routed_via_uplink(
         &mut self,
         host: &mut Side<'_>,
         members: BTreeSet<IpAddr>,
@@ -110,16 +110,16 @@ impl Shortcut {
         Ok(found)
     }
 
-    /// Looks for the hosts that nobody has looked for yet, and leads packets to those it finds.
-    pub(crate) async fn prove(&mut self, host: &mut Side<'_>) -> Result<(), NetlinkError> {
-        let unproven = std::mem::take(&mut self.unproven);
-        let found = self.beyond_uplink(host, unproven).await?;
+    /// Checks the routes to unchecked hosts, and enables the fast path for those that qualify.
+    pub(crate) async fn verify_routes(&mut self, host: &mut Side<'_>) -> Result<(), NetlinkError> {
+        let unverified = std::mem::take(&mut self.unverified);
+        let found = self.routed_via_uplink(host, unverified).await?;
         if found.is_empty() {
             return Ok(());
         }
-        let reached = self.roster.iter().filter(|(_, host)| found.contains(host));
-        let reached: Vec<Station> = reached.map(|(station, _)| station).collect();
-        self.proven.extend(found);
+        let reached = self.remotes.iter().filter(|(_, host)| found.contains(host));
+        let reached: Vec<EndpointKey> = reached.map(|(station, _)| station).collect();
+        self.verified.extend(found);
         reached.into_iter().map(|station| self.copy(station)).fold(Ok(()), Result::and)
     }
 }

@@ -1,9 +1,9 @@
-//! Who may say that an address is theirs, where hosts believe what containers say of addresses.
+//! Rules against ARP and NDP spoofing, for networks in which hosts learn addresses from containers.
 //!
 //! ```text
 //! table bridge weft {
-//!   set given4 { type ipv4_addr; }                # what the network gave to somebody
-//!   set holders4 { type ipv4_addr . ether_addr; } # and to whom; the same for IPv6
+//!   set given4 { type ipv4_addr; }                # allocated addresses
+//!   set holders4 { type ipv4_addr . ether_addr; } # with their owners; the same for IPv6
 //!   chain claims {
 //!     type filter hook prerouting priority -300; policy accept;
 //!     ether type arp arp saddr ip . arp saddr ether @holders4 accept
@@ -14,13 +14,13 @@
 //!   chain carried {
 //!     type filter hook postrouting priority 0; policy accept;
 //!     ether daddr & 01:00:00:00:00:00 == 0 accept
-//!     oifgroup != ADDRESSES_ALONE accept
+//!     oifgroup != ADDRESS_FLOOD_GROUP accept
 //!     ether type arp accept                       # and both kinds of neighbour discovery
 //!     drop
 //!   }
 //! }
 //! ```
-//! Neighbour discovery that names no link changes nobody's mind, and passes.
+//! Neighbour discovery without a link-layer address cannot change a cached MAC, so it passes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -28,15 +28,15 @@ use std::net::IpAddr;
 use weft_api::Mac;
 
 use super::expression::{Expressions, Field, Is, Meta, Verdict};
-use super::maps::{self, Member};
+use super::maps::{self, SetDefinition};
 use super::message::{Attributes, Family, NftMessage, Verb};
 use super::rule::{self, ChainId, Change, Firewall, Hook, Place};
 use super::{POSTROUTING_HOOK, PREROUTING_HOOK, TABLE};
 use crate::netlink::error::NetlinkError;
 use crate::netlink::namespace::Namespace;
-use crate::netlink::vxlan::ADDRESSES_ALONE;
+use crate::netlink::vxlan::ADDRESS_FLOOD_GROUP;
 
-/// Before everything else.
+/// The chain priority, ahead of all other chains.
 const FIRST: i32 = -300;
 /// NFTA_GEN_ID (linux/netfilter/nf_tables.h).
 const GENERATION: u16 = 1;
@@ -46,50 +46,50 @@ const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 
-/// The link address that neighbour discovery names, behind the header of its option.
+/// The link-layer address in a neighbour discovery message, after its option header.
 const LINK: Field = Field::transport(26, 6);
-/// That header: the option's kind, and its length in eight octets.
+/// The option header: its type, and its length in units of eight octets.
 const OPTION: Field = Field::transport(24, 2);
 const OF_SENDER: [u8; 2] = [1, 1];
 const OF_TARGET: [u8; 2] = [2, 1];
 
-/// The sets of one version of IP: what was given, and the same with who has it.
+/// The sets of one IP version: allocated addresses, and those addresses with their owners' MACs.
 struct Sets {
-    given: Member,
-    holders: Member,
+    given: SetDefinition,
+    holders: SetDefinition,
 }
 
 const V4: Sets = Sets {
-    given: Member { set: "given4", kind: 7, length: 4 },
-    holders: Member { set: "holders4", kind: 7 << 6 | 9, length: 12 },
+    given: SetDefinition { set: "given4", kind: 7, length: 4 },
+    holders: SetDefinition { set: "holders4", kind: 7 << 6 | 9, length: 12 },
 };
 const V6: Sets = Sets {
-    given: Member { set: "given6", kind: 8, length: 16 },
-    holders: Member { set: "holders6", kind: 8 << 6 | 9, length: 24 },
+    given: SetDefinition { set: "given6", kind: 8, length: 16 },
+    holders: SetDefinition { set: "holders6", kind: 8 << 6 | 9, length: 24 },
 };
 
-/// The rules in the namespace of a network, and what they were told.
+/// The rules in one network's namespace.
 #[derive(Debug)]
 pub(crate) struct Claims {
     firewall: Firewall,
-    /// Who has which address.
-    told: BTreeMap<IpAddr, Mac>,
-    /// The namespace's rules were changed so often when we were done.
+    /// The owner of each address, as written to the sets.
+    owners: BTreeMap<IpAddr, Mac>,
+    /// The ruleset generation after Weft's last change.
     generation: Option<u32>,
 }
 
 impl Claims {
     pub(crate) async fn open(network: &Namespace) -> Result<Self, NetlinkError> {
         let firewall = Firewall::open(network).await?;
-        Ok(Self { firewall, told: BTreeMap::new(), generation: None })
+        Ok(Self { firewall, owners: BTreeMap::new(), generation: None })
     }
 
-    /// Makes rules and sets anew, where they are not as they were left.
+    /// Recreates the rules and sets, unless the owners and the ruleset are unchanged.
     pub(crate) async fn ensure(
         &mut self,
         holders: BTreeMap<IpAddr, Mac>,
     ) -> Result<(), NetlinkError> {
-        if self.told == holders && self.generation.is_some() {
+        if self.owners == holders && self.generation.is_some() {
             let left = self.generation;
             if left == self.current().await? {
                 return Ok(());
@@ -114,24 +114,24 @@ impl Claims {
                 rules.into_iter().map(|rule| rule::add_rule(&id, Place::Tail, "weft", rule)),
             );
         }
-        self.told = holders;
-        changes.extend(members(Verb::NewElement, self.told.iter()));
+        self.owners = holders;
+        changes.extend(members(Verb::NewElement, self.owners.iter()));
         self.transact(changes).await
     }
 
-    /// Follows changes of who has what; `None` for an address that nobody has now.
+    /// Updates address owners; `None` means that the address is no longer allocated.
     pub(crate) async fn follow(
         &mut self,
         changes: BTreeMap<IpAddr, Option<Mac>>,
     ) -> Result<(), NetlinkError> {
         let left = self.generation;
-        // What somebody else changed meanwhile is for the next comparison to see.
-        let is_as_left = left.is_some() && left == self.current().await?;
+        // If another program changed the ruleset, the next scan must still notice.
+        let is_unchanged = left.is_some() && left == self.current().await?;
         let (mut gone, mut new) = (BTreeMap::new(), BTreeMap::new());
         for (ip, mac) in changes {
             let before = match mac {
-                Some(mac) => self.told.insert(ip, mac),
-                None => self.told.remove(&ip),
+                Some(mac) => self.owners.insert(ip, mac),
+                None => self.owners.remove(&ip),
             };
             if before != mac {
                 gone.extend(before.map(|mac| (ip, mac)));
@@ -143,29 +143,29 @@ impl Claims {
         if !changes.is_empty() {
             self.transact(changes).await?;
         }
-        self.generation = self.generation.filter(|_| is_as_left);
+        self.generation = self.generation.filter(|_| is_unchanged);
         Ok(())
     }
 
     async fn transact(&mut self, changes: Vec<Change>) -> Result<(), NetlinkError> {
-        // What failed is made anew by the next comparison.
+        // After a failure, the next scan recreates the table.
         self.generation = None;
-        self.firewall.transact(|| "say who has which address".to_owned(), changes).await?;
+        self.firewall.transact(|| "update the address ownership rules".to_owned(), changes).await?;
         self.generation = self.current().await?;
         Ok(())
     }
 
-    /// How often the rules of the namespace were changed.
+    /// Reads the ruleset generation, which increases with every change.
     async fn current(&mut self) -> Result<Option<u32>, NetlinkError> {
         let get = NftMessage::new(Verb::GetGeneration, Family::Any, Attributes::default());
-        let doing = || "ask whether rules have changed".to_owned();
+        let doing = || "read the nftables ruleset generation".to_owned();
         let answers = self.firewall.0.request(doing, (get, 0)).await?;
         let number = answers.iter().find_map(|answer| answer.attribute(GENERATION));
         Ok(number.and_then(|octets| octets.try_into().ok()).map(u32::from_be_bytes))
     }
 }
 
-/// What puts holders into all sets, or takes them out.
+/// The changes that add owners to all sets, or delete them.
 fn members<'a>(
     verb: Verb,
     holders: impl Iterator<Item = (&'a IpAddr, &'a Mac)>,
@@ -178,7 +178,7 @@ fn members<'a>(
         };
         keys[at].push(key.clone());
         key.extend(mac.octets());
-        // Each part fills whole registers.
+        // Each part of the key is padded to whole registers.
         key.extend([0; 2]);
         keys[at + 1].push(key);
     }
@@ -197,7 +197,7 @@ fn claims() -> Vec<Expressions> {
         (Expressions::default().ether_type(ARP), discovery(ADVERTISEMENT), discovery(SOLICITATION));
     for (about, of_holder, fields, sets) in [
         (arps.clone(), arps, arp, V4),
-        // Another option in its place could hide whose address is told.
+        // Require this option first. Another option there could hide the real address.
         (advertises.clone(), advertises.field(OPTION, &OF_TARGET), advertised, V6),
         (solicits.clone(), solicits.field(OPTION, &OF_SENDER), solicited, V6),
     ] {
@@ -212,8 +212,8 @@ fn claims() -> Vec<Expressions> {
 fn carried() -> Vec<Expressions> {
     let accept = |rule: Expressions| rule.verdict(Verdict::Accept);
     vec![
-        accept(Expressions::default().for_one_receiver()),
-        accept(Expressions::default().group(Meta::OutGroup, Is::Other, ADDRESSES_ALONE)),
+        accept(Expressions::default().unicast()),
+        accept(Expressions::default().group(Meta::OutGroup, Is::Other, ADDRESS_FLOOD_GROUP)),
         accept(Expressions::default().ether_type(ARP)),
         accept(discovery(SOLICITATION)),
         accept(discovery(ADVERTISEMENT)),

@@ -20,7 +20,7 @@ const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
 const STATUS: u16 = 3;
 const ZONE: u16 = 18;
-/// How many entries a namespace has (CTA_STATS_GLOBAL_ENTRIES).
+/// The number of entries in a namespace (CTA_STATS_GLOBAL_ENTRIES).
 const COUNT: u16 = 1;
 /// IPS_SEEN_REPLY.
 const SEEN_REPLY: u32 = 2;
@@ -28,7 +28,7 @@ const SEEN_REPLY: u32 = 2;
 const SOURCE: [u16; 3] = [1, 3, 2];
 const DESTINATION: [u16; 3] = [2, 4, 3];
 
-/// The connections of a firewall's namespace.
+/// The conntrack entries of a firewall's namespace.
 pub(super) struct Connections<'f>(&'f mut Firewall);
 
 /// A conntrack entry. Ports are 0 in protocols that have none.
@@ -122,7 +122,7 @@ impl Firewall {
         family: Family,
         is_stale: impl Fn(&Flow) -> bool,
     ) -> Result<(), NetlinkError> {
-        // To list them the kernel goes through those of all namespaces.
+        // Count first, because a dump walks the entries of all namespaces.
         let count = NftMessage::of_connections(Tracked::Count, family, Attributes::default());
         let counted = self.0.request(|| "count connections".to_owned(), (count, 0)).await?;
         if counted.iter().any(|one| one.attribute(COUNT) == Some(&[0; 4])) {

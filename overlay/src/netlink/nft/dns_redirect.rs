@@ -1,7 +1,7 @@
-//! DNS queries of a sandbox, led to a resolver in front of the one that the sandbox has.
+//! Redirects a sandbox's DNS queries to Weft's resolver, in front of the sandbox's own DNS server.
 //!
 //! ```text
-//! table ip weft-names-PORT {               # goes with the socket that made it
+//! table ip weft-names-PORT {               # deleted when its socket closes
 //!   flags owner
 //!   chain output { type filter hook output priority -350; ip daddr SERVER jump queries }
 //!   chain postrouting { type filter hook postrouting priority 350; ip saddr SERVER jump answers }
@@ -9,16 +9,16 @@
 //!   chain answers { udp sport PORT udp sport set 53 }      # both the same for tcp
 //! }
 //! ```
-//! The kernel deletes the table when the socket closes, however that comes: then the server behind
-//! answers again by itself. Conntrack runs between the two rewrites and sees a plain connection to
-//! PORT. So the sandbox's firewall sees what it sees with Docker's DNAT, and yet no conntrack entry
-//! ties a client to a resolver that has exited.
+//! The kernel deletes the table when the socket closes for any reason, and queries reach the
+//! original server again. Conntrack runs between the two rewrites and sees an ordinary connection
+//! to PORT. So the sandbox's firewall sees the same packets as with Docker's DNAT, but no conntrack
+//! entry ties a client to a resolver that has exited.
 //!
 //! Recent kernels forbid these rewrites in a namespace that another user namespace owns, as with
 //! `userns-remap`. There queries are redirected by DNAT.
 //!
-//! Kernels before 5.12 have no tables with an owner. There a query is led on while SERVER is in a
-//! set whose element lasts for seconds, and the resolver puts it in again and again.
+//! Kernels before 5.12 have no owned tables. There, queries are redirected only while SERVER is in
+//! a set whose element expires after a few seconds, and the resolver keeps renewing it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -32,24 +32,24 @@ use super::message::Family;
 use super::rule::{self, ChainId, Change, Firewall, Hook, Place};
 use super::{Namespace, NetlinkError, OUTPUT_HOOK, POSTROUTING_HOOK};
 
-/// Marks the resolver's own queries, which go to the server behind.
+/// Marks the resolver's own queries, which go to the original server.
 pub const MARK: u32 = 0x7765_6674;
 /// How often [`Lookups::renew`] has to be called.
 pub const RENEW_EVERY: Duration = Duration::from_secs(1);
 
-/// How the names of the tables begin. A port is one resolver's: an earlier one may still be there.
+/// The table name prefix. The port follows, because an earlier resolver's table may still exist.
 const TABLE: &str = "weft-names-";
-/// The set that says whether the resolver is there.
+/// The set that has an element while the resolver is running.
 const ALIVE: &str = "alive";
-/// How long it says so.
+/// The timeout of that element.
 const ALIVE_FOR: Duration = Duration::from_secs(3);
-/// Before connections are looked up, and before the engine's own rules.
+/// Before conntrack and before the engine's own rules.
 const REWRITE_QUERIES: Hook = Hook { kind: "filter", number: OUTPUT_HOOK, priority: -350 };
 /// After the sandbox's output filters and source NAT.
 const REWRITE_ANSWERS: Hook = Hook { kind: "filter", number: POSTROUTING_HOOK, priority: 350 };
 /// Before the engine's DNAT, at -100.
 const DNAT_QUERIES: Hook = Hook { kind: "nat", number: OUTPUT_HOOK, priority: -120 };
-/// Where DNS is served (RFC 1035).
+/// The DNS port (RFC 1035).
 const DNS: u16 = 53;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
@@ -59,19 +59,19 @@ const UDP: u8 = 17;
 pub struct Resolver {
     /// The address that the sandbox's own queries go to.
     pub server: Ipv4Addr,
-    /// The resolver's port there, by UDP.
+    /// The resolver's UDP port at that address.
     pub udp: u16,
-    /// The same by TCP.
+    /// The resolver's TCP port at that address.
     pub tcp: u16,
 }
 
-/// What ends a table whose resolver is gone.
+/// How the redirect ends when the resolver exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ends {
-    /// The kernel, as its socket closes.
-    WithItsOwner,
-    /// Time.
-    Unrenewed,
+enum Expiry {
+    /// The kernel deletes the table when its socket closes.
+    OnSocketClose,
+    /// The set element times out.
+    OnTimeout,
 }
 
 /// How a query gets the resolver's port.
@@ -81,38 +81,38 @@ enum Redirect {
     Dnat,
 }
 
-/// Queries are led to a resolver as long as this is there.
+/// Redirects a sandbox's DNS queries until it is dropped.
 #[derive(Debug)]
 pub struct Lookups {
     firewall: Firewall,
     to: Resolver,
-    ends: Ends,
+    expiry: Expiry,
 }
 
 impl Lookups {
-    /// Leads the queries of a sandbox to a resolver in it.
+    /// Redirects a sandbox's queries to a resolver that listens inside it.
     ///
     /// # Errors
     /// The kernel refuses.
     pub async fn lead(namespace: &Namespace, to: Resolver) -> Result<Self, NetlinkError> {
         let firewall = Firewall::open(namespace).await?;
-        let mut lookups = Self { firewall, to, ends: Ends::WithItsOwner };
+        let mut lookups = Self { firewall, to, expiry: Expiry::OnSocketClose };
         let made = lookups.make(Vec::new()).await;
         let is_unknown =
             |error: &NetlinkError| error.is(Errno::EINVAL) || error.is(Errno::EOPNOTSUPP);
         match made {
-            Err(error) if is_unknown(&error) => lookups.lead_for_a_time().await?,
+            Err(error) if is_unknown(&error) => lookups.redirect_with_timeout().await?,
             made => made?,
         }
         Ok(lookups)
     }
 
-    /// Leads queries by a table that somebody has to renew.
+    /// Redirects queries with a table that needs periodic renewal.
     ///
     /// # Errors
     /// The kernel refuses.
-    async fn lead_for_a_time(&mut self) -> Result<(), NetlinkError> {
-        self.ends = Ends::Unrenewed;
+    async fn redirect_with_timeout(&mut self) -> Result<(), NetlinkError> {
+        self.expiry = Expiry::OnTimeout;
         let chains = self.firewall.chains().await?.into_iter().map(|chain| chain.id);
         let mut left: Vec<String> = chains
             .filter(|chain| chain.family == Family::Ip && chain.table.starts_with(TABLE))
@@ -140,9 +140,9 @@ impl Lookups {
     ) -> Result<(), NetlinkError> {
         let (queries, answers) = (self.chain("queries"), self.chain("answers"));
         let table = &queries.table;
-        match self.ends {
-            Ends::WithItsOwner => changes.push(rule::add_owned_table(Family::Ip, table)),
-            Ends::Unrenewed => {
+        match self.expiry {
+            Expiry::OnSocketClose => changes.push(rule::add_owned_table(Family::Ip, table)),
+            Expiry::OnTimeout => {
                 changes.push(rule::add_table(Family::Ip, table));
                 changes.push(rule::add_set_of_addresses(Family::Ip, table, ALIVE));
                 changes.extend(self.renewal());
@@ -165,10 +165,10 @@ impl Lookups {
             changes.push(rule::add_rule(&base, Place::Tail, &chain.chain, jump));
         }
         for (protocol, port, name) in [(UDP, self.to.udp, "udp"), (TCP, self.to.tcp, "tcp")] {
-            let query = match self.ends {
-                Ends::WithItsOwner => Expressions::default(),
-                // The set has the address that the packet goes to.
-                Ends::Unrenewed => {
+            let query = match self.expiry {
+                Expiry::OnSocketClose => Expressions::default(),
+                // Look up the packet's destination address in the set.
+                Expiry::OnTimeout => {
                     let to_server = Expressions::default();
                     to_server.own_address(Side::Destination, Is::Equal, server).among(ALIVE)
                 }
@@ -187,7 +187,7 @@ impl Lookups {
                 changes.push(rule::add_rule(chain, Place::Tail, &comment, expressions));
             }
         }
-        self.firewall.transact(|| "lead DNS queries to a resolver".to_owned(), changes).await
+        self.firewall.transact(|| "redirect DNS queries to the resolver".to_owned(), changes).await
     }
 
     fn chain(&self, chain: &str) -> ChainId {
@@ -203,24 +203,24 @@ impl Lookups {
         ]
     }
 
-    /// Says that the resolver is still there, to kernels that do not see it.
+    /// Renews the redirect on kernels without owned tables.
     ///
     /// # Errors
     /// The kernel refuses: the table is gone.
     pub async fn renew(&mut self) -> Result<(), NetlinkError> {
-        let changes = match self.ends {
-            Ends::WithItsOwner => Vec::new(),
-            Ends::Unrenewed => self.renewal().into(),
+        let changes = match self.expiry {
+            Expiry::OnSocketClose => Vec::new(),
+            Expiry::OnTimeout => self.renewal().into(),
         };
         self.firewall.transact(|| "renew a resolver's table".to_owned(), changes).await
     }
 
-    /// Leads no further query here; answers to those that came still pass.
+    /// Stops redirecting new queries. Responses to earlier queries still pass.
     ///
     /// # Errors
     /// The kernel refuses: the table is gone.
     pub async fn end_queries(&mut self) -> Result<(), NetlinkError> {
         let changes = vec![rule::flush_chain(&self.chain("queries"))];
-        self.firewall.transact(|| "lead no further DNS query".to_owned(), changes).await
+        self.firewall.transact(|| "stop redirecting DNS queries".to_owned(), changes).await
     }
 }

@@ -1,4 +1,4 @@
-//! What a rule is made of: loads into a register, comparisons, verdicts.
+//! nftables expressions: register loads, comparisons and verdicts.
 
 use std::net::IpAddr;
 
@@ -12,9 +12,9 @@ const ELEMENT: u16 = 1;
 const VALUE: u16 = 1;
 /// The register all expressions here use (NFT_REG_1, 16 octets).
 pub(super) const REGISTER: u32 = 1;
-/// The first of four octets (NFT_REG32_00), which is the beginning of that one.
+/// The first 4-octet register (NFT_REG32_00), which overlaps the start of `REGISTER`.
 const FIRST_SMALL: u32 = 8;
-/// Another one, for a port beside an address (NFT_REG_2).
+/// A second register, for the port that accompanies an address (NFT_REG_2).
 const PORT_REGISTER: u32 = 2;
 /// The register of the verdict (NFT_REG_VERDICT).
 const VERDICT_REGISTER: u32 = 0;
@@ -22,7 +22,7 @@ const VERDICT_REGISTER: u32 = 0;
 /// A connection's mark (NFT_CT_MARK).
 const CONNECTION_MARK: u32 = 3;
 
-/// What is known about a packet beside its octets (enum nft_meta_keys).
+/// Packet metadata (enum nft_meta_keys).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Meta {
     EtherType = 1,
@@ -42,14 +42,14 @@ pub(crate) enum Is {
     Other = 1,
 }
 
-/// One end of a packet's way.
+/// A packet's source or destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     Source,
     Destination,
 }
 
-/// Octets of a packet, by the header they are in (enum nft_payload_bases).
+/// A range of octets, relative to one of the packet's headers (enum nft_payload_bases).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Field {
     base: u32,
@@ -105,15 +105,15 @@ impl Expressions {
         self.bitwise(mask, &vec![0; mask.len()])
     }
 
-    /// Keeps the bits of a mask, then turns some others round.
-    fn bitwise(self, mask: &[u8], turned: &[u8]) -> Self {
+    /// ANDs the register with `mask`, then XORs it with `xor`.
+    fn bitwise(self, mask: &[u8], xor: &[u8]) -> Self {
         let length = u32::try_from(mask.len()).expect("a mask is as long as an address");
         let data = Attributes::default()
             .number(1, REGISTER)
             .number(2, REGISTER)
             .number(3, length)
             .nest(4, Attributes::default().bytes(VALUE, mask))
-            .nest(5, Attributes::default().bytes(VALUE, turned));
+            .nest(5, Attributes::default().bytes(VALUE, xor));
         self.push("bitwise", data)
     }
 
@@ -121,7 +121,7 @@ impl Expressions {
         self.push("meta", Attributes::default().number(1, REGISTER).number(2, key as u32))
     }
 
-    /// The link has this name: `iifname NAME`. As iptables writes it, so that it can read it.
+    /// `iifname NAME`, encoded as iptables does, so that iptables can read it.
     pub(crate) fn link(self, key: Meta, name: &str) -> Self {
         let mut value = name.as_bytes().to_vec();
         value.push(0);
@@ -139,7 +139,7 @@ impl Expressions {
         self.load_meta(Meta::Protocol).compare(Is::Equal, &[family]).own_address(side, is, network)
     }
 
-    /// The same in a table that is for one family.
+    /// Like `address`, for a table of one address family.
     pub(crate) fn own_address(self, side: Side, is: Is, network: IpNetwork) -> Self {
         let (family, octets, mask) = match (network.network(), network.mask()) {
             (IpAddr::V4(ip), IpAddr::V4(mask)) => {
@@ -172,12 +172,12 @@ impl Expressions {
         self.push("payload", payload)
     }
 
-    /// What was compared last is in a set: `@SET`.
+    /// The last loaded value is in a set: `@SET`.
     pub(crate) fn among(self, set: &str) -> Self {
         self.push("lookup", Attributes::default().text(1, set).number(2, REGISTER))
     }
 
-    /// Loads octets one behind the other, each part from a register of its own on.
+    /// Loads fields as a concatenation. Each field starts at a register boundary.
     pub(crate) fn together(self, fields: &[Field]) -> Self {
         let mut register = FIRST_SMALL;
         fields.iter().fold(self, |loaded, field| {
@@ -187,17 +187,17 @@ impl Expressions {
         })
     }
 
-    /// What was loaded together is in a set, as far as its keys go: `@SET`.
+    /// The loaded concatenation, up to the set's key length, is in a set: `@SET`.
     pub(crate) fn all_among(self, set: &str) -> Self {
         self.push("lookup", Attributes::default().text(1, set).number(2, FIRST_SMALL))
     }
 
-    /// Some octets are these.
+    /// The field equals the value.
     pub(crate) fn field(self, field: Field, value: &[u8]) -> Self {
         self.load_field(field, REGISTER).compare(Is::Equal, value)
     }
 
-    /// Some octets are not these.
+    /// The field differs from the value.
     pub(crate) fn other_field(self, field: Field, value: &[u8]) -> Self {
         self.load_field(field, REGISTER).compare(Is::Other, value)
     }
@@ -211,13 +211,13 @@ impl Expressions {
         self.push("payload", payload)
     }
 
-    /// The frame carries this: `ether type NUMBER`.
+    /// The frame has this EtherType: `ether type NUMBER`.
     pub(crate) fn ether_type(self, number: u16) -> Self {
         self.load_meta(Meta::EtherType).compare(Is::Equal, &number.to_be_bytes())
     }
 
     /// The frame is neither broadcast nor multicast: `ether daddr & 01:00:00:00:00:00 == 0`.
-    pub(crate) fn for_one_receiver(self) -> Self {
+    pub(crate) fn unicast(self) -> Self {
         self.load_field(Field::link(0, 1), REGISTER).mask(&[1]).compare(Is::Equal, &[0])
     }
 
@@ -226,7 +226,7 @@ impl Expressions {
         self.load_meta(Meta::Transport).compare(Is::Equal, &[protocol])
     }
 
-    /// The packet belongs to a connection that is known: `ct state established,related`.
+    /// The packet belongs to a known connection: `ct state established,related`.
     pub(crate) fn known_connection(self) -> Self {
         const STATE_KEY: u32 = 0;
         const ESTABLISHED_OR_RELATED: u32 = 2 | 4;
@@ -235,7 +235,7 @@ impl Expressions {
             .compare(Is::Other, &0u32.to_ne_bytes())
     }
 
-    /// The destination of the packet's connection was changed: `ct status dnat`.
+    /// The packet's connection has DNAT applied: `ct status dnat`.
     pub(crate) fn redirected(self) -> Self {
         const STATUS_KEY: u32 = 2;
         const DESTINATION_CHANGED: u32 = 1 << 5;
@@ -249,13 +249,13 @@ impl Expressions {
         self.load_connection_mark().mask(&bit.to_ne_bytes()).compare(Is::Other, &0u32.to_ne_bytes())
     }
 
-    /// Gives the connection's mark a bit: `ct mark set ct mark or BIT`.
+    /// Sets a bit in the conntrack mark: `ct mark set ct mark or BIT`.
     pub(crate) fn mark_connection(self, bit: u32) -> Self {
         let kept = Attributes::default().number(2, CONNECTION_MARK).number(4, REGISTER);
         self.load_connection_mark().with_bit(bit).push("ct", kept)
     }
 
-    /// Gives the packet's mark a bit: `meta mark set mark or BIT`.
+    /// Sets a bit in the packet mark: `meta mark set mark or BIT`.
     pub(crate) fn mark_packet(self, bit: u32) -> Self {
         let kept = Attributes::default().number(2, Meta::Mark as u32).number(3, REGISTER);
         self.load_meta(Meta::Mark).with_bit(bit).push("meta", kept)
@@ -269,7 +269,7 @@ impl Expressions {
         self.bitwise(&(!bit).to_ne_bytes(), &bit.to_ne_bytes())
     }
 
-    /// The destination is an address of this host's: `fib daddr type local`.
+    /// The destination is a local address: `fib daddr type local`.
     pub(crate) fn local_destination(self) -> Self {
         const ADDRESS_TYPE: u32 = 3;
         const OF_DESTINATION: u32 = 2;
@@ -294,11 +294,11 @@ impl Expressions {
         self.transport(protocol).push("payload", payload).compare(Is::Equal, &port.to_be_bytes())
     }
 
-    /// Gives the packet another port: `udp dport set PORT`.
+    /// Rewrites a port: `udp dport set PORT`.
     pub(crate) fn set_port(self, side: Side, protocol: u8, port: u16) -> Self {
         const TCP: u8 = 6;
         const INTERNET_CHECKSUM: u32 = 1;
-        // Where the header has its checksum.
+        // The checksum's offset in the transport header.
         let checksum = if protocol == TCP { 16 } else { 6 };
         let payload = port_field(Attributes::default(), side)
             .number(5, REGISTER)
@@ -312,12 +312,12 @@ impl Expressions {
         self.load_meta(Meta::Mark).compare(Is::Other, &mark.to_ne_bytes())
     }
 
-    /// No connection is kept for the packet: `notrack`.
+    /// Exempts the packet from conntrack: `notrack`.
     pub(crate) fn untracked(self) -> Self {
         self.push("notrack", Attributes::default())
     }
 
-    /// Ends with a change of the destination: `dnat ip to ADDRESS:PORT`.
+    /// Applies DNAT: `dnat ip to ADDRESS:PORT`.
     pub(crate) fn dnat(self, to: IpAddr, port: u16) -> Self {
         const DESTINATION: u32 = 1;
         let (family, octets) = match to {
@@ -332,16 +332,16 @@ impl Expressions {
         self.load(REGISTER, &octets).load(PORT_REGISTER, &port.to_be_bytes()).push("nat", change)
     }
 
-    /// Goes where a map of addresses leads the destination: `ip daddr vmap @MAP`.
-    pub(crate) fn lead_destination(self, family: Family, map: &str) -> Self {
+    /// Looks up the destination in a verdict map: `ip daddr vmap @MAP`.
+    pub(crate) fn destination_vmap(self, family: Family, map: &str) -> Self {
         let lookup = Attributes::default().text(1, map).number(2, REGISTER);
         self.load_address(Side::Destination, family)
             .push("lookup", lookup.number(3, VERDICT_REGISTER))
     }
 
-    /// Ends with a change of the destination to one of a map's, by chance:
-    /// `dnat to numgen random mod COUNT map { … }`. The map has a number in the transaction.
-    pub(crate) fn dnat_by_chance(
+    /// Applies DNAT to a random address from a map: `dnat to numgen random mod COUNT map { … }`.
+    /// `map_number` is the map's id in the transaction.
+    pub(crate) fn dnat_random(
         self,
         family: Family,
         count: u32,
@@ -365,7 +365,7 @@ impl Expressions {
         self.push("immediate", Attributes::default().number(1, register).nest(2, value))
     }
 
-    /// Goes on in another chain, and comes back: `jump CHAIN`.
+    /// Calls another chain: `jump CHAIN`.
     pub(crate) fn jump(self, chain: &str) -> Self {
         const JUMP: u32 = (-3i32).cast_unsigned();
         let code = Attributes::default().number(1, JUMP).text(2, chain);
@@ -385,13 +385,13 @@ impl Expressions {
         self.push("immediate", Attributes::default().number(1, VERDICT_REGISTER).nest(2, data))
     }
 
-    /// Ends with a change of the source address to the outgoing link's: `masquerade`.
+    /// Applies source NAT to the outgoing link's address: `masquerade`.
     pub(crate) fn masquerade(self) -> Self {
         self.push("masq", Attributes::default())
     }
 }
 
-/// Where a transport header has a port.
+/// Appends the position of a port in the transport header.
 fn port_field(before: Attributes, side: Side) -> Attributes {
     let offset = match side {
         Side::Source => 0,

@@ -1,18 +1,18 @@
-//! firewalld's rules. Its chain for forwarded packets accepts by policy and ends in a rule that
-//! rejects, so it does not look like one that drops. Before version 1.0 no new connection of a link
-//! that is in no zone passes it.
+//! Detects firewalld. Its forward chain has an accept policy but ends in a reject rule, so the
+//! policy does not reveal it. Before version 1.0, it rejects new connections from links in no zone.
 
 use super::{FORWARD_HOOK, Firewall};
 use crate::netlink::error::NetlinkError;
 use crate::netlink::namespace::Namespace;
 
 const TABLE: &str = "firewalld";
-/// What goes in by a zone has a chain of its own before 1.0; later one chain is both ways.
+/// The prefix of per-zone inbound chains before 1.0. Later versions use one chain for both
+/// directions.
 const INTO_ZONE: &str = "filter_FWDI_";
 /// Exists while the zone that accepts everything has a source or an interface.
 const TRUSTED: &str = "filter_FWDI_trusted";
 
-/// Tells whether firewalld is there and rejects what networks send out.
+/// Whether firewalld is active and rejects the networks' egress traffic.
 ///
 /// # Errors
 /// When the kernel has no nftables.

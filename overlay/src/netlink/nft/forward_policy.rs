@@ -1,12 +1,12 @@
-//! The policy of Docker's chain for forwarded packets. Docker sets it to drop only where it turned
-//! forwarding on itself; where somebody else did before, Weft for one, it stays accept.
+//! The policy of Docker's FORWARD chain. Docker sets it to drop only if Docker enabled forwarding.
+//! If another program, such as Weft, did so first, the policy stays accept.
 
 use super::message::Family;
 use super::{DOCKER_USER, FORWARD, FORWARD_HOOK, Firewall};
 use crate::netlink::error::NetlinkError;
 use crate::netlink::namespace::Namespace;
 
-/// Tells whether a Docker Engine has its rules here, and whatever they leave over is forwarded.
+/// Whether Docker Engine's rules are installed and the FORWARD policy is accept.
 ///
 /// # Errors
 /// When the kernel has no nftables.

@@ -9,9 +9,9 @@
 //!   chain vxlan { hook forward; oifgroup OURS udp dport PORT drop }
 //! }
 //! ```
-//! On the host, a table of the same name drops what the bridges of container engines send to the
-//! VXLAN port. Masquerading would give such packets a member's address. It also keeps Weft's
-//! containers out of Docker's user-defined bridge networks.
+//! On the host, a table of the same name drops packets from container engines' bridges to the VXLAN
+//! port. Masquerading would give such packets a member's address. It also keeps Weft's containers
+//! out of Docker's user-defined bridge networks.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -140,7 +140,7 @@ impl Firewall {
         self.ensure_guard(chains).await
     }
 
-    /// Removes the table; an absent one is a success.
+    /// Removes the table if it exists.
     pub(crate) async fn remove_guard(&mut self) -> Result<(), NetlinkError> {
         let changes = vec![rule::delete_table(Family::Inet, TABLE)];
         let removed = self.transact(|| format!("remove table `{TABLE}`"), changes).await;

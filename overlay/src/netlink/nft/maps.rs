@@ -1,4 +1,4 @@
-//! Maps of nftables: from an address to a chain, and from a number to an address.
+//! nftables sets and maps: from an address to a chain, and from a number to an address.
 
 use std::net::IpAddr;
 
@@ -7,36 +7,36 @@ use netlink_packet_core::NLM_F_CREATE;
 use super::message::{Attributes, Family, NftMessage, Verb};
 use super::rule::Change;
 
-/// Marks a set as a map (NFT_SET_MAP), as one rule's, and as one that stays as it is.
+/// Set flags: NFT_SET_MAP, NFT_SET_ANONYMOUS and NFT_SET_CONSTANT.
 const MAP: u32 = 8;
 const ANONYMOUS: u32 = 1;
 const CONSTANT: u32 = 2;
-/// What the kernel makes names of maps of that are one rule's.
-pub(super) const OF_RULE: &str = "__map%d";
-/// The number of the map to chains in its transaction. Those of rules follow.
+/// The template from which the kernel names anonymous maps.
+pub(super) const ANONYMOUS_NAME: &str = "__map%d";
+/// The verdict map's id in its transaction. Anonymous maps use the following ids.
 pub(super) const TO_CHAINS: u32 = 1;
-/// The type of data that says where to go on (NFT_DATA_VERDICT).
+/// The data type of verdicts (NFT_DATA_VERDICT).
 const VERDICT: u32 = 0xffff_ff00;
 /// Types of keys and data, as `nft` lists them.
 const INTEGER: u32 = 4;
 const IPV4_ADDRESS: u32 = 7;
 const IPV6_ADDRESS: u32 = 8;
-/// Elements in one message, which has a length of 16 bits.
+/// Elements per message, limited by the 16-bit attribute length.
 const ELEMENTS_MAX: usize = 512;
 /// An element of a list (NFTA_LIST_ELEM).
 const ELEMENT: u16 = 1;
 
-/// A set without data, and what its members are.
+/// The definition of a set without data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Member {
+pub(super) struct SetDefinition {
     pub(super) set: &'static str,
-    /// Type, or several that are read as one key.
+    /// The key type, which may be a concatenation.
     pub(super) kind: u32,
     /// In octets.
     pub(super) length: u32,
 }
 
-impl Member {
+impl SetDefinition {
     /// `nft add set FAMILY TABLE NAME { type KIND; }`, with its number in the transaction.
     pub(super) fn add(self, family: Family, table: &str, number: u32) -> Change {
         let attributes = Attributes::default()
@@ -69,7 +69,7 @@ pub(super) fn members(
 
 /// `nft add set inet TABLE NAME { type ipv4_addr; counter; }`, with its number in the transaction.
 pub(super) fn add_counting_set(family: Family, table: &str, name: &str, number: u32) -> Change {
-    /// What each element has one of (NFTA_SET_EXPR).
+    /// The per-element expression (NFTA_SET_EXPR).
     const EXPRESSION: u16 = 17;
     let (kind, length) = address_type(family);
     let attributes = Attributes::default()
@@ -92,20 +92,20 @@ pub(super) fn add_map_to_chains(family: Family, table: &str, name: &str) -> Chan
         .number(4, kind)
         .number(5, length)
         .number(6, VERDICT)
-        // Names it within its transaction.
+        // The set's id in this transaction.
         .number(10, TO_CHAINS);
     (NftMessage::new(Verb::NewSet, family, attributes), NLM_F_CREATE)
 }
 
-/// The map in a rule `dnat to numgen random mod 2 map { 0 : ADDRESS, 1 : … }`, which goes with the
-/// rule. The rule names it by its number in the transaction.
+/// The anonymous map of a rule `dnat to numgen random mod 2 map { 0 : ADDRESS, 1 : … }`. The rule
+/// refers to it by its id in the transaction, and it is deleted with the rule.
 pub(super) fn map_to_addresses(
     family: Family,
     table: &str,
     number: u32,
     addresses: impl Iterator<Item = IpAddr>,
 ) -> Vec<Change> {
-    // A number that the kernel draws is in its own byte order.
+    // `numgen` produces numbers in host byte order.
     let elements = (0u32..).zip(addresses).map(|(number, address)| {
         (number.to_ne_bytes().to_vec(), Attributes::default().bytes(1, &octets(address)))
     });
@@ -114,7 +114,7 @@ pub(super) fn map_to_addresses(
     let (kind, length) = address_type(family);
     let attributes = Attributes::default()
         .text(1, table)
-        .text(2, OF_RULE)
+        .text(2, ANONYMOUS_NAME)
         .number(3, MAP | ANONYMOUS | CONSTANT)
         .number(4, INTEGER)
         .number(5, 4)
@@ -123,7 +123,7 @@ pub(super) fn map_to_addresses(
         .nest(9, Attributes::default().number(1, count))
         .number(10, number);
     let map = (NftMessage::new(Verb::NewSet, family, attributes), NLM_F_CREATE);
-    [map].into_iter().chain(add_elements(family, table, OF_RULE, number, elements)).collect()
+    [map].into_iter().chain(add_elements(family, table, ANONYMOUS_NAME, number, elements)).collect()
 }
 
 const fn address_type(family: Family) -> (u32, u32) {
@@ -134,7 +134,7 @@ const fn address_type(family: Family) -> (u32, u32) {
 }
 
 /// `nft add element FAMILY TABLE MAP { ADDRESS : goto CHAIN }`, for each.
-pub(super) fn lead_to_chains<'a>(
+pub(super) fn add_goto_elements<'a>(
     family: Family,
     table: &str,
     map: &str,

@@ -1,5 +1,5 @@
-//! The frame of an nftables message, and its attributes: numbers in network byte order, unlike
-//! those of routing messages.
+//! nftables netlink messages and attributes. Unlike in rtnetlink, numbers are in network byte
+//! order.
 
 use netlink_packet_core::{DecodeError, NetlinkDeserializable, NetlinkHeader, NetlinkSerializable};
 
@@ -7,14 +7,14 @@ use netlink_packet_core::{DecodeError, NetlinkDeserializable, NetlinkHeader, Net
 const SUBSYSTEM: u16 = 10;
 /// Begins a transaction (NFNL_MSG_BATCH_BEGIN).
 const BATCH_BEGIN: u16 = 16;
-/// Ends it, and carries it out (NFNL_MSG_BATCH_END).
+/// Commits a transaction (NFNL_MSG_BATCH_END).
 const BATCH_END: u16 = 17;
 /// Family, version, resource (struct nfgenmsg).
 pub(super) const HEADER_LEN: usize = 4;
-/// Marks an attribute made of attributes (NLA_F_NESTED).
+/// Marks a nested attribute (NLA_F_NESTED).
 const NESTED: u16 = 1 << 15;
 
-/// What is done to what (enum nf_tables_msg_types).
+/// nftables message types (enum nf_tables_msg_types).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verb {
     NewTable = 0,
@@ -41,7 +41,7 @@ impl Verb {
     }
 }
 
-/// What is done to tracked connections (enum cntl_msg_types).
+/// Conntrack message types (enum cntl_msg_types).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tracked {
     New = 0,
@@ -58,7 +58,7 @@ pub(crate) enum Family {
     /// IPv4 and IPv6 in one table.
     Inet = 1,
     Ip = 2,
-    /// Frames that a bridge passes on.
+    /// Bridged frames.
     Bridge = 7,
     Ip6 = 10,
 }
@@ -83,7 +83,7 @@ impl NftMessage {
         Self { kind: verb.kind(), bytes }
     }
 
-    /// A message about connections that the kernel tracks, and no rules.
+    /// Creates a conntrack message.
     pub(crate) fn of_connections(verb: Tracked, family: Family, attributes: Attributes) -> Self {
         const CONNECTIONS: u16 = 1;
         let kind = CONNECTIONS << 8 | verb as u16;
@@ -95,7 +95,7 @@ impl NftMessage {
         Self { kind: BATCH_BEGIN, bytes: Self::batch_header() }
     }
 
-    /// The message that ends it.
+    /// The message that commits a transaction.
     pub(crate) fn end() -> Self {
         Self { kind: BATCH_END, bytes: Self::batch_header() }
     }
@@ -105,17 +105,17 @@ impl NftMessage {
         vec![Family::Any as u8, 0, high, low]
     }
 
-    /// The family the kernel wrote, where it is one of those that matter here.
+    /// The message's family, if it is `inet`, `ip` or `ip6`.
     pub(crate) fn family(&self) -> Option<Family> {
         Family::from_octet(*self.bytes.first()?)
     }
 
-    /// Finds an attribute of the outermost level.
+    /// Finds a top-level attribute.
     pub(crate) fn attribute(&self, kind: u16) -> Option<&[u8]> {
         find(self.bytes.get(HEADER_LEN..)?, kind)
     }
 
-    /// Finds a text.
+    /// Finds a string attribute.
     pub(crate) fn text(&self, kind: u16) -> Option<&str> {
         let value = self.attribute(kind)?;
         std::str::from_utf8(value.strip_suffix(b"\0").unwrap_or(value)).ok()
@@ -144,12 +144,12 @@ impl NetlinkDeserializable for NftMessage {
     }
 }
 
-/// Finds an attribute among attributes.
+/// Finds an attribute by type.
 pub(crate) fn find(attributes: &[u8], wanted: u16) -> Option<&[u8]> {
     each(attributes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value)
 }
 
-/// Reads attributes, each with its kind, up to the first that is damaged.
+/// Iterates over attributes as (type, value), up to the first malformed one.
 pub(crate) fn each(mut attributes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let [l0, l1, k0, k1, ..] = *attributes else { return None };
@@ -160,13 +160,13 @@ pub(crate) fn each(mut attributes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> 
     })
 }
 
-/// Attributes being written.
+/// A builder of attributes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Attributes(Vec<u8>);
 
 impl Attributes {
     pub(crate) fn bytes(mut self, kind: u16, value: &[u8]) -> Self {
-        let length = u16::try_from(4 + value.len()).expect("an attribute of ours is short");
+        let length = u16::try_from(4 + value.len()).expect("Weft's attributes are below 64 KiB");
         self.0.extend(length.to_ne_bytes());
         self.0.extend(kind.to_ne_bytes());
         self.0.extend(value);
@@ -188,7 +188,7 @@ impl Attributes {
         self.bytes(kind, &value.to_be_bytes())
     }
 
-    /// Attributes that were read, as they are.
+    /// Nests attributes that are already encoded.
     pub(crate) fn nested(self, kind: u16, inner: &[u8]) -> Self {
         self.bytes(kind | NESTED, inner)
     }

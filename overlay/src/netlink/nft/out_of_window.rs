@@ -6,14 +6,14 @@
 use std::collections::BTreeSet;
 
 use super::expression::{Expressions, Field, Verdict};
-use super::maps::{self, Member};
+use super::maps::{self, SetDefinition};
 use super::message::{Attributes, Family, NftMessage, Verb};
 use super::rule::{self, Change, Hook, Place};
 use super::{INPUT_HOOK, TABLE, ours};
 use crate::publish::{Protocol, PublishedPort};
 
 /// A set of type `inet_service`.
-const PORTS: Member = Member { set: "published-tcp", kind: 13, length: 2 };
+const PORTS: SetDefinition = SetDefinition { set: "published-tcp", kind: 13, length: 2 };
 const DESTINATION_PORT: Field = Field::transport(2, 2);
 
 /// The changes that protect exactly these ports, whatever is there. Without a TCP port, the chain

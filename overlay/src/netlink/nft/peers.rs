@@ -1,6 +1,5 @@
-//! Counts packets of tunnels by the other host, where they take the plain way: once before the
-//! host's firewall and once behind it. What is missing there, it has dropped. Probes are not
-//! counted.
+//! Counts VXLAN packets on the bridge path per peer, before and after the host's firewall. The
+//! difference is the number of packets that the firewall dropped. Probes are not counted.
 //!
 //! ```text
 //! table inet weft-peers {
@@ -26,14 +25,14 @@ use crate::netlink::traffic::{Flow, Traffic};
 
 pub(super) const TABLE: &str = "weft-peers";
 const UDP: u8 = 17;
-/// Behind UDP's header and VXLAN's flags.
+/// The VNI, after the UDP header and the VXLAN flags.
 const VNI: Field = Field::transport(12, 3);
-/// The inner frame's header, which is among what a tunnel adds to a packet.
+/// The length of the inner Ethernet header, which is part of the tunnel overhead.
 const ETHERNET: u32 = 14;
-/// Around filters, and between the two places where addresses are translated.
+/// Before and after the filter chains, and between DNAT and SNAT.
 const PRIORITIES: [i32; 2] = [-99, 99];
 
-/// A direction, and the names of its sets and chains before the firewall and behind it.
+/// A direction, and the names of its sets and chains before and after the firewall.
 struct Direction {
     hook: u32,
     peer: Side,
@@ -50,7 +49,7 @@ fn chain(name: &str) -> ChainId {
 }
 
 impl Firewall {
-    /// Counts from nothing, for these hosts of one family and no others.
+    /// Restarts counting from zero for exactly these hosts, which must be of one address family.
     pub(crate) async fn count_peers(
         &mut self,
         hosts: &BTreeSet<IpAddr>,
@@ -76,20 +75,20 @@ impl Firewall {
                 changes.push(rule::add_rule(&chain, Place::Tail, "weft peers", counted));
             }
         }
-        self.transact(|| "count packets of tunnels".to_owned(), changes).await
+        self.transact(|| "add per-peer traffic counters".to_owned(), changes).await
     }
 
-    /// `nft delete table inet weft-peers`, where there is one.
+    /// `nft delete table inet weft-peers`, if the table exists.
     pub(crate) async fn count_no_peers(&mut self) -> Result<(), NetlinkError> {
-        // A transaction that is refused takes far longer than a look.
+        // A failed transaction takes far longer than this check.
         if self.chains().await?.iter().all(|chain| chain.id.table != TABLE) {
             return Ok(());
         }
         let changes = vec![rule::delete_table(Family::Inet, TABLE)];
-        self.transact(|| "stop counting packets of tunnels".to_owned(), changes).await
+        self.transact(|| "remove per-peer traffic counters".to_owned(), changes).await
     }
 
-    /// Reads what was counted. While packets pass, too few of them may be called dropped.
+    /// Reads the counters. While packets flow, drops may be undercounted.
     pub(crate) async fn counted_peers(
         &mut self,
     ) -> Result<BTreeMap<IpAddr, Traffic>, NetlinkError> {
@@ -99,7 +98,7 @@ impl Firewall {
     }
 
     async fn passed(&mut self, of: &Direction) -> Result<BTreeMap<IpAddr, Flow>, NetlinkError> {
-        // In this order, so that a packet that passes meanwhile is not missed behind the firewall.
+        // Read in this order, so that a packet in between is not counted as dropped.
         let before = self.counters(of.names[0]).await?;
         let mut behind = self.counters(of.names[1]).await?;
         for (host, flow) in &mut behind {
@@ -114,7 +113,7 @@ impl Firewall {
         const ELEMENTS: u16 = 3;
         let named = Attributes::default().text(1, TABLE).text(2, set);
         let request = NftMessage::new(Verb::GetElement, Family::Inet, named);
-        let found = match self.0.dump(|| "read counters of tunnels".to_owned(), request).await {
+        let found = match self.0.dump(|| "read per-peer traffic counters".to_owned(), request).await {
             Err(error) if error.is(Errno::ENOENT) => Vec::new(),
             found => found?,
         };
@@ -133,6 +132,6 @@ fn decode(element: &[u8]) -> Option<(IpAddr, Flow)> {
     let counter = find(find(element, EXPRESSION)?, 2)?;
     let number = |kind| Some(u64::from_be_bytes(find(counter, kind)?.try_into().ok()?));
     let (bytes, packets) = (number(1)?, number(2)?);
-    let around = packets.saturating_mul((mtu::overhead(host, false) - ETHERNET).into());
-    Some((host, Flow { packets, bytes: bytes.saturating_sub(around), dropped: 0 }))
+    let overhead_bytes = packets.saturating_mul((mtu::overhead(host, false) - ETHERNET).into());
+    Some((host, Flow { packets, bytes: bytes.saturating_sub(overhead_bytes), dropped: 0 }))
 }

@@ -1,4 +1,4 @@
-//! Our rules for published ports, there as long as there is one:
+//! The rules for published ports. They exist while at least one port is published:
 //!
 //! ```text
 //! table inet weft {
@@ -8,10 +8,10 @@
 //!   }
 //!   chain output {                        # from this host
 //!     type nat hook output priority dstnat; policy accept;
-//!     ip6 daddr ::1 accept                # the kernel lets no packet from ::1 leave
+//!     ip6 daddr ::1 accept                # the kernel cannot route packets from ::1 elsewhere
 //!     fib daddr type local jump published
 //!   }
-//!   chain published {                     # one rule a port
+//!   chain published {                     # one rule per port
 //!     meta l4proto tcp th dport 8080 MARK dnat ip to 10.1.0.2:80 comment "weft port ENDPOINT .."
 //!   }
 //!   chain turning {
@@ -23,8 +23,9 @@
 //! ```
 //! MARK sets our bits in the conntrack mark and the packet mark, see `nft`.
 //!
-//! Who asks from inside is masqueraded: an endpoint would answer a neighbour directly, under an
-//! address that the neighbour did not ask. So is the host's loopback, which nobody can answer.
+//! Hairpin connections are masqueraded. Otherwise the endpoint would reply to its neighbour
+//! directly, from an address that the neighbour did not connect to. Connections from the host's
+//! loopback are masqueraded too, because endpoints cannot reply to that address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -40,9 +41,9 @@ use crate::netlink::error::NetlinkError;
 use crate::publish::PublishedPort;
 
 const POSTROUTING_HOOK: u32 = 4;
-/// As iptables has it for changes of destinations.
+/// The priority that iptables uses for DNAT.
 const DSTNAT: i32 = -100;
-/// Before the masquerade of what leaves.
+/// Before egress masquerading.
 const BEFORE_SRCNAT: i32 = 99;
 const PREFIX: &str = "weft port ";
 
@@ -79,7 +80,7 @@ fn comment(endpoint: EndpointId, port: &PublishedPort) -> String {
     format!("{PREFIX}{endpoint} {port}")
 }
 
-/// Reads whose port a rule is for.
+/// Parses the endpoint and port from a rule's comment.
 fn parse(rule: &Rule) -> Option<(EndpointId, PublishedPort)> {
     let (endpoint, port) = rule.comment.as_ref()?.strip_prefix(PREFIX)?.split_once(' ')?;
     Some((endpoint.parse().ok()?, port.parse().ok()?))
@@ -98,7 +99,7 @@ fn redirect(port: &PublishedPort) -> Expressions {
 }
 
 impl Firewall {
-    /// Makes the rules of an endpoint's ports, and removes those of others it had.
+    /// Adds the rules for an endpoint's ports, and removes the rules of its other ports.
     pub(crate) async fn publish(
         &mut self,
         endpoint: EndpointId,
@@ -107,7 +108,7 @@ impl Firewall {
         self.publish_all(&BTreeMap::from([(endpoint, ports)])).await
     }
 
-    /// The same for several endpoints.
+    /// Like `publish`, for several endpoints.
     pub(crate) async fn publish_all(
         &mut self,
         wanted: &BTreeMap<EndpointId, &BTreeSet<PublishedPort>>,
@@ -144,12 +145,12 @@ impl Firewall {
         Ok(())
     }
 
-    /// Makes the chain for ports. While what leads to it is not whole, ports that are there may be
-    /// those of an earlier release, with another mark or none: they are made anew.
+    /// Creates the `published` chain. If the base chains are incomplete, existing port rules may be
+    /// from an earlier release, with a different mark or none, so they are recreated.
     async fn ensure_published(&mut self) -> Result<(), NetlinkError> {
         let mut changes =
             vec![rule::add_table(Family::Inet, TABLE), rule::add_called_chain(&published())];
-        if !self.is_led().await? {
+        if !self.has_base_chains().await? {
             for rule in self.rules(&published()).await? {
                 if let Some((endpoint, port)) = parse(&rule) {
                     let comment = comment(endpoint, &port);
@@ -162,17 +163,17 @@ impl Firewall {
         self.transact_all("publish ports", changes).await
     }
 
-    /// Tells whether packets for the host come to the chain of ports.
-    async fn is_led(&mut self) -> Result<bool, NetlinkError> {
+    /// Whether the base chains for published ports are complete.
+    async fn has_base_chains(&mut self) -> Result<bool, NetlinkError> {
         for base in base() {
-            if !base.is_whole(&self.rules(&base.chain).await?) {
+            if !base.is_complete(&self.rules(&base.chain).await?) {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// Removes the rules of an endpoint's ports, and our chains for them with the last.
+    /// Removes the rules of an endpoint's ports, and the chains with the last port.
     pub(crate) async fn unpublish(&mut self, endpoint: EndpointId) -> Result<(), NetlinkError> {
         let chains = self.chains().await?;
         let there = |id: &ChainId| chains.iter().any(|chain| chain.id == *id);
@@ -185,7 +186,7 @@ impl Firewall {
         let mut changes =
             out_of_window::protect(kept.iter().filter_map(parse).map(|(_, port)| port));
         if kept.is_empty() {
-            // What jumps to a chain goes before it.
+            // Delete the base chains before the chain that they jump to.
             let base = base().map(|base| base.chain);
             for chain in base.iter().filter(|chain| there(chain)).chain([&published()]) {
                 changes.push(rule::flush_chain(chain));
@@ -200,8 +201,7 @@ impl Firewall {
         Ok(())
     }
 
-    /// Reads which ports lead to which endpoint. An endpoint has none while our chains are not
-    /// whole.
+    /// Reads the published ports by endpoint. All sets are empty if the base chains are incomplete.
     pub(crate) async fn published(
         &mut self,
     ) -> Result<BTreeMap<EndpointId, BTreeSet<PublishedPort>>, NetlinkError> {
@@ -212,7 +212,7 @@ impl Firewall {
         if found.is_empty() {
             return Ok(found);
         }
-        if !self.is_led().await? {
+        if !self.has_base_chains().await? {
             found.values_mut().for_each(BTreeSet::clear);
         }
         Ok(found)

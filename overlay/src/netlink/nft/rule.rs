@@ -1,4 +1,4 @@
-//! Tables, chains and rules, by the messages of nf_tables.
+//! nf_tables messages for tables, chains and rules.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::netlink::namespace::Namespace;
 /// The text of a rule's comment among its user data (NFTNL_UDATA_RULE_COMMENT).
 const COMMENT: u8 = 0;
 
-/// A hook of the packet's path, with its priority (enum nf_inet_hooks, nf_ip_hook_priorities).
+/// A netfilter hook and priority (enum nf_inet_hooks, nf_ip_hook_priorities).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Hook {
     pub(crate) kind: &'static str,
@@ -25,7 +25,7 @@ pub(crate) struct Hook {
     pub(crate) priority: i32,
 }
 
-/// Where a rule stands.
+/// Identifies a chain.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ChainId {
     pub(crate) family: Family,
@@ -39,16 +39,16 @@ impl ChainId {
     }
 }
 
-/// A chain that is there.
+/// An installed chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Chain {
     pub(crate) id: ChainId,
-    /// The hook it is called from; `None` for one that others jump to.
+    /// The hook of a base chain; `None` for a regular chain.
     pub(crate) hook: Option<u32>,
     pub(crate) drops: bool,
 }
 
-/// A rule that is there, and what its comment says.
+/// An installed rule and its comment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Rule {
     pub(crate) chain: ChainId,
@@ -63,7 +63,7 @@ pub(crate) enum Place {
     Tail,
 }
 
-/// A change, one of a transaction.
+/// One change in a transaction.
 pub(crate) type Change = (NftMessage, u16);
 
 /// `nft add table FAMILY NAME`.
@@ -71,7 +71,7 @@ pub(crate) fn add_table(family: Family, name: &str) -> Change {
     (NftMessage::new(Verb::NewTable, family, Attributes::default().text(1, name)), NLM_F_CREATE)
 }
 
-/// `nft add table FAMILY NAME { flags owner; }`: it goes when the socket that makes it closes.
+/// `nft add table FAMILY NAME { flags owner; }`. Closing the socket deletes the table.
 pub(crate) fn add_owned_table(family: Family, name: &str) -> Change {
     const OWNER: u32 = 2;
     let attributes = Attributes::default().text(1, name).number(2, OWNER);
@@ -94,7 +94,7 @@ pub(crate) fn add_chain(id: &ChainId, hook: Hook) -> Change {
     (NftMessage::new(Verb::NewChain, id.family, attributes), NLM_F_CREATE)
 }
 
-/// `nft add chain FAMILY TABLE NAME`: one that others jump to.
+/// `nft add chain FAMILY TABLE NAME`: a regular chain, without a hook.
 pub(crate) fn add_called_chain(id: &ChainId) -> Change {
     let attributes = Attributes::default().text(1, &id.table).text(3, &id.chain);
     (NftMessage::new(Verb::NewChain, id.family, attributes), NLM_F_CREATE)
@@ -118,7 +118,7 @@ pub(crate) fn add_rule(
     comment: &str,
     expressions: Expressions,
 ) -> Change {
-    let length = u8::try_from(comment.len() + 1).expect("a comment of ours is short");
+    let length = u8::try_from(comment.len() + 1).expect("Weft's rule comments are below 255 bytes");
     let mut user_data = vec![COMMENT, length];
     user_data.extend(comment.as_bytes());
     user_data.push(0);
@@ -140,7 +140,7 @@ pub(crate) fn add_set_of_addresses(family: Family, table: &str, name: &str) -> C
         .number(3, TIMEOUT)
         .number(4, IPV4_ADDRESS)
         .number(5, 4)
-        // Names it within its transaction.
+        // The set's id in this transaction.
         .number(10, 1);
     (NftMessage::new(Verb::NewSet, family, attributes), NLM_F_CREATE)
 }
@@ -194,7 +194,7 @@ impl Firewall {
         self.0.port_id()
     }
 
-    /// Carries out all changes or none: `nft -f`.
+    /// Applies all changes atomically: `nft -f`.
     pub(crate) async fn transact(
         &mut self,
         doing: impl Fn() -> String,
@@ -203,7 +203,7 @@ impl Firewall {
         if changes.is_empty() {
             return Ok(());
         }
-        // Kernels before 6.10 never answer to the first and the last message.
+        // Kernels before 6.10 never acknowledge the begin and end messages.
         let mut messages =
             vec![(message_of(NftMessage::begin(), 0), ReplyExpectation::NotExpected)];
         messages.extend(changes.into_iter().map(|(message, flags)| {
@@ -213,7 +213,7 @@ impl Firewall {
         let mut answers =
             self.0.exchange(messages).await.map_err(|lost| lost.into_error(doing()))?;
         // A failed commit is reported for the first message, before each change is acknowledged.
-        answers.extend(self.0.unexpected_answers());
+        answers.extend(self.0.unexpected_responses());
         let refusal = answers.iter().find_map(|answer| match &answer.payload {
             NetlinkPayload::Error(error) => Refusal::decode(error),
             _ => None,
@@ -224,7 +224,7 @@ impl Firewall {
         }
     }
 
-    /// Reads the base chains and the others of all tables: `nft list chains`.
+    /// Reads the chains of all tables: `nft list chains`.
     pub(crate) async fn chains(&mut self) -> Result<Vec<Chain>, NetlinkError> {
         let request = NftMessage::new(Verb::GetChain, Family::Any, Attributes::default());
         let found = self.0.dump(|| "list nftables chains".to_owned(), request).await?;

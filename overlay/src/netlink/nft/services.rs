@@ -1,4 +1,5 @@
-//! Virtual addresses of services: new connections of a sandbox to one go to any of those behind it.
+//! Load balancing in a sandbox: each new connection to a service's virtual IP goes to a random
+//! backend.
 //!
 //! ```text
 //! table ip weft-services {
@@ -12,8 +13,8 @@
 //!   chain conntrack { ct status dnat }     # never evaluated
 //! }                                        # the same in a table ip6
 //! ```
-//! The kernel needs nobody for it, so a table stays as it is when its writer ends. The next writer
-//! begins with one of its own, so nothing rests on what an earlier one left.
+//! The rules need no running process, so the table stays when the resolver exits. The next resolver
+//! replaces it and does not depend on its contents.
 
 mod timeouts;
 
@@ -27,22 +28,22 @@ use super::message::Family;
 use super::rule::{self, ChainId, Change, Hook, Place};
 use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK, PREROUTING_HOOK, maps};
 
-/// Our table in each family.
+/// The table's name in each family.
 const TABLE: &str = "weft-services";
 /// The map from virtual addresses to their chains.
 const SERVICES: &str = "services";
-/// The chain that new connections come to.
+/// The chain for the sandbox's own connections.
 const OUTPUT: &str = "output";
-/// And those that the sandbox passes on for others, as the end of a VPN does.
+/// The chain for connections that the sandbox forwards, for example as a VPN gateway.
 const FORWARDED: &str = "forwarded";
 /// Holds a rule that keeps conntrack enabled.
 const CONNTRACK: &str = "conntrack";
-/// Before the rules that engines have for their own server of names.
+/// Before the engines' rules for their embedded DNS server.
 const BEFORE_ENGINES: i32 = -110;
-/// Who may stand behind one virtual address. Those beyond get no connections by it.
+/// The maximum number of backends per virtual address. Further backends get no connections.
 pub const BEHIND_MAX: usize = 4096;
 
-/// Who stands behind each virtual address.
+/// The backends of each virtual address.
 pub type Behind = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
 
 /// The virtual addresses of one sandbox.
@@ -51,12 +52,12 @@ pub struct Services {
     firewall: Firewall,
     namespace: Namespace,
     written: Option<Behind>,
-    /// Virtual addresses whose connections may wait for somebody who is not there.
+    /// Virtual addresses whose conntrack entries may point to a missing backend.
     moved: Vec<(Family, BTreeSet<IpAddr>)>,
 }
 
 impl Services {
-    /// Opens a sandbox. Nothing is changed there yet.
+    /// Opens a sandbox without changing it.
     ///
     /// # Errors
     /// The namespace cannot be entered.
@@ -69,7 +70,7 @@ impl Services {
         })
     }
 
-    /// Tells whether virtual addresses stand here, by whomever.
+    /// Whether the sandbox has load balancing rules, from this or an earlier process.
     ///
     /// # Errors
     /// The kernel refuses.
@@ -81,7 +82,7 @@ impl Services {
         Ok(stands)
     }
 
-    /// Tells whether somebody took away what was written.
+    /// Whether the rules that this instance wrote have been deleted.
     ///
     /// # Errors
     /// The kernel refuses.
@@ -90,7 +91,7 @@ impl Services {
         Ok(any_written && !self.stand().await?)
     }
 
-    /// Takes away all that was ever written here, and with it what connections need that were led.
+    /// Removes all load balancing tables, which also breaks open load-balanced connections.
     ///
     /// # Errors
     /// The kernel refuses.
@@ -101,11 +102,11 @@ impl Services {
         self.firewall.transact(|| "remove virtual addresses".to_owned(), changes).await
     }
 
-    /// Has these virtual addresses and no others. Connections stay where they are until
+    /// Installs exactly these virtual addresses. Existing flows keep their backends until
     /// [`Self::end_waiting`].
     ///
     /// # Errors
-    /// The kernel refuses; then open it anew.
+    /// The kernel refuses. Reopen the sandbox before retrying.
     pub async fn serve(&mut self, behind: &Behind) -> Result<(), NetlinkError> {
         if self.written.as_ref() == Some(behind) {
             return Ok(());
@@ -120,20 +121,20 @@ impl Services {
             if before.as_ref() == Some(&of) {
                 continue;
             }
-            let stood = match &before {
+            let existed = match &before {
                 Some(before) => !before.is_empty(),
                 None => !self.firewall.rules(&chain(family, OUTPUT)).await?.is_empty(),
             };
-            if of.is_empty() && !stood {
+            if of.is_empty() && !existed {
                 continue;
             }
             let changes = changes(family, before.as_ref(), &of);
             let doing = || "set virtual addresses".to_owned();
             if self.firewall.transact(doing, changes).await.is_err() {
-                // Somebody in the container may have taken the table away.
+                // A process in the container may have deleted the table.
                 self.firewall.transact(doing, replace(family, &of)).await?;
             }
-            // What an earlier writer led where is not known.
+            // The backends of an earlier process are unknown.
             let before = before.unwrap_or_default();
             let addresses: BTreeSet<IpAddr> = before.keys().chain(of.keys()).copied().collect();
             let is_moved = |address: &IpAddr| match (before.get(address), of.get(address)) {
@@ -160,14 +161,14 @@ impl Services {
         timeouts::renew(&mut self.firewall, &self.namespace, &backends, idle_seconds).await
     }
 
-    /// Whether connections may wait for somebody who does not stand behind their address, as he
-    /// left, or as nobody did when they began.
+    /// Whether flows may be stuck without a valid backend, because theirs was removed or none
+    /// existed when they started.
     pub fn any_waits(&self) -> bool {
         !self.moved.is_empty()
     }
 
-    /// Lets connections that wait so be led anew by their next packet. Takes longer than all else:
-    /// what is urgent goes first.
+    /// Deletes the conntrack entries of stuck flows, so that their next packet selects a new
+    /// backend. This is the slowest step, so do urgent work first.
     ///
     /// # Errors
     /// The kernel refuses.
@@ -195,8 +196,8 @@ fn chain(family: Family, chain: &str) -> ChainId {
     ChainId { family, table: TABLE.to_owned(), chain: chain.to_owned() }
 }
 
-/// What leads as it is known now. Where the addresses are the same, only those are touched that
-/// have others behind them.
+/// The changes that install the current backends. If the virtual addresses are unchanged, only the
+/// chains with different backends are rewritten.
 fn changes(family: Family, before: Option<&Behind>, now: &Behind) -> Vec<Change> {
     let Some(before) = before.filter(|before| !now.is_empty() && before.keys().eq(now.keys()))
     else {
@@ -205,7 +206,7 @@ fn changes(family: Family, before: Option<&Behind>, now: &Behind) -> Vec<Change>
     let others = now.iter().filter(|(address, all)| before.get(address) != Some(all));
     let changes = (maps::TO_CHAINS + 1..).zip(others).flat_map(|(number, (address, all))| {
         let emptied = rule::flush_chain(&chain(family, &name(*address)));
-        [emptied].into_iter().chain(lead(family, number, *address, all))
+        [emptied].into_iter().chain(dnat_rule(family, number, *address, all))
     });
     changes.collect()
 }
@@ -218,7 +219,7 @@ fn replace(family: Family, behind: &Behind) -> Vec<Change> {
     let uses_conntrack = Expressions::default().redirected();
     let hook = |number| Hook { kind: "nat", number, priority: BEFORE_ENGINES };
     let mut changes = vec![
-        // There may be none to delete.
+        // Add the table first, so that the deletion cannot fail.
         rule::add_table(family, TABLE),
         rule::delete_table(family, TABLE),
         rule::add_table(family, TABLE),
@@ -232,32 +233,32 @@ fn replace(family: Family, behind: &Behind) -> Vec<Change> {
     changes.push(maps::add_map_to_chains(family, TABLE, SERVICES));
     for (number, (address, all)) in (maps::TO_CHAINS + 1..).zip(behind) {
         changes.push(rule::add_called_chain(&chain(family, &name(*address))));
-        changes.extend(lead(family, number, *address, all));
+        changes.extend(dnat_rule(family, number, *address, all));
     }
     let names: Vec<(IpAddr, String)> =
         behind.keys().map(|address| (*address, name(*address))).collect();
     let names = names.iter().map(|(address, name)| (*address, name.as_str()));
-    changes.extend(maps::lead_to_chains(family, TABLE, SERVICES, names));
+    changes.extend(maps::add_goto_elements(family, TABLE, SERVICES, names));
     let forwarded = chain(family, FORWARDED);
     changes.push(rule::add_chain(&forwarded, hook(PREROUTING_HOOK)));
     for chain in [output, forwarded] {
-        let lead = Expressions::default().lead_destination(family, SERVICES);
-        changes.push(rule::add_rule(&chain, Place::Tail, "weft services", lead));
+        let expressions = Expressions::default().destination_vmap(family, SERVICES);
+        changes.push(rule::add_rule(&chain, Place::Tail, "weft services", expressions));
     }
     changes
 }
 
-/// What makes the rule of an address, with its map.
-fn lead(family: Family, number: u32, address: IpAddr, all: &BTreeSet<IpAddr>) -> Vec<Change> {
+/// The changes that add a virtual address's DNAT rule and its map.
+fn dnat_rule(family: Family, number: u32, address: IpAddr, all: &BTreeSet<IpAddr>) -> Vec<Change> {
     let count = u32::try_from(all.len()).unwrap_or(u32::MAX);
     let mut changes = maps::map_to_addresses(family, TABLE, number, all.iter().copied());
-    let lead = Expressions::default().dnat_by_chance(family, count, (maps::OF_RULE, number));
+    let dnat = Expressions::default().dnat_random(family, count, (maps::ANONYMOUS_NAME, number));
     let chain = chain(family, &name(address));
-    changes.push(rule::add_rule(&chain, Place::Tail, "weft service", lead));
+    changes.push(rule::add_rule(&chain, Place::Tail, "weft service", dnat));
     changes
 }
 
-/// The chain of an address, as `nft` can read it.
+/// The name of a virtual address's chain, in a form that `nft` can parse.
 fn name(address: IpAddr) -> String {
     format!("to-{}", address.to_string().replace(':', "_"))
 }

@@ -1,5 +1,5 @@
-//! No connection is kept for packets of tunnels: each container's would be one of its own, which
-//! takes time and fills the table that the host's other connections are in.
+//! Exempts VXLAN packets from conntrack. Each container connection would otherwise get its own
+//! entry, which costs CPU time and fills the host's conntrack table.
 //!
 //! ```text
 //! table inet weft-tunnels {
@@ -9,9 +9,8 @@
 //!   chain outgoing { type filter hook output priority raw; udp dport PORT notrack }
 //! }
 //! ```
-//! A firewall that lets packets in or out by the state of their connection might drop them then.
-//! Where there is such a one, or one that may translate them, or rules cannot be read, connections
-//! are kept.
+//! A stateful firewall might drop untracked packets. So tracking stays on if the host has such a
+//! firewall, has rules that may apply NAT to VXLAN packets, or has rules that cannot be read.
 
 use std::fs;
 
@@ -25,17 +24,17 @@ use crate::netlink::error::{NetlinkError, Tolerate};
 use crate::netlink::namespace::{Namespace, run_in};
 
 const TABLE: &str = "weft-tunnels";
-/// Before connections are looked up.
+/// Before conntrack.
 const RAW: i32 = -300;
 const UDP: u8 = 17;
 /// NFTA_RULE_EXPRESSIONS (linux/netfilter/nf_tables.h).
 const EXPRESSIONS: u16 = 4;
-/// Expressions and matches that know the state of a connection, as the kernel names them.
+/// Kernel names of the expressions and matches that use conntrack state.
 const STATES: [&[u8]; 3] = [b"ct\0", b"conntrack\0", b"state\0"];
-/// Those that give a packet another destination.
+/// Expressions that apply DNAT.
 const TRANSLATIONS: [&[u8]; 2] = [b"\0nat\0", b"\0DNAT\0"];
-/// Those that may drop a packet: the verdict `drop` as a nested attribute, rejections, and lookups,
-/// which can yield a verdict.
+/// Expressions that may drop a packet: the verdict `drop` as a nested attribute, rejections, and
+/// lookups, which can yield a verdict.
 const DROPS: [&[u8]; 4] =
     [&[12, 0, 2, 0, 8, 0, 1, 0, 0, 0, 0, 0], b"reject\0", b"REJECT\0", b"lookup\0"];
 
@@ -48,35 +47,35 @@ fn chain(name: &str) -> ChainId {
 }
 
 impl Firewall {
-    /// Keeps no connections of tunnels that have this port, if that does no harm.
-    pub(crate) async fn pass_by(
+    /// Exempts the VXLAN port from conntrack if that is safe, and otherwise removes the exemption.
+    pub(crate) async fn ensure_notrack(
         &mut self,
         host: &Namespace,
         port: u16,
     ) -> Result<(), NetlinkError> {
-        if has_older_rules(host)? || self.minds_state().await? || self.watches_tunnels(port).await?
+        if has_legacy_rules(host)? || self.is_stateful().await? || self.watches_tunnels(port).await?
         {
             return self.track().await;
         }
-        if self.passes_by(port).await? {
+        if self.has_notrack(port).await? {
             return Ok(());
         }
         let mut changes = vec![rule::add_table(Family::Inet, TABLE)];
         for (name, number) in [("incoming", PREROUTING_HOOK), ("outgoing", OUTPUT_HOOK)] {
             let chain = chain(name);
             let all = Expressions::default();
-            // What the host forwards may have to be translated.
+            // Forwarded packets may need NAT.
             let own = if number == PREROUTING_HOOK { all.local_destination() } else { all };
             let untracked = own.destination_port(UDP, port).untracked();
             changes.push(rule::add_chain(&chain, Hook { kind: "filter", number, priority: RAW }));
             changes.push(rule::flush_chain(&chain));
             changes.push(rule::add_rule(&chain, Place::Tail, &comment(port), untracked));
         }
-        self.transact(|| "keep no connections of tunnels".to_owned(), changes).await
+        self.transact(|| "exempt VXLAN from conntrack".to_owned(), changes).await
     }
 
-    /// Tells whether the rules are there.
-    pub(crate) async fn passes_by(&mut self, port: u16) -> Result<bool, NetlinkError> {
+    /// Whether the exemption rules are installed.
+    pub(crate) async fn has_notrack(&mut self, port: u16) -> Result<bool, NetlinkError> {
         let mut whole = true;
         for name in ["incoming", "outgoing"] {
             let rules = self.rules(&chain(name)).await?;
@@ -85,22 +84,22 @@ impl Firewall {
         Ok(whole)
     }
 
-    /// Keeps connections of tunnels again.
+    /// Removes the exemption.
     pub(crate) async fn track(&mut self) -> Result<(), NetlinkError> {
         let changes = vec![rule::delete_table(Family::Inet, TABLE)];
-        let removed = self.transact(|| "keep connections of tunnels".to_owned(), changes).await;
+        let removed = self.transact(|| "remove the conntrack exemption for VXLAN".to_owned(), changes).await;
         removed.tolerate(&[Errno::ENOENT])
     }
 
-    /// Tells whether the host's firewall has a rule for what tunnels of this port send.
+    /// Whether the host's firewall has a rule for outgoing packets to this VXLAN port.
     pub(crate) async fn watches_tunnels(&mut self, port: u16) -> Result<bool, NetlinkError> {
-        // Engines translate for published ports in chains that are called; who sends all for
-        // another host to its public address does so in the first.
-        let is_such = |chain: &Chain, rule: &[u8]| {
-            names(rule, port)
+        // Engines apply DNAT for published ports in regular chains. A rule that redirects a peer's
+        // traffic to its public address is directly in the base chain.
+        let predicate = |chain: &Chain, rule: &[u8]| {
+            mentions_port(rule, port)
                 || chain.hook == Some(OUTPUT_HOOK) && TRANSLATIONS.iter().any(|one| has(rule, one))
         };
-        self.any_rule(&[OUTPUT_HOOK, POSTROUTING_HOOK], is_such).await
+        self.any_rule(&[OUTPUT_HOOK, POSTROUTING_HOOK], predicate).await
     }
 
     /// Whether the host's firewall may drop any packet that the host sends.
@@ -108,24 +107,24 @@ impl Firewall {
         let hooks = [OUTPUT_HOOK, POSTROUTING_HOOK];
         let by_policy = |chain: &Chain| chain.drops && hooks.map(Some).contains(&chain.hook);
         let by_rule = |_: &Chain, rule: &[u8]| DROPS.iter().any(|drop| has(rule, drop));
-        if has_older_rules(host)? || self.chains().await?.iter().any(by_policy) {
+        if has_legacy_rules(host)? || self.chains().await?.iter().any(by_policy) {
             return Ok(true);
         }
         self.any_rule(&hooks, by_rule).await
     }
 
-    /// Tells whether the host's firewall lets anything in or out by the state of connections.
-    async fn minds_state(&mut self) -> Result<bool, NetlinkError> {
-        let minds = |_: &Chain, rule: &[u8]| STATES.iter().any(|state| has(rule, state));
-        self.any_rule(&[INPUT_HOOK, OUTPUT_HOOK], minds).await
+    /// Whether the host's input or output rules use conntrack state.
+    async fn is_stateful(&mut self) -> Result<bool, NetlinkError> {
+        let uses_state = |_: &Chain, rule: &[u8]| STATES.iter().any(|state| has(rule, state));
+        self.any_rule(&[INPUT_HOOK, OUTPUT_HOOK], uses_state).await
     }
 
-    /// Looks for a rule of others among those that packets meet at some hooks of IP, by its
+    /// Searches the third-party IP rules that are reachable from these hooks, by their encoded
     /// expressions.
     async fn any_rule(
         &mut self,
         hooks: &[u32],
-        is_such: impl Fn(&Chain, &[u8]) -> bool,
+        predicate: impl Fn(&Chain, &[u8]) -> bool,
     ) -> Result<bool, NetlinkError> {
         let of_ip = [Family::Ip, Family::Ip6, Family::Inet];
         let mut others = self.chains().await?;
@@ -135,16 +134,16 @@ impl Firewall {
         called.retain(|chain| chain.hook.is_none());
         while let Some(chain) = met.pop() {
             for rule in self.expressions(&chain.id).await? {
-                if is_such(&chain, &rule) {
+                if predicate(&chain, &rule) {
                     return Ok(true);
                 }
                 let (table, family) = (&chain.id.table, chain.id.family);
-                let leads_to = |other: &Chain| {
+                let is_jump_target = |other: &Chain| {
                     let name = format!("{}\0", other.id.chain);
                     (&other.id.table, other.id.family) == (table, family)
                         && has(&rule, name.as_bytes())
                 };
-                let (next, rest) = called.into_iter().partition(leads_to);
+                let (next, rest) = called.into_iter().partition(is_jump_target);
                 called = rest;
                 met.extend::<Vec<Chain>>(next);
             }
@@ -173,14 +172,13 @@ fn has(expressions: &[u8], octets: &[u8]) -> bool {
     expressions.windows(octets.len()).any(|window| window == octets)
 }
 
-/// Tells whether expressions are about a port: by the octets that they have, so sometimes for
-/// nothing.
-fn names(expressions: &[u8], port: u16) -> bool {
+/// Whether the expressions mention a port. This is a byte search, so false positives occur.
+fn mentions_port(expressions: &[u8], port: u16) -> bool {
     has(expressions, &port.to_be_bytes()) || has(expressions, &port.to_le_bytes())
 }
 
-/// Tells whether the host has rules of the kind that nftables does not show (`iptables-legacy`).
-fn has_older_rules(host: &Namespace) -> Result<bool, NetlinkError> {
+/// Whether the host has `iptables-legacy` rules, which nftables cannot read.
+fn has_legacy_rules(host: &Namespace) -> Result<bool, NetlinkError> {
     run_in(host, || {
         let tables = ["ip_tables_names", "ip6_tables_names"];
         tables.iter().any(|name| {
@@ -195,9 +193,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_about_a_port_is_told() {
+    fn rule_with_port_is_detected() {
         let rule = b"\0\x0cct\0\0\0cmp\0\x12\xb5";
-        assert!(names(rule, 4789) && !names(rule, 8472));
+        assert!(mentions_port(rule, 4789) && !mentions_port(rule, 8472));
         assert!(STATES.iter().any(|state| has(rule, state)));
     }
 }

@@ -1,4 +1,4 @@
-//! Kernel notifications of what other programs change.
+//! Kernel notifications of changes by other programs.
 
 use std::fmt::{self, Debug, Formatter};
 use std::io;
@@ -9,7 +9,7 @@ use netlink_proto::sys::{AsyncSocket, SocketAddr, TokioSocket};
 use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
 
-use super::{GROUPS, TAKEN_MAX};
+use super::{GROUPS, DRAIN_MAX};
 use crate::names;
 use crate::netlink::egress::{DISCARD_TABLE, POOL_PRIORITIES, TABLE};
 use crate::netlink::error::NetlinkError;
@@ -37,7 +37,7 @@ pub struct Notification {
     pub is_foreign: bool,
 }
 
-/// What a monitor subscribes to.
+/// The scope of a monitor's subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
     /// The host's nftables ruleset.
@@ -46,7 +46,7 @@ pub(crate) enum Scope {
     Ipsec,
     /// The host's links, routes and routing rules.
     Host,
-    /// A network's namespace, in which everything is ours.
+    /// A network's namespace, in which all objects are Weft's.
     Network,
 }
 
@@ -78,7 +78,7 @@ impl Monitor {
 
     /// Polls for a relevant change that was not requested by the socket with port ID `own`.
     pub(crate) fn poll(&self, cx: &mut Context<'_>, own: Option<u32>) -> Poll<Notification> {
-        for _ in 0..TAKEN_MAX {
+        for _ in 0..DRAIN_MAX {
             let Ok((datagram, _)) = ready!(self.socket.poll_recv_from_full(cx)) else {
                 // Notifications were lost (ENOBUFS).
                 return Poll::Ready(Notification::default());
@@ -95,7 +95,7 @@ impl Monitor {
         Poll::Pending
     }
 
-    /// Recognises a change to something of ours.
+    /// Recognises a change to one of Weft's objects.
     fn drift(&self, kind: u16, body: &[u8]) -> Option<Notification> {
         const FRA_PRIORITY: u16 = 6;
         const NETCONFA_IFINDEX: u16 = 1;
@@ -127,7 +127,7 @@ impl Monitor {
             }
             // A default route, by its prefix length.
             (Scope::Network, libc::RTM_DELROUTE) => *body.get(1)? == 0,
-            // IPv6 addresses also go whenever a link is set down, which is reported as such.
+            // IPv6 addresses are also removed when a link goes down, which is reported separately.
             (Scope::Network, libc::RTM_DELADDR) => i32::from(*body.first()?) == libc::AF_INET,
             _ => false,
         };

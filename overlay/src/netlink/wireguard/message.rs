@@ -1,4 +1,4 @@
-//! What is said to the kernel of keys and peers, by generic netlink.
+//! Generic netlink messages that configure WireGuard keys and peers.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,20 +21,20 @@ use crate::netlink::error::NetlinkError;
 use crate::netlink::namespace::Namespace;
 use crate::wireguard::{DEVICE, Peer, PublicKey, Secret};
 
-/// Peers in one message. At some 150 octets each they stay below the 64 KiB of an attribute.
-const PEERS_A_MESSAGE: usize = 256;
+/// Peers per message. At about 150 octets each, they stay below an attribute's 64 KiB limit.
+const PEERS_PER_MESSAGE: usize = 256;
 
-/// A message with keys in it. Its `Debug` form, which the netlink library logs, does not show them.
+/// A message that contains keys. Its `Debug` output, which the netlink library logs, hides them.
 #[derive(Clone)]
-struct Hushed(WireguardMessage);
+struct Redacted(WireguardMessage);
 
-impl fmt::Debug for Hushed {
+impl fmt::Debug for Redacted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "WireguardMessage({:?}, ..)", self.0.cmd)
     }
 }
 
-impl GenlFamily for Hushed {
+impl GenlFamily for Redacted {
     fn family_name() -> &'static str {
         WireguardMessage::family_name()
     }
@@ -48,7 +48,7 @@ impl GenlFamily for Hushed {
     }
 }
 
-impl Emitable for Hushed {
+impl Emitable for Redacted {
     fn buffer_len(&self) -> usize {
         self.0.buffer_len()
     }
@@ -58,13 +58,13 @@ impl Emitable for Hushed {
     }
 }
 
-impl ParseableParametrized<[u8], GenlHeader> for Hushed {
+impl ParseableParametrized<[u8], GenlHeader> for Redacted {
     fn parse_with_param(bytes: &[u8], header: GenlHeader) -> Result<Self, DecodeError> {
         WireguardMessage::parse_with_param(bytes, header).map(Self)
     }
 }
 
-/// How the device is configured.
+/// The device's current configuration.
 #[derive(Debug, Default)]
 pub(super) struct Configured {
     pub(super) private: Option<Secret>,
@@ -79,7 +79,7 @@ pub(super) enum PeerChange {
     Set {
         key: PublicKey,
         peer: Peer,
-        /// It is looked for where its node says that it is.
+        /// Set the peer's UDP endpoint to the address that its node advertises.
         seek: bool,
         /// The kernel drops the peer's packets for a moment while it replaces the allowed address.
         replace_address: bool,
@@ -89,23 +89,24 @@ pub(super) enum PeerChange {
 /// Reads and changes the device of one namespace.
 #[derive(Debug)]
 pub(super) struct Configurator {
-    channel: Channel<GenlMessage<Hushed>>,
+    channel: Channel<GenlMessage<Redacted>>,
     family: u16,
 }
 
 impl Configurator {
-    /// The kernel knows the family while its module is loaded: the device has to be there.
+    /// The device must exist, because the netlink family is registered only while the module is
+    /// loaded.
     pub(super) async fn open(namespace: &Namespace) -> Result<Self, NetlinkError> {
         let generic = NETLINK_GENERIC;
         let mut control =
             Channel::<GenlMessage<GenlCtrl>>::open_protocol(namespace, generic).await?;
         let name = WireguardMessage::family_name().to_owned();
-        let question = GenlMessage::from_payload(GenlCtrl {
+        let request = GenlMessage::from_payload(GenlCtrl {
             cmd: GenlCtrlCmd::GetFamily,
             nlas: vec![GenlCtrlAttrs::FamilyName(name)],
         });
-        let doing = || "look for the netlink family of WireGuard".to_owned();
-        let answers = control.request(doing, (question, 0)).await?;
+        let doing = || "look up the WireGuard netlink family".to_owned();
+        let answers = control.request(doing, (request, 0)).await?;
         let mut attributes = answers.into_iter().flat_map(|answer| answer.payload.nlas);
         let family = attributes.find_map(|attribute| match attribute {
             GenlCtrlAttrs::FamilyId(id) => Some(id),
@@ -115,10 +116,10 @@ impl Configurator {
         Ok(Self { channel: Channel::open_protocol(namespace, generic).await?, family })
     }
 
-    fn message(&self, cmd: WireguardCmd, more: Vec<WireguardAttribute>) -> GenlMessage<Hushed> {
+    fn message(&self, cmd: WireguardCmd, more: Vec<WireguardAttribute>) -> GenlMessage<Redacted> {
         let mut attributes = vec![WireguardAttribute::IfName(DEVICE.to_owned())];
         attributes.extend(more);
-        let mut message = GenlMessage::from_payload(Hushed(WireguardMessage { cmd, attributes }));
+        let mut message = GenlMessage::from_payload(Redacted(WireguardMessage { cmd, attributes }));
         message.set_resolved_family_id(self.family);
         message
     }
@@ -128,7 +129,7 @@ impl Configurator {
         self.channel.change(|| format!("configure `{DEVICE}`"), (message, 0)).await
     }
 
-    pub(super) async fn identify(&mut self, private: &Secret) -> Result<(), NetlinkError> {
+    pub(super) async fn set_private_key(&mut self, private: &Secret) -> Result<(), NetlinkError> {
         self.set(vec![WireguardAttribute::PrivateKey(*private.as_bytes())]).await
     }
 
@@ -139,7 +140,7 @@ impl Configurator {
     pub(super) async fn change(&mut self, changes: Vec<PeerChange>) -> Result<(), NetlinkError> {
         let mut peers = changes.into_iter().map(encode).peekable();
         while peers.peek().is_some() {
-            let some = peers.by_ref().take(PEERS_A_MESSAGE).collect();
+            let some = peers.by_ref().take(PEERS_PER_MESSAGE).collect();
             self.set(vec![WireguardAttribute::Peers(some)]).await?;
         }
         Ok(())
@@ -159,7 +160,8 @@ impl Configurator {
                 WireguardAttribute::Peers(peers) => {
                     for (key, (state, preshared)) in peers.into_iter().filter_map(decode) {
                         match found.peers.get_mut(&key) {
-                            // Its address did not fit any more, and comes with the next part.
+                            // A peer that was split across messages has its address in the later
+                            // part.
                             Some((known, _)) => known.vtep = state.vtep,
                             None => drop(found.peers.insert(key, (state, preshared))),
                         }
@@ -205,7 +207,8 @@ fn encode(change: PeerChange) -> WireguardPeer {
     }
 }
 
-/// A peer without an address is not one that we made; it is seen as one with another.
+/// A peer without exactly one allowed address is not Weft's. It gets the unspecified address, so it
+/// differs from the desired state.
 fn decode(peer: WireguardPeer) -> Option<(PublicKey, (PeerState, Secret))> {
     let (mut key, mut preshared) = (None, Secret::from_bytes([0; 32]));
     let mut state = PeerState {

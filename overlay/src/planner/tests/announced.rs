@@ -1,4 +1,4 @@
-//! Who is told of an address that has another MAC than before.
+//! Announcements of addresses whose MAC changed.
 
 use super::*;
 
@@ -8,7 +8,7 @@ fn announcements(planner: &mut Planner) -> Vec<KernelOp> {
     ops
 }
 
-/// An endpoint of this node appears at an address of the open network.
+/// Joins a local endpoint to the open network.
 fn join(planner: &mut Planner, n: u8, address: &str, mac: Mac) {
     let own = addresses(Some(address), None, mac);
     planner.create_endpoint(nid(1), eid(n), own).unwrap();
@@ -21,14 +21,14 @@ fn leave(planner: &mut Planner, n: u8) {
 }
 
 #[test]
-fn a_peer_that_comes_back_with_another_mac_is_announced_behind_its_entries() {
+fn new_mac_is_announced_after_its_entries_are_set() {
     let mut planner = joined();
     let peer =
         PeerRecord { v6: Some(net("fd01::5/64")), ..record("10.1.0.5/24", mac(5), "192.0.2.5", 9) };
     set(&mut planner, 1, 5, &peer);
-    assert_eq!(announcements(&mut planner), [], "nobody knew it");
+    assert_eq!(announcements(&mut planner), [], "the address is new");
     delete(&mut planner, 1, 5);
-    assert_eq!(announcements(&mut planner), [], "there is nothing to tell");
+    assert_eq!(announcements(&mut planner), [], "a removal is not announced");
     set(&mut planner, 1, 6, &PeerRecord { mac: mac(6), ..peer });
     assert_eq!(
         drain(&mut planner),
@@ -57,13 +57,13 @@ fn a_successor_is_announced_when_its_predecessor_goes() {
     let mut planner = joined();
     set(&mut planner, 1, 5, &record("10.1.0.5/24", mac(5), "192.0.2.5", 9));
     set(&mut planner, 1, 6, &record("10.1.0.5/24", mac(6), "192.0.2.5", 20));
-    assert_eq!(announcements(&mut planner), [], "the older allocation counts while it is there");
+    assert_eq!(announcements(&mut planner), [], "the older allocation still wins");
     delete(&mut planner, 1, 5);
     assert_eq!(announcements(&mut planner), [announce(&[1], "10.1.0.5", mac(6))]);
 }
 
 #[test]
-fn the_others_of_its_segment_are_told_of_an_own_endpoint() {
+fn local_endpoint_is_announced_to_its_segment() {
     let mut planner = joined();
     join(&mut planner, 2, "10.1.0.12/24", mac(12));
     join(&mut planner, 3, "10.1.0.13/24", mac(13));
@@ -97,14 +97,14 @@ fn nothing_is_announced_at_the_build_or_by_a_reconciliation() {
     set(&mut planner, 1, 7, &record("10.1.0.11/24", mac(7), "192.0.2.5", 9));
     delete(&mut planner, 1, 7);
     join(&mut planner, 1, "10.1.0.11/24", mac(11));
-    assert_eq!(announcements(&mut planner), [], "nobody was here before");
+    assert_eq!(announcements(&mut planner), [], "no local endpoint existed before");
     let repair = planner.reconcile(&Observed::default(), Knowledge::Complete);
     assert!(!repair.ops.is_empty());
     assert!(!repair.ops.iter().any(|op| matches!(op, KernelOp::Announce { .. })));
 }
 
 #[test]
-fn what_is_taken_down_forgets_whom_it_knew() {
+fn teardown_forgets_released_addresses() {
     let mut planner = joined();
     set(&mut planner, 1, 5, &record("10.1.0.5/24", mac(5), "192.0.2.5", 9));
     delete(&mut planner, 1, 5);
@@ -114,8 +114,8 @@ fn what_is_taken_down_forgets_whom_it_knew() {
     assert_eq!(announcements(&mut planner), []);
 }
 
-/// What a kernel held before a start: one neighbour of the open network's first segment.
-fn held_before(address: &str, mac: Mac) -> Observed {
+/// The kernel state before a restart, with one neighbour in the open network's first segment.
+fn state_before_restart(address: &str, mac: Mac) -> Observed {
     let mut planner = joined();
     set(&mut planner, 1, 5, &record(&format!("{address}/24"), mac, "192.0.2.5", 9));
     let mut kernel = FakeKernel::new();
@@ -125,31 +125,31 @@ fn held_before(address: &str, mac: Mac) -> Observed {
 }
 
 #[test]
-fn a_mac_that_changed_before_this_start_is_announced_to_all_that_are_joined_again() {
-    let before = held_before("10.1.0.5", mac(5));
+fn mac_change_during_restart_is_announced() {
+    let before = state_before_restart("10.1.0.5", mac(5));
     let mut planner = joined();
     join(&mut planner, 2, "10.1.0.12/24", mac(12));
     set(&mut planner, 1, 6, &record("10.1.0.5/24", mac(6), "192.0.2.5", 20));
-    assert_eq!(announcements(&mut planner), [], "nothing is known of before");
+    assert_eq!(announcements(&mut planner), [], "the earlier MAC is not known yet");
     planner.recall(&before);
     assert_eq!(announcements(&mut planner), [announce(&[1, 2], "10.1.0.5", mac(6))]);
 }
 
 #[test]
-fn a_mac_of_before_this_start_is_compared_with_what_is_heard_later() {
-    let before = held_before("10.1.0.5", mac(5));
-    for (now, told) in [(mac(5), vec![]), (mac(6), vec![announce(&[1], "10.1.0.5", mac(6))])] {
+fn mac_from_before_restart_is_compared_with_later_records() {
+    let before = state_before_restart("10.1.0.5", mac(5));
+    for (now, expected) in [(mac(5), vec![]), (mac(6), vec![announce(&[1], "10.1.0.5", mac(6))])] {
         let mut planner = joined();
         planner.recall(&before);
         assert_eq!(announcements(&mut planner), []);
         set(&mut planner, 1, 6, &record("10.1.0.5/24", now, "192.0.2.5", 20));
-        assert_eq!(announcements(&mut planner), told, "{now}");
+        assert_eq!(announcements(&mut planner), expected, "{now}");
     }
 }
 
 #[test]
-fn a_mac_of_before_this_start_that_is_heard_of_first_is_not_announced() {
-    let before = held_before("10.1.0.5", mac(5));
+fn unchanged_mac_is_not_announced_after_restart() {
+    let before = state_before_restart("10.1.0.5", mac(5));
     let mut planner = joined();
     set(&mut planner, 1, 6, &record("10.1.0.5/24", mac(5), "192.0.2.5", 20));
     planner.recall(&before);

@@ -1,4 +1,4 @@
-//! Encrypted networks: nothing of them is ever built on the host's own wire.
+//! Encrypted networks never send directly from the host's namespace.
 
 use super::*;
 use crate::op::Origin;
@@ -20,7 +20,7 @@ fn encrypted_network() -> Definition {
     Definition { driver: Definition::ENCRYPTED_OVERLAY.to_owned(), ..closed_network() }
 }
 
-/// A planner with an endpoint in an encrypted network, and one in a plain one.
+/// A planner with one endpoint in an encrypted network and one in an unencrypted network.
 fn planner() -> Planner {
     let mut planner = Planner::new(host());
     for (n, definition) in [(1, open_network()), (2, encrypted_network())] {
@@ -53,7 +53,7 @@ fn without_keys_an_encrypted_network_is_not_built() {
 }
 
 #[test]
-fn each_network_sends_from_its_own_place_and_the_device_is_there_as_long_as_one_needs_it() {
+fn only_encrypted_networks_use_and_keep_the_wireguard_device() {
     let (mut planner, mut kernel) = (planner(), FakeKernel::new());
     planner.set_encryption(encryption(51820, &[2]));
     planner.join(nid(1), eid(1), sandbox(1)).unwrap();
@@ -65,7 +65,7 @@ fn each_network_sends_from_its_own_place_and_the_device_is_there_as_long_as_one_
     assert_eq!(origins(&kernel, nid(2)), [Origin::Wireguard]);
     let device = kernel.observe().wireguard.unwrap().device;
     assert_eq!((device.mtu, device.vtep), (1440, ip(OWN_VTEP)));
-    // What other hosts agreed on with it outlives a container that is started again.
+    // The device and its sessions survive a container restart.
     planner.leave(nid(2), eid(2)).unwrap();
     drained(&mut planner, &mut kernel);
     assert!(kernel.observe().wireguard.is_some());
@@ -78,7 +78,7 @@ fn each_network_sends_from_its_own_place_and_the_device_is_there_as_long_as_one_
 }
 
 #[test]
-fn a_peer_that_was_heard_from_elsewhere_and_is_silent_is_looked_for_where_it_says_that_it_is() {
+fn silent_roamed_peer_is_reset_to_advertised_endpoint() {
     let (mut planner, mut kernel) = (planner(), FakeKernel::new());
     planner.set_encryption(encryption(51820, &[2, 3]));
     planner.join(nid(2), eid(2), sandbox(2)).unwrap();
@@ -88,7 +88,7 @@ fn a_peer_that_was_heard_from_elsewhere_and_is_silent_is_looked_for_where_it_say
     for peer in there.device.encryption.peers.values_mut() {
         peer.endpoint = "198.51.100.7:9".parse().unwrap();
     }
-    assert!(planner.reconcile(&observed, Knowledge::Complete).is_clean(), "both are heard");
+    assert!(planner.reconcile(&observed, Knowledge::Complete).is_clean(), "both have sessions");
     let silent = PublicKey::from_bytes([3; 32]);
     observed.wireguard.as_mut().unwrap().silent.insert(silent);
     let ops = planner.reconcile(&observed, Knowledge::Complete).ops;
@@ -97,10 +97,10 @@ fn a_peer_that_was_heard_from_elsewhere_and_is_silent_is_looked_for_where_it_say
 }
 
 #[test]
-fn members_that_come_go_and_move_change_the_device_and_nothing_else() {
+fn membership_changes_update_only_the_device() {
     let (mut planner, mut kernel) = (planner(), FakeKernel::new());
     planner.set_encryption(encryption(51820, &[2]));
-    assert_eq!(planner.poll_output(), None, "nobody needs it yet");
+    assert_eq!(planner.poll_output(), None, "no network needs the device yet");
     planner.join(nid(2), eid(2), sandbox(2)).unwrap();
     drained(&mut planner, &mut kernel);
     for (encryption, moves) in [
@@ -118,7 +118,7 @@ fn members_that_come_go_and_move_change_the_device_and_nothing_else() {
 }
 
 #[test]
-fn a_device_on_the_wrong_wire_is_replaced_and_a_lost_one_made_again() {
+fn unencrypted_vxlan_is_replaced_and_lost_device_recreated() {
     let (mut planner, mut kernel) = (planner(), FakeKernel::new());
     planner.set_encryption(encryption(51820, &[2]));
     planner.join(nid(2), eid(2), sandbox(2)).unwrap();

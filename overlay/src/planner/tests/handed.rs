@@ -4,23 +4,23 @@ use crate::reconcile::{Drift, Kind};
 
 const ENGINES: &str = "/var/run/docker/netns/1a2b";
 
-/// Endpoint 1, handed over and waiting in the host.
+/// Endpoint 1, handed over, with its container end still on the host.
 fn waiting() -> (Planner, FakeKernel) {
     let mut planner = known();
     let mut kernel = FakeKernel::new();
     planner.join(nid(1), eid(1), HandOver::First).unwrap();
-    carry_out(&mut planner, &mut kernel);
+    execute(&mut planner, &mut kernel);
     (planner, kernel)
 }
 
-/// The same, with the far end in its container.
+/// Endpoint 1, handed over, with its container end in the container.
 fn taken() -> (Planner, FakeKernel) {
     let (planner, mut kernel) = waiting();
     assert!(kernel.take(&names::handed(eid(1)), ENGINES.as_ref()));
     (planner, kernel)
 }
 
-/// The open network with endpoint 1, joined to nothing.
+/// The open network with endpoint 1, not joined.
 fn known() -> Planner {
     let mut planner = Planner::new(host());
     planner.create_network(&open_network()).unwrap();
@@ -36,15 +36,15 @@ fn clean(planner: &Planner, kernel: &FakeKernel) -> bool {
 }
 
 #[test]
-fn the_far_end_waits_in_the_host_until_it_is_taken() {
+fn container_end_stays_on_host_until_moved() {
     let (planner, mut kernel) = waiting();
     let there = kernel.observe();
     assert!(there.handed.contains(&names::handed(eid(1))));
     assert!(!there.namespaces[&names::namespace(nid(1))].ports[&names::port(eid(1))].carrier);
-    assert!(clean(&planner, &kernel), "to wait is no drift");
+    assert!(clean(&planner, &kernel), "a link on the host is not drift");
     assert!(kernel.take(&names::handed(eid(1)), ENGINES.as_ref()));
     assert!(kernel.observe().handed.is_empty());
-    assert!(clean(&planner, &kernel), "nor is to be taken");
+    assert!(clean(&planner, &kernel), "a moved link is not drift");
 }
 
 #[test]
@@ -76,18 +76,18 @@ fn a_second_hand_over_is_refused_like_any_second_join() {
 }
 
 #[test]
-fn a_restart_adopts_what_is_in_its_container() {
+fn restart_adopts_moved_interface() {
     let (_, mut kernel) = taken();
     let before = kernel.observe();
     let mut restarted = known();
     restarted.join(nid(1), eid(1), HandOver::Adopted).unwrap();
-    carry_out(&mut restarted, &mut kernel);
+    execute(&mut restarted, &mut kernel);
     assert_eq!(kernel.observe(), before);
     assert!(clean(&restarted, &kernel));
 }
 
 #[test]
-fn to_adopt_what_is_gone_fails_and_leaves_nothing() {
+fn adopting_missing_pair_fails_cleanly() {
     let mut planner = known();
     let mut kernel = FakeKernel::new();
     planner.join(nid(1), eid(1), HandOver::Adopted).unwrap();
@@ -95,12 +95,12 @@ fn to_adopt_what_is_gone_fails_and_leaves_nothing() {
     let gone = crate::fake_kernel::FakeError::HandedGone(names::port(eid(1)));
     assert_eq!(kernel.apply_all(&ops), [(ops.len() - 1, gone)]);
     planner.leave(nid(1), eid(1)).unwrap();
-    carry_out(&mut planner, &mut kernel);
+    execute(&mut planner, &mut kernel);
     assert_eq!(kernel.observe(), Observed::default());
 }
 
 #[test]
-fn a_port_that_is_gone_has_vanished_and_is_not_made_again() {
+fn vanished_port_is_reported_and_not_recreated() {
     let (mut planner, mut kernel) = taken();
     kernel.vanish_sandbox(ENGINES.as_ref());
     let observed = kernel.observe();
@@ -108,17 +108,17 @@ fn a_port_that_is_gone_has_vanished_and_is_not_made_again() {
     let repair = planner.reconcile(&observed, Knowledge::Complete);
     assert_eq!(repair, Repair::default());
     planner.leave(nid(1), eid(1)).unwrap();
-    carry_out(&mut planner, &mut kernel);
+    execute(&mut planner, &mut kernel);
     assert_eq!(kernel.observe(), Observed::default());
 }
 
 #[test]
-fn what_was_put_into_a_sandbox_by_us_never_vanishes_by_its_port_alone() {
+fn placed_endpoint_is_never_reported_as_vanished() {
     assert_eq!(joined().vanished(&Observed::default()), []);
 }
 
 #[test]
-fn a_far_end_that_is_down_is_its_containers_business_and_a_port_that_is_down_is_ours() {
+fn down_port_of_handed_endpoint_is_repaired() {
     let (planner, kernel) = taken();
     let mut observed = kernel.observe();
     let there = observed.namespaces.get_mut(&names::namespace(nid(1))).unwrap();
@@ -135,7 +135,7 @@ fn a_far_end_that_is_down_is_its_containers_business_and_a_port_that_is_down_is_
 }
 
 #[test]
-fn a_lost_bridge_takes_back_the_port_of_what_was_handed_over() {
+fn recreated_bridge_reattaches_handed_port() {
     let (planner, mut kernel) = taken();
     let whole = kernel.observe();
     let place = Place::Network(names::namespace(nid(1)));
@@ -146,7 +146,7 @@ fn a_lost_bridge_takes_back_the_port_of_what_was_handed_over() {
 }
 
 #[test]
-fn what_waits_for_nobody_is_removed_with_its_port() {
+fn orphaned_container_end_is_removed_with_its_port() {
     let (_, mut kernel) = waiting();
     let crashed = Planner::new(host());
     let repair = crashed.reconcile(&kernel.observe(), Knowledge::Partial);
@@ -159,7 +159,7 @@ fn what_waits_for_nobody_is_removed_with_its_port() {
 }
 
 #[test]
-fn a_link_that_waits_is_stray_once_its_endpoint_is_in_a_sandbox_of_ours() {
+fn handed_link_is_orphaned_once_endpoint_is_placed() {
     let (_, kernel) = waiting();
     let mut planner = known();
     planner.join(nid(1), eid(1), sandbox(1)).unwrap();
@@ -169,10 +169,10 @@ fn a_link_that_waits_is_stray_once_its_endpoint_is_in_a_sandbox_of_ours() {
 }
 
 #[test]
-fn a_leave_takes_the_pair_wherever_its_far_end_is() {
+fn leave_removes_pair_from_host_or_container() {
     for (mut planner, mut kernel) in [waiting(), taken()] {
         planner.leave(nid(1), eid(1)).unwrap();
-        carry_out(&mut planner, &mut kernel);
+        execute(&mut planner, &mut kernel);
         assert_eq!(kernel.observe(), Observed::default());
     }
 }
@@ -181,8 +181,8 @@ fn a_leave_takes_the_pair_wherever_its_far_end_is() {
 fn after_a_leave_the_next_hand_over_makes_another_pair() {
     let (mut planner, mut kernel) = taken();
     planner.leave(nid(1), eid(1)).unwrap();
-    carry_out(&mut planner, &mut kernel);
+    execute(&mut planner, &mut kernel);
     planner.join(nid(1), eid(1), HandOver::First).unwrap();
-    carry_out(&mut planner, &mut kernel);
+    execute(&mut planner, &mut kernel);
     assert!(kernel.observe().handed.contains(&names::handed(eid(1))));
 }

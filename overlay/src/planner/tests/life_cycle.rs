@@ -9,12 +9,12 @@ fn the_first_join_builds_and_the_last_leave_removes_everything() {
     for (n, address) in [(1, "10.1.0.11/24"), (2, "10.1.0.12/24")] {
         planner.create_endpoint(nid(1), eid(n), addresses(Some(address), None, mac(n))).unwrap();
     }
-    assert_eq!(planner.poll_output(), None, "nothing stands before a sandbox joins");
+    assert_eq!(planner.poll_output(), None, "nothing is built before the first join");
 
     planner.join(nid(1), eid(1), sandbox(1)).unwrap();
-    carry_out(&mut planner, &mut kernel);
+    execute(&mut planner, &mut kernel);
     planner.join(nid(1), eid(2), sandbox(2)).unwrap();
-    carry_out(&mut planner, &mut kernel);
+    execute(&mut planner, &mut kernel);
     let observed = kernel.observe();
     let there = &observed.namespaces[&names::namespace(nid(1))];
     assert_eq!(there.bridges.keys().collect::<Vec<_>>(), ["wb1001", "wb1002"]);
@@ -23,15 +23,15 @@ fn the_first_join_builds_and_the_last_leave_removes_everything() {
     assert!(observed.host_links.contains(&names::host_link(nid(1))));
 
     planner.leave(nid(1), eid(1)).unwrap();
-    carry_out(&mut planner, &mut kernel);
+    execute(&mut planner, &mut kernel);
     assert_eq!(kernel.observe().namespaces[&names::namespace(nid(1))].ports.len(), 1);
     planner.leave(nid(1), eid(2)).unwrap();
-    carry_out(&mut planner, &mut kernel);
+    execute(&mut planner, &mut kernel);
     assert_eq!(kernel.observe(), Observed::default());
 }
 
 #[test]
-fn a_kept_network_outlives_its_last_leave_and_hears_of_peers_until_it_is_let_go() {
+fn kept_network_outlives_last_leave_and_tracks_peers() {
     let mut planner = joined();
     let mut kernel = FakeKernel::new();
     planner.leave(nid(1), eid(1)).unwrap();
@@ -40,11 +40,11 @@ fn a_kept_network_outlives_its_last_leave_and_hears_of_peers_until_it_is_let_go(
     planner.join(nid(1), eid(1), sandbox(1)).unwrap();
     planner.keep(nid(1)).unwrap();
     planner.leave(nid(1), eid(1)).unwrap();
-    carry_out(&mut planner, &mut kernel);
+    execute(&mut planner, &mut kernel);
     assert_eq!(kernel.observe().namespaces[&names::namespace(nid(1))].ports.len(), 0);
     assert_eq!(planner.reconcile(&kernel.observe(), Knowledge::Complete).ops, []);
     set(&mut planner, 1, 9, &record("10.1.0.99/24", mac(99), "192.0.2.9", 60));
-    carry_out(&mut planner, &mut kernel);
+    execute(&mut planner, &mut kernel);
     let fdb = |kernel: &FakeKernel| {
         kernel.observe().namespaces[&names::namespace(nid(1))].vxlans["wx1001"].fdb.len()
     };
@@ -57,12 +57,12 @@ fn a_kept_network_outlives_its_last_leave_and_hears_of_peers_until_it_is_let_go(
     planner.let_go(nid(1)).unwrap();
     assert_eq!(drain(&mut planner), [], "it is in use");
     planner.leave(nid(1), eid(1)).unwrap();
-    carry_out(&mut planner, &mut kernel);
+    execute(&mut planner, &mut kernel);
     assert_eq!(kernel.observe(), Observed::default());
 }
 
 #[test]
-fn a_kept_network_goes_when_it_is_let_go_or_deleted() {
+fn kept_network_is_removed_when_released_or_deleted() {
     let ends: [fn(&mut Planner); 2] = [
         |planner| planner.let_go(nid(1)).unwrap(),
         |planner| {
@@ -80,7 +80,7 @@ fn a_kept_network_goes_when_it_is_let_go_or_deleted() {
         let ops = drain(&mut planner);
         assert!(matches!(ops.last(), Some(KernelOp::RemoveNamespace { .. })), "{ops:?}");
         planner.let_go(nid(2)).unwrap();
-        assert_eq!(planner.poll_output(), None, "what was never built is not taken down");
+        assert_eq!(planner.poll_output(), None, "an unbuilt network needs no teardown");
     }
 }
 
@@ -147,7 +147,7 @@ fn a_sandbox_with_its_default_route_elsewhere_still_reaches_the_other_pools() {
 }
 
 #[test]
-fn an_internal_network_has_neither_default_route_nor_way_out() {
+fn internal_network_has_no_default_route_or_egress() {
     let own = addresses(Some("10.9.0.11/24"), None, mac(1));
     assert_eq!(link_of(&closed_network(), own.clone(), sandbox(1)).routes, []);
     let mut planner = Planner::new(host());
@@ -171,7 +171,7 @@ fn the_gateway_has_one_mac_on_every_host() {
 }
 
 #[test]
-fn a_network_that_cannot_be_carried_is_refused() {
+fn invalid_network_definition_is_refused() {
     let create = |change: fn(&mut Definition)| {
         let mut definition = open_network();
         change(&mut definition);

@@ -14,7 +14,7 @@ fn limited(kernel: &mut FakeKernel) -> Planner {
     planner.create_endpoint(nid(1), eid(1), own).unwrap();
     planner.limit(nid(1), eid(1), both_ways()).unwrap();
     planner.join(nid(1), eid(1), sandbox(1)).unwrap();
-    carry_out(&mut planner, kernel);
+    execute(&mut planner, kernel);
     planner
 }
 
@@ -28,26 +28,26 @@ fn rates_are_bits_and_a_burst_lets_the_largest_packet_pass() {
     let limit = |rate, burst| Limit::of_bits(rate, burst).map(|l| (l.rate_bytes_s, l.burst_bytes));
     assert_eq!(limit(0, 8_000_000), None, "no rate is no limit");
     assert_eq!(limit(80_000_000, 8_000_000), Some((10_000_000, 1_000_000)));
-    assert_eq!(limit(80_000_000, 0), Some((10_000_000, 200_000)), "what passes in 20 ms");
+    assert_eq!(limit(80_000_000, 0), Some((10_000_000, 200_000)), "20 ms of traffic");
     assert_eq!(limit(1, 1), Some((1, 32 << 10)));
     assert_eq!(limit(u64::MAX, u64::MAX), Some((u64::MAX.div_ceil(8), u32::MAX)));
 }
 
 #[test]
-fn a_join_limits_the_traffic_and_a_leave_removes_what_did() {
+fn join_applies_limits_and_leave_removes_them() {
     let mut kernel = FakeKernel::new();
     let mut planner = limited(&mut kernel);
     assert_eq!(rates(&kernel), Some(both_ways().rates()));
     assert!(planner.reconcile(&kernel.observe(), Knowledge::Complete).is_clean());
     planner.keep(nid(1)).unwrap();
     planner.leave(nid(1), eid(1)).unwrap();
-    carry_out(&mut planner, &mut kernel);
+    execute(&mut planner, &mut kernel);
     let there = &kernel.observe().namespaces[&names::namespace(nid(1))];
     assert!(there.rates.is_empty() && there.shapers.is_empty(), "{there:?}");
 }
 
 #[test]
-fn limits_that_went_come_back_and_a_shaper_without_its_port_goes() {
+fn lost_limits_are_restored_and_orphaned_shaper_removed() {
     let mut kernel = FakeKernel::new();
     let planner = limited(&mut kernel);
     let namespace = Place::Network(names::namespace(nid(1)));
@@ -73,7 +73,7 @@ fn limits_that_went_come_back_and_a_shaper_without_its_port_goes() {
 }
 
 #[test]
-fn what_is_joined_keeps_its_limits() {
+fn limits_cannot_change_while_joined() {
     let mut planner = limited(&mut FakeKernel::new());
     let changed = planner.limit(nid(1), eid(1), Limits::default());
     assert_eq!(changed, Err(PlanError::EndpointJoined(eid(1))));

@@ -1,4 +1,4 @@
-//! The planner against a reference that looks at everything from scratch.
+//! Compares the planner with a reference that computes everything from scratch.
 
 use std::collections::BTreeSet;
 
@@ -18,8 +18,8 @@ enum Action {
     Take { endpoint: u8 },
     Publish { network: u8, endpoint: u8, count: u16 },
     Leave { network: u8, endpoint: u8 },
-    Hear { network: u8, endpoint: u8, record: PeerRecord },
-    Forget { network: u8, endpoint: u8 },
+    SetPeer { network: u8, endpoint: u8, record: PeerRecord },
+    DeletePeer { network: u8, endpoint: u8 },
 }
 
 /// The valid addresses, with the VNI of their segment, and some that are not.
@@ -57,27 +57,27 @@ fn any_record() -> impl Strategy<Value = PeerRecord> {
 }
 
 fn any_action() -> impl Strategy<Value = Action> {
-    let who = || (1u8..=2, 1u8..6);
+    let ids = || (1u8..=2, 1u8..6);
     prop_oneof![
-        3 => (who(), any_addresses()).prop_map(|((network, endpoint), addresses)| {
+        3 => (ids(), any_addresses()).prop_map(|((network, endpoint), addresses)| {
             Action::Create { network, endpoint, addresses }
         }),
-        1 => who().prop_map(|(network, endpoint)| Action::DeleteEndpoint { network, endpoint }),
-        3 => who().prop_map(|(network, endpoint)| Action::Join { network, endpoint }),
-        3 => who().prop_map(|(network, endpoint)| Action::HandOver { network, endpoint }),
-        2 => who().prop_map(|(_, endpoint)| Action::Take { endpoint }),
-        2 => (who(), 0u16..3).prop_map(|((network, endpoint), count)| {
+        1 => ids().prop_map(|(network, endpoint)| Action::DeleteEndpoint { network, endpoint }),
+        3 => ids().prop_map(|(network, endpoint)| Action::Join { network, endpoint }),
+        3 => ids().prop_map(|(network, endpoint)| Action::HandOver { network, endpoint }),
+        2 => ids().prop_map(|(_, endpoint)| Action::Take { endpoint }),
+        2 => (ids(), 0u16..3).prop_map(|((network, endpoint), count)| {
             Action::Publish { network, endpoint, count }
         }),
-        2 => who().prop_map(|(network, endpoint)| Action::Leave { network, endpoint }),
-        6 => (who(), any_record()).prop_map(|((network, endpoint), record)| {
-            Action::Hear { network, endpoint, record }
+        2 => ids().prop_map(|(network, endpoint)| Action::Leave { network, endpoint }),
+        6 => (ids(), any_record()).prop_map(|((network, endpoint), record)| {
+            Action::SetPeer { network, endpoint, record }
         }),
-        2 => who().prop_map(|(network, endpoint)| Action::Forget { network, endpoint }),
+        2 => ids().prop_map(|(network, endpoint)| Action::DeletePeer { network, endpoint }),
     ]
 }
 
-/// Where an endpoint's far end is.
+/// The location of an endpoint's container end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Far {
     Nowhere,
@@ -86,12 +86,12 @@ enum Far {
     Container,
 }
 
-/// What the planner was told and accepted.
+/// The inputs that the planner accepted.
 #[derive(Default)]
 struct Model {
     endpoints: BTreeMap<(u8, u8), (Addresses, Far)>,
     records: BTreeMap<(u8, u8), PeerRecord>,
-    /// Ports of endpoints of the open network; the closed one has no way out.
+    /// Published ports in the open network. The closed one has no egress.
     published: BTreeMap<u8, BTreeSet<PublishedPort>>,
 }
 
@@ -110,10 +110,10 @@ impl Claim {
 }
 
 impl Model {
-    /// Has an action planned and carried out.
+    /// Plans and executes an action.
     fn act(&mut self, planner: &mut Planner, kernel: &mut FakeKernel, action: &Action) {
         self.plan(planner, action);
-        carry_out(planner, kernel);
+        execute(planner, kernel);
         if let Action::Take { endpoint } = action {
             let mut far = self.endpoints.iter_mut().filter(|((_, e), _)| e == endpoint);
             let waits = far.find(|(_, (_, far))| *far == Far::Host);
@@ -123,21 +123,21 @@ impl Model {
         }
     }
 
-    /// Takes out what vanished with a port that somebody removed.
+    /// Removes the handed-over endpoints whose ports were deleted.
     fn vanish(&mut self, planner: &mut Planner, kernel: &mut FakeKernel) {
         for (network, endpoint) in planner.vanished(&kernel.observe()) {
             planner.leave(network, endpoint).unwrap();
             let mut endpoints = self.endpoints.iter_mut();
             let left = endpoints.find(|((n, e), _)| (nid(*n), eid(*e)) == (network, endpoint));
             let (_, (_, far)) = left.unwrap();
-            assert!(matches!(far, Far::Host | Far::Container), "only what was handed over");
+            assert!(matches!(far, Far::Host | Far::Container), "only handed-over endpoints vanish");
             *far = Far::Nowhere;
             let endpoint = endpoint.as_bytes()[0];
             if network == nid(1) {
                 self.published.remove(&endpoint);
             }
         }
-        // What else was damaged may refuse; the reconciliation that follows repairs it.
+        // Other damage may make these fail. The next reconciliation repairs it.
         let _ = kernel.apply_all(&drain(planner));
     }
 
@@ -161,7 +161,7 @@ impl Model {
         let asked: Vec<_> = ports.iter().copied().collect();
         let accepted = planner.publish(nid(network), eid(endpoint), &asked).is_ok();
         if own.is_ok() {
-            assert!(accepted && network == 1, "the closed network has no way out");
+            assert!(accepted && network == 1, "the closed network has no egress");
             self.published.insert(endpoint, ports);
         }
     }
@@ -202,8 +202,8 @@ impl Model {
                     }
                 }
             }
-            Action::Hear { network, endpoint, record } => {
-                let accepted = hear(planner, *network, *endpoint, record).is_ok();
+            Action::SetPeer { network, endpoint, record } => {
+                let accepted = receive(planner, *network, *endpoint, record).is_ok();
                 if record.vtep == ip(OWN_VTEP) {
                     if accepted {
                         self.records.remove(&(*network, *endpoint));
@@ -216,16 +216,16 @@ impl Model {
                     self.records.insert((*network, *endpoint), record.clone());
                 }
             }
-            Action::Forget { network, endpoint } => {
+            Action::DeletePeer { network, endpoint } => {
                 delete(planner, *network, *endpoint);
                 self.records.remove(&(*network, *endpoint));
             }
         }
     }
 
-    /// Endpoints that remember a MAC of another one remember the one it has now. Then all of them
-    /// speak to all of their segment.
-    fn check_memories(&self, kernel: &mut FakeKernel) {
+    /// Checks that all cached MACs are current, then fills each local endpoint's neighbour cache
+    /// with its whole segment.
+    fn check_neighbour_caches(&self, kernel: &mut FakeKernel) {
         for network in [1, 2] {
             let namespace = names::namespace(nid(network));
             let claims = self.claims(network);
@@ -263,7 +263,7 @@ impl Model {
         own.chain(peers).collect()
     }
 
-    /// What the kernel must hold.
+    /// The expected kernel state.
     fn expected(&self) -> Observed {
         let published = self.published.iter().filter(|(_, ports)| !ports.is_empty());
         let published =
@@ -305,7 +305,7 @@ impl Model {
     }
 }
 
-/// The segment of a record whose addresses the network has, all in one segment.
+/// The VNI of a record, if all its addresses are in one segment of the network.
 fn vni_of(network: u8, record: &PeerRecord) -> Option<u32> {
     let own: &[u32] = if network == 1 { &[1001, 1002] } else { &[2001] };
     let vni = |a: IpNetwork| V4.iter().chain(&V6).find(|(text, _)| net(text) == a).unwrap().1;
@@ -369,7 +369,7 @@ fn start() -> (Planner, FakeKernel, Model) {
     (planner, FakeKernel::new(), Model::default())
 }
 
-/// An operation that nobody asked for.
+/// An operation that simulates a change by another program.
 fn any_disturbance() -> impl Strategy<Value = KernelOp> {
     let namespace = || {
         let ours = [nid(1), nid(2), nid(77)].map(names::namespace);
@@ -432,7 +432,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn what_is_planned_step_by_step_equals_what_is_computed_from_scratch(
+    fn incremental_plan_matches_reference(
         actions in prop::collection::vec(any_action(), 1..60),
     ) {
         let (mut planner, mut kernel, mut model) = start();
@@ -441,7 +441,7 @@ proptest! {
             let observed = kernel.observe();
             prop_assert_eq!(&observed, &model.expected(), "after {:?}", action);
             prop_assert_eq!(planner.vanished(&observed), vec![], "after {:?}", action);
-            model.check_memories(&mut kernel);
+            model.check_neighbour_caches(&mut kernel);
             let repair = planner.reconcile(&observed, Knowledge::Complete);
             prop_assert_eq!(repair, Repair::default(), "after {:?}", action);
         }
@@ -474,15 +474,15 @@ proptest! {
         records in prop::collection::btree_map(1u8..6, any_record(), 1..5),
         order in Just((0..5usize).collect::<Vec<_>>()).prop_shuffle(),
     ) {
-        let hear_all = |order: Vec<usize>| {
+        let receive_all = |order: Vec<usize>| {
             let mut planner = joined();
             let records: Vec<_> = records.iter().collect();
             for (endpoint, record) in order.into_iter().filter_map(|at| records.get(at)) {
-                let _ = hear(&mut planner, 1, **endpoint + 10, record);
+                let _ = receive(&mut planner, 1, **endpoint + 10, record);
             }
             let repair = planner.reconcile(&Observed::default(), Knowledge::Complete);
             repair.ops
         };
-        prop_assert_eq!(hear_all(order), hear_all((0..5).collect()));
+        prop_assert_eq!(receive_all(order), receive_all((0..5).collect()));
     }
 }

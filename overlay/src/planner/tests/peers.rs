@@ -13,7 +13,7 @@ fn a_peer_appears_moves_and_goes() {
     set(&mut planner, 1, 5, &record("10.1.0.5/24", mac(5), "192.0.2.6", 9));
     assert_eq!(drain(&mut planner), [set_fdb(mac(5), "192.0.2.6")], "replaced without a gap");
     set(&mut planner, 1, 5, &record("10.1.0.5/24", mac(5), "192.0.2.6", 9));
-    assert_eq!(drain(&mut planner), [], "told again");
+    assert_eq!(drain(&mut planner), [], "repeated record");
     delete(&mut planner, 1, 5);
     assert_eq!(
         drain(&mut planner),
@@ -48,7 +48,7 @@ fn an_address_reused_on_another_host_is_replaced_in_either_order_of_events() {
     set(&mut planner, 1, 5, &old);
     drain(&mut planner);
     set(&mut planner, 1, 6, &new);
-    assert_eq!(drain(&mut planner), [], "the older allocation counts while it is there");
+    assert_eq!(drain(&mut planner), [], "the older allocation still wins");
     delete(&mut planner, 1, 5);
     assert_eq!(drain(&mut planner), [set_fdb(mac(5), "192.0.2.6")]);
 
@@ -65,7 +65,7 @@ fn peers_known_before_the_first_join_are_programmed_at_the_build() {
     let mut planner = Planner::new(host());
     planner.create_network(&open_network()).unwrap();
     set(&mut planner, 1, 5, &record("10.1.0.5/24", mac(5), "192.0.2.5", 9));
-    assert_eq!(drain(&mut planner), [], "no namespace stands");
+    assert_eq!(drain(&mut planner), [], "the namespace does not exist");
     let own = addresses(Some("10.1.0.11/24"), None, mac(11));
     planner.create_endpoint(nid(1), eid(1), own).unwrap();
     planner.join(nid(1), eid(1), sandbox(1)).unwrap();
@@ -109,14 +109,14 @@ fn a_record_that_replaces_another_wins_although_it_is_later() {
     let mut planner = joined();
     set(&mut planner, 1, 5, &record("10.1.0.5/24", mac(5), "192.0.2.5", 9));
     drain(&mut planner);
-    let heir =
+    let successor =
         PeerRecord { replaces: Some(stamp(9)), ..record("10.1.0.5/24", mac(5), "192.0.2.6", 20) };
-    set(&mut planner, 1, 6, &heir);
+    set(&mut planner, 1, 6, &successor);
     assert_eq!(drain(&mut planner), [set_fdb(mac(5), "192.0.2.6")]);
 }
 
 #[test]
-fn an_own_endpoint_with_the_lower_stamp_keeps_its_address_and_with_the_higher_loses_it() {
+fn local_endpoint_keeps_address_only_with_lower_stamp() {
     let mut planner = joined();
     set(&mut planner, 1, 5, &record("10.1.0.11/24", mac(5), "192.0.2.5", 99));
     assert_eq!(drain(&mut planner), [set_fdb(mac(5), "192.0.2.5")], "its mac, not its address");
@@ -124,13 +124,13 @@ fn an_own_endpoint_with_the_lower_stamp_keeps_its_address_and_with_the_higher_lo
     assert_eq!(
         drain(&mut planner),
         [set_neighbour("10.1.0.11", mac(5)), announce(&[], "10.1.0.11", mac(5))],
-        "not to whom it was taken from"
+        "not announced to the losing endpoint"
     );
     assert_eq!(planner.conflicts().len(), 1);
 }
 
 #[test]
-fn where_containers_may_take_addresses_neighbours_say_who_was_given_each_also_here() {
+fn floating_networks_have_neighbours_for_local_endpoints() {
     for option in [Definition::FLOATING, Definition::MULTICAST] {
         let mut planner = Planner::new(host());
         let options = BTreeMap::from([(option.to_owned(), "true".to_owned())]);
@@ -139,18 +139,18 @@ fn where_containers_may_take_addresses_neighbours_say_who_was_given_each_also_he
             let own = addresses(Some(&format!("10.1.0.{n}/24")), None, mac(n));
             planner.create_endpoint(nid(1), eid(n), own).unwrap();
             planner.join(nid(1), eid(n), sandbox(n)).unwrap();
-            let told = KernelOp::ReplaceNeighbour {
+            let expected = KernelOp::ReplaceNeighbour {
                 namespace: names::namespace(nid(1)),
                 device: "wb1001".to_owned(),
                 entry: Neighbour { ip: ip(&format!("10.1.0.{n}")), mac: mac(n) },
             };
-            assert!(drain(&mut planner).contains(&told), "{option} {n}");
+            assert!(drain(&mut planner).contains(&expected), "{option} {n}");
         }
     }
 }
 
 #[test]
-fn an_endpoint_that_moves_here_is_served_by_its_port_and_away_by_the_tunnel() {
+fn moving_endpoint_switches_between_port_and_tunnel() {
     let mut planner = Planner::new(host());
     planner.create_network(&open_network()).unwrap();
     let keep = addresses(Some("10.1.0.12/24"), None, mac(12));
@@ -184,7 +184,7 @@ fn records_with_this_nodes_vtep_program_nothing() {
     assert_eq!(
         drain(&mut planner),
         [remove_neighbour("10.1.0.8", mac(8)), remove_fdb(mac(8), "192.0.2.5")],
-        "it is no longer where it was"
+        "the endpoint left its old host"
     );
 }
 
@@ -211,17 +211,17 @@ fn a_bad_record_changes_nothing_and_is_counted() {
         far,
     ];
     for (done, record) in (1..).zip(&bad) {
-        assert!(hear(&mut planner, 1, 5, record).is_err(), "{record:?}");
+        assert!(receive(&mut planner, 1, 5, record).is_err(), "{record:?}");
         assert_eq!(planner.counters().out_of_place, done);
     }
     let key = eid(5).to_string();
-    let mut hear_raw = |network, table, key: &str, value: &[u8]| {
+    let mut receive_raw = |network, table, key: &str, value: &[u8]| {
         planner.event_notify(Event::Update, network, table, key, value).unwrap_err()
     };
-    assert!(matches!(hear_raw(nid(1), PEER_TABLE, &key, b"junk"), Refusal::Malformed(..)));
-    assert!(matches!(hear_raw(nid(1), PEER_TABLE, "junk", &good.encode()), Refusal::BadKey(_)));
-    assert!(matches!(hear_raw(nid(9), PEER_TABLE, &key, &good.encode()), Refusal::NoNetwork(_)));
-    assert!(matches!(hear_raw(nid(1), "names", &key, &good.encode()), Refusal::OtherTable(_)));
+    assert!(matches!(receive_raw(nid(1), PEER_TABLE, &key, b"junk"), Refusal::Malformed(..)));
+    assert!(matches!(receive_raw(nid(1), PEER_TABLE, "junk", &good.encode()), Refusal::BadKey(_)));
+    assert!(matches!(receive_raw(nid(9), PEER_TABLE, &key, &good.encode()), Refusal::NoNetwork(_)));
+    assert!(matches!(receive_raw(nid(1), "names", &key, &good.encode()), Refusal::OtherTable(_)));
     assert_eq!((planner.counters().malformed, planner.counters().misdirected), (2, 2));
     assert_eq!(drain(&mut planner), []);
     delete(&mut planner, 1, 5);

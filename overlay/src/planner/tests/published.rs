@@ -20,7 +20,7 @@ fn publishing() -> (Planner, FakeKernel) {
     let ports = [port(8080, "10.1.0.11"), port(8080, "fd01::11")];
     planner.publish(nid(1), eid(1), &ports).unwrap();
     let mut kernel = FakeKernel::new();
-    carry_out(&mut planner, &mut kernel);
+    execute(&mut planner, &mut kernel);
     (planner, kernel)
 }
 
@@ -32,31 +32,31 @@ fn ports_are_published_after_the_join_and_end_with_it() {
     assert_eq!(planner.published(nid(1), eid(1)), Ok(there));
     planner.leave(nid(1), eid(1)).unwrap();
     let ops = drain(&mut planner);
-    assert_eq!(ops[0], KernelOp::RemovePublished { endpoint: eid(1) }, "nobody is led to nobody");
+    assert_eq!(ops[0], KernelOp::RemovePublished { endpoint: eid(1) }, "DNAT is removed first");
     assert_eq!(kernel.apply_all(&ops), []);
     assert_eq!(kernel.observe(), Observed::default());
     assert_eq!(planner.published(nid(1), eid(1)), Ok(&BTreeSet::new()));
 }
 
 #[test]
-fn the_same_again_changes_nothing_and_others_replace_what_was() {
+fn publish_is_idempotent_and_replaces_ports() {
     let (mut planner, mut kernel) = publishing();
     let before = kernel.observe();
     let again = [port(8080, "10.1.0.11"), port(8080, "fd01::11")];
     planner.publish(nid(1), eid(1), &again).unwrap();
-    carry_out(&mut planner, &mut kernel);
+    execute(&mut planner, &mut kernel);
     assert_eq!(kernel.observe(), before);
     planner.publish(nid(1), eid(1), &[port(9090, "10.1.0.11")]).unwrap();
-    carry_out(&mut planner, &mut kernel);
+    execute(&mut planner, &mut kernel);
     let there = &kernel.observe().published[&eid(1)];
     assert_eq!(there, &BTreeSet::from([port(9090, "10.1.0.11")]));
     planner.unpublish(nid(1), eid(1)).unwrap();
     planner.unpublish(nid(1), eid(1)).unwrap();
-    assert_eq!(drain(&mut planner).len(), 1, "what is gone is not removed again");
+    assert_eq!(drain(&mut planner).len(), 1, "the second call does nothing");
 }
 
 #[test]
-fn what_nothing_leads_to_cannot_be_published() {
+fn unreachable_targets_cannot_be_published() {
     let mut planner = joined();
     let own = addresses(Some("10.9.0.11/24"), None, mac(9));
     planner.create_endpoint(nid(2), eid(2), own).unwrap();
@@ -91,7 +91,7 @@ fn a_pool_without_a_gateway_is_not_published() {
 }
 
 #[test]
-fn lost_ports_return_and_stray_ones_go() {
+fn lost_ports_are_restored_and_orphans_removed() {
     let (planner, mut kernel) = publishing();
     let whole = kernel.observe();
     kernel.apply(&KernelOp::RemovePublished { endpoint: eid(1) }).unwrap();

@@ -2,8 +2,8 @@ use super::*;
 use crate::op::WayOut;
 use crate::reconcile::{Drift, Kind};
 
-/// A planner with a peer and an endpoint, and the kernel that did as it was told.
-fn standing() -> (Planner, FakeKernel) {
+/// A planner with a peer and an endpoint, and a kernel in the matching state.
+fn converged() -> (Planner, FakeKernel) {
     let mut planner = Planner::new(host());
     let mut kernel = FakeKernel::new();
     planner.create_network(&open_network()).unwrap();
@@ -11,13 +11,13 @@ fn standing() -> (Planner, FakeKernel) {
     planner.create_endpoint(nid(1), eid(1), own).unwrap();
     planner.join(nid(1), eid(1), sandbox(1)).unwrap();
     set(&mut planner, 1, 5, &record("10.1.0.5/24", mac(5), "192.0.2.5", 9));
-    carry_out(&mut planner, &mut kernel);
+    execute(&mut planner, &mut kernel);
     (planner, kernel)
 }
 
-/// Disturbs the kernel, repairs it at once, and returns what was found.
+/// Applies `ops` to the kernel, repairs it, and returns the repair operations and the drift.
 fn drift_after(ops: &[KernelOp]) -> (Vec<KernelOp>, BTreeMap<Kind, Drift>) {
-    let (planner, mut kernel) = standing();
+    let (planner, mut kernel) = converged();
     let whole = kernel.observe();
     assert_eq!(kernel.apply_all(ops), []);
     let repair = planner.reconcile(&kernel.observe(), Knowledge::Complete);
@@ -41,8 +41,8 @@ fn stray(stray: u64) -> Drift {
 
 #[test]
 fn a_kernel_as_desired_is_adopted_with_no_operation() {
-    let (_, kernel) = standing();
-    let (restarted, _) = standing();
+    let (_, kernel) = converged();
+    let (restarted, _) = converged();
     for knowledge in [Knowledge::Partial, Knowledge::Complete] {
         let repair = restarted.reconcile(&kernel.observe(), knowledge);
         assert_eq!(repair, Repair::default());
@@ -50,8 +50,8 @@ fn a_kernel_as_desired_is_adopted_with_no_operation() {
 }
 
 #[test]
-fn a_restart_keeps_the_entries_of_peers_it_has_not_heard_of_again() {
-    let (_, mut kernel) = standing();
+fn restart_keeps_peer_entries_until_tables_sync() {
+    let (_, mut kernel) = converged();
     let restarted = joined_alone();
     assert!(restarted.reconcile(&kernel.observe(), Knowledge::Partial).is_clean());
     let repair = restarted.reconcile(&kernel.observe(), Knowledge::Complete);
@@ -59,7 +59,7 @@ fn a_restart_keeps_the_entries_of_peers_it_has_not_heard_of_again() {
     assert_eq!(kernel.apply_all(&repair.ops), []);
 }
 
-/// What `standing` has, without the peer.
+/// Like `converged`, without the peer.
 fn joined_alone() -> Planner {
     let mut planner = Planner::new(host());
     planner.create_network(&open_network()).unwrap();
@@ -71,7 +71,7 @@ fn joined_alone() -> Planner {
 }
 
 #[test]
-fn a_lost_entry_returns_a_wrong_one_is_replaced_and_a_stray_one_goes() {
+fn missing_wrong_and_orphaned_entries_are_repaired() {
     let (ops, drift) = drift_after(&[remove_fdb(mac(5), "192.0.2.5")]);
     assert_eq!(ops, [set_fdb(mac(5), "192.0.2.5")]);
     assert_eq!(drift, BTreeMap::from([(Kind::Fdb, missing(1))]));
@@ -87,7 +87,7 @@ fn a_lost_entry_returns_a_wrong_one_is_replaced_and_a_stray_one_goes() {
 
 #[test]
 fn a_second_destination_of_one_mac_is_removed_and_the_right_one_stays() {
-    let (planner, kernel) = standing();
+    let (planner, kernel) = converged();
     let mut observed = kernel.observe();
     let there = observed.namespaces.get_mut(&names::namespace(nid(1))).unwrap();
     let fdb = &mut there.vxlans.get_mut("wx1001").unwrap().fdb;
@@ -107,8 +107,8 @@ fn a_lost_vxlan_device_returns_with_its_entries() {
 }
 
 #[test]
-fn a_device_with_another_source_address_is_made_anew_with_its_entries() {
-    let (_, mut kernel) = standing();
+fn new_source_address_recreates_device_and_entries() {
+    let (_, mut kernel) = converged();
     let moved = Host { vtep: ip("192.0.2.77"), ..host() };
     let mut planner = Planner::new(moved);
     planner.create_network(&open_network()).unwrap();
@@ -124,7 +124,7 @@ fn a_device_with_another_source_address_is_made_anew_with_its_entries() {
 }
 
 #[test]
-fn a_lost_bridge_takes_its_ports_back() {
+fn recreated_bridge_reattaches_its_ports() {
     let place = Place::Network(names::namespace(nid(1)));
     let (_, drift) = drift_after(&[KernelOp::RemoveLink { place, name: "wb1001".to_owned() }]);
     let expected = [(Kind::Bridge, missing(1)), (Kind::Vxlan, wrong(1)), (Kind::Port, wrong(1))];
@@ -132,8 +132,8 @@ fn a_lost_bridge_takes_its_ports_back() {
 }
 
 #[test]
-fn a_port_whose_far_end_is_down_is_made_whole() {
-    let (planner, kernel) = standing();
+fn port_without_carrier_is_repaired() {
+    let (planner, kernel) = converged();
     let mut observed = kernel.observe();
     let there = observed.namespaces.get_mut(&names::namespace(nid(1))).unwrap();
     there.ports.get_mut(&names::port(eid(1))).unwrap().carrier = false;
@@ -143,7 +143,7 @@ fn a_port_whose_far_end_is_down_is_made_whole() {
 }
 
 #[test]
-fn a_lost_namespace_returns_whole() {
+fn lost_namespace_is_rebuilt() {
     let name = names::namespace(nid(1));
     let (_, drift) = drift_after(&[KernelOp::RemoveNamespace { name }]);
     assert_eq!(drift[&Kind::Namespace], missing(1));
@@ -151,8 +151,8 @@ fn a_lost_namespace_returns_whole() {
 }
 
 #[test]
-fn half_a_way_out_is_made_whole() {
-    let (planner, kernel) = standing();
+fn partial_egress_is_repaired() {
+    let (planner, kernel) = converged();
     let mut observed = kernel.observe();
     observed.host_links.clear();
     let repair = planner.reconcile(&observed, Knowledge::Complete);
@@ -161,8 +161,8 @@ fn half_a_way_out_is_made_whole() {
 }
 
 #[test]
-fn leftovers_of_a_network_nobody_has_are_removed_first() {
-    let (planner, mut kernel) = standing();
+fn orphaned_network_is_removed_first() {
+    let (planner, mut kernel) = converged();
     let whole = kernel.observe();
     let mut dead = Planner::new(host());
     let left = Definition {
@@ -174,7 +174,7 @@ fn leftovers_of_a_network_nobody_has_are_removed_first() {
     let own = addresses(Some("10.8.0.2/24"), None, mac(2));
     dead.create_endpoint(nid(9), eid(9), own).unwrap();
     dead.join(nid(9), eid(9), sandbox(9)).unwrap();
-    carry_out(&mut dead, &mut kernel);
+    execute(&mut dead, &mut kernel);
     let repair = planner.reconcile(&kernel.observe(), Knowledge::Partial);
     assert_eq!(
         repair.drift,
@@ -200,8 +200,8 @@ fn leftovers_of_a_network_nobody_has_are_removed_first() {
 }
 
 #[test]
-fn what_is_not_named_like_ours_is_left_alone() {
-    let (planner, mut kernel) = standing();
+fn unrecognised_names_are_left_alone() {
+    let (planner, mut kernel) = converged();
     let name = "weft-lab".to_owned();
     kernel.apply(&KernelOp::EnsureNamespace { name }).unwrap();
     assert!(planner.reconcile(&kernel.observe(), Knowledge::Complete).is_clean());
@@ -209,12 +209,12 @@ fn what_is_not_named_like_ours_is_left_alone() {
 
 #[test]
 fn the_port_of_an_endpoint_that_left_while_the_agent_was_down_is_removed() {
-    let (mut planner, mut kernel) = standing();
+    let (mut planner, mut kernel) = converged();
     let other = addresses(Some("10.1.0.12/24"), None, mac(12));
     planner.create_endpoint(nid(1), eid(2), other).unwrap();
     planner.join(nid(1), eid(2), sandbox(2)).unwrap();
-    carry_out(&mut planner, &mut kernel);
-    let (restarted, _) = standing();
+    execute(&mut planner, &mut kernel);
+    let (restarted, _) = converged();
     let repair = restarted.reconcile(&kernel.observe(), Knowledge::Complete);
     let place = Place::Network(names::namespace(nid(1)));
     assert_eq!(repair.ops, [KernelOp::RemoveLink { place, name: names::port(eid(2)) }]);

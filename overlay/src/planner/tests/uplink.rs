@@ -12,7 +12,7 @@ fn tunnels(ops: &[KernelOp]) -> Vec<u32> {
 fn networks_follow_the_uplinks_mtu_unless_they_ask_for_their_own() {
     let mut planner = joined();
     planner.set_uplink_mtu(1400);
-    assert_eq!(tunnels(&drain(&mut planner)), [1350, 1350], "one a segment of what is built");
+    assert_eq!(tunnels(&drain(&mut planner)), [1350, 1350], "one per built segment");
     planner.set_uplink_mtu(1400);
     assert_eq!(drain(&mut planner), [], "nothing changed");
 
