@@ -83,7 +83,7 @@ pub enum Block {
 
 /// The reason for returning a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum ReturnReason {
     /// The block was never used or announced, so it is free immediately.
     Unused,
     /// The network's claim was refused after it had been proposed to peers. A pool is free
@@ -95,7 +95,7 @@ pub enum Fate {
     Deleted,
 }
 
-impl Fate {
+impl ReturnReason {
     /// The reason for returning the blocks of a network whose creation failed. `asked` is whether
     /// its claim was proposed to peers.
     pub const fn of_refused(asked: bool) -> Self {

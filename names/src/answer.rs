@@ -8,7 +8,7 @@ use simple_dns::{
     CLASS, Name, OPCODE, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, ResourceRecord, TYPE,
 };
 
-use crate::zone::{Book, InNetwork};
+use crate::zone::{Zone, InNetwork};
 
 /// The TTL of responses, in seconds. It is short because a container can exit at any time.
 const TTL_S: u32 = 1;
@@ -30,7 +30,7 @@ pub enum Transport {
 
 /// The source of a query, with the networks that it can reach.
 #[derive(Debug, Clone, Copy)]
-pub enum Asker<'n> {
+pub enum Querier<'n> {
     /// A container, whose connections to virtual IPs are load-balanced.
     Container(&'n [InNetwork]),
     /// A program on the host.
@@ -42,16 +42,16 @@ pub enum Asker<'n> {
 /// determines the order of multiple addresses.
 pub fn answer(
     query: &[u8],
-    zone: &Book,
-    asker: Asker<'_>,
+    zone: &Zone,
+    asker: Querier<'_>,
     is_other: impl Fn(&str) -> bool,
     transport: Transport,
     seed: u64,
 ) -> Option<Vec<u8>> {
     let addresses = |name: &str| match asker {
         _ if is_other(name) => None,
-        Asker::Container(of) => zone.reached(of, name),
-        Asker::Host(of) => zone.addresses(of, name),
+        Querier::Container(of) => zone.reached(of, name),
+        Querier::Host(of) => zone.addresses(of, name),
     };
     respond(query, addresses, |address| zone.name(asker.networks(), address), transport, seed)
 }
@@ -131,7 +131,7 @@ fn authority(name: &str) -> ResourceRecord<'_> {
     ResourceRecord::new(Name::new_unchecked(zone), CLASS::IN, TTL_S, RData::SOA(soa))
 }
 
-impl<'n> Asker<'n> {
+impl<'n> Querier<'n> {
     const fn networks(self) -> &'n [InNetwork] {
         match self {
             Self::Container(of) | Self::Host(of) => of,
@@ -269,18 +269,18 @@ mod tests {
     use weft_api::{EndpointId, NetworkId};
 
     use super::*;
-    use crate::zone::Called;
+    use crate::zone::ContainerRecord;
 
     const BLUE: NetworkId = NetworkId::from_bytes([1; 16]);
 
-    fn zone(containers: u8) -> (Book, Vec<InNetwork>) {
-        let mut zone = Book::default();
+    fn zone(containers: u8) -> (Zone, Vec<InNetwork>) {
+        let mut zone = Zone::default();
         for number in 1..=containers {
             let names = vec![format!("web-{number}"), "web".to_owned()];
             let v6: IpAddr = format!("fd00::{number:x}").parse().unwrap();
             let mut addresses = vec![IpAddr::from([10, 1, 0, number])];
             addresses.extend((number == 1).then_some(v6));
-            let called = Called { names, addresses, ..Called::default() };
+            let called = ContainerRecord { names, addresses, ..ContainerRecord::default() };
             zone.put(BLUE, EndpointId::from_bytes([number; 16]), called);
         }
         (zone, vec![InNetwork { network: BLUE, name: "blue".to_owned() }])
@@ -300,7 +300,7 @@ mod tests {
         answer(
             &packet.build_bytes_vec().unwrap(),
             &zone,
-            Asker::Container(&blue),
+            Querier::Container(&blue),
             is_other,
             transport,
             1,
@@ -391,7 +391,7 @@ mod tests {
     fn malformed_queries_get_no_response() {
         let (zone, blue) = zone(1);
         let of = |bytes: &[u8]| {
-            answer(bytes, &zone, Asker::Container(&blue), |_| false, Transport::Udp, 0)
+            answer(bytes, &zone, Querier::Container(&blue), |_| false, Transport::Udp, 0)
         };
         let good = query("web", TYPE::A).build_bytes_vec().unwrap();
         assert!(of(&good).is_some());

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NetworkId};
 
-use crate::{Called, Directory, Host, Sandbox, Served, Update};
+use crate::{ContainerRecord, Directory, Host, Sandbox, ServiceRecord, Update};
+pub use crate::{Zone as Book, ContainerRecord as Called, ServiceRecord as Served, Upstream as Behind, Querier as Asker};
 
 /// The released form of [`Update`], which documents the variants.
 #[expect(missing_docs, reason = "documented on the successor")]
@@ -15,11 +16,11 @@ pub enum Told {
     Anew,
     Whole,
     Partly,
-    Container { network: NetworkId, endpoint: EndpointId, called: Called, is_away: bool },
+    Container { network: NetworkId, endpoint: EndpointId, called: ContainerRecord, is_away: bool },
     Away { network: NetworkId, endpoint: EndpointId, is_away: bool },
     Gone { network: NetworkId, endpoint: EndpointId },
     Others { set: String, names: BTreeSet<String> },
-    Services(Vec<Served>),
+    Services(Vec<ServiceRecord>),
     Host(Host),
     Sandbox(Sandbox),
     Left(String),
@@ -90,7 +91,7 @@ impl Directory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Behind;
+    use crate::Upstream;
 
     #[test]
     fn updates_are_serialised_as_in_the_release() {
@@ -98,7 +99,7 @@ mod tests {
         let sandbox = Sandbox {
             path: "/a".to_owned(),
             id: "1".to_owned(),
-            behind: Behind::Host,
+            behind: Upstream::Host,
             networks: Vec::new(),
             others: Vec::new(),
             engine_told: true,
@@ -108,7 +109,7 @@ mod tests {
             Told::Anew,
             Told::Whole,
             Told::Partly,
-            Told::Container { network, endpoint, called: Called::default(), is_away: true },
+            Told::Container { network, endpoint, called: ContainerRecord::default(), is_away: true },
             Told::Away { network, endpoint, is_away: true },
             Told::Gone { network, endpoint },
             Told::Others { set: "own".to_owned(), names: ["db".to_owned()].into() },

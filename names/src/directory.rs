@@ -7,16 +7,16 @@ use std::net::{IpAddr, SocketAddr};
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::answer::{Asker, Transport, answer, asked_name, deny_below, respond};
+use crate::answer::{Querier, Transport, answer, asked_name, deny_below, respond};
 use crate::search::{Identities, Search};
 use crate::update::Update;
 use crate::view::{View, ViewNetwork};
-use crate::zone::{Book, InNetwork};
+use crate::zone::{Zone, InNetwork};
 
 /// The upstream for names that do not belong to a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Behind {
+pub enum Upstream {
     /// The engine's DNS server in the sandbox.
     Engine,
     /// The engine's DNS server in a Swarm. It knows all names, so it receives all queries.
@@ -35,7 +35,7 @@ pub struct Sandbox {
     #[serde(default)]
     pub id: String,
     /// The upstream for other names.
-    pub behind: Behind,
+    pub behind: Upstream,
     /// Its networks, with one element for each name of a network.
     pub networks: Vec<InNetwork>,
     /// The keys of the name sets that resolve outside these networks ([`Update::EngineNames`]).
@@ -64,7 +64,7 @@ pub struct Host {
 /// The state that a resolver has received.
 #[derive(Debug, Default)]
 pub struct Directory {
-    zone: Book,
+    zone: Zone,
     sandboxes: BTreeMap<String, Sandbox>,
     views: BTreeMap<String, View>,
     identities: Identities,
@@ -189,7 +189,7 @@ impl Directory {
     }
 
     /// The containers' records.
-    pub const fn book(&self) -> &Book {
+    pub const fn book(&self) -> &Zone {
         &self.zone
     }
 
@@ -219,7 +219,7 @@ impl Directory {
     /// because other servers may know them. `None` for an invalid query.
     pub fn answer_host(&self, query: &[u8], transport: Transport, seed: u64) -> Option<Vec<u8>> {
         let networks = &self.host.networks;
-        answer(query, &self.zone, Asker::Host(networks), |_| false, transport, seed)
+        answer(query, &self.zone, Querier::Host(networks), |_| false, transport, seed)
             .or_else(|| deny_below(query, networks))
     }
 
@@ -320,16 +320,16 @@ mod tests {
     use weft_api::{EndpointId, NetworkId};
 
     use super::*;
-    use crate::Called;
+    use crate::ContainerRecord;
 
     const BLUE: NetworkId = NetworkId::from_bytes([1; 16]);
 
     fn container(number: u8, name: &str) -> Update {
         let endpoint = EndpointId::from_bytes([number; 16]);
-        let called = Called {
+        let called = ContainerRecord {
             names: vec![name.to_owned()],
             addresses: vec![[10, 1, 0, number].into()],
-            ..Called::default()
+            ..ContainerRecord::default()
         };
         Update::Container { network: BLUE, endpoint, record: called, is_unreachable: false }
     }
@@ -339,7 +339,7 @@ mod tests {
             path: path.to_owned(),
             id: String::new(),
             engine_told: true,
-            behind: Behind::Host,
+            behind: Upstream::Host,
             networks: vec![InNetwork { network: BLUE, name: "blue".to_owned() }],
             others: vec!["own".to_owned()],
             netns: None,

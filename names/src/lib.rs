@@ -1,6 +1,6 @@
 //! The DNS records of each network, and the construction of responses.
 //!
-//! [`Directory`] holds a resolver's state: the records from the networks' tables in a [`Book`], and
+//! [`Directory`] holds a resolver's state: the records from the networks' tables in a [`Zone`], and
 //! the sandboxes that it serves. [`answer`] parses a query and builds the response, or leaves the
 //! query for an upstream server. This crate has no I/O and no clock.
 
@@ -13,10 +13,10 @@ mod update;
 mod view;
 mod zone;
 
-pub use answer::{Asker, Transport, answer, deny, fail};
-pub use compat::Told;
-pub use directory::{Behind, Directory, Host, Sandbox};
+pub use answer::{Querier, Transport, answer, deny, fail};
+pub use compat::*;
+pub use directory::{Upstream, Directory, Host, Sandbox};
 pub use query::{addresses, ask, unqualify};
 pub use update::Update;
 pub use view::{Inspection, View, ViewNetwork};
-pub use zone::{Book, Called, InNetwork, Served, TASKS};
+pub use zone::{Zone, ContainerRecord, InNetwork, ServiceRecord, TASKS};

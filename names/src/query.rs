@@ -51,21 +51,21 @@ mod tests {
     use weft_api::{EndpointId, NetworkId};
 
     use super::*;
-    use crate::{Asker, Book, Called, InNetwork, Transport, answer, fail};
+    use crate::{Querier, Zone, ContainerRecord, InNetwork, Transport, answer, fail};
 
     #[test]
     fn query_and_response_round_trip() {
         let blue = NetworkId::from_bytes([1; 16]);
-        let mut zone = Book::default();
+        let mut zone = Zone::default();
         for number in 0..200 {
             let (names, addresses) = (vec!["web".to_owned()], vec![[10, 1, 0, number].into()]);
-            let called = Called { names, addresses, ..Called::default() };
+            let called = ContainerRecord { names, addresses, ..ContainerRecord::default() };
             zone.put(blue, EndpointId::from_bytes([number; 16]), called);
         }
         let of = [InNetwork { network: blue, name: "blue".to_owned() }];
         let query = ask(7, "web.blue").unwrap();
         let answered = |transport| {
-            answer(&query, &zone, Asker::Container(&of), |_| false, transport, 0).unwrap()
+            answer(&query, &zone, Querier::Container(&of), |_| false, transport, 0).unwrap()
         };
         assert_eq!(addresses(&answered(Transport::Tcp)).unwrap().len(), 200);
         assert_eq!(addresses(&answered(Transport::Udp)), None, "the response is truncated");

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use weft_api::{EndpointId, NetworkId};
 
 use crate::view::View;
-use crate::zone::{Book, Selection};
+use crate::zone::{Zone, Selection};
 
 type Endpoint = (NetworkId, EndpointId);
 
@@ -44,7 +44,7 @@ impl Identities {
 /// The records that a search reads.
 pub(crate) struct Search<'s> {
     pub(crate) view: &'s View,
-    pub(crate) zone: &'s Book,
+    pub(crate) zone: &'s Zone,
     pub(crate) identities: &'s Identities,
     pub(crate) engine_sets: &'s BTreeMap<String, BTreeSet<String>>,
 }

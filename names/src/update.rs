@@ -7,7 +7,7 @@ use weft_api::{EndpointId, NetworkId};
 
 use crate::directory::{Host, Sandbox};
 use crate::view::View;
-use crate::zone::{Called, Served};
+use crate::zone::{ContainerRecord, ServiceRecord};
 
 /// A change to a [`Directory`](crate::Directory).
 ///
@@ -34,7 +34,7 @@ pub enum Update {
         endpoint: EndpointId,
         /// The container's names and addresses.
         #[serde(rename = "called")]
-        record: Called,
+        record: ContainerRecord,
         /// The container's node is unreachable.
         #[serde(rename = "is_away")]
         is_unreachable: bool,
@@ -69,7 +69,7 @@ pub enum Update {
         names: BTreeSet<String>,
     },
     /// Replaces all services whose names resolve to a virtual IP.
-    Services(Vec<Served>),
+    Services(Vec<ServiceRecord>),
     /// Replaces the settings for the host's own programs.
     Host(Host),
     /// A sandbox to serve.

@@ -14,7 +14,7 @@ pub const TASKS: &str = "tasks.";
 
 /// A container's names and addresses in one network.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Called {
+pub struct ContainerRecord {
     /// Its names. The first is the display name.
     pub names: Vec<String>,
     /// Its addresses in the network.
@@ -44,7 +44,7 @@ impl InNetwork {
 
 /// DNS records by network. One network's names are not visible in another.
 #[derive(Debug, Default)]
-pub struct Book {
+pub struct Zone {
     networks: BTreeMap<NetworkId, Names>,
     /// Counts changes to the backends of virtual IPs.
     shifts: u64,
@@ -54,7 +54,7 @@ pub struct Book {
 
 /// A service, whose name resolves to its virtual IPs instead of its containers' addresses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Served {
+pub struct ServiceRecord {
     /// The network.
     pub network: NetworkId,
     /// The service's name.
@@ -81,16 +81,16 @@ struct Names {
 
 #[derive(Debug)]
 struct Entry {
-    called: Called,
+    called: ContainerRecord,
     /// The agent on the container's host is unreachable.
     is_unreachable: bool,
     /// The current full synchronisation has not confirmed this record yet.
     is_unconfirmed: bool,
 }
 
-impl Book {
+impl Zone {
     /// Adds or replaces a container's record.
-    pub fn put(&mut self, network: NetworkId, endpoint: EndpointId, called: Called) {
+    pub fn put(&mut self, network: NetworkId, endpoint: EndpointId, called: ContainerRecord) {
         if let Some(entry) = self.entry_mut(network, endpoint)
             && entry.called == called
         {
@@ -145,7 +145,7 @@ impl Book {
         self.networks.get_mut(&network)?.entries.get_mut(&endpoint)
     }
 
-    /// Marks all records as unconfirmed. [`Book::drop_old`] removes those that are not added again.
+    /// Marks all records as unconfirmed. [`Zone::drop_old`] removes those that are not added again.
     /// Until then, they resolve unless a confirmed record has the same name.
     pub fn begin_anew(&mut self) {
         for entry in self.networks.values_mut().flat_map(|names| names.entries.values_mut()) {
@@ -164,7 +164,7 @@ impl Book {
     }
 
     /// All containers, each with a flag that is set if its agent is unreachable.
-    pub fn all(&self) -> impl Iterator<Item = (NetworkId, EndpointId, &Called, bool)> {
+    pub fn all(&self) -> impl Iterator<Item = (NetworkId, EndpointId, &ContainerRecord, bool)> {
         self.networks.iter().flat_map(|(network, names)| {
             let entries = names.entries.iter();
             entries.map(|(endpoint, entry)| (*network, *endpoint, &entry.called, entry.is_unreachable))
@@ -192,15 +192,15 @@ impl Book {
     }
 
     /// Replaces all services.
-    pub fn set_services(&mut self, all: Vec<Served>) {
+    pub fn set_services(&mut self, all: Vec<ServiceRecord>) {
         let all = all.into_iter();
         self.services =
             all.map(|one| ((one.network, one.name.to_ascii_lowercase()), one.addresses)).collect();
     }
 
     /// All services.
-    pub fn services(&self) -> impl Iterator<Item = Served> {
-        self.services.iter().map(|((network, name), addresses)| Served {
+    pub fn services(&self) -> impl Iterator<Item = ServiceRecord> {
+        self.services.iter().map(|((network, name), addresses)| ServiceRecord {
             network: *network,
             name: name.clone(),
             addresses: addresses.clone(),
@@ -233,7 +233,7 @@ impl Book {
         Some(Selection { endpoints, addresses })
     }
 
-    pub(crate) fn get(&self, network: NetworkId, endpoint: EndpointId) -> Option<&Called> {
+    pub(crate) fn get(&self, network: NetworkId, endpoint: EndpointId) -> Option<&ContainerRecord> {
         Some(&self.networks.get(&network)?.entries.get(&endpoint)?.called)
     }
 
@@ -255,7 +255,7 @@ impl Book {
         services.collect()
     }
 
-    /// A counter that changes whenever [`Book::behind`] may have changed.
+    /// A counter that changes whenever [`Zone::behind`] may have changed.
     pub const fn shifts(&self) -> u64 {
         self.shifts
     }
@@ -273,7 +273,7 @@ impl Book {
 
 impl Names {
     /// Whether adding or removing this record changes the backends of a virtual IP.
-    fn changes_backends(&self, called: &Called) -> bool {
+    fn changes_backends(&self, called: &ContainerRecord) -> bool {
         let was_virtual = |address: &IpAddr| self.by_virtual.contains_key(address);
         !called.serves.is_empty() || called.addresses.iter().any(was_virtual)
     }
@@ -311,9 +311,9 @@ mod tests {
     const BLUE: NetworkId = NetworkId::from_bytes([1; 16]);
     const RED: NetworkId = NetworkId::from_bytes([2; 16]);
 
-    fn called(names: &[&str], address: &str) -> Called {
+    fn called(names: &[&str], address: &str) -> ContainerRecord {
         let names = names.iter().map(ToString::to_string).collect();
-        Called { names, addresses: vec![address.parse().unwrap()], ..Called::default() }
+        ContainerRecord { names, addresses: vec![address.parse().unwrap()], ..ContainerRecord::default() }
     }
 
     fn id(number: u8) -> EndpointId {
@@ -331,7 +331,7 @@ mod tests {
 
     #[test]
     fn name_resolves_to_all_matches_in_the_clients_networks() {
-        let mut zone = Book::default();
+        let mut zone = Zone::default();
         zone.put(BLUE, id(1), called(&["web-1", "Web"], "10.1.0.1"));
         zone.put(BLUE, id(2), called(&["web-2", "web"], "10.1.0.2"));
         zone.put(RED, id(3), called(&["web"], "10.2.0.3"));
@@ -353,7 +353,7 @@ mod tests {
 
     #[test]
     fn replacing_or_removing_a_record_removes_its_names() {
-        let mut zone = Book::default();
+        let mut zone = Zone::default();
         let blue = of(&[(BLUE, "blue")]);
         zone.put(BLUE, id(1), called(&["web"], "10.1.0.1"));
         zone.put(BLUE, id(1), called(&["shop"], "10.1.0.1"));
@@ -367,16 +367,16 @@ mod tests {
 
     #[test]
     fn service_resolves_to_its_vip_and_tasks_to_its_containers() {
-        let mut zone = Book::default();
+        let mut zone = Zone::default();
         let blue = of(&[(BLUE, "blue")]);
         zone.put(BLUE, id(1), called(&["web-1", "web"], "10.1.0.1"));
         assert_eq!(texts(zone.reached(&blue, "web")), ["10.1.0.1"]);
         assert_eq!(zone.reached(&blue, "tasks.web"), None);
         let addresses = vec!["10.1.0.9".parse().unwrap()];
         let serves = addresses.clone();
-        zone.set_services(vec![Served { network: BLUE, name: "web".to_owned(), addresses }]);
+        zone.set_services(vec![ServiceRecord { network: BLUE, name: "web".to_owned(), addresses }]);
         assert_eq!(texts(zone.reached(&blue, "web")), ["10.1.0.1"], "no backend yet");
-        zone.put(BLUE, id(1), Called { serves, ..called(&["web-1", "web"], "10.1.0.1") });
+        zone.put(BLUE, id(1), ContainerRecord { serves, ..called(&["web-1", "web"], "10.1.0.1") });
         for (name, address) in [
             ("WEB", "10.1.0.9"),
             ("web.blue", "10.1.0.9"),
@@ -392,13 +392,13 @@ mod tests {
 
     #[test]
     fn backends_on_reachable_hosts_are_preferred() {
-        let mut zone = Book::default();
+        let mut zone = Zone::default();
         let (blue, red) = (of(&[(BLUE, "blue")]), of(&[(RED, "red")]));
-        let serves = |address: &str| Called {
+        let serves = |address: &str| ContainerRecord {
             serves: vec!["10.1.0.9".parse().unwrap()],
             ..called(&["web"], address)
         };
-        let behind = |zone: &Book| {
+        let behind = |zone: &Zone| {
             let all = zone.behind(&blue).into_iter();
             all.map(|(address, all)| (address.to_string(), texts(Some(all)))).collect::<Vec<_>>()
         };
@@ -439,7 +439,7 @@ mod tests {
 
     #[test]
     fn unreachable_containers_resolve_only_as_a_fallback() {
-        let mut zone = Book::default();
+        let mut zone = Zone::default();
         let blue = of(&[(BLUE, "blue")]);
         zone.put(BLUE, id(1), called(&["web"], "10.1.0.1"));
         zone.put(BLUE, id(2), called(&["web"], "10.1.0.2"));

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use weft_api::{EndpointId, NetworkId};
 use weft_names::{
-    Behind, Called, Directory, Inspection, Sandbox, Served, Transport, Update, View, ViewNetwork,
+    Upstream, ContainerRecord, Directory, Inspection, Sandbox, ServiceRecord, Transport, Update, View, ViewNetwork,
 };
 
 const PLAIN: u8 = 1;
@@ -31,7 +31,7 @@ fn view(order: [u8; 2], inspection: Inspection) -> Update {
     let sandbox = Sandbox {
         path: "app".to_owned(),
         id: String::new(),
-        behind: Behind::Engine,
+        behind: Upstream::Engine,
         networks: view.networks.iter().flat_map(ViewNetwork::by_name).collect(),
         others: Vec::new(),
         engine_told: inspection == Inspection::Done,
@@ -48,7 +48,7 @@ fn directory(endpoints: &[(u8, u8, &str)]) -> Directory {
         let (network, endpoint) =
             (id(number), EndpointId::from_bytes([number * 16 + container; 16]));
         let (addresses, serves) = (vec![ip(number, container)], vec![ip(number, SERVICE)]);
-        let called = Called { names: vec![name.to_owned()], addresses, serves };
+        let called = ContainerRecord { names: vec![name.to_owned()], addresses, serves };
         directory.apply(Update::Identity(network, endpoint, container.to_string()));
         directory.apply(Update::Container {
             network,
@@ -80,7 +80,7 @@ fn only_the_selected_containers_resolve_to_encrypted_addresses() {
 fn a_service_uses_the_encrypted_network_of_its_backends() {
     let mut directory = directory(&[(PLAIN, 1, "db"), (ENCRYPTED, 1, "db")]);
     let service =
-        |of| Served { network: id(of), name: "db".into(), addresses: vec![ip(of, SERVICE)] };
+        |of| ServiceRecord { network: id(of), name: "db".into(), addresses: vec![ip(of, SERVICE)] };
     directory.apply(Update::Services(vec![service(PLAIN)]));
     assert_eq!(lookup(&directory, "db"), [ip(ENCRYPTED, 1)]);
     directory.apply(Update::Services(vec![service(PLAIN), service(ENCRYPTED)]));

@@ -38,7 +38,7 @@ use crate::membership::probing::Probing;
 use crate::membership::roster::Roster;
 use crate::output::{Counters, JoinRefusal, Member, MemberState, Output, Reason, RestoreError};
 use crate::sync::{self, Sync, SyncConfig};
-use crate::times::Times;
+use crate::times::DurationHistogram;
 use crate::wire::outbox::Outbox;
 use crate::wire::streams::Streams;
 
@@ -371,7 +371,7 @@ impl NetworkDb {
     /// Returns how long this node's writes took to be acknowledged by every node of their network.
     /// Acknowledgements are requested after a delay ([`sync::Timing::confirm`]), and not for large
     /// bursts or in networks of more than [`sync::Limits::push_to_all`] nodes.
-    pub fn write_spread(&self) -> &Times {
+    pub fn write_spread(&self) -> &DurationHistogram {
         self.sync.write_spread()
     }
 

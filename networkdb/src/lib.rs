@@ -52,6 +52,7 @@
 //! ```
 
 mod claims;
+mod compat;
 mod config;
 mod db;
 pub mod facts;
@@ -65,6 +66,7 @@ pub mod watch;
 mod wire;
 
 pub use claims::{ClaimBody, ClaimError, ClaimId, Origin, Outcome, Reach};
+pub use compat::Times;
 pub use config::{Config, Limits, Timing};
 pub use db::{KeyRole, KeyStatus, NetworkDb, RetireError};
 pub use facts::{FactError, FactKind, Join, JoinError, Joined};
@@ -76,5 +78,5 @@ pub use output::{
     RestoreError, RolledBackBy, StreamId, StreamInput,
 };
 pub use table::{Cause, Change, Entry, TableError, TableEvent};
-pub use times::Times;
+pub use times::DurationHistogram;
 pub use watch::{WatchFilter, WatchId};

@@ -46,7 +46,7 @@ use crate::table::Cause;
 use crate::table::durable::{coverage_removal, coverage_write, record_removal};
 use crate::table::log::Log;
 use crate::table::replica::Replica;
-use crate::times::Times;
+use crate::times::DurationHistogram;
 use crate::watch::{Opened, WatchFilter, WatchId, Watches};
 
 pub use message::Message;
@@ -81,7 +81,7 @@ pub struct Sync {
     /// The heads of this node's logs that peers have acknowledged.
     confirmed: BTreeMap<(NetworkId, NodeId), u64>,
     ack_states: BTreeMap<NetworkId, confirm::AckState>,
-    write_spread: Times,
+    write_spread: DurationHistogram,
     /// The networks that this node wrote to during the last round, and when.
     written: BTreeMap<NetworkId, Instant>,
     /// Peers whose attachment to those networks became known after the write.
@@ -119,7 +119,7 @@ impl Sync {
             pulls: BTreeMap::new(),
             confirmed: BTreeMap::new(),
             ack_states: BTreeMap::new(),
-            write_spread: Times::new(confirm::SPREAD_BOUNDS),
+            write_spread: DurationHistogram::new(confirm::SPREAD_BOUNDS),
             written: BTreeMap::new(),
             late: Vec::new(),
             next_round: now + timing.soon,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// A histogram of durations since startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Times {
+pub struct DurationHistogram {
     bounds: &'static [Duration],
     /// The non-cumulative count for each bucket.
     within: Vec<u64>,
@@ -12,7 +12,7 @@ pub struct Times {
     sum: Duration,
 }
 
-impl Times {
+impl DurationHistogram {
     /// Creates an empty histogram. `bounds` must be ascending.
     pub(crate) fn new(bounds: &'static [Duration]) -> Self {
         Self { bounds, within: vec![0; bounds.len()], count: 0, sum: Duration::ZERO }
@@ -54,7 +54,7 @@ mod tests {
     fn samples_above_the_last_bucket_are_counted() {
         const MS: Duration = Duration::from_millis(1);
         const BOUNDS: &[Duration] = &[MS, Duration::from_millis(10)];
-        let mut times = Times::new(BOUNDS);
+        let mut times = DurationHistogram::new(BOUNDS);
         [MS, MS * 2, MS * 10, MS * 100].into_iter().for_each(|took| times.note(took));
         assert_eq!(times.up_to().collect::<Vec<_>>(), [(MS, 1), (MS * 10, 3)]);
         assert_eq!((times.count(), times.sum()), (4, MS * 113));

@@ -7,8 +7,13 @@ use weft_networkdb::{
     JoinRefusal, KeyRing, MemberEvent, RolledBackBy, StreamId, TableEvent, WatchId,
 };
 
-use crate::endpoints::{Answer, Call, Work, WorkId};
+use crate::endpoints::{Answer, Call, Operation, OperationId};
 use crate::{Effect, Node};
+pub use crate::ReservationRequest as Book;
+
+pub(crate) mod endpoints {
+pub use crate::endpoints::{Reservation as Booking, EgressProvider as WayOutBy, Operation as Work, OperationId as WorkId, AddressPlan as Wanted, FamilyPolicy as Unasked, AddressRequest as Ask, SetupMode as Taken, ReservationState as Standing, EndpointCommand as Order};
+}
 
 /// The released form of [`Effect`], which documents the variants.
 #[expect(missing_docs, reason = "documented on the successor")]
@@ -38,7 +43,7 @@ pub enum Output {
     Word { from: NodeId, bytes: Vec<u8> },
     Alarm(String),
     Overflow(String),
-    Work { id: WorkId, work: Box<Work> },
+    Work { id: OperationId, work: Box<Operation> },
     Answered { call: Call, answer: Box<Answer> },
 }
 

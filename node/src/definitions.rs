@@ -8,7 +8,7 @@ use std::time::Instant;
 use ipnetwork::IpNetwork;
 use weft_api::control::{NetworkCreate, SubnetRequest};
 use weft_api::{Definition, NetworkId, Stamp, Subnet, Vni};
-use weft_ipam::{Block, BlockWant, Fate, Granted};
+use weft_ipam::{Block, BlockWant, ReturnReason, Granted};
 use weft_networkdb::{Origin, Outcome};
 
 use crate::endpoints::{Requester, Call, Refusal, Reply};
@@ -210,7 +210,7 @@ impl Node {
                 self.fill(draft, now);
             }
             (Recipient::Draft(draft), Err(refusal)) => {
-                self.return_blocks(draft.blocks, Fate::Unused, now);
+                self.return_blocks(draft.blocks, ReturnReason::Unused, now);
                 self.answer(Some(draft.call), Err(refusal));
             }
             (Recipient::Engine(call), taken) => self.answer(Some(call), taken.map(Reply::Block)),
@@ -219,7 +219,7 @@ impl Node {
 
     /// Handles the outcome of a definition's claim.
     pub(crate) fn defined(&mut self, draft: Draft, outcome: Outcome, asked: bool, now: Instant) {
-        let fate = Fate::of_refused(asked);
+        let fate = ReturnReason::of_refused(asked);
         let answer = match outcome {
             Outcome::Defined(definition) => Ok(Reply::Network(Box::new(definition))),
             Outcome::Joined(definition) => {
@@ -237,7 +237,7 @@ impl Node {
         self.answer(Some(draft.call), answer);
     }
 
-    fn return_blocks(&mut self, blocks: Vec<Block>, fate: Fate, now: Instant) {
+    fn return_blocks(&mut self, blocks: Vec<Block>, fate: ReturnReason, now: Instant) {
         for block in blocks {
             self.ipam.return_block(block, fate, now);
         }

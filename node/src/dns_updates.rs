@@ -2,7 +2,7 @@
 
 use weft_api::driver::EventType;
 use weft_api::{EndpointId, NetworkId};
-use weft_names::{Called, Update};
+use weft_names::{ContainerRecord, Update};
 use weft_networkdb::{Cause, TableEvent};
 
 use crate::{HOSTNAMES_TABLE, Hostnames, Node};
@@ -51,7 +51,7 @@ fn container(
     Some(Update::Container {
         network,
         endpoint,
-        record: Called { names, addresses, serves },
+        record: ContainerRecord { names, addresses, serves },
         is_unreachable,
     })
 }

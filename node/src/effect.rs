@@ -7,7 +7,7 @@ use weft_networkdb::{
     JoinRefusal, KeyRing, MemberEvent, RolledBackBy, StreamId, TableEvent, WatchId,
 };
 
-use crate::endpoints::{Answer, Call, Work, WorkId};
+use crate::endpoints::{Answer, Call, Operation, OperationId};
 
 /// An action or event that a node emits.
 #[derive(Debug, Clone, PartialEq)]
@@ -104,9 +104,9 @@ pub enum Effect {
     /// An operation for a driver. Pass its outcome to [`Node::worked`](crate::Node::worked).
     Operation {
         /// The operation's id.
-        id: WorkId,
+        id: OperationId,
         /// The operation to perform.
-        operation: Box<Work>,
+        operation: Box<Operation>,
     },
     /// The response to a call about endpoints, engine networks or addresses.
     Answered {

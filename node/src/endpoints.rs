@@ -18,13 +18,14 @@ use std::time::Instant;
 use weft_api::{EndpointId, Mac, NetworkId};
 use weft_ipam::Ticket;
 
-pub use addresses::{Ask, Unasked, Wanted};
+pub use crate::compat::endpoints::*;
+pub use addresses::{AddressRequest, FamilyPolicy, AddressPlan};
 pub use container::Container;
 pub use engine::{
-    AllocatedBy, AttachedFor, Booking, Choice, EngineEndpoint, Hold, Standing, WayOutBy,
+    AllocatedBy, AttachedFor, Reservation, Choice, EngineEndpoint, Hold, ReservationState, EgressProvider,
 };
-pub use lifecycle::{Answer, Call, End, Leave, Make, Order, Place, Refusal, Reply, Stage};
-pub use operation::{Done, Outcome, Taken, Work, WorkId};
+pub use lifecycle::{Answer, Call, End, Leave, Make, EndpointCommand, Place, Refusal, Reply, Stage};
+pub use operation::{Done, Outcome, SetupMode, Operation, OperationId};
 pub use record::{Endpoint, PlacedBy, Sandbox};
 
 pub(crate) use lifecycle::{Transition, JoinTarget, Lifecycle, Step, Wait};
@@ -71,12 +72,12 @@ pub struct Endpoints {
     names: BTreeSet<(NetworkId, String, EndpointId)>,
     /// The networks that engines hold, by the engine's network id.
     holds: BTreeMap<String, Hold>,
-    bookings: BTreeMap<(NetworkId, IpAddr), Booking>,
+    bookings: BTreeMap<(NetworkId, IpAddr), Reservation>,
     pub(crate) usages: BTreeMap<NetworkId, Usage>,
     /// Endpoints that are ready to advance.
     pub(crate) runnable: VecDeque<EndpointId>,
     pub(crate) due: BTreeSet<(Instant, Due)>,
-    pub(crate) operations: BTreeMap<WorkId, Subject>,
+    pub(crate) operations: BTreeMap<OperationId, Subject>,
     pub(crate) asked: BTreeMap<Ticket, Requester>,
     serial: u64,
     /// This node is leaving its cluster, so no endpoint can be created.
@@ -106,7 +107,7 @@ impl Endpoints {
                 endpoints.insert(life);
             } else if key.starts_with(engine::HOLD) {
                 endpoints.put_hold(serde_json::from_slice(value)?);
-            } else if Booking::is_key(key) {
+            } else if Reservation::is_key(key) {
                 endpoints.put_reservation(serde_json::from_slice(value)?);
             }
         }
@@ -213,12 +214,12 @@ impl Endpoints {
     }
 
     /// Returns the reservation of an address.
-    pub fn booking(&self, network: NetworkId, address: IpAddr) -> Option<&Booking> {
+    pub fn booking(&self, network: NetworkId, address: IpAddr) -> Option<&Reservation> {
         self.bookings.get(&(network, address))
     }
 
     /// Returns all reservations.
-    pub fn bookings(&self) -> impl Iterator<Item = &Booking> {
+    pub fn bookings(&self) -> impl Iterator<Item = &Reservation> {
         self.bookings.values()
     }
 
@@ -275,7 +276,7 @@ impl Endpoints {
         self.holds.remove(engine_network)
     }
 
-    pub(crate) fn put_reservation(&mut self, booking: Booking) {
+    pub(crate) fn put_reservation(&mut self, booking: Reservation) {
         self.bookings.insert((booking.network, booking.address.ip()), booking);
     }
 
@@ -283,7 +284,7 @@ impl Endpoints {
         &mut self,
         network: NetworkId,
         address: IpAddr,
-    ) -> Option<Booking> {
+    ) -> Option<Reservation> {
         self.bookings.remove(&(network, address))
     }
 
@@ -295,12 +296,12 @@ impl Endpoints {
         ticket
     }
 
-    pub(crate) const fn next_id(&mut self) -> WorkId {
+    pub(crate) const fn next_id(&mut self) -> OperationId {
         self.serial += 1;
-        WorkId(self.serial)
+        OperationId(self.serial)
     }
 
-    pub(crate) fn next_operation(&mut self, subject: Subject) -> WorkId {
+    pub(crate) fn next_operation(&mut self, subject: Subject) -> OperationId {
         let work = self.next_id();
         self.operations.insert(work, subject);
         work

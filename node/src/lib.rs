@@ -29,12 +29,12 @@ mod usage;
 
 use weft_api::Definition;
 
-pub use compat::Output;
+pub use compat::{Book, Output};
 pub use definitions::first_host;
 pub use effect::Effect;
 pub use hostnames::{HOSTNAMES_TABLE, Hostnames, SERVES_MAX};
 pub use node::{AGENTS_CHANNEL, Node, NodeConfig, RestoreError};
-pub use reservations::{Book, Expired};
+pub use reservations::{ReservationRequest, Expired};
 
 /// The type of networks that the planner serves: the built-in driver's name.
 pub const NETWORK_TYPE: &str = Definition::OVERLAY;

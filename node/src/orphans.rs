@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use weft_api::{EndpointId, NetworkId};
-use weft_ipam::{Fate, Purpose};
+use weft_ipam::{ReturnReason, Purpose};
 use weft_networkdb::Entry;
 use weft_overlay::PEER_TABLE;
 
@@ -70,7 +70,7 @@ impl Node {
             }
         }
         for block in self.ipam.pending_blocks() {
-            self.ipam.return_block(block, Fate::Unused, now);
+            self.ipam.return_block(block, ReturnReason::Unused, now);
         }
     }
 }

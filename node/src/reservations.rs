@@ -11,14 +11,14 @@ use weft_api::{EndpointId, Mac, NetworkId, Subnet};
 use weft_ipam::{Granted, Purpose, Request, Space, Want};
 
 use crate::endpoints::{
-    AllocatedBy, Requester, Booking, Call, Choice, Endpoint, Make, Refusal, Reply, Standing,
+    AllocatedBy, Requester, Reservation, Call, Choice, Endpoint, Make, Refusal, Reply, ReservationState,
 };
 use crate::holders;
 use crate::node::Node;
 
 /// A request to reserve an address for a future endpoint.
 #[derive(Debug, Clone)]
-pub struct Book {
+pub struct ReservationRequest {
     /// The endpoint's network.
     pub network: NetworkId,
     /// The pool to allocate from.
@@ -40,7 +40,7 @@ pub struct Book {
 /// A reservation that waits for ipam.
 #[derive(Debug)]
 pub(crate) struct Pending {
-    params: Book,
+    params: ReservationRequest,
     call: Call,
 }
 
@@ -48,7 +48,7 @@ pub(crate) struct Pending {
 #[derive(Debug, Default)]
 pub struct Expired {
     /// The reservations that were released.
-    pub given_back: Vec<Booking>,
+    pub given_back: Vec<Reservation>,
     /// The seconds until the next expiry.
     pub next_s: Option<u64>,
 }
@@ -56,22 +56,22 @@ pub struct Expired {
 impl Node {
     /// Reserves an address for a future endpoint. A request that is repeated before the endpoint is
     /// created gets the same address.
-    pub fn book_address(&mut self, params: Book, call: Call, now: Instant) {
+    pub fn book_address(&mut self, params: ReservationRequest, call: Call, now: Instant) {
         self.reserve(params, call, now);
         self.settle(now);
     }
 
-    fn reserve(&mut self, mut params: Book, call: Call, now: Instant) {
+    fn reserve(&mut self, mut params: ReservationRequest, call: Call, now: Instant) {
         if self.endpoints.is_closed {
             return self.answer(Some(call), Err(Refusal::Leaving));
         }
         let earlier = self.earlier_reservations(&params);
-        let is_it = |one: &&Booking| {
+        let is_it = |one: &&Reservation| {
             params.pool.contains(one.address.ip())
                 && params.address.is_none_or(|address| address == one.address.ip())
         };
         if let Some(again) = earlier.iter().find(is_it) {
-            let again = Booking { since_s: params.now_s, ..again.clone() };
+            let again = Reservation { since_s: params.now_s, ..again.clone() };
             return self.store_reservation(again, Some(call));
         }
         if let Some(endpoint) = earlier.first().map(|one| one.endpoint).or(self.awaited(&params)) {
@@ -105,15 +105,15 @@ impl Node {
     }
 
     /// The existing reservations for the same interface.
-    fn earlier_reservations(&self, params: &Book) -> Vec<Booking> {
-        let of = |one: &&Booking| {
+    fn earlier_reservations(&self, params: &ReservationRequest) -> Vec<Reservation> {
+        let of = |one: &&Reservation| {
             params.mac.is_some() && one.network == params.network && one.mac == params.mac
         };
         self.endpoints.bookings().filter(of).cloned().collect()
     }
 
     /// The endpoint id in a pending ipam request for the same interface.
-    fn awaited(&self, params: &Book) -> Option<EndpointId> {
+    fn awaited(&self, params: &ReservationRequest) -> Option<EndpointId> {
         let mac = params.mac?;
         self.endpoints.asked.values().find_map(|requester| match requester {
             Requester::Engine(pending) => {
@@ -128,29 +128,29 @@ impl Node {
     /// Takes over an unused, explicitly requested reservation, whose original call was aborted. An
     /// automatically assigned address stays with its endpoint, whose engine would not expect to
     /// lose it.
-    fn take_over(&mut self, params: &Book) -> Option<Booking> {
+    fn take_over(&mut self, params: &ReservationRequest) -> Option<Reservation> {
         let named = self.endpoints.booking(params.network, params.address?)?.clone();
         let is_free = named.choice == Choice::Named
             && named.by == params.by
             && !self.is_being_used(&named)
             && self.rebind(&named, params.endpoint);
-        is_free.then_some(Booking {
+        is_free.then_some(Reservation {
             endpoint: params.endpoint,
             mac: params.mac,
-            standing: Standing::Waiting,
+            standing: ReservationState::Waiting,
             since_s: params.now_s,
             ..named
         })
     }
 
     /// Whether the reservation's endpoint is being created.
-    fn is_being_used(&self, booking: &Booking) -> bool {
+    fn is_being_used(&self, booking: &Reservation) -> bool {
         self.endpoints.life(booking.endpoint).is_some_and(|life| !life.is_persisted)
     }
 
     /// Moves a reserved address to another future endpoint. Returns `false` and changes nothing if
     /// that endpoint already has an address in the subnet.
-    fn rebind(&mut self, booking: &Booking, endpoint: EndpointId) -> bool {
+    fn rebind(&mut self, booking: &Reservation, endpoint: EndpointId) -> bool {
         let address = booking.address.ip();
         match booking.by {
             // The allocation is not bound to an endpoint id.
@@ -165,7 +165,7 @@ impl Node {
     }
 
     /// Reserves an address that a Swarm's leader allocated, unless it is already in use.
-    fn borrow(&mut self, params: &Book, address: IpAddr, call: Call) {
+    fn borrow(&mut self, params: &ReservationRequest, address: IpAddr, call: Call) {
         let network = params.network;
         let is_here = self.endpoints.of(network).any(|endpoint| endpoint.has(address))
             || self.endpoints.booking(network, address).is_some();
@@ -197,7 +197,7 @@ impl Node {
         self.answer(Some(*call), Err(Refusal::Address { network, asked, error }));
     }
 
-    fn store_reservation(&mut self, booking: Booking, call: Option<Call>) {
+    fn store_reservation(&mut self, booking: Reservation, call: Option<Call>) {
         let address = booking.address;
         self.persist(booking.to_write());
         self.endpoints.put_reservation(booking);
@@ -208,7 +208,7 @@ impl Node {
     /// id. If they have different ids, they are moved to the endpoint instead.
     pub(crate) fn adopt_reservations(&mut self, make: &mut Make) {
         let find = |address| self.endpoints.booking(make.network, address).cloned();
-        let found: Vec<Booking> = make.addresses.named().filter_map(find).collect();
+        let found: Vec<Reservation> = make.addresses.named().filter_map(find).collect();
         let ids: BTreeSet<EndpointId> = found.iter().map(|booking| booking.endpoint).collect();
         if let (Some(id), 1) = (ids.first(), ids.len())
             && self.endpoints.life(*id).is_none()
@@ -218,7 +218,7 @@ impl Node {
         }
         for booking in found {
             if !self.is_being_used(&booking) && self.rebind(&booking, make.id) {
-                self.store_reservation(Booking { endpoint: make.id, ..booking }, None);
+                self.store_reservation(Reservation { endpoint: make.id, ..booking }, None);
             }
         }
     }
@@ -242,13 +242,13 @@ impl Node {
             return;
         }
         match (booking.standing, booking.choice, booking.by) {
-            (Standing::Lingering, _, AllocatedBy::SwarmLeader) => {}
-            (Standing::Waiting, Choice::Named, AllocatedBy::SwarmLeader) => {
-                let standing = Standing::Lingering;
-                let lingering = Booking { mac: None, standing, since_s: now_s, ..booking };
+            (ReservationState::Lingering, _, AllocatedBy::SwarmLeader) => {}
+            (ReservationState::Waiting, Choice::Named, AllocatedBy::SwarmLeader) => {
+                let standing = ReservationState::Lingering;
+                let lingering = Reservation { mac: None, standing, since_s: now_s, ..booking };
                 self.store_reservation(lingering, None);
             }
-            (_, _, AllocatedBy::ThisNode) | (Standing::Waiting, Choice::Any, _) => {
+            (_, _, AllocatedBy::ThisNode) | (ReservationState::Waiting, Choice::Any, _) => {
                 self.drop_reservation(&booking, now);
             }
         }
@@ -257,7 +257,7 @@ impl Node {
 
     /// Releases all unused reservations.
     pub(crate) fn drop_reservations(&mut self, now: Instant) {
-        let bookings: Vec<Booking> = self.endpoints.bookings().cloned().collect();
+        let bookings: Vec<Reservation> = self.endpoints.bookings().cloned().collect();
         for booking in bookings {
             self.drop_reservation(&booking, now);
         }
@@ -265,7 +265,7 @@ impl Node {
 
     /// Removes an unused reservation, and releases its address unless a Swarm's leader allocated
     /// it.
-    fn drop_reservation(&mut self, booking: &Booking, now: Instant) {
+    fn drop_reservation(&mut self, booking: &Reservation, now: Instant) {
         let (network, address) = (booking.network, booking.address.ip());
         self.persist(booking.removal());
         self.endpoints.remove_reservation(network, address);
@@ -285,7 +285,7 @@ impl Node {
         now: Instant,
     ) -> Expired {
         let mut expired = Expired::default();
-        let bookings: Vec<Booking> = self.endpoints.bookings().cloned().collect();
+        let bookings: Vec<Reservation> = self.endpoints.bookings().cloned().collect();
         for mut booking in bookings {
             if self.is_being_used(&booking) {
                 // The endpoint's creation may still fail.
@@ -298,10 +298,10 @@ impl Node {
                 self.endpoints.put_reservation(booking.clone());
             }
             let age_s_max = match (booking.standing, booking.by) {
-                (Standing::Waiting, _) => waiting_s_max,
-                (Standing::Lingering, AllocatedBy::SwarmLeader) => lingering_s_max,
+                (ReservationState::Waiting, _) => waiting_s_max,
+                (ReservationState::Lingering, AllocatedBy::SwarmLeader) => lingering_s_max,
                 // Left by an older release. An explicit request gets the address without it.
-                (Standing::Lingering, AllocatedBy::ThisNode) => 0,
+                (ReservationState::Lingering, AllocatedBy::ThisNode) => 0,
             };
             let left = (booking.since_s + age_s_max).saturating_sub(now_s);
             if left == 0 || self.db.definition(booking.network).is_none() {
@@ -316,8 +316,8 @@ impl Node {
     }
 }
 
-fn new_reservation(params: &Book, address: IpNetwork) -> Booking {
-    Booking {
+fn new_reservation(params: &ReservationRequest, address: IpNetwork) -> Reservation {
+    Reservation {
         endpoint: params.endpoint,
         network: params.network,
         address,
@@ -325,6 +325,6 @@ fn new_reservation(params: &Book, address: IpNetwork) -> Booking {
         by: params.by,
         since_s: params.now_s,
         choice: params.address.map_or(Choice::Any, |_| Choice::Named),
-        standing: Standing::Waiting,
+        standing: ReservationState::Waiting,
     }
 }

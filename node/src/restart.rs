@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use weft_api::{EndpointId, NetworkId};
 
 use crate::endpoints::{
-    AttachedFor, Call, Transition, Due, Endpoint, JoinTarget, Hold, Lifecycle, Order, Refusal, Reply, Stage, Step,
-    Taken, User, Work,
+    AttachedFor, Call, Transition, Due, Endpoint, JoinTarget, Hold, Lifecycle, EndpointCommand, Refusal, Reply, Stage, Step,
+    SetupMode, User, Operation,
 };
 use crate::node::Node;
 
@@ -41,7 +41,7 @@ impl Node {
             self.restore_hold(&hold, now);
         }
         for id in ids {
-            self.queue(id, Order::Resume { lost: lost.contains(&id) }, None);
+            self.queue(id, EndpointCommand::Resume { lost: lost.contains(&id) }, None);
         }
         self.end_resuming();
         self.settle(now);
@@ -92,7 +92,7 @@ impl Node {
             (None, false) => life.stage,
         };
         let mut transition = Transition::to(goal, Stage::Made, call);
-        transition.taken = Taken::Again;
+        transition.taken = SetupMode::Again;
         transition.entry = there.map(|sandbox| JoinTarget::Again(Box::new(sandbox)));
         Some(transition)
     }
@@ -104,9 +104,9 @@ impl Node {
         let has_entered = stage == Stage::Joined && transition.rollback_to < Stage::Joined;
         let ports = endpoint.engine.as_ref().and_then(|engine| engine.published.clone());
         if let Some(ports) = ports.filter(|_| has_entered) {
-            let work = Work::Publish { endpoint: Box::new(endpoint), ports };
+            let work = Operation::Publish { endpoint: Box::new(endpoint), ports };
             let publishing =
-                Transition { taken: Taken::Again, ..self.run_in_place(id, Step::Publish, work, None) };
+                Transition { taken: SetupMode::Again, ..self.run_in_place(id, Step::Publish, work, None) };
             if let Some(life) = self.endpoints.life_mut(id) {
                 life.transition = Some(publishing);
             }
@@ -126,7 +126,7 @@ impl Node {
     pub(crate) fn retry_restore(&mut self, id: EndpointId) {
         let is_unrestored = |life: &&Lifecycle| life.stage < Stage::Made && life.endpoint.sandbox.is_some();
         if self.endpoints.life(id).filter(is_unrestored).is_some() {
-            self.queue(id, Order::Resume { lost: false }, None);
+            self.queue(id, EndpointCommand::Resume { lost: false }, None);
         }
     }
 

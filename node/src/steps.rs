@@ -1,6 +1,6 @@
 //! The endpoint lifecycle.
 //!
-//! An [`Order`] sets an endpoint's target stage. [`Node::advance`] takes steps until the endpoint
+//! An [`EndpointCommand`] sets an endpoint's target stage. [`Node::advance`] takes steps until the endpoint
 //! reaches it, and waits for ipam, a driver or a peer where necessary. If a step fails, the earlier
 //! steps are undone in reverse. The record is written at the target stage, in one commit with the
 //! addresses, name and table entries. A crash before that leaves either nothing (see `orphans.rs`)
@@ -20,8 +20,8 @@ use weft_overlay::PEER_TABLE;
 use crate::HOSTNAMES_TABLE;
 use crate::effect::Effect;
 use crate::endpoints::{
-    Answer, Call, Transition, Done, End, Endpoint, Endpoints, JoinTarget, Leave, Lifecycle, Make, Order, Outcome,
-    PlacedBy, Refusal, Reply, Stage, Step, Subject, Taken, Wait, Work, WorkId,
+    Answer, Call, Transition, Done, End, Endpoint, Endpoints, JoinTarget, Leave, Lifecycle, Make, EndpointCommand, Outcome,
+    PlacedBy, Refusal, Reply, Stage, Step, Subject, SetupMode, Wait, Operation, OperationId,
 };
 use crate::node::Node;
 
@@ -38,7 +38,7 @@ impl Node {
     }
 
     /// Queues a command for an endpoint. It runs after the earlier commands have finished.
-    pub fn order(&mut self, id: EndpointId, order: Order, call: Option<Call>, now: Instant) {
+    pub fn order(&mut self, id: EndpointId, order: EndpointCommand, call: Option<Call>, now: Instant) {
         self.queue(id, order, call);
         self.settle(now);
     }
@@ -55,7 +55,7 @@ impl Node {
     ) {
         let life = self.endpoints.known_by(engine_endpoint).and_then(|id| self.endpoints.life(id));
         match life.filter(|life| ends(&life.endpoint)).map(|life| life.endpoint.id) {
-            Some(id) => self.order(id, Order::End(end), Some(call), now),
+            Some(id) => self.order(id, EndpointCommand::End(end), Some(call), now),
             None => self.answer(Some(call), Ok(Reply::Done)),
         }
     }
@@ -73,7 +73,7 @@ impl Node {
     }
 
     /// Handles the outcome of a driver operation.
-    pub fn worked(&mut self, work: WorkId, outcome: Outcome, now: Instant) {
+    pub fn worked(&mut self, work: OperationId, outcome: Outcome, now: Instant) {
         match self.endpoints.operations.remove(&work) {
             Some(Subject::Endpoint(id)) => self.endpoint_operation_done(id, outcome, now),
             Some(Subject::Network(network)) => self.network_operation_done(network, outcome, now),
@@ -85,7 +85,7 @@ impl Node {
     /// Handles the disappearance of an endpoint's sandbox and interface. The endpoint remains, and
     /// keeps its addresses.
     pub fn sandbox_vanished(&mut self, id: EndpointId, key: String, now: Instant) {
-        self.queue(id, Order::Leave(Leave::Vanished(key)), None);
+        self.queue(id, EndpointCommand::Leave(Leave::Vanished(key)), None);
         self.settle(now);
     }
 
@@ -121,13 +121,13 @@ impl Node {
         }
     }
 
-    pub(crate) fn start_operation(&mut self, subject: Subject, work: Work) {
+    pub(crate) fn start_operation(&mut self, subject: Subject, work: Operation) {
         let id = self.endpoints.next_operation(subject);
         self.outputs.push_back(Effect::Operation { id, operation: Box::new(work) });
     }
 
     /// Starts a driver operation whose outcome is ignored.
-    pub(crate) fn notify_driver(&mut self, work: Work) {
+    pub(crate) fn notify_driver(&mut self, work: Operation) {
         let id = self.endpoints.next_id();
         self.outputs.push_back(Effect::Operation { id, operation: Box::new(work) });
     }
@@ -142,28 +142,28 @@ impl Node {
         let engine = make.engine.as_ref();
         let known = engine.and_then(|of| self.endpoints.known_by(&of.engine_endpoint));
         match known.map_or_else(|| self.begin(&mut make), Ok) {
-            Ok(id) => self.queue(id, Order::Make(Box::new(make)), call),
+            Ok(id) => self.queue(id, EndpointCommand::Make(Box::new(make)), call),
             Err(refusal) => self.answer(call, Err(refusal)),
         }
     }
 
-    pub(crate) fn queue(&mut self, id: EndpointId, order: Order, call: Option<Call>) {
+    pub(crate) fn queue(&mut self, id: EndpointId, order: EndpointCommand, call: Option<Call>) {
         if let Some(life) = self.endpoints.life_mut(id) {
             life.next.push_back((order, call));
             self.endpoints.runnable.push_back(id);
             return;
         }
         match order {
-            Order::Make(make) => self.handle_create(*make, call),
-            Order::End(_)
-            | Order::Leave(Leave::Any | Leave::Lost | Leave::Vanished(_))
-            | Order::Unpublish
-            | Order::Rename(_)
-            | Order::Serve(_) => self.answer(call, Ok(Reply::Done)),
-            Order::Join(_)
-            | Order::Leave(Leave::Its(_))
-            | Order::Resume { .. }
-            | Order::Publish(_) => self.answer(call, Err(Refusal::NoEndpoint(id))),
+            EndpointCommand::Make(make) => self.handle_create(*make, call),
+            EndpointCommand::End(_)
+            | EndpointCommand::Leave(Leave::Any | Leave::Lost | Leave::Vanished(_))
+            | EndpointCommand::Unpublish
+            | EndpointCommand::Rename(_)
+            | EndpointCommand::Serve(_) => self.answer(call, Ok(Reply::Done)),
+            EndpointCommand::Join(_)
+            | EndpointCommand::Leave(Leave::Its(_))
+            | EndpointCommand::Resume { .. }
+            | EndpointCommand::Publish(_) => self.answer(call, Err(Refusal::NoEndpoint(id))),
         }
     }
 
@@ -247,11 +247,11 @@ impl Node {
 
     /// Starts the next command. It fails immediately if it is invalid, and succeeds immediately if
     /// there is nothing to do.
-    fn start_command(&mut self, id: EndpointId, order: Order, call: Option<Call>, now: Instant) {
+    fn start_command(&mut self, id: EndpointId, order: EndpointCommand, call: Option<Call>, now: Instant) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
         let begun = match order {
-            Order::Make(make) if life.is_persisted => check_matches(&life.endpoint, &make).map(|()| None),
-            Order::Make(mut make) => {
+            EndpointCommand::Make(make) if life.is_persisted => check_matches(&life.endpoint, &make).map(|()| None),
+            EndpointCommand::Make(mut make) => {
                 let place = make.place.take();
                 let goal = if place.is_some() { Stage::Joined } else { Stage::Made };
                 let mut transition = Transition::to(goal, Stage::Gone, call);
@@ -259,21 +259,21 @@ impl Node {
                 transition.entry = place.map(JoinTarget::New);
                 Ok(Some(transition))
             }
-            Order::Join(place) => {
+            EndpointCommand::Join(place) => {
                 self.leave_unrestored(id, now);
                 let Some(life) = self.endpoints.life_mut(id) else { return };
                 join(life, place, call)
             }
-            Order::Leave(Leave::Vanished(key)) => {
+            EndpointCommand::Leave(Leave::Vanished(key)) => {
                 self.lose_sandbox(id, &key, now);
                 Ok(None)
             }
-            Order::Leave(leave) => {
+            EndpointCommand::Leave(leave) => {
                 let leaves = leave_of(life, leave, call);
                 let is_done = matches!(leaves, Ok(Some(_))) && self.leave_unrestored(id, now);
                 if is_done { Ok(None) } else { leaves }
             }
-            Order::End(end) => match (end, &life.endpoint.sandbox) {
+            EndpointCommand::End(end) => match (end, &life.endpoint.sandbox) {
                 (End::Apart, Some(sandbox)) => {
                     let name = life.endpoint.name.clone();
                     Err(Refusal::Joined(name, sandbox.key.clone()))
@@ -284,24 +284,24 @@ impl Node {
                     Ok(Some(Transition::to(Stage::Gone, Stage::Gone, call)))
                 }
             },
-            Order::Resume { lost } => Ok(self.restore_endpoint(id, lost, call)),
-            Order::Publish(ports) => {
+            EndpointCommand::Resume { lost } => Ok(self.restore_endpoint(id, lost, call)),
+            EndpointCommand::Publish(ports) => {
                 let endpoint = Box::new(life.endpoint.clone());
-                Ok(Some(self.run_in_place(id, Step::Publish, Work::Publish { endpoint, ports }, call)))
+                Ok(Some(self.run_in_place(id, Step::Publish, Operation::Publish { endpoint, ports }, call)))
             }
-            Order::Unpublish => {
+            EndpointCommand::Unpublish => {
                 let published = life.endpoint.engine.as_mut().and_then(|of| of.published.take());
                 let network = life.endpoint.network;
                 published.map_or(Ok(None), |_| {
-                    let work = Work::Unpublish { network, endpoint: id };
+                    let work = Operation::Unpublish { network, endpoint: id };
                     Ok(Some(self.run_in_place(id, Step::Unpublish, work, call)))
                 })
             }
-            Order::Rename(names) => {
+            EndpointCommand::Rename(names) => {
                 self.rename(id, names, now);
                 Ok(None)
             }
-            Order::Serve(addresses) => {
+            EndpointCommand::Serve(addresses) => {
                 self.serve(id, addresses, now);
                 Ok(None)
             }
@@ -322,7 +322,7 @@ impl Node {
         &mut self,
         id: EndpointId,
         step: Step,
-        work: Work,
+        work: Operation,
         call: Option<Call>,
     ) -> Transition {
         let stage = self.endpoints.life(id).map_or(Stage::Gone, |life| life.stage);
@@ -336,7 +336,7 @@ impl Node {
     pub(crate) fn roll_back(&mut self, id: EndpointId, refusal: Refusal) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
         let Some(transition) = &mut life.transition else { return };
-        if transition.taken == Taken::Again && life.stage < transition.goal {
+        if transition.taken == SetupMode::Again && life.stage < transition.goal {
             match transition.entry.take() {
                 // The driver has not been asked to join yet, but the endpoint is still in the
                 // sandbox.
@@ -366,7 +366,7 @@ impl Node {
         if is_new && endpoint.engine.is_some() {
             self.consume_reservations(&endpoint);
         }
-        if transition.taken == Taken::Again {
+        if transition.taken == SetupMode::Again {
             return self.endpoint_restored(endpoint, transition, now);
         }
         let answer = match transition.refusal {
@@ -475,7 +475,7 @@ fn join(
         Some(sandbox) if sandbox.key == place.key => Ok(None),
         // The new sandbox replaces the current one.
         Some(_) => {
-            life.next.push_front((Order::Join(place), call));
+            life.next.push_front((EndpointCommand::Join(place), call));
             Ok(Some(Transition::to(Stage::Made, Stage::Made, None)))
         }
     }

@@ -9,7 +9,7 @@ use weft_api::{EndpointId, NetworkId};
 
 use crate::endpoints::{
     Answer, AttachedFor, Call, Due, Hold, DriverState, Outcome, Refusal, Reply, Subject, Usage, User,
-    Work,
+    Operation,
 };
 use crate::node::Node;
 
@@ -103,7 +103,7 @@ impl Node {
         let definition = Box::new(definition.clone());
         self.db.attach(network, now).map_err(Refusal::Table)?;
         self.endpoints.usages.insert(network, Usage::new(user));
-        self.start_operation(Subject::Network(network), Work::MakeNetwork(definition));
+        self.start_operation(Subject::Network(network), Operation::MakeNetwork(definition));
         Ok(false)
     }
 
@@ -139,7 +139,7 @@ impl Node {
         }
         if usage.known == DriverState::Created {
             usage.known = DriverState::Deleting;
-            self.start_operation(Subject::Network(network), Work::EndNetwork(network));
+            self.start_operation(Subject::Network(network), Operation::EndNetwork(network));
         }
     }
 
@@ -225,7 +225,7 @@ impl Node {
             return;
         }
         if self.endpoints.in_use(network) {
-            self.notify_driver(Work::LetGo(network));
+            self.notify_driver(Operation::LetGo(network));
         } else {
             self.detach_if_unused(network, None, Ok(Reply::Done), now);
         }

@@ -8,10 +8,10 @@ use weft_api::{Boot, ClusterId, Definition, EndpointId, Mac, NodeId, Space, Writ
 use weft_ipam::{BlockPool, ClusterPools};
 use weft_networkdb::{Key, KeyRing};
 use weft_node::endpoints::{
-    AllocatedBy, Answer, Call, Container, Done, End, EngineEndpoint, Leave, Make, Order, Place,
-    PlacedBy, Refusal, Reply, Unasked, Wanted, Work,
+    AllocatedBy, Answer, Call, Container, Done, End, EngineEndpoint, Leave, Make, EndpointCommand, Place,
+    PlacedBy, Refusal, Reply, FamilyPolicy, AddressPlan, Operation,
 };
-use weft_node::{Book, Effect, HOSTNAMES_TABLE, Hostnames, Node, NodeConfig};
+use weft_node::{ReservationRequest, Effect, HOSTNAMES_TABLE, Hostnames, Node, NodeConfig};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -49,27 +49,27 @@ fn start(disk: &BTreeMap<(Space, Vec<u8>), Vec<u8>>, boot: u64, now: Instant) ->
     Node::new(config, records.collect(), now).expect("its own records")
 }
 
-const fn name_of(work: &Work) -> &'static str {
+const fn name_of(work: &Operation) -> &'static str {
     match work {
-        Work::MakeNetwork(_) => "make network",
-        Work::EndNetwork(_) => "end network",
-        Work::LetGo(_) => "let go",
-        Work::Allocate { .. } => "allocate",
-        Work::MakeEndpoint { .. } => "make",
-        Work::EndEndpoint { .. } => "end",
-        Work::Join { .. } => "join",
-        Work::Leave { .. } => "leave",
-        Work::Publish { .. } => "publish",
-        Work::Unpublish { .. } => "unpublish",
+        Operation::MakeNetwork(_) => "make network",
+        Operation::EndNetwork(_) => "end network",
+        Operation::LetGo(_) => "let go",
+        Operation::Allocate { .. } => "allocate",
+        Operation::MakeEndpoint { .. } => "make",
+        Operation::EndEndpoint { .. } => "end",
+        Operation::Join { .. } => "join",
+        Operation::Leave { .. } => "leave",
+        Operation::Publish { .. } => "publish",
+        Operation::Unpublish { .. } => "unpublish",
     }
 }
 
-fn done(work: Work) -> Done {
-    if let Work::MakeEndpoint { endpoint, .. } = work {
+fn done(work: Operation) -> Done {
+    if let Operation::MakeEndpoint { endpoint, .. } = work {
         Done::Made(endpoint.mac)
-    } else if let Work::Join { sandbox, .. } = work {
+    } else if let Operation::Join { sandbox, .. } = work {
         Done::Joined(sandbox, Vec::new())
-    } else if let Work::Publish { ports, .. } = work {
+    } else if let Operation::Publish { ports, .. } = work {
         Done::Published(ports)
     } else {
         Done::Whole
@@ -201,7 +201,7 @@ fn make(definition: &Definition, id: u8) -> Make {
         id: EndpointId::from_bytes([id; 16]),
         network: definition.id,
         name: Some(format!("e{id}")),
-        addresses: Wanted::of(definition, &[], &[], Unasked::Given).expect("nothing is asked for"),
+        addresses: AddressPlan::of(definition, &[], &[], FamilyPolicy::Given).expect("nothing is asked for"),
         mac: None,
         options: BTreeMap::new(),
         engine: None,
@@ -232,12 +232,12 @@ fn of_engine(definition: &Definition, id: u8, addresses: &[std::net::IpAddr]) ->
         published: None,
     };
     let addresses =
-        Wanted::of(definition, addresses, &[], Unasked::LeftOut).expect("addresses of the network");
+        AddressPlan::of(definition, addresses, &[], FamilyPolicy::LeftOut).expect("addresses of the network");
     Make { addresses, engine: Some(engine), place: None, ..make(definition, id) }
 }
 
-const fn book(definition: &Definition, pool: ipnetwork::IpNetwork, id: u8) -> Book {
-    Book {
+const fn book(definition: &Definition, pool: ipnetwork::IpNetwork, id: u8) -> ReservationRequest {
+    ReservationRequest {
         network: definition.id,
         pool,
         address: None,
@@ -261,9 +261,9 @@ fn deletion_undoes_each_step_of_creation() {
     assert!(endpoint.address.is_some() && endpoint.mac.is_some() && endpoint.sandbox.is_some());
     assert_eq!(host.free(), free - 1);
     host.operations.clear();
-    let apart = host.ask(|node, call, now| node.order(id, Order::End(End::Apart), Some(call), now));
+    let apart = host.ask(|node, call, now| node.order(id, EndpointCommand::End(End::Apart), Some(call), now));
     assert!(matches!(apart, Some(Err(Refusal::Joined(..)))), "{apart:?}");
-    let end = Order::End(End::Always);
+    let end = EndpointCommand::End(End::Always);
     assert_eq!(
         host.ask(|node, call, now| node.order(id, end, Some(call), now)),
         Some(Ok(Reply::Done))
@@ -362,7 +362,7 @@ fn a_network_is_kept_for_a_moment_after_its_last_container_and_used_by_the_next(
     for id in 1..=2 {
         let made = host.ask(|node, call, now| node.make_endpoint(container(id), call, now));
         assert!(matches!(made, Some(Ok(_))), "{made:?}");
-        let (id, end) = (EndpointId::from_bytes([id; 16]), Order::End(End::Always));
+        let (id, end) = (EndpointId::from_bytes([id; 16]), EndpointCommand::End(End::Always));
         host.ask(|node, call, now| node.order(id, end, Some(call), now));
     }
     assert_eq!(
@@ -380,7 +380,7 @@ fn commands_queued_during_creation_run_afterwards() {
     let id = EndpointId::from_bytes([1; 16]);
     // Both commands are queued before the driver receives an operation.
     host.node.make_endpoint(make(&blue, 1), Call(100), host.now);
-    host.node.order(id, Order::End(End::Always), Some(Call(101)), host.now);
+    host.node.order(id, EndpointCommand::End(End::Always), Some(Call(101)), host.now);
     host.drain();
     assert!(matches!(host.answers[&Call(100)], Ok(Reply::Endpoint(_))));
     assert_eq!(host.answers[&Call(101)], Ok(Reply::Done));
@@ -405,7 +405,7 @@ fn driver_failure_at_a_restart_keeps_endpoints() {
         assert!(host.node.endpoints().get(id).is_some_and(|one| one.sandbox.is_some()));
         // The endpoint can also be deleted before the retry.
         host.restart_with(Some(refuses));
-        let end = Order::End(End::Always);
+        let end = EndpointCommand::End(End::Always);
         let ended = host.ask(|node, call, now| node.order(id, end, Some(call), now));
         assert_eq!(ended, Some(Ok(Reply::Done)));
         host.pass(11 * SECOND);
@@ -423,8 +423,8 @@ fn port_conflict_at_a_restart_is_reported() {
         node.make_endpoint(of_engine(&blue, 5, &["10.1.0.4".parse().unwrap()]), call, now)
     });
     let place = Box::new(Place { placed_by: PlacedBy::Engine, ..*place(5) });
-    host.ask(|node, call, now| node.order(id, Order::Join(place), Some(call), now));
-    let publish = Order::Publish(ports);
+    host.ask(|node, call, now| node.order(id, EndpointCommand::Join(place), Some(call), now));
+    let publish = EndpointCommand::Publish(ports);
     let published = host.ask(|node, call, now| node.order(id, publish, Some(call), now));
     assert!(matches!(published, Some(Ok(_))), "{published:?}");
     assert_eq!(host.restart_with(Some("publish")), [Some(id)]);
@@ -445,9 +445,9 @@ fn an_endpoint_is_found_by_its_names_while_it_is_in_a_sandbox() {
     host.ask(|node, call, now| node.make_endpoint(make(&blue, 1), call, now));
     assert_eq!(called(&host), [["e1"]]);
     host.ask(|node, call, now| {
-        node.order(EndpointId::from_bytes([1; 16]), Order::End(End::Always), Some(call), now);
+        node.order(EndpointId::from_bytes([1; 16]), EndpointCommand::End(End::Always), Some(call), now);
     });
-    let order = |host: &mut Host, order: Order| {
+    let order = |host: &mut Host, order: EndpointCommand| {
         let done = host.ask(|node, call, now| node.order(id, order, Some(call), now));
         assert!(matches!(done, Some(Ok(_))), "{done:?}");
     };
@@ -455,12 +455,12 @@ fn an_endpoint_is_found_by_its_names_while_it_is_in_a_sandbox() {
     host.ask(|node, call, now| {
         node.make_endpoint(of_engine(&blue, 5, &["10.1.0.4".parse().unwrap()]), call, now)
     });
-    order(&mut host, Order::Rename(names(&["web"])));
+    order(&mut host, EndpointCommand::Rename(names(&["web"])));
     assert_eq!(called(&host), [[""; 0]; 0], "not in a sandbox yet");
     let place = Box::new(Place { placed_by: PlacedBy::Engine, ..*place(5) });
-    order(&mut host, Order::Join(place.clone()));
+    order(&mut host, EndpointCommand::Join(place.clone()));
     assert_eq!(called(&host), [["web"]]);
-    order(&mut host, Order::Rename(names(&["shop", "no name", "api"])));
+    order(&mut host, EndpointCommand::Rename(names(&["shop", "no name", "api"])));
     assert_eq!(called(&host), [["shop", "api"]]);
     // The entry survives restarts without being duplicated.
     host.restart();
@@ -471,12 +471,12 @@ fn an_endpoint_is_found_by_its_names_while_it_is_in_a_sandbox() {
         sandbox.expect("it is joined").entries.len()
     };
     assert_eq!(entries(&host), 1);
-    order(&mut host, Order::Rename(Vec::new()));
+    order(&mut host, EndpointCommand::Rename(Vec::new()));
     assert_eq!((called(&host).len(), entries(&host)), (0, 0));
-    order(&mut host, Order::Rename(names(&["web"])));
-    order(&mut host, Order::Leave(Leave::Any));
+    order(&mut host, EndpointCommand::Rename(names(&["web"])));
+    order(&mut host, EndpointCommand::Leave(Leave::Any));
     assert_eq!(called(&host).len(), 0, "no longer in a sandbox");
-    order(&mut host, Order::Join(place));
+    order(&mut host, EndpointCommand::Join(place));
     assert_eq!(called(&host), [["web"]]);
 }
 
@@ -492,7 +492,7 @@ fn deletion_removes_entries_from_a_previous_run() {
     host.refuses = Some("make");
     host.ask(|node, call, now| node.resume(&[id].into(), call, now));
     host.refuses = None;
-    let end = Order::End(End::Always);
+    let end = EndpointCommand::End(End::Always);
     let ended = host.ask(|node, call, now| node.order(id, end, Some(call), now));
     assert_eq!(ended, Some(Ok(Reply::Done)));
     assert!(host.node.db().entry(blue.id, HOSTNAMES_TABLE, &id.to_string()).is_none());

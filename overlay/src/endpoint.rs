@@ -32,7 +32,7 @@ pub struct Addresses {
 
 /// How an endpoint's interface gets into its container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum FarEnd {
+pub enum ContainerEnd {
     /// Weft creates the interface in the sandbox, with its name, addresses and routes.
     Placed(Sandbox),
     /// A container engine moves the link [`crate::names::handed`] from the host's namespace into
@@ -40,7 +40,7 @@ pub enum FarEnd {
     Handed(HandOver),
 }
 
-impl FarEnd {
+impl ContainerEnd {
     /// The namespace path and name that the interface is created with. The host's path is empty.
     pub(crate) fn interface(&self, endpoint: EndpointId) -> (PathBuf, String) {
         match self {
@@ -50,13 +50,13 @@ impl FarEnd {
     }
 }
 
-impl From<Sandbox> for FarEnd {
+impl From<Sandbox> for ContainerEnd {
     fn from(sandbox: Sandbox) -> Self {
         Self::Placed(sandbox)
     }
 }
 
-impl From<HandOver> for FarEnd {
+impl From<HandOver> for ContainerEnd {
     fn from(hand_over: HandOver) -> Self {
         Self::Handed(hand_over)
     }
@@ -91,7 +91,7 @@ pub(crate) struct Endpoint {
     /// The data announced to other nodes.
     pub(crate) peer: Peer,
     /// The container side; `None` while not joined.
-    pub(crate) far: Option<FarEnd>,
+    pub(crate) far: Option<ContainerEnd>,
     /// Published host ports; empty while not joined.
     pub(crate) published: BTreeSet<PublishedPort>,
     /// Bandwidth limits.

@@ -80,7 +80,8 @@ mod released_addresses;
 mod segment;
 pub mod wireguard;
 
-pub use endpoint::{Addresses, DefaultRoute, FarEnd, Sandbox};
+pub use compat::FarEnd;
+pub use endpoint::{Addresses, DefaultRoute, ContainerEnd, Sandbox};
 pub use error::{PlanError, Refusal};
 pub use op::HandOver;
 pub use peer_db::{Claimant, Conflict, Subject};

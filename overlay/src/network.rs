@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use weft_api::{Definition, EndpointId, Mac, NetworkId};
 
-use crate::endpoint::{Addresses, DefaultRoute, Endpoint, FarEnd, Sandbox};
+use crate::endpoint::{Addresses, DefaultRoute, Endpoint, ContainerEnd, Sandbox};
 use crate::error::PlanError;
 use crate::mtu::{self, Families};
 use crate::names;
@@ -227,7 +227,7 @@ impl Network {
     }
 
     /// The joined endpoints and their container sides.
-    pub(crate) fn joined(&self) -> impl Iterator<Item = (EndpointId, &Endpoint, &FarEnd)> {
+    pub(crate) fn joined(&self) -> impl Iterator<Item = (EndpointId, &Endpoint, &ContainerEnd)> {
         self.endpoints
             .iter()
             .filter_map(|(id, endpoint)| Some((*id, endpoint, endpoint.far.as_ref()?)))
@@ -238,10 +238,10 @@ impl Network {
         let endpoint = self.endpoints.get(&id)?;
         let namespace = self.namespace.clone();
         Some(match endpoint.far.as_ref()? {
-            FarEnd::Placed(sandbox) => {
+            ContainerEnd::Placed(sandbox) => {
                 KernelOp::EnsureEndpoint { namespace, link: self.link(id, endpoint, sandbox) }
             }
-            FarEnd::Handed(hand_over) => {
+            ContainerEnd::Handed(hand_over) => {
                 KernelOp::EnsureHanded { namespace, link: self.handed(id, endpoint, *hand_over) }
             }
         })
@@ -266,7 +266,7 @@ impl Network {
 
     /// Marks a hand-over as done, so that later operations only adopt the veth pair.
     pub(crate) fn settle(&mut self, id: EndpointId) {
-        if let Some(Endpoint { far: Some(FarEnd::Handed(hand_over)), .. }) =
+        if let Some(Endpoint { far: Some(ContainerEnd::Handed(hand_over)), .. }) =
             self.endpoints.get_mut(&id)
         {
             *hand_over = HandOver::Adopted;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Vni};
 
-use crate::endpoint::{self, Addresses, FarEnd};
+use crate::endpoint::{self, Addresses, ContainerEnd};
 use crate::error::{PlanError, Refusal};
 use crate::names;
 use crate::network::Network;
@@ -338,7 +338,7 @@ impl Planner {
         &mut self,
         network: NetworkId,
         endpoint: EndpointId,
-        far: impl Into<FarEnd>,
+        far: impl Into<ContainerEnd>,
     ) -> Result<Vec<u8>, PlanError> {
         let Self { host, networks, interfaces, ops, encryption, has_wireguard, .. } = self;
         let network = networks.get_mut(&network).ok_or(PlanError::NoNetwork(network))?;
@@ -542,7 +542,7 @@ impl Planner {
     pub fn vanished(&self, observed: &Observed) -> Vec<(NetworkId, EndpointId)> {
         let gone = self.networks.values().flat_map(|network| {
             let there = observed.namespaces.get(&network.namespace);
-            let handed = network.joined().filter(|(_, _, far)| matches!(far, FarEnd::Handed(_)));
+            let handed = network.joined().filter(|(_, _, far)| matches!(far, ContainerEnd::Handed(_)));
             handed
                 .filter(move |(id, ..)| {
                     !there.is_some_and(|n| n.ports.contains_key(&names::port(*id)))

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_api::{EndpointId, NetworkId};
 
-use crate::endpoint::{Endpoint, FarEnd};
+use crate::endpoint::{Endpoint, ContainerEnd};
 use crate::names;
 use crate::network::Network;
 use crate::observed::{Observed, ObservedNamespace, ObservedPort};
@@ -182,7 +182,7 @@ fn remove_untaken(
     repair: &mut Repair,
 ) {
     let joined = networks.values().flat_map(Network::joined);
-    let handed = joined.filter(|(_, _, far)| matches!(far, FarEnd::Handed(_)));
+    let handed = joined.filter(|(_, _, far)| matches!(far, ContainerEnd::Handed(_)));
     let awaited: BTreeSet<String> = handed.map(|(id, ..)| names::handed(id)).collect();
     let untaken = |name: &&String| names::is_handed(name) && !awaited.contains(*name);
     for name in observed.handed.iter().filter(untaken) {
@@ -334,9 +334,9 @@ impl Links<'_> {
                     continue;
                 }
                 (Some(_), _) => self.repair.drift(Kind::Port).wrong += 1,
-                (None, FarEnd::Placed(_)) => self.repair.drift(Kind::Port).missing += 1,
+                (None, ContainerEnd::Placed(_)) => self.repair.drift(Kind::Port).missing += 1,
                 // Weft cannot recreate it: see `Planner::vanished`.
-                (None, FarEnd::Handed(_)) => continue,
+                (None, ContainerEnd::Handed(_)) => continue,
             }
             self.repair.ops.extend(self.network.ensure_endpoint(id));
             self.repair.ops.extend(self.network.ensure_limits(id));
@@ -358,10 +358,10 @@ impl Links<'_> {
 
 /// Both ends of a pair must be up, unless the container end was handed over. That end may still be
 /// on the host, or set down by its container.
-fn works(port: &ObservedPort, far: &FarEnd) -> bool {
+fn works(port: &ObservedPort, far: &ContainerEnd) -> bool {
     match far {
-        FarEnd::Placed(_) => port.carrier,
-        FarEnd::Handed(_) => port.up,
+        ContainerEnd::Placed(_) => port.carrier,
+        ContainerEnd::Handed(_) => port.up,
     }
 }
 

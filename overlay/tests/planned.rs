@@ -17,7 +17,7 @@ use weft_overlay::observed::Observed;
 use weft_overlay::op::{FdbEntry, KernelOp, Neighbour, Place};
 use weft_overlay::publish::{Protocol, PublishedPort};
 use weft_overlay::{
-    Addresses, DefaultRoute, Event, FarEnd, HandOver, Host, Knowledge, PEER_TABLE, PeerRecord,
+    Addresses, DefaultRoute, Event, ContainerEnd, HandOver, Host, Knowledge, PEER_TABLE, PeerRecord,
     Planner, Repair, Sandbox, names,
 };
 
@@ -217,7 +217,7 @@ fn populate(planner: &mut Planner, n: u8, path: PathBuf) {
 }
 
 /// A network with an endpoint that joins as is said, and a peer in each segment.
-fn join(planner: &mut Planner, n: u8, far: impl Into<FarEnd>) {
+fn join(planner: &mut Planner, n: u8, far: impl Into<ContainerEnd>) {
     planner.create_network(&definition(n)).unwrap();
     let own = Addresses {
         v4: Some(format!("10.{n}.0.10/24").parse().unwrap()),

@@ -25,7 +25,7 @@ use weft_api::control::{
 
 pub use lines::Lines;
 use transport::Target;
-pub use transport::{Unsent, exchange, segment};
+pub use transport::{ExchangeError, exchange, segment};
 
 pub use error::ClientError;
 pub use options::{Detail, HeldByEngine};

@@ -48,7 +48,7 @@ const ENCRYPTED: &str = "encrypted";
 
 /// Whether an option requests encryption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wish {
+pub enum EncryptionRequest {
     /// The option is unrelated to encryption.
     Unsaid,
     /// The option enables encryption.
@@ -60,17 +60,17 @@ pub enum Wish {
 }
 
 /// Returns whether an option requests encryption, in Docker's spelling or a similar one.
-pub fn encryption(key: &str, value: &str) -> Wish {
+pub fn encryption(key: &str, value: &str) -> EncryptionRequest {
     let word = key.rsplit('.').next().unwrap_or(key).to_ascii_lowercase();
     let value = value.trim().to_ascii_lowercase();
     if nearest(&word, ENCRYPTION).is_none() {
-        Wish::Unsaid
+        EncryptionRequest::Unsaid
     } else if NO.contains(&value.as_str()) {
-        Wish::Unwanted
+        EncryptionRequest::Unwanted
     } else if ENCRYPTION.contains(&word.as_str()) && YES.contains(&value.as_str()) {
-        Wish::Wanted
+        EncryptionRequest::Wanted
     } else {
-        Wish::Unclear
+        EncryptionRequest::Unclear
     }
 }
 
@@ -82,10 +82,10 @@ pub fn encryption_of(options: &BTreeMap<String, String>) -> Answer<Option<bool>>
     let mut found = None;
     for (key, value) in options {
         let parsed = match encryption(key, value) {
-            Wish::Unsaid => continue,
-            Wish::Wanted => true,
-            Wish::Unwanted => false,
-            Wish::Unclear => return Err(unclear(key, value)),
+            EncryptionRequest::Unsaid => continue,
+            EncryptionRequest::Wanted => true,
+            EncryptionRequest::Unwanted => false,
+            EncryptionRequest::Unclear => return Err(unclear(key, value)),
         };
         if found.replace(parsed).is_some_and(|before| before != parsed) {
             return Err(ControlError::invalid("one option enables encryption, and another disables it")
@@ -113,7 +113,7 @@ pub fn settle_encryption(request: &mut NetworkCreate) -> Answer<Option<bool>> {
     }
     if by_driver || parsed == Some(true) {
         Definition::ENCRYPTED_OVERLAY.clone_into(&mut request.driver);
-        request.options.retain(|key, value| encryption(key, value) == Wish::Unsaid);
+        request.options.retain(|key, value| encryption(key, value) == EncryptionRequest::Unsaid);
         return Ok(Some(true));
     }
     Ok(parsed)

@@ -7,7 +7,7 @@ use cni::types::{ArgFields, Code, Dns, PluginError, Recognised, load_args, parse
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
 use serde_json::{Map, Value};
-use weft_agent_client::network_options::{self, Wish};
+use weft_agent_client::network_options::{self, EncryptionRequest};
 use weft_agent_client::text::{self, address};
 use weft_api::Definition;
 use weft_api::control::{Bandwidth, NetworkCreate, SubnetRequest};
@@ -245,7 +245,7 @@ fn encryption(members: &Map<String, Value>) -> BTreeMap<String, String> {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let given = members.iter().filter(|(_, value)| !value.is_null());
     let given = given.map(|(key, value)| (key.clone(), text(value)));
-    given.filter(|(key, value)| network_options::encryption(key, value) != Wish::Unsaid).collect()
+    given.filter(|(key, value)| network_options::encryption(key, value) != EncryptionRequest::Unsaid).collect()
 }
 
 /// Returns whether the network has no egress. Weft's gateway always masquerades.

@@ -19,7 +19,7 @@ use weft_api::driver::{Capability, Driver, DriverCallback, Scope};
 use weft_api::ipam::Registerer;
 use weft_ipam::{BlockPool, ClusterPools};
 use weft_overlay::netlink::connection::Connection;
-use weft_overlay::netlink::fast_path::Own;
+use weft_overlay::netlink::fast_path::LocalVtep;
 use weft_overlay::netlink::{Executor, namespace::Namespace, uplink};
 use weft_overlay::{Host, Planner};
 
@@ -34,7 +34,7 @@ use crate::gossip::streams::{self, SharedSecrets};
 use crate::ipam_driver::{self, WeftIpam};
 use crate::journal::{Journal, JournalWriter};
 use crate::overlay_driver::{OverlayDriver, OverlayTask};
-use crate::plugins::{Patience, Plugins};
+use crate::plugins::{PluginTimeouts, Plugins};
 use crate::registry::Registry;
 use crate::store::Store;
 use crate::supervisor::{Supervisor, TaskGroup};
@@ -124,7 +124,7 @@ impl App {
         })?;
         let shortcut = config
             .shortcut
-            .then_some(Own { address: config.local_address, port: config.vxlan_port });
+            .then_some(LocalVtep { address: config.local_address, port: config.vxlan_port });
         if let Err(error) = executor.start_shortcut(shortcut).await {
             tracing::info!(%error, "eBPF fast path unavailable; using the bridge path");
         }
@@ -135,7 +135,7 @@ impl App {
         let own = std::iter::once(&config.socket)
             .chain(config.docker.as_ref().map(|docker| &docker.socket));
         let plugins =
-            Plugins::new(config.plugins.clone(), own.cloned().collect(), Patience::default());
+            Plugins::new(config.plugins.clone(), own.cloned().collect(), PluginTimeouts::default());
         let registry = Arc::new(Registry::with_plugins(plugins));
         register(&registry, driver.clone(), WeftIpam::new(handle.clone()))?;
         let controller = Arc::new(Controller::new(

@@ -19,7 +19,7 @@ use weft_networkdb::{ClaimId, MemberEvent, StreamId, StreamInput, TableEvent, Wa
 use weft_node::endpoints::{Answer, Call};
 use weft_node::{Effect, Node};
 
-use crate::gossip::streams::{Incoming, Life, SharedSecrets, Streams};
+use crate::gossip::streams::{Incoming, Generation, SharedSecrets, Streams};
 use crate::identity::Identity;
 use crate::store::{Store, StoreError};
 use crate::tunnel_keys::TunnelKeys;
@@ -145,7 +145,7 @@ pub(crate) struct Channels {
 /// The core's own inputs.
 pub struct Inputs {
     calls: mpsc::Receiver<Job>,
-    streams: mpsc::Receiver<(Life, StreamInput)>,
+    streams: mpsc::Receiver<(Generation, StreamInput)>,
     incoming: mpsc::Receiver<Incoming>,
 }
 
@@ -295,7 +295,7 @@ impl Core {
         }
     }
 
-    fn take_stream(&mut self, (life, input): (Life, StreamInput), now: Instant) {
+    fn take_stream(&mut self, (life, input): (Generation, StreamInput), now: Instant) {
         self.streams.reap();
         if let Some(node) = &mut self.node
             && life == self.streams.life()

@@ -23,7 +23,7 @@ use crate::supervisor::TaskGroup;
 
 pub use doctor::kernel;
 pub(crate) use metrics::server::MetricsServer;
-pub use trace::offline::Alone;
+pub use trace::offline::OfflineTracer;
 
 /// The diagnostics of one agent.
 #[derive(Debug)]

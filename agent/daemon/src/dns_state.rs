@@ -28,7 +28,7 @@ pub(crate) struct DnsState {
     /// The last resolver's exit reason, until a new resolver starts.
     ended: Mutex<Option<String>>,
     /// Load balancing errors, by sandbox path.
-    unled: Mutex<BTreeMap<String, String>>,
+    service_errors: Mutex<BTreeMap<String, String>>,
 }
 
 /// DNS errors by sandbox path. `None` means that DNS works in the sandbox.
@@ -97,12 +97,12 @@ impl DnsState {
     }
 
     /// Returns the load balancing errors, by sandbox path.
-    pub(crate) fn unled(&self) -> BTreeMap<String, String> {
+    pub(crate) fn service_errors(&self) -> BTreeMap<String, String> {
         self.service_errors_mut().clone()
     }
 
     fn service_errors_mut(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
-        self.unled.lock().unwrap_or_else(PoisonError::into_inner)
+        self.service_errors.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn ended(&self) -> MutexGuard<'_, Option<String>> {

@@ -14,11 +14,11 @@ use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode, header};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use weft_agent_client::client::{Lines, Unsent, exchange, segment};
+use weft_agent_client::client::{Lines, ExchangeError, exchange, segment};
 use weft_agent_client::docker_names::SHORT_ID_LENGTH;
 use weft_names::TASKS;
 
-pub(crate) use containers::{Containers, Place};
+pub(crate) use containers::{Containers, ContainerNetwork};
 
 /// Maximum response size, enough for several thousand containers.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -210,7 +210,7 @@ impl EngineApi {
     }
 
     /// Reads a container's networks and its names in each. A deleted container has none.
-    pub(crate) async fn places(&self, id: &str) -> Result<Vec<Place>, EngineError> {
+    pub(crate) async fn places(&self, id: &str) -> Result<Vec<ContainerNetwork>, EngineError> {
         let mut places = match self.read(&format!("/containers/{}/json", segment(id))).await {
             Err(EngineError::Absent { .. }) => Vec::new(),
             read => places_of(read?),
@@ -270,8 +270,8 @@ impl EngineApi {
             Request::get(format!("{}{path}", self.version)).header(header::HOST, "docker");
         let request = request.body(Full::new(Bytes::new())).map_err(|error| self.bad_response(error))?;
         let response = exchange(&self.socket, request).await.map_err(|error| match error {
-            Unsent::Socket(source) => EngineError::Socket { path: self.socket.clone(), source },
-            Unsent::Broken(error) => self.bad_response(error),
+            ExchangeError::Socket(source) => EngineError::Socket { path: self.socket.clone(), source },
+            ExchangeError::Broken(error) => self.bad_response(error),
         })?;
         if response.status().is_success() {
             return Ok(response);
@@ -289,7 +289,7 @@ impl EngineApi {
 
 /// Lists a container's networks and names. Engines before 25 report only aliases, but also resolve
 /// the container's name and short id. No engine reports the names of a task's service.
-fn places_of(container: Container) -> Vec<Place> {
+fn places_of(container: Container) -> Vec<ContainerNetwork> {
     let name = container.name.trim_start_matches('/').to_owned();
     let short: String = container.id.chars().take(SHORT_ID_LENGTH).collect();
     let mut labels = container.config.labels.unwrap_or_default();
@@ -306,7 +306,7 @@ fn places_of(container: Container) -> Vec<Place> {
         let others = entry.dns_names.or(entry.aliases).unwrap_or_default();
         let names = [name.clone()].into_iter().chain(others).chain([short.clone()]);
         let links = entry.links.unwrap_or_default();
-        Place {
+        ContainerNetwork {
             network: entry.network_id,
             network_name,
             endpoint: entry.endpoint_id,
@@ -368,7 +368,7 @@ impl Events {
 mod tests {
     use super::*;
 
-    fn places(container: &str) -> Vec<Place> {
+    fn places(container: &str) -> Vec<ContainerNetwork> {
         places_of(serde_json::from_str(container).unwrap())
     }
 
@@ -382,7 +382,7 @@ mod tests {
             {"Networks": {"blue": {"EndpointID": "e1", "NetworkID": "n1", "Aliases": ["web"],
             "Links": ["shop-db-1:db", "odd"]}, "red": {"EndpointID": "e2", "Aliases": null},
             "off": {"EndpointID": ""}}}}"#;
-        let [blue, red] = <[Place; 2]>::try_from(places(old)).unwrap();
+        let [blue, red] = <[ContainerNetwork; 2]>::try_from(places(old)).unwrap();
         assert_eq!(blue.names, texts(&["shop-web-1", "web", "0123456789ab"]));
         assert_eq!((&*blue.network, &*blue.network_name, &*blue.endpoint), ("n1", "blue", "e1"));
         assert_eq!(blue.links, BTreeMap::from([("db".to_owned(), "shop-db-1".to_owned())]));

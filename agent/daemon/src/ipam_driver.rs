@@ -15,7 +15,7 @@ use weft_api::ipam::{
     ALLOC_SERIAL_PREFIX, AllocatedPool, GATEWAY, Ipam, IpamError, PoolRequest, REQUEST_ADDRESS_TYPE,
 };
 use weft_api::{EndpointId, NetworkId, NodeId};
-use weft_ipam::{Block, BlockWant, Fate, Granted, Purpose, Request, Space, Want};
+use weft_ipam::{Block, BlockWant, ReturnReason, Granted, Purpose, Request, Space, Want};
 
 use crate::core::{CoreHandle, Stopped};
 
@@ -140,7 +140,7 @@ impl Ipam for WeftIpam {
             .call(move |core, now| {
                 if let Some(node) = core.node_mut() {
                     node.with_ipam(now, |ipam| {
-                        ipam.return_block(Block::Pool(id.pool), Fate::Unused, now);
+                        ipam.return_block(Block::Pool(id.pool), ReturnReason::Unused, now);
                     });
                 }
             })

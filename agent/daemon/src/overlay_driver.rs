@@ -13,12 +13,12 @@ use tokio::sync::{mpsc, oneshot};
 use weft_api::driver::DriverError;
 use weft_api::error::Error;
 use weft_api::{Definition, EndpointId, NetworkId, Vni};
-use weft_overlay::netlink::traffic::{Traffic, Tunnelled};
+use weft_overlay::netlink::traffic::{Traffic, TunnelTraffic};
 use weft_overlay::netlink::wireguard::PeerState;
 use weft_overlay::op::Limits;
 use weft_overlay::publish::PublishedPort;
 use weft_overlay::wireguard::{Encryption, PublicKey};
-use weft_overlay::{Addresses, FarEnd, Knowledge, PlanError};
+use weft_overlay::{Addresses, ContainerEnd, Knowledge, PlanError};
 
 mod announcements;
 mod contract;
@@ -45,7 +45,7 @@ enum Request {
         network: NetworkId,
         endpoint: EndpointId,
         sandbox_key: String,
-        far: FarEnd,
+        far: ContainerEnd,
         answer: Answer<Vec<u8>>,
     },
     /// Whether the cluster has an unencrypted network.
@@ -60,7 +60,7 @@ enum Request {
     },
     TunnelTraffic {
         networks: Vec<(NetworkId, Vec<Vni>)>,
-        answer: Answer<BTreeMap<NetworkId, Tunnelled>>,
+        answer: Answer<BTreeMap<NetworkId, TunnelTraffic>>,
     },
 }
 
@@ -163,7 +163,7 @@ impl OverlayDriver {
     pub async fn tunnel_traffic(
         &self,
         networks: Vec<(NetworkId, Vec<Vni>)>,
-    ) -> Result<BTreeMap<NetworkId, Tunnelled>, DriverError> {
+    ) -> Result<BTreeMap<NetworkId, TunnelTraffic>, DriverError> {
         self.ask(|answer| Request::TunnelTraffic { networks, answer }).await
     }
 
@@ -251,7 +251,7 @@ impl OverlayDriver {
         network: NetworkId,
         endpoint: EndpointId,
         sandbox_key: String,
-        far: FarEnd,
+        far: ContainerEnd,
     ) -> Result<Vec<u8>, DriverError> {
         self.ask(|answer| Request::Join { network, endpoint, sandbox_key, far, answer }).await
     }

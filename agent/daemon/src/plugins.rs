@@ -32,7 +32,7 @@ use weft_agent_client::config::Directories;
 
 /// Timeouts of plugin calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Patience {
+pub struct PluginTimeouts {
     /// Timeout of one response. The call is not retried, because the plugin may still be running
     /// it.
     pub answer: Duration,
@@ -42,7 +42,7 @@ pub struct Patience {
     pub pause: Duration,
 }
 
-impl Default for Patience {
+impl Default for PluginTimeouts {
     fn default() -> Self {
         Self {
             answer: Duration::from_secs(30),
@@ -65,7 +65,7 @@ struct ClientConfig {
     directories: Directories,
     /// This agent's own sockets. Calling one would make the agent wait for itself.
     own: Vec<PathBuf>,
-    timeouts: Patience,
+    timeouts: PluginTimeouts,
 }
 
 impl fmt::Debug for Plugins {
@@ -76,7 +76,7 @@ impl fmt::Debug for Plugins {
 
 impl Plugins {
     /// Searches `directories` for plugins, and rejects the sockets in `own`.
-    pub fn new(directories: Directories, own: Vec<PathBuf>, timeouts: Patience) -> Self {
+    pub fn new(directories: Directories, own: Vec<PathBuf>, timeouts: PluginTimeouts) -> Self {
         Self {
             config: Arc::new(ClientConfig { directories, own, timeouts }),
             activated: Mutex::default(),

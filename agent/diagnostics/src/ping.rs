@@ -76,7 +76,7 @@ impl Probe {
 
 /// The retry interval and timeout of a ping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Pace {
+pub struct PingTiming {
     /// Time between two echo requests to one address.
     pub every: Duration,
     /// Time after which an unanswered probe counts as lost.
@@ -143,7 +143,7 @@ impl Source {
 
     /// Pings each address until it replies or the timeout expires. Returns the replies in the order
     /// of `probes`. A source can run only one round at a time.
-    pub async fn round(&self, probes: &[Probe], pace: Pace) -> Vec<Option<Answer>> {
+    pub async fn round(&self, probes: &[Probe], pace: PingTiming) -> Vec<Option<Answer>> {
         let begin = Instant::now();
         let deadline = begin + pace.give_up;
         let mut answers = vec![None; probes.len()];

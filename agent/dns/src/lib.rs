@@ -41,7 +41,7 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use weft_names::{Directory, Transport, Update, View};
 use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::nft::services::Behind;
+use weft_overlay::netlink::nft::services::ServiceBackends;
 
 use sandboxes::Sandboxes;
 
@@ -180,7 +180,7 @@ impl Shared {
 
     /// Returns the backends of each virtual address in a namespace, and whether the list is
     /// complete.
-    fn behind(&self, namespace: u64) -> (Behind, bool) {
+    fn behind(&self, namespace: u64) -> (ServiceBackends, bool) {
         let (places, directory) = (self.places(), self.read());
         let paths = places.get(&namespace).into_iter().flat_map(BTreeMap::keys);
         (paths.flat_map(|path| directory.behind(path)).collect(), directory.is_whole())

@@ -8,8 +8,8 @@ use tokio::sync::mpsc::Sender;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
-use weft_names::Behind;
-use weft_overlay::netlink::nft::dns_redirect::{Lookups, RENEW_EVERY, Resolver};
+use weft_names::Upstream;
+use weft_overlay::netlink::nft::dns_redirect::{DnsRedirect, RENEW_EVERY, Resolver};
 use weft_overlay::netlink::{Connection, Namespace, link};
 
 use super::namespaces::{is_host_namespace, open};
@@ -36,7 +36,7 @@ pub(super) struct SandboxConfig {
     /// Distinguishes the sandbox from an earlier one at the same path.
     pub(super) id: String,
     /// The upstream for all other names.
-    pub(super) behind: Behind,
+    pub(super) behind: Upstream,
     /// The namespace's `ip netns` name, if it needs a `resolv.conf` from Weft.
     pub(super) netns: Option<String>,
     /// This resolver's handover socket.
@@ -62,8 +62,8 @@ pub(super) async fn run(
     let begun = Instant::now();
     while !ends.is_cancelled() {
         let namespace = match place.behind {
-            Behind::Engine | Behind::Swarm => wait_for_namespace(&place.path, begun).await,
-            Behind::Host => match open(&place.path).filter(|one| !is_host_namespace(one)) {
+            Upstream::Engine | Upstream::Swarm => wait_for_namespace(&place.path, begun).await,
+            Upstream::Host => match open(&place.path).filter(|one| !is_host_namespace(one)) {
                 Some(namespace) => namespace,
                 None => return drop(events.send(SandboxEvent::Gone(place.path)).await),
             },
@@ -111,8 +111,8 @@ async fn serve(
     let _placed = Registration::note(shared.clone(), inode, &place.path);
     let mut balancer = Balancer::new(shared.clone(), namespace.clone());
     let answering = match place.behind {
-        Behind::Swarm => None,
-        Behind::Engine | Behind::Host => Some(DnsListener::begin(place, namespace, shared).await),
+        Upstream::Swarm => None,
+        Upstream::Engine | Upstream::Host => Some(DnsListener::begin(place, namespace, shared).await),
     };
     // Virtual addresses work even if the kernel refuses to redirect queries.
     let services_fault = balancer.follow(Trigger::BackendsChanged).await.flatten();
@@ -150,7 +150,7 @@ async fn serve(
 
 /// The resolver's sockets in a sandbox, and the rules that redirect queries to them.
 struct DnsListener {
-    lookups: Lookups,
+    lookups: DnsRedirect,
     file: Option<ResolvConf>,
     _tasks: JoinSet<()>,
 }
@@ -161,16 +161,16 @@ impl DnsListener {
         namespace: Arc<Namespace>,
         shared: Arc<Shared>,
     ) -> anyhow::Result<Self> {
-        if place.behind == Behind::Host {
+        if place.behind == Upstream::Host {
             // In a manually created namespace, the loopback interface may be down.
             link::set_up(&mut Connection::open(&namespace).await?, LOOPBACK).await?;
         }
         let (udp, tcp) = sockets::listen(&namespace).await?;
         let (udp_port, tcp_port) = (udp.local_addr()?.port(), tcp.local_addr()?.port());
         let redirect = Resolver { server: SERVER, udp: udp_port, tcp: tcp_port };
-        let lookups = Lookups::lead(&namespace, redirect).await?;
+        let lookups = DnsRedirect::lead(&namespace, redirect).await?;
         let file = place.netns.as_deref().and_then(|name| ResolvConf::write(name, &place.socket));
-        let queries = Queries::new(shared, namespace, place.behind == Behind::Engine).await;
+        let queries = Queries::new(shared, namespace, place.behind == Upstream::Engine).await;
         let tasks = server::serve(Clients::Sandbox(queries), udp, tcp);
         Ok(Self { lookups, file, _tasks: tasks })
     }

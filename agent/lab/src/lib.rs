@@ -34,7 +34,7 @@ pub use plan::{
 };
 pub use progress::Progress;
 pub use report::{FAILURES_MAX, Quantiles, Report, milliseconds};
-pub use state::{Standing, StandingEndpoint, StandingHost};
+pub use state::{RunningLab, LabEndpoint, LabHost};
 
 use build::Lab;
 use plan::Plan;
@@ -81,13 +81,13 @@ pub async fn run(name: &Name, options: Options) -> Result<Report, Failure> {
 ///
 /// # Errors
 /// The lab could not be created, or the call was interrupted. The lab is then removed.
-pub async fn up(name: &Name, options: Options) -> Result<Standing, Failure> {
+pub async fn up(name: &Name, options: Options) -> Result<RunningLab, Failure> {
     let plan = begin(name, &options.size)?;
     let directory = plan.directory.clone();
     let (progress, text) = (options.progress, name.as_str().to_owned());
     let work = tokio::spawn(async move {
         let lab = Lab::build(plan, &options).await?;
-        let standing = Standing::of(&text, &lab);
+        let standing = RunningLab::of(&text, &lab);
         standing.save(&lab.plan.directory)?;
         Ok(standing)
     });

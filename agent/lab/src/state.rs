@@ -14,22 +14,22 @@ const FILE: &str = "lab.json";
 
 /// A running lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Standing {
+pub struct RunningLab {
     /// The lab's name.
     pub name: String,
     /// The directory that holds all of the lab's files.
     pub directory: PathBuf,
     /// The hosts.
-    pub hosts: Vec<StandingHost>,
+    pub hosts: Vec<LabHost>,
     /// The names of the networks.
     pub networks: Vec<String>,
     /// The endpoints.
-    pub endpoints: Vec<StandingEndpoint>,
+    pub endpoints: Vec<LabEndpoint>,
 }
 
 /// A host of a running lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StandingHost {
+pub struct LabHost {
     /// The host's name.
     pub name: String,
     /// The host's underlay address.
@@ -44,7 +44,7 @@ pub struct StandingHost {
 
 /// An endpoint of a running lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StandingEndpoint {
+pub struct LabEndpoint {
     /// The endpoint's name.
     pub name: String,
     /// The endpoint's id.
@@ -59,16 +59,16 @@ pub struct StandingEndpoint {
     pub addresses: Vec<IpAddr>,
 }
 
-impl Standing {
+impl RunningLab {
     pub(super) fn of(name: &str, lab: &Lab) -> Self {
-        let hosts = lab.hosts.iter().map(|host| StandingHost {
+        let hosts = lab.hosts.iter().map(|host| LabHost {
             name: host.plan.name.clone(),
             address: host.plan.address.ip(),
             netns: host.plan.namespace.clone(),
             socket: host.plan.socket.clone(),
             log: host.plan.log.clone(),
         });
-        let endpoints = lab.endpoints.iter().map(|endpoint| StandingEndpoint {
+        let endpoints = lab.endpoints.iter().map(|endpoint| LabEndpoint {
             name: endpoint.plan.name.clone(),
             id: endpoint.id.clone(),
             network: lab.plan.networks[endpoint.plan.network].clone(),
@@ -96,7 +96,7 @@ impl Standing {
     }
 }
 
-impl fmt::Display for Standing {
+impl fmt::Display for RunningLab {
     /// Describes the lab, and suggests commands to explore it.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { name, directory, .. } = self;
@@ -126,7 +126,7 @@ impl fmt::Display for Standing {
     }
 }
 
-impl Standing {
+impl RunningLab {
     /// Returns an address in the first endpoint's network, on another host.
     fn far_from_first(&self) -> Option<IpAddr> {
         let first = self.endpoints.first()?;
@@ -142,8 +142,8 @@ impl Standing {
 mod tests {
     use super::*;
 
-    fn standing() -> Standing {
-        let endpoint = |host: &str, last: u8| StandingEndpoint {
+    fn standing() -> RunningLab {
+        let endpoint = |host: &str, last: u8| LabEndpoint {
             name: format!("blue-{host}-1"),
             id: "0f".to_owned(),
             network: "blue".to_owned(),
@@ -151,10 +151,10 @@ mod tests {
             netns: PathBuf::from(format!("/lab/ns/blue-{host}-1")),
             addresses: vec![IpAddr::from([10, 128, 0, last])],
         };
-        Standing {
+        RunningLab {
             name: "weft-lab".to_owned(),
             directory: PathBuf::from("/lab"),
-            hosts: vec![StandingHost {
+            hosts: vec![LabHost {
                 name: "h1".to_owned(),
                 address: IpAddr::from([10, 99, 0, 1]),
                 netns: PathBuf::from("/lab/ns/h1"),
@@ -183,6 +183,6 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         standing().save(directory.path()).unwrap();
         let json = fs::read(directory.path().join(FILE)).unwrap();
-        assert_eq!(serde_json::from_slice::<Standing>(&json).unwrap(), standing());
+        assert_eq!(serde_json::from_slice::<RunningLab>(&json).unwrap(), standing());
     }
 }

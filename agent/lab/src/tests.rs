@@ -67,7 +67,7 @@ async fn hosts_of_either_underlay_reach_each_other() {
         let source = ping::Source::open(&hosts[0], ping::Families::Both, 1).unwrap();
         let probes: Vec<_> =
             plan.hosts[1..].iter().map(|h| ping::Probe::full(h.address.ip(), 1500)).collect();
-        let pace = ping::Pace {
+        let pace = ping::PingTiming {
             every: std::time::Duration::from_millis(50),
             give_up: std::time::Duration::from_secs(5),
         };

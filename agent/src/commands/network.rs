@@ -74,7 +74,7 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
     if Definition::is_built_in(&request.driver) {
         let unread = |(key, value): &(&String, &String)| {
             !network_options::is_read(key)
-                && network_options::encryption(key, value) == network_options::Wish::Unsaid
+                && network_options::encryption(key, value) == network_options::EncryptionRequest::Unsaid
         };
         for (key, _) in request.options.iter().filter(unread) {
             output::say(&format!("option `{key}` is stored but has no effect: Weft does not use it"));

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use weft_agent_client::client::{Client, ClientError};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::runtime_info::RuntimeInfo;
-use weft_agent_daemon::diagnostics::Alone;
+use weft_agent_daemon::diagnostics::OfflineTracer;
 use weft_api::control::{HopState, TraceHop, TraceReport, TraceRequest};
 
 use crate::cli::{Output, TraceArgs};
@@ -66,8 +66,8 @@ fn is_absent(error: &ClientError) -> bool {
         if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused))
 }
 
-async fn alone(client: &Client) -> anyhow::Result<Alone> {
-    Alone::read(RuntimeInfo::read(client.socket()).context("no stored agent state was found")?).await
+async fn alone(client: &Client) -> anyhow::Result<OfflineTracer> {
+    OfflineTracer::read(RuntimeInfo::read(client.socket()).context("no stored agent state was found")?).await
 }
 
 fn row(hop: &TraceHop) -> Vec<String> {

@@ -84,7 +84,7 @@ pub mod doctor {
     /// Checks of the Docker Engine.
     pub mod engine {
         pub use weft_agent_diagnostics::doctor::engine::{
-            Answers, EngineNetwork, EngineNetworks, names, networks, plugin,
+            SocketListener as Answers, EngineNetwork, EngineNetworks, names, networks, plugin,
         };
     }
 
@@ -103,7 +103,7 @@ pub mod doctor {
     /// Checks of tunnels.
     pub mod tunnels {
         pub use weft_agent_diagnostics::doctor::tunnels::{
-            Outcome, Tried, Way, broken, explain, judge, unneeded,
+            Outcome, PeerProbe as Tried, Way, broken, explain, judge, unneeded,
         };
     }
 }
@@ -127,7 +127,7 @@ pub mod gossip {
     /// TCP streams between agents.
     pub mod streams {
         pub use weft_agent_daemon::gossip::streams::{
-            Incoming, Life, SharedSecrets, Streams, listen,
+            Incoming, Generation as Life, SharedSecrets, Streams, listen,
         };
     }
 }
@@ -164,14 +164,14 @@ pub mod journal {
 pub mod lab {
     pub use weft_agent_lab::{
         DEFAULT_ENDPOINTS, DEFAULT_NAME, DEFAULT_NETWORKS, DEFAULT_NODES, FAILURES_MAX, Inside,
-        Name, Options, Progress, Quantiles, Report, Size, Standing, StandingEndpoint, StandingHost,
+        Name, Options, Progress, Quantiles, Report, Size, RunningLab as Standing, LabEndpoint as StandingEndpoint, LabHost as StandingHost,
         Underlay, down, milliseconds, run, up,
     };
 
     /// Pings from other network namespaces.
     pub mod ping {
         pub use weft_agent_diagnostics::ping::{
-            Answer, Families, Pace, PingError, Probe, Source, Stream,
+            Answer, Families, PingTiming as Pace, PingError, Probe, Source, Stream,
         };
     }
 }
@@ -230,7 +230,7 @@ pub mod overlay_driver {
 /// Third-party network and IPAM plugins.
 pub mod plugins {
     pub use weft_agent_client::config::Directories;
-    pub use weft_agent_daemon::plugins::{Patience, Plugins, RemoteDriver, RemoteIpam};
+    pub use weft_agent_daemon::plugins::{PluginTimeouts, PluginTimeouts as Patience, Plugins, RemoteDriver, RemoteIpam};
 }
 
 /// Drivers by name.
@@ -274,7 +274,7 @@ pub mod trace {
     /// One host's observations.
     pub mod side {
         pub use weft_agent_diagnostics::trace::side::{
-            Elsewhere, Far, Inside, Interface, Kernel, Lookup, Outside, Seen, Underlay, judge,
+            Elsewhere, PeerLocation as Far, ContainerState as Inside, Interface, Kernel, Lookup, Outside, HostObservation as Seen, Underlay, judge,
         };
     }
 }

@@ -11,7 +11,7 @@ use crate::error::{Error, Shortage};
 use crate::interval::{IntervalSet, complement, width};
 use crate::message::Urgency;
 use crate::pool::{Cause, Pool};
-use crate::request::{Block, BlockWant, Fate, Granted, Ticket};
+use crate::request::{Block, BlockWant, ReturnReason, Granted, Ticket};
 use crate::space::Space;
 
 /// A node with fewer free VNIs than this requests more.
@@ -40,7 +40,7 @@ impl Ipam {
     }
 
     /// Returns a block that this node allocated.
-    pub fn return_block(&mut self, block: Block, fate: Fate, now: Instant) {
+    pub fn return_block(&mut self, block: Block, fate: ReturnReason, now: Instant) {
         let spaces: Vec<Space> = self.pools.keys().copied().collect();
         for space in spaces {
             let Some((low, high)) = place(space, block) else { continue };
@@ -49,9 +49,9 @@ impl Ipam {
                 continue;
             }
             match (fate, space) {
-                (Fate::Deleted | Fate::Refused, Space::Vni) => {}
-                (Fate::Unused | Fate::Refused, _) => pool.unspend(low, high, &mut self.out),
-                (Fate::Deleted, Space::Blocks(_) | Space::Subnet { .. }) => {
+                (ReturnReason::Deleted | ReturnReason::Refused, Space::Vni) => {}
+                (ReturnReason::Unused | ReturnReason::Refused, _) => pool.unspend(low, high, &mut self.out),
+                (ReturnReason::Deleted, Space::Blocks(_) | Space::Subnet { .. }) => {
                     pool.unspend(low, high, &mut self.out);
                     self.start_reuse_delay(space, low, high, Cause::Released, now);
                 }

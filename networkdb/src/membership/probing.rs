@@ -7,7 +7,7 @@ use weft_api::NodeId;
 
 use crate::membership::health::Probe;
 use crate::membership::identity::Identity;
-use crate::times::Times;
+use crate::times::DurationHistogram;
 use crate::wire::codec;
 
 /// Histogram buckets, up to the probe timeout.
@@ -33,14 +33,14 @@ pub struct Probing {
     /// Number of probes that timed out.
     pub missed: u64,
     /// Round-trip times of direct replies.
-    pub round_trips: Times,
+    pub round_trips: DurationHistogram,
     /// The target, number and send time of the last probe.
     asked: Option<(NodeId, ProbeNumber, Instant)>,
 }
 
 impl Default for Probing {
     fn default() -> Self {
-        Self { sent: 0, missed: 0, round_trips: Times::new(BOUNDS), asked: None }
+        Self { sent: 0, missed: 0, round_trips: DurationHistogram::new(BOUNDS), asked: None }
     }
 }
 

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use weft_api::{NetworkId, NodeId};
 
-use super::message::{Message, Wish};
+use super::message::{Message, ReplyMode};
 use super::output::Carrier;
 use super::{ATTACHMENTS, Sync};
-use crate::times::Times;
+use crate::times::DurationHistogram;
 
 /// The maximum interval between announcements, as a multiple of the first.
 const PAUSE_MAX: u32 = 2;
@@ -108,7 +108,7 @@ impl Sync {
         let heads = vec![(self.node, head)];
         self.send(
             behind,
-            Message::Announce { network, heads, wish: Wish::Word },
+            Message::Announce { network, heads, wish: ReplyMode::Word },
             Carrier::Datagram,
         );
     }
@@ -126,7 +126,7 @@ impl Sync {
             let head = self.own_head(network);
             if self.is_attached(network) && self.confirmed_head(network, peer) < head {
                 let heads = vec![(self.node, head)];
-                let message = Message::Announce { network, heads, wish: Wish::Difference };
+                let message = Message::Announce { network, heads, wish: ReplyMode::Difference };
                 self.send(vec![peer], message, Carrier::Datagram);
             }
         }
@@ -164,7 +164,7 @@ impl Sync {
     }
 
     /// Returns how long this node's records took to reach all peers.
-    pub(crate) const fn write_spread(&self) -> &Times {
+    pub(crate) const fn write_spread(&self) -> &DurationHistogram {
         &self.write_spread
     }
 
@@ -192,7 +192,7 @@ impl Sync {
         }
         for (network, peer, head) in due.into_iter().take(most) {
             let heads = vec![(self.node, head)];
-            let message = Message::Announce { network, heads, wish: Wish::Word };
+            let message = Message::Announce { network, heads, wish: ReplyMode::Word };
             self.send(vec![peer], message, Carrier::Datagram);
         }
     }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use weft_api::{NetworkId, NodeId};
 
-use super::message::{Delta, Message, Rest, Wish};
+use super::message::{Delta, Message, Rest, ReplyMode};
 use super::output::Carrier;
 use super::receive::Accept;
 use super::{ATTACHMENTS, Sync};
@@ -71,7 +71,7 @@ impl Sync {
         from: NodeId,
         network: NetworkId,
         heads: Vec<(NodeId, u64)>,
-        wish: Wish,
+        wish: ReplyMode,
         now: Instant,
     ) {
         let mut held = Vec::new();
@@ -87,7 +87,7 @@ impl Sync {
                 held.push((owner, head));
             }
         }
-        if wish == Wish::Word && !held.is_empty() {
+        if wish == ReplyMode::Word && !held.is_empty() {
             self.send(vec![from], Message::Held { network, heads: held }, Carrier::Datagram);
         }
     }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use weft_api::{NetworkId, NodeId};
 
-use super::message::{Message, Wish};
+use super::message::{Message, ReplyMode};
 use super::output::Carrier;
 use super::{ATTACHMENTS, Sync};
 use crate::table::replica::Replica;
@@ -47,12 +47,12 @@ impl Sync {
     /// Sends a peer one hash of all shared state.
     pub(crate) fn check(&mut self, peer: NodeId) {
         let synced = self.peers.get(peer).is_some_and(|peer| peer.facts_synced);
-        let wish = if synced { Wish::Difference } else { Wish::Word };
+        let wish = if synced { ReplyMode::Difference } else { ReplyMode::Word };
         let hash = self.shared_hash(peer);
         self.send(vec![peer], Message::Check { hash, wish }, Carrier::Datagram);
     }
 
-    pub(crate) fn take_check(&mut self, from: NodeId, hash: u64, wish: Wish, now: Instant) {
+    pub(crate) fn take_check(&mut self, from: NodeId, hash: u64, wish: ReplyMode, now: Instant) {
         if hash != self.shared_hash(from) {
             // The exchange takes four datagrams. Run the next round soon in case one is lost.
             self.round_soon(now);
@@ -65,7 +65,7 @@ impl Sync {
             return self.send(vec![from], message, carrier);
         }
         self.mark_synced(from);
-        if wish == Wish::Word {
+        if wish == ReplyMode::Word {
             self.send(vec![from], Message::Same, Carrier::Datagram);
         }
     }

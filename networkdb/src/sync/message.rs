@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use weft_api::{NetworkId, NodeId};
 
+pub use crate::compat::message::Wish;
 use crate::facts::FactKind;
 use crate::table::log::Extent;
 use crate::table::record::Record;
@@ -31,7 +32,7 @@ pub enum Message {
         /// The sum of `facts` and of the hashes of the shared networks.
         hash: u64,
         /// Whether to reply to a match too.
-        wish: Wish,
+        wish: ReplyMode,
     },
     /// The reply to a check that matched.
     Same,
@@ -58,7 +59,7 @@ pub enum Message {
         /// Owner and head.
         heads: Vec<(NodeId, u64)>,
         /// Whether a receiver that has the records replies with [`Message::Held`].
-        wish: Wish,
+        wish: ReplyMode,
     },
     /// Acknowledges announced heads that the sender already has.
     Held {
@@ -123,7 +124,7 @@ pub enum Relay {
 
 /// When the receiver of a check or an announcement must reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Wish {
+pub enum ReplyMode {
     /// Reply only if the state differs.
     Difference,
     /// Reply even if the state matches.

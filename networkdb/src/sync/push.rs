@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use weft_api::{NetworkId, NodeId};
 
-use super::message::{Message, Pushed, Relay, WireFact, Wish};
+use super::message::{Message, Pushed, Relay, WireFact, ReplyMode};
 use super::output::{Bound, Carrier, Output};
 use super::{ATTACHMENTS, Sync};
 use crate::table::record::Record;
@@ -174,7 +174,7 @@ impl Sync {
         let lazy = self.peers.pick(group, few);
         if head > 0 {
             let heads = vec![(owner, head)];
-            let message = Message::Announce { network, heads, wish: Wish::Difference };
+            let message = Message::Announce { network, heads, wish: ReplyMode::Difference };
             self.send(lazy, message, Carrier::Datagram);
         }
     }

@@ -12,7 +12,7 @@ use crate::claims::{ClaimBody, ClaimId, Origin, Reach};
 use crate::keys::{Fingerprint, Key, NamedKey, RingState};
 use crate::membership::identity::{Identity, Record, Standing};
 use crate::output::JoinRefusal;
-use crate::sync::message::{Delta, DeltaKind, Pushed, Relay, Rest, WireFact, Wish};
+use crate::sync::message::{Delta, DeltaKind, Pushed, Relay, Rest, WireFact, ReplyMode};
 use crate::table::log::Extent;
 use crate::table::record::{EntryKey, Record as TableRecord};
 
@@ -93,11 +93,11 @@ fn sync_messages() -> Vec<sync::Message> {
             logs: vec![Pushed { owner: NODE, records: table_records() }],
         },
         Message::PushFacts { relay: Relay::Never, facts: vec![fact()] },
-        Message::Check { hash: u64::MAX, wish: Wish::Difference },
+        Message::Check { hash: u64::MAX, wish: ReplyMode::Difference },
         Message::Same,
         Message::Hashes { facts: 1, networks: vec![(NET, 2)] },
         Message::Heads { network, extents: vec![(NODE, extent.clone())] },
-        Message::Announce { network, heads: heads.clone(), wish: Wish::Word },
+        Message::Announce { network, heads: heads.clone(), wish: ReplyMode::Word },
         Message::Held { network, heads },
         Message::Pull { network, extents: vec![(OTHER, extent)] },
         Message::Deltas {

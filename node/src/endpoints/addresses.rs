@@ -11,7 +11,7 @@ use crate::IPAM;
 
 /// The policy for an address family in which no specific address is requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unasked {
+pub enum FamilyPolicy {
     /// The endpoint gets any free address.
     Given,
     /// The endpoint gets no address.
@@ -22,14 +22,14 @@ pub enum Unasked {
 
 /// The addresses to allocate for a new endpoint: one per family, both in the same segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wanted {
+pub struct AddressPlan {
     /// The subnets of each segment not yet tried, IPv4 first.
     segments: VecDeque<Vec<Subnet>>,
     v4: Option<IpAddr>,
     v6: Option<IpAddr>,
     /// Ranges for automatic assignment, which override the subnets' own ranges.
     ranges: Vec<IpNetwork>,
-    unasked: Unasked,
+    unasked: FamilyPolicy,
     /// The number of subnets of the first segment that are done.
     subnets_done: usize,
     had: Vec<IpNetwork>,
@@ -37,7 +37,7 @@ pub struct Wanted {
 
 /// A request for one address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ask {
+pub struct AddressRequest {
     /// The pool to allocate from.
     pub pool: IpNetwork,
     /// A specific address, or `None` for any.
@@ -46,7 +46,7 @@ pub struct Ask {
     pub within: Option<IpNetwork>,
 }
 
-impl Wanted {
+impl AddressPlan {
     /// Validates the request, which may have at most one address and one range per family.
     ///
     /// # Errors
@@ -55,7 +55,7 @@ impl Wanted {
         definition: &Definition,
         addresses: &[IpAddr],
         ranges: &[IpNetwork],
-        unasked: Unasked,
+        unasked: FamilyPolicy,
     ) -> Result<Self, ControlError> {
         let mut wanted = Self {
             segments: segments(definition),
@@ -76,14 +76,14 @@ impl Wanted {
                 subnet.pool.contains(*address)
             })?;
         }
-        if definition.ipam != IPAM && (!ranges.is_empty() || unasked == Unasked::LeftOut) {
+        if definition.ipam != IPAM && (!ranges.is_empty() || unasked == FamilyPolicy::LeftOut) {
             return Err(ControlError::invalid(format!(
                 "network `{}` gets its addresses only from IPAM driver `{}`",
                 definition.name, definition.ipam
             ))
             .with_hint("let that driver choose the addresses and ranges"));
         }
-        if addresses.is_empty() && unasked == Unasked::LeftOut {
+        if addresses.is_empty() && unasked == FamilyPolicy::LeftOut {
             return Err(ControlError::invalid("no address is given"));
         }
         for range in ranges {
@@ -124,18 +124,18 @@ impl Wanted {
     }
 
     /// Returns the next address to request, or `None` if the endpoint has all its addresses.
-    pub fn next_ask(&mut self) -> Option<Ask> {
+    pub fn next_ask(&mut self) -> Option<AddressRequest> {
         let segment = self.segments.front()?;
         while let Some(subnet) = segment.get(self.subnets_done) {
             let address = if subnet.pool.is_ipv4() { self.v4 } else { self.v6 };
             let is_wanted = match self.unasked {
-                Unasked::Given => true,
-                Unasked::LeftOut => address.is_some(),
-                Unasked::LastResort => address.is_some() || self.had.is_empty(),
+                FamilyPolicy::Given => true,
+                FamilyPolicy::LeftOut => address.is_some(),
+                FamilyPolicy::LastResort => address.is_some() || self.had.is_empty(),
             };
             if is_wanted {
                 let range = self.ranges.iter().copied().find(|range| is_within(*range, subnet));
-                return Some(Ask { pool: subnet.pool, address, within: range.or(subnet.range) });
+                return Some(AddressRequest { pool: subnet.pool, address, within: range.or(subnet.range) });
             }
             self.subnets_done += 1;
         }
@@ -218,9 +218,9 @@ mod tests {
     }
 
     /// The pools that addresses are requested from, in order.
-    fn asked(addresses: &[&str], unasked: Unasked) -> Vec<String> {
+    fn asked(addresses: &[&str], unasked: FamilyPolicy) -> Vec<String> {
         let addresses: Vec<IpAddr> = addresses.iter().map(|one| one.parse().unwrap()).collect();
-        let mut wanted = Wanted::of(&blue(), &addresses, &[], unasked).unwrap();
+        let mut wanted = AddressPlan::of(&blue(), &addresses, &[], unasked).unwrap();
         let mut pools = Vec::new();
         while let Some(ask) = wanted.next_ask() {
             pools.push(ask.pool.to_string());
@@ -231,15 +231,15 @@ mod tests {
 
     #[test]
     fn an_endpoint_has_one_address_of_each_family_in_one_segment() {
-        assert_eq!(asked(&[], Unasked::Given), ["10.1.0.0/24", "fd01::/64"]);
-        assert_eq!(asked(&["10.2.0.9"], Unasked::Given), ["10.2.0.0/24"]);
-        assert_eq!(asked(&["fd01::9"], Unasked::LeftOut), ["fd01::/64"]);
-        assert_eq!(asked(&[], Unasked::LastResort), ["10.1.0.0/24"]);
+        assert_eq!(asked(&[], FamilyPolicy::Given), ["10.1.0.0/24", "fd01::/64"]);
+        assert_eq!(asked(&["10.2.0.9"], FamilyPolicy::Given), ["10.2.0.0/24"]);
+        assert_eq!(asked(&["fd01::9"], FamilyPolicy::LeftOut), ["fd01::/64"]);
+        assert_eq!(asked(&[], FamilyPolicy::LastResort), ["10.1.0.0/24"]);
     }
 
     #[test]
     fn abandoning_a_segment_returns_its_addresses() {
-        let mut wanted = Wanted::of(&blue(), &[], &[], Unasked::Given).unwrap();
+        let mut wanted = AddressPlan::of(&blue(), &[], &[], FamilyPolicy::Given).unwrap();
         let first = wanted.next_ask().unwrap();
         wanted.take(first.pool);
         assert_eq!(wanted.next_segment(), (vec![first.pool], true));

@@ -11,7 +11,7 @@ use weft_api::{EndpointId, Mac, NetworkId, Space, Write};
 /// The provider of egress for a network's endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum WayOutBy {
+pub enum EgressProvider {
     /// The engine, through its own bridge.
     #[default]
     Engine,
@@ -39,7 +39,7 @@ pub struct Hold {
     /// The cluster's network.
     pub network: NetworkId,
     /// The provider of egress.
-    pub way_out: WayOutBy,
+    pub way_out: EgressProvider,
     /// How long this node is attached.
     #[serde(default)]
     pub attached_for: AttachedFor,
@@ -70,7 +70,7 @@ impl AllocatedBy {
 /// The state of a reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Standing {
+pub enum ReservationState {
     /// The endpoint has not been created yet.
     #[default]
     Waiting,
@@ -92,7 +92,7 @@ pub enum Choice {
 
 /// An address that an engine reserved before creating its endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Booking {
+pub struct Reservation {
     /// The future endpoint's id, which the reservations of both families share.
     pub endpoint: EndpointId,
     /// The endpoint's network.
@@ -110,7 +110,7 @@ pub struct Booking {
     pub choice: Choice,
     /// Whether the reservation is waiting or lingering.
     #[serde(default)]
-    pub standing: Standing,
+    pub standing: ReservationState,
 }
 
 /// The additional data of an endpoint that an engine created.
@@ -142,7 +142,7 @@ impl Hold {
     }
 }
 
-impl Booking {
+impl Reservation {
     /// Returns the write that stores the reservation.
     pub fn to_write(&self) -> Write {
         put(self.key(), self)

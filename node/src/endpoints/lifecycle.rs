@@ -11,7 +11,7 @@ use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId};
 use weft_ipam::{Block, BlockWant};
 use weft_networkdb::{ClaimError, TableError};
 
-use super::{Container, Endpoint, EngineEndpoint, PlacedBy, Sandbox, Wanted};
+use super::{Container, Endpoint, EngineEndpoint, PlacedBy, Sandbox, AddressPlan};
 
 /// An endpoint's lifecycle stage. Each stage includes the previous ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,7 +42,7 @@ pub struct Make {
     /// The endpoint's name. `None` derives it from the container or the id.
     pub name: Option<String>,
     /// The addresses to allocate.
-    pub addresses: Wanted,
+    pub addresses: AddressPlan,
     /// The MAC address. `None` derives it from an IP address.
     pub mac: Option<Mac>,
     /// Driver options.
@@ -78,7 +78,7 @@ pub struct Place {
 
 /// A command for an endpoint. Commands run one at a time, in order.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Order {
+pub enum EndpointCommand {
     /// Create the endpoint. If its engine has already created it, return the existing one.
     Make(Box<Make>),
     /// Join a sandbox. An engine may specify a different sandbox than the current one.
@@ -219,7 +219,7 @@ pub(crate) struct Lifecycle {
     pub(crate) is_at_plugin: bool,
     pub(crate) transition: Option<Transition>,
     /// The queued commands.
-    pub(crate) next: VecDeque<(Order, Option<Call>)>,
+    pub(crate) next: VecDeque<(EndpointCommand, Option<Call>)>,
 }
 
 /// An endpoint's transition in progress.
@@ -236,7 +236,7 @@ pub(crate) struct Transition {
     pub(crate) conflict_deadline: Option<Instant>,
     pub(crate) make: Option<Box<Make>>,
     pub(crate) entry: Option<JoinTarget>,
-    pub(crate) taken: super::Taken,
+    pub(crate) taken: super::SetupMode,
 }
 
 /// The event that the next step waits for.
@@ -294,7 +294,7 @@ impl Transition {
             conflict_deadline: None,
             make: None,
             entry: None,
-            taken: super::Taken::First,
+            taken: super::SetupMode::First,
         }
     }
 

@@ -6,15 +6,15 @@ use weft_api::control::ControlError;
 use weft_api::driver::TableEntry;
 use weft_api::{Definition, EndpointId, Mac, NetworkId};
 
-use super::{Endpoint, Sandbox, Wanted};
+use super::{Endpoint, Sandbox, AddressPlan};
 
 /// The id of a driver operation, which its outcome repeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct WorkId(pub u64);
+pub struct OperationId(pub u64);
 
 /// Whether an operation runs for the first time, or is repeated after a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Taken {
+pub enum SetupMode {
     /// The operation runs for the first time.
     First,
     /// A previous run performed the operation, so existing kernel objects are adopted.
@@ -23,7 +23,7 @@ pub enum Taken {
 
 /// A driver operation. At most one is in progress per endpoint, and one per network.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Work {
+pub enum Operation {
     /// Create a network.
     MakeNetwork(Box<Definition>),
     /// Delete a network that is no longer used on this node.
@@ -38,7 +38,7 @@ pub enum Work {
         /// The endpoint's id.
         endpoint: EndpointId,
         /// The addresses to allocate.
-        wanted: Box<Wanted>,
+        wanted: Box<AddressPlan>,
         /// The requested MAC.
         mac: Option<Mac>,
     },
@@ -49,7 +49,7 @@ pub enum Work {
         /// The endpoint, with its addresses.
         endpoint: Box<Endpoint>,
         /// Whether the endpoint is new or restored.
-        taken: Taken,
+        taken: SetupMode,
     },
     /// Delete an endpoint, and release the resources that plugins allocated for it.
     EndEndpoint {
@@ -69,7 +69,7 @@ pub enum Work {
         /// Whether the interface's name was requested explicitly.
         is_named: bool,
         /// Whether the endpoint was already in the sandbox.
-        taken: Taken,
+        taken: SetupMode,
     },
     /// Remove an endpoint from its sandbox.
     Leave {

@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use weft_api::{EndpointId, NetworkId};
 use weft_ipam::{Purpose, Space};
 
-use crate::endpoints::{Stage, Step, Work};
+use crate::endpoints::{Stage, Step, Operation};
 use crate::node::Node;
 use crate::{IPAM, NAMES_TABLE};
 
@@ -25,13 +25,13 @@ impl Node {
                 // removed.
                 self.unpublish(network, sandbox.map(|s| s.entries).unwrap_or_default(), now);
                 self.exchange(now);
-                self.ask_driver(id, Step::Leave, Work::Leave { network, endpoint: id, keep });
+                self.ask_driver(id, Step::Leave, Operation::Leave { network, endpoint: id, keep });
             }
             Stage::Made => {
-                self.ask_driver(id, Step::End, Work::EndEndpoint { network, endpoint: id });
+                self.ask_driver(id, Step::End, Operation::EndEndpoint { network, endpoint: id });
             }
             Stage::Addressed if life.is_at_plugin => {
-                self.ask_driver(id, Step::End, Work::EndEndpoint { network, endpoint: id });
+                self.ask_driver(id, Step::End, Operation::EndEndpoint { network, endpoint: id });
             }
             Stage::Addressed => {
                 life.stage = Stage::Named;

@@ -9,8 +9,8 @@ use weft_ipam::{Granted, Purpose, Request, Space, Want};
 use weft_networkdb::TableError;
 
 use crate::endpoints::{
-    AllocatedBy, Requester, Choice, JoinTarget, Make, Refusal, Sandbox, Stage, Step, Subject, Taken, User,
-    Wait, Work,
+    AllocatedBy, Requester, Choice, JoinTarget, Make, Refusal, Sandbox, Stage, Step, Subject, SetupMode, User,
+    Wait, Operation,
 };
 use crate::node::Node;
 use crate::{Hostnames, IPAM, NAMES_TABLE};
@@ -43,7 +43,7 @@ impl Node {
         }
     }
 
-    pub(super) fn ask_driver(&mut self, id: EndpointId, step: Step, work: Work) {
+    pub(super) fn ask_driver(&mut self, id: EndpointId, step: Step, work: Operation) {
         self.wait(id, Wait::Driver(step));
         self.start_operation(Subject::Endpoint(id), work);
     }
@@ -88,7 +88,7 @@ impl Node {
                 if let Some(life) = self.endpoints.life_mut(id) {
                     life.is_at_plugin = true;
                 }
-                let work = Work::Allocate { definition, endpoint: id, wanted, mac };
+                let work = Operation::Allocate { definition, endpoint: id, wanted, mac };
                 return self.ask_driver(id, Step::Allocate, work);
             }
             let Some(ask) = make.addresses.next_ask() else {
@@ -185,8 +185,8 @@ impl Node {
         let Some(life) = self.endpoints.life_mut(id) else { return Ok(()) };
         let endpoint = &mut life.endpoint;
         life.is_at_plugin = !is_built_in || definition.ipam != IPAM;
-        let taken = life.transition.as_ref().map_or(Taken::First, |transition| transition.taken);
-        if taken == Taken::First {
+        let taken = life.transition.as_ref().map_or(SetupMode::First, |transition| transition.taken);
+        if taken == SetupMode::First {
             endpoint.stamp = stamp;
         }
         if is_built_in {
@@ -194,7 +194,7 @@ impl Node {
             endpoint.mac = endpoint.mac.or(own);
         }
         let endpoint = Box::new(endpoint.clone());
-        self.ask_driver(id, Step::Make, Work::MakeEndpoint { definition, endpoint, taken });
+        self.ask_driver(id, Step::Make, Operation::MakeEndpoint { definition, endpoint, taken });
         Ok(())
     }
 
@@ -232,7 +232,7 @@ impl Node {
         };
         let Some(life) = self.endpoints.life(id) else { return };
         let endpoint = Box::new(life.endpoint.clone());
-        let work = Work::Join { definition, endpoint, sandbox, is_named, taken };
+        let work = Operation::Join { definition, endpoint, sandbox, is_named, taken };
         self.ask_driver(id, Step::Join, work);
     }
 

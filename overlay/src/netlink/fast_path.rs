@@ -31,13 +31,14 @@ use super::tc::{self, Program};
 use super::traffic::Traffic;
 use super::{fdb, link, sysctl, veth};
 use crate::op::{FdbEntry, Origin, Vxlan};
+pub use crate::compat::fast_path::*;
 
 /// Link group of both ends of a transit veth ("ws" in ASCII).
 pub const GROUP: u32 = 0x7773;
 
 /// This host's tunnel endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Own {
+pub struct LocalVtep {
     /// The outer source address of its tunnels.
     pub address: IpAddr,
     /// UDP port of the tunnels.
@@ -87,7 +88,7 @@ pub enum Obstacle {
 /// The fast path's programs, maps and attachment points.
 #[derive(Debug)]
 pub(crate) struct FastPath {
-    own: Own,
+    own: LocalVtep,
     programs: Programs,
     maps: Maps,
     uplink: Option<u32>,
@@ -141,7 +142,7 @@ fn inner_name(vni: u32) -> String {
 impl FastPath {
     /// Loads the programs. No packet takes the fast path until a segment is added.
     pub(crate) async fn start(
-        own: Own,
+        own: LocalVtep,
         host: &mut Side<'_>,
         host_conditions: HostConditions,
     ) -> Result<Self, NetlinkError> {

@@ -14,6 +14,7 @@ use super::address::family;
 use super::connection::{Connection, Request};
 use super::error::{NetlinkError, Tolerate};
 use crate::op::Neighbour;
+pub use crate::compat::neigh::*;
 
 /// The errors of a removal whose entry or device is already gone.
 pub(crate) const ABSENT: [Errno; 2] = [Errno::ENOENT, Errno::ENODEV];
@@ -107,7 +108,7 @@ pub async fn list(connection: &mut Connection, index: u32) -> Result<Vec<Neighbo
 
 /// An entry of a link's neighbour cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Memory {
+pub struct CachedNeighbour {
     /// The address.
     pub ip: IpAddr,
     /// Its MAC; `None` if it is unresolved.
@@ -121,7 +122,7 @@ pub struct Memory {
 pub async fn remembered(
     connection: &mut Connection,
     index: u32,
-) -> Result<Vec<Memory>, NetlinkError> {
+) -> Result<Vec<CachedNeighbour>, NetlinkError> {
     let mut message = NeighbourMessage::default();
     message.attributes.push(NeighbourAttribute::IfIndex(index));
     let request = RouteNetlinkMessage::GetNeighbour(message);
@@ -131,7 +132,7 @@ pub async fn remembered(
         let RouteNetlinkMessage::NewNeighbour(message) = message else { return None };
         let (ip, mac) = ip_and_mac(message);
         let mac = mac.filter(|_| !unresolved.contains(&message.header.state));
-        Some(Memory { ip: ip?, mac }).filter(|_| message.header.ifindex == index)
+        Some(CachedNeighbour { ip: ip?, mac }).filter(|_| message.header.ifindex == index)
     };
     Ok(found.iter().filter_map(decode_entry).collect())
 }

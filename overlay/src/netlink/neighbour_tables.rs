@@ -4,6 +4,7 @@
 use super::error::NetlinkError;
 use super::namespace::Namespace;
 use super::sysctl;
+pub use crate::compat::neighbour_tables::*;
 
 /// The limits that Docker's overlay driver sets, enough for thousands of containers.
 const BOUNDS: [(&str, u32); 3] =
@@ -11,7 +12,7 @@ const BOUNDS: [(&str, u32); 3] =
 
 /// A limit that is too low.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Low {
+pub struct LowThreshold {
     /// Its path below /proc/sys/net.
     pub key: String,
     /// The current value.
@@ -25,7 +26,7 @@ pub struct Low {
 ///
 /// # Errors
 /// When one could not be read.
-pub fn low(host: &Namespace) -> Result<Vec<Low>, NetlinkError> {
+pub fn low(host: &Namespace) -> Result<Vec<LowThreshold>, NetlinkError> {
     let mut low = Vec::new();
     for family in ["ipv4", "ipv6"] {
         for (name, wanted) in BOUNDS {
@@ -33,7 +34,7 @@ pub fn low(host: &Namespace) -> Result<Vec<Low>, NetlinkError> {
             let value = sysctl::read(host, &key)?;
             let is = value.and_then(|value| value.parse().ok()).unwrap_or(wanted);
             if is < wanted {
-                low.push(Low { key, is, wanted });
+                low.push(LowThreshold { key, is, wanted });
             }
         }
     }
@@ -45,9 +46,9 @@ pub fn low(host: &Namespace) -> Result<Vec<Low>, NetlinkError> {
 ///
 /// # Errors
 /// When one could not be read or written.
-pub fn raise(host: &Namespace) -> Result<Vec<Low>, NetlinkError> {
+pub fn raise(host: &Namespace) -> Result<Vec<LowThreshold>, NetlinkError> {
     let low = low(host)?;
-    for Low { key, wanted, .. } in &low {
+    for LowThreshold { key, wanted, .. } in &low {
         sysctl::write_all(host, &[(key.clone(), wanted.to_string().as_str())])?;
     }
     Ok(low)

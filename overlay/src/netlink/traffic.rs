@@ -9,6 +9,7 @@ use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 
 use super::connection::Connection;
 use super::error::NetlinkError;
+pub use crate::compat::traffic::*;
 
 /// A link's traffic since its creation. A TCP GSO or GRO packet counts as one packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -22,7 +23,7 @@ pub struct Traffic {
 /// A network's tunnel traffic. The paths are counted separately, because a device's counters last
 /// while its network is in use, and the fast path's restart with the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Tunnelled {
+pub struct TunnelTraffic {
     /// Traffic through the VXLAN devices.
     pub device: Traffic,
     /// Traffic through the fast path, if it is in use.

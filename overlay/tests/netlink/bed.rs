@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use tempfile::TempDir;
 use weft_api::{EndpointId, Mac, Vni};
 use weft_overlay::names;
-use weft_overlay::netlink::fast_path::Own;
+use weft_overlay::netlink::fast_path::LocalVtep;
 use weft_overlay::netlink::namespace::{make_anonymous, release_directory, run_in};
 use weft_overlay::netlink::{Connection, Executor, Namespace, address, bridge, link, veth};
 use weft_overlay::op::{
@@ -139,7 +139,7 @@ impl Host {
     /// Lets packets take the shortcut, unless `WEFT_SHORTCUT` is false: all tests here hold with
     /// it and without.
     async fn start_shortcut(&mut self) {
-        let own = Own { address: self.vtep, port: 4789 };
+        let own = LocalVtep { address: self.vtep, port: 4789 };
         let own = (std::env::var("WEFT_SHORTCUT").as_deref() != Ok("false")).then_some(own);
         self.executor.start_shortcut(own).await.unwrap();
     }

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use weft_overlay::netlink::connection::Connection;
 use weft_overlay::netlink::link;
 use weft_overlay::netlink::namespace::{make_anonymous, run_in};
-use weft_overlay::netlink::nft::dns_redirect::{Lookups, Resolver};
+use weft_overlay::netlink::nft::dns_redirect::{DnsRedirect, Resolver};
 
 use crate::egress::listed;
 use crate::wire::PATIENCE;
@@ -41,7 +41,7 @@ async fn queries_are_led_to_a_resolver_as_long_as_it_is_there() {
     connects(&tcp_behind);
     let (udp, tcp) = (resolver.local_addr().unwrap(), tcp_resolver.local_addr().unwrap());
     let to = Resolver { server: SERVER, udp: udp.port(), tcp: tcp.port() };
-    let lookups = Lookups::lead(&sandbox, to).await.unwrap();
+    let lookups = DnsRedirect::lead(&sandbox, to).await.unwrap();
     asked(&resolver);
     connects(&tcp_resolver);
     assert!(listed(&sandbox, "list ruleset").contains("flags owner"));

@@ -6,7 +6,7 @@ use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use nix::sys::socket::{setsockopt, sockopt};
-use weft_overlay::netlink::fast_path::Own;
+use weft_overlay::netlink::fast_path::LocalVtep;
 use weft_overlay::netlink::namespace::run_in;
 use weft_overlay::netlink::{Connection, veth};
 
@@ -57,7 +57,7 @@ impl Fixture {
             (0..2).for_each(|host| configure(&bed, host, script));
         }
         for host in &mut bed.hosts {
-            let own = Own { address: host.vtep, port: 4789 };
+            let own = LocalVtep { address: host.vtep, port: 4789 };
             host.executor.start_shortcut(fast.then_some(own)).await.unwrap();
             host.build().await;
         }

@@ -1,14 +1,14 @@
 //! Which packets take the shortcut, and that all others arrive as well. That those which take it
 //! are right is what all other tests here say, which run with it and without.
 
-use weft_overlay::netlink::fast_path::{Obstacle, Own, Packets, Status};
+use weft_overlay::netlink::fast_path::{Obstacle, LocalVtep, Packets, Status};
 use weft_overlay::op::{KernelOp, Limit, Limits};
 
 use crate::bed::{Bed, Endpoint, Host, NETWORK, Underlay, remove_ops, sh, v4};
 use crate::wire::{PATIENCE, is_silent, ping, pings, tcp_round_trip, udp_round_trip};
 
-fn own(host: &Host) -> Own {
-    Own { address: host.vtep, port: 4789 }
+fn own(host: &Host) -> LocalVtep {
+    LocalVtep { address: host.vtep, port: 4789 }
 }
 
 /// Two hosts that use it, whatever the environment says.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::thread;
 
 use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::netlink::nft::services::{Behind, Services};
+use weft_overlay::netlink::nft::services::{ServiceBackends, Services};
 
 use crate::bed::{Endpoint, Underlay, sh, three_hosts, v4, v6};
 use crate::egress::listed;
@@ -50,7 +50,7 @@ fn connects(from: &Endpoint, to: IpAddr, times: usize) -> (BTreeSet<String>, BTr
     run_in(&from.sandbox, connect).unwrap()
 }
 
-fn behind(services: &[(IpAddr, &[IpAddr])]) -> Behind {
+fn behind(services: &[(IpAddr, &[IpAddr])]) -> ServiceBackends {
     services.iter().map(|(address, all)| (*address, all.iter().copied().collect())).collect()
 }
 

@@ -38,7 +38,7 @@ use rand_chacha::ChaCha8Rng;
 use weft_api::ClusterId;
 use weft_networkdb::{MemberState, StreamInput};
 use weft_node::Node;
-use weft_node::endpoints::{Work, WorkId};
+use weft_node::endpoints::{Operation, OperationId};
 
 use crate::cluster::Network;
 use crate::cluster::network::Connections;
@@ -67,7 +67,7 @@ enum Event {
     Reconcile { host: usize, life: u64 },
     TablesSettled { host: usize, life: u64 },
     Flap { host: usize, left: u32 },
-    Work { host: usize, life: u64, id: WorkId, work: Box<Work> },
+    Operation { host: usize, life: u64, id: OperationId, work: Box<Operation> },
 }
 
 /// Hosts, the network between them, and the time.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use simple_dns::{Packet, PacketFlag};
 use weft_api::{EndpointId, NetworkId};
-use weft_names::{Behind, Called, Directory, InNetwork, Sandbox, Transport, Update};
+use weft_names::{Upstream, ContainerRecord, Directory, InNetwork, Sandbox, Transport, Update};
 
 /// Bytes that cross any network in one piece.
 const UDP_BYTES_MAX: usize = 1232;
@@ -14,13 +14,13 @@ fn directory() -> Directory {
     let network = NetworkId::from_bytes([1; 16]);
     let mut directory = Directory::default();
     for number in 0..200u8 {
-        let called = Called {
+        let called = ContainerRecord {
             names: vec!["web".to_owned(), format!("web-{number}")],
             addresses: vec![
                 [10, 0, 0, number].into(),
                 [0xfd00, 0, 0, 0, 0, 0, 0, u16::from(number)].into(),
             ],
-            ..Called::default()
+            ..ContainerRecord::default()
         };
         let endpoint = EndpointId::from_bytes([number; 16]);
         directory.apply(Update::Container {
@@ -38,7 +38,7 @@ fn directory() -> Directory {
         path: SANDBOX.to_owned(),
         id: String::new(),
         engine_told: true,
-        behind: Behind::Engine,
+        behind: Upstream::Engine,
         networks: vec![InNetwork { network, name: "blue".to_owned() }],
         others: vec!["own".to_owned()],
         netns: None,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use weft_agent::plugins::{Directories, Patience, Plugins, RemoteDriver, RemoteIpam};
+use weft_agent::plugins::{Directories, PluginTimeouts, Plugins, RemoteDriver, RemoteIpam};
 use weft_agent::registry::Registry;
 use weft_api::discovery::{Discover, Discovery, EncryptionKeys, NodeDiscoveryData};
 use weft_api::driver::{
@@ -22,7 +22,7 @@ use weft_api::{EndpointId, Kind, NetworkId};
 use weft_tests::third_party::{Manner, ThirdParty};
 
 /// Short enough for tests of what never comes.
-const PATIENCE: Patience = Patience {
+const PATIENCE: PluginTimeouts = PluginTimeouts {
     answer: Duration::from_secs(1),
     reach: Duration::from_secs(2),
     pause: Duration::from_millis(10),

@@ -70,7 +70,7 @@ pub fn segment(text: &str) -> String {
 
 /// Why a request got no response.
 #[derive(Debug)]
-pub enum Unsent {
+pub enum ExchangeError {
     /// No process listens on the socket, or permission was denied.
     Socket(std::io::Error),
     /// The connection failed, or the response is not HTTP.
@@ -81,13 +81,13 @@ pub enum Unsent {
 pub async fn exchange(
     socket: &Path,
     request: Request<Full<Bytes>>,
-) -> Result<Response<Incoming>, Unsent> {
-    let stream = UnixStream::connect(socket).await.map_err(Unsent::Socket)?;
+) -> Result<Response<Incoming>, ExchangeError> {
+    let stream = UnixStream::connect(socket).await.map_err(ExchangeError::Socket)?;
     let (mut sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(Unsent::Broken)?;
+        http1::handshake(TokioIo::new(stream)).await.map_err(ExchangeError::Broken)?;
     // The task exits when the body is read or dropped. The response reports any connection error.
     tokio::spawn(connection);
-    sender.send_request(request).await.map_err(Unsent::Broken)
+    sender.send_request(request).await.map_err(ExchangeError::Broken)
 }
 
 impl Client {
@@ -160,10 +160,10 @@ impl Client {
         let request =
             request.body(Full::new(body)).map_err(|error| self.broken(error.to_string()))?;
         exchange(self.socket(), request).await.map_err(|error| match error {
-            Unsent::Socket(source) => {
+            ExchangeError::Socket(source) => {
                 ClientError::Socket { path: self.socket().to_owned(), source }
             }
-            Unsent::Broken(error) => self.broken(error.to_string()),
+            ExchangeError::Broken(error) => self.broken(error.to_string()),
         })
     }
 

@@ -21,8 +21,8 @@ mod faults;
 mod spooled_deletes;
 mod status;
 
-use weft_agent_client::network_options::{self, Wish};
-use weft_node::endpoints::{Container, End, Endpoint, Order, Unasked};
+use weft_agent_client::network_options::{self, EncryptionRequest};
+use weft_node::endpoints::{Container, End, Endpoint, EndpointCommand, FamilyPolicy};
 
 use super::Controller;
 use super::endpoints::EndpointSpec;
@@ -66,10 +66,10 @@ impl Controller {
         check_join(&join).await.map_err(as_invalid_request)?;
         let definition = self.network_for(network).await?;
         let (asked, ranges, unasked) = match addresses {
-            AttachmentAddresses::Network { wanted, ranges } => (wanted, ranges, Unasked::Given),
+            AttachmentAddresses::Network { wanted, ranges } => (wanted, ranges, FamilyPolicy::Given),
             AttachmentAddresses::Given { addresses } => {
                 let addresses = addresses.iter().map(IpNetwork::ip).collect();
-                (addresses, Vec::new(), Unasked::LeftOut)
+                (addresses, Vec::new(), FamilyPolicy::LeftOut)
             }
         };
         self.remove_stale_at(definition.id, asked.clone()).await?;
@@ -159,7 +159,7 @@ impl Controller {
     }
 
     async fn end_attached(&self, id: EndpointId) -> Answer<()> {
-        self.order(id, Order::End(End::Always)).await.map(drop)
+        self.order(id, EndpointCommand::End(End::Always)).await.map(drop)
     }
 
     /// Deletes an attachment. Succeeds if it does not exist.
@@ -331,7 +331,7 @@ fn check_matches(known: &Definition, request: &NetworkCreate) -> Result<(), &'st
     }
     let has = |(key, value): (&String, &String)| {
         known.options.get(key) == Some(value)
-            || network_options::encryption(key, value) == Wish::Unwanted
+            || network_options::encryption(key, value) == EncryptionRequest::Unwanted
     };
     holds(request.options.iter().all(has), "option")
 }

@@ -12,7 +12,7 @@ use weft_api::control::{
 };
 use weft_api::{Definition, EndpointId, NodeId};
 use weft_ipam::{BlockPool, ClusterPools, Holding, Space};
-use weft_node::endpoints::{End, Order};
+use weft_node::endpoints::{End, EndpointCommand};
 
 use super::Controller;
 use crate::control::{Answer, ErrorKind};
@@ -119,7 +119,7 @@ impl Controller {
 
     async fn end_and_leave(&self, endpoints: Vec<EndpointId>) -> Answer<()> {
         for id in endpoints {
-            self.order(id, Order::End(End::Always)).await?;
+            self.order(id, EndpointCommand::End(End::Always)).await?;
         }
         self.core
             .call_later(|core, answer, now| core.leave(answer, now))

@@ -86,7 +86,7 @@ impl Controller {
             // Older releases stored the option in the network definition.
             Some(false) => request.options.retain(|key, value| {
                 let is_kept = existing.as_ref().is_some_and(|n| n.options.contains_key(key));
-                is_kept || network_options::encryption(key, value) == network_options::Wish::Unsaid
+                is_kept || network_options::encryption(key, value) == network_options::EncryptionRequest::Unsaid
             }),
             None if request.driver == Definition::OVERLAY
                 && existing.map_or(self.settings.encrypted, |n| n.is_encrypted()) =>
@@ -175,7 +175,7 @@ impl Controller {
 
     /// Waits for a WireGuard session with a peer. Returns whether there is one, and the peer's
     /// port.
-    pub(crate) async fn agrees_with(
+    pub(crate) async fn wait_for_session(
         &self,
         member: NodeId,
         timeout: Duration,

@@ -8,7 +8,7 @@ use weft_api::control::{
 };
 use weft_api::{Definition, EndpointId, NetworkId};
 use weft_node::endpoints::{
-    Call, Container, End, Endpoint, Endpoints, Leave, Make, Order, Reply, Unasked, Wanted,
+    Call, Container, End, Endpoint, Endpoints, Leave, Make, EndpointCommand, Reply, FamilyPolicy, AddressPlan,
 };
 
 use super::Controller;
@@ -24,14 +24,14 @@ pub(super) struct EndpointSpec {
     /// network's range.
     pub(super) ranges: Vec<IpNetwork>,
     /// How to handle an address family for which no address is requested.
-    pub(super) unasked: Unasked,
+    pub(super) unasked: FamilyPolicy,
     /// The CNI container that the endpoint belongs to.
     pub(super) container: Option<Container>,
 }
 
 impl EndpointSpec {
     const fn of(request: EndpointCreate) -> Self {
-        Self { request, ranges: Vec::new(), unasked: Unasked::Given, container: None }
+        Self { request, ranges: Vec::new(), unasked: FamilyPolicy::Given, container: None }
     }
 }
 
@@ -119,7 +119,7 @@ impl Controller {
         join: Option<EndpointJoin>,
     ) -> Answer<Endpoint> {
         let EndpointSpec { request, ranges, unasked, container } = spec;
-        let addresses = Wanted::of(definition, &request.addresses, &ranges, unasked)?;
+        let addresses = AddressPlan::of(definition, &request.addresses, &ranges, unasked)?;
         if let Some(mac) = request.mac
             && !mac.is_unicast()
         {
@@ -152,7 +152,7 @@ impl Controller {
     }
 
     /// Sends a command to an endpoint, and waits until it completes.
-    pub(super) async fn order(&self, id: EndpointId, order: Order) -> Answer<Reply> {
+    pub(super) async fn order(&self, id: EndpointId, order: EndpointCommand) -> Answer<Reply> {
         self.ask(move |node, call, now| node.order(id, order, Some(call), now)).await
     }
 
@@ -180,7 +180,7 @@ impl Controller {
             .with_hint("run `weft endpoint leave` first"));
         }
         let (place, _lock) = self.prepare_join(request, endpoint.container.is_some()).await?;
-        let (id, order) = (endpoint.id, Order::Join(place));
+        let (id, order) = (endpoint.id, EndpointCommand::Join(place));
         let joined =
             self.ask_for_endpoint(move |node, call, now| node.order(id, order, Some(call), now));
         let joined = joined.await?;
@@ -200,17 +200,17 @@ impl Controller {
         id: EndpointId,
         sandbox: Option<SandboxId>,
     ) -> Answer<()> {
-        self.order(id, Order::Leave(Leave::Its(sandbox))).await.map(drop)
+        self.order(id, EndpointCommand::Leave(Leave::Its(sandbox))).await.map(drop)
     }
 
     /// Deletes an endpoint that is not joined to a sandbox.
     pub(crate) async fn remove_endpoint(&self, id: EndpointId) -> Answer<()> {
-        self.order(id, Order::End(End::Apart)).await.map(drop)
+        self.order(id, EndpointCommand::End(End::Apart)).await.map(drop)
     }
 
     pub(crate) async fn detach_endpoint(&self, request: DetachRequest) -> Answer<()> {
         let endpoint = self.find_endpoint(None, &EndpointRef::new(request.endpoint)).await?;
-        self.order(endpoint.id, Order::End(End::Always)).await.map(drop)
+        self.order(endpoint.id, EndpointCommand::End(End::Always)).await.map(drop)
     }
 
     /// Lists the endpoints of a network.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use weft_api::Definition;
-use weft_overlay::netlink::neighbour_tables::{self, Low};
+use weft_overlay::netlink::neighbour_tables::{self, LowThreshold};
 use weft_overlay::netlink::{Connection, Namespace, NetlinkError, link::Link, uplink};
 
 use super::Controller;
@@ -42,7 +42,7 @@ impl Controller {
             match tokio::task::spawn_blocking(raise).await {
                 Ok(Ok(raised)) => {
                     refused = false;
-                    for Low { key, is, wanted } in raised {
+                    for LowThreshold { key, is, wanted } in raised {
                         tracing::info!(setting = key, before = is, now = wanted, "limit raised");
                     }
                 }
@@ -76,6 +76,6 @@ impl Controller {
     }
 }
 
-fn raise() -> Result<Vec<Low>, NetlinkError> {
+fn raise() -> Result<Vec<LowThreshold>, NetlinkError> {
     neighbour_tables::raise(&Namespace::current()?)
 }

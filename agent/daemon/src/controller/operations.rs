@@ -12,9 +12,9 @@ use weft_agent_diagnostics::doctor::encryption;
 use weft_api::control::ControlError;
 use weft_api::driver::{DriverError, TableEntry};
 use weft_api::{Definition, EndpointId, Kind, NetworkId};
-use weft_node::endpoints::{Done, Endpoint, Outcome, PlacedBy, Sandbox, Taken, Work};
+use weft_node::endpoints::{Done, Endpoint, Outcome, PlacedBy, Sandbox, SetupMode, Operation};
 use weft_overlay::netlink::Namespace;
-use weft_overlay::{Addresses, DefaultRoute, FarEnd, HandOver, PEER_TABLE, names};
+use weft_overlay::{Addresses, DefaultRoute, ContainerEnd, HandOver, PEER_TABLE, names};
 
 use super::engine::now_s;
 use super::{Controller, default_routes, driver_error};
@@ -72,19 +72,19 @@ impl Controller {
     }
 
     /// Returns an outcome even if the operation's task dies, because the node waits for one.
-    async fn perform_isolated(self: Arc<Self>, work: Work) -> Outcome {
+    async fn perform_isolated(self: Arc<Self>, work: Operation) -> Outcome {
         let mut one = JoinSet::new();
         one.spawn(async move { self.perform(work).await });
         let ended = one.join_next().await.and_then(Result::ok);
         ended.unwrap_or_else(|| Err(ControlError::internal("the driver operation was aborted")))
     }
 
-    async fn perform(&self, work: Work) -> Outcome {
+    async fn perform(&self, work: Operation) -> Outcome {
         match work {
-            Work::MakeNetwork(definition) => self.make_network(definition).await?,
-            Work::EndNetwork(network) => self.end_network(network).await,
-            Work::LetGo(network) => self.overlay.let_go(network).await,
-            Work::Allocate { definition, endpoint, wanted, mac } => {
+            Operation::MakeNetwork(definition) => self.make_network(definition).await?,
+            Operation::EndNetwork(network) => self.end_network(network).await,
+            Operation::LetGo(network) => self.overlay.let_go(network).await,
+            Operation::Allocate { definition, endpoint, wanted, mac } => {
                 return match self.third_party.allocate(&definition, endpoint, *wanted, mac).await {
                     Ok(done) => Ok(done),
                     Err(AllocationError::Refused { requested, error }) => {
@@ -93,14 +93,14 @@ impl Controller {
                     Err(AllocationError::Other(error)) => Err(error),
                 };
             }
-            Work::MakeEndpoint { definition, endpoint, taken } => {
+            Operation::MakeEndpoint { definition, endpoint, taken } => {
                 if !Definition::is_built_in(&definition.driver) {
                     return self.third_party.create_endpoint(&definition, &endpoint, taken).await;
                 }
                 self.create_overlay_endpoint(&endpoint).await?;
                 return Ok(Done::Made(endpoint.mac));
             }
-            Work::EndEndpoint { network, endpoint } => {
+            Operation::EndEndpoint { network, endpoint } => {
                 if !self.third_party.drives(endpoint)
                     && let Err(error) = self.overlay.end_endpoint(network, endpoint).await
                 {
@@ -109,8 +109,8 @@ impl Controller {
                 }
                 self.third_party.delete_endpoint(endpoint).await;
             }
-            Work::Join { definition, endpoint, mut sandbox, is_named, taken } => {
-                if taken == Taken::First {
+            Operation::Join { definition, endpoint, mut sandbox, is_named, taken } => {
+                if taken == SetupMode::First {
                     sandbox.since_s = Some(self.attachment_time(&sandbox.key, now_s()).await);
                 }
                 if !Definition::is_built_in(&definition.driver) {
@@ -121,9 +121,9 @@ impl Controller {
                 }
                 return self.join(&definition, &endpoint, *sandbox, taken).await;
             }
-            Work::Leave { network, endpoint, keep } => self.leave(network, endpoint, keep).await,
-            Work::Publish { endpoint, ports } => return self.publish(&endpoint, ports).await,
-            Work::Unpublish { network, endpoint } => {
+            Operation::Leave { network, endpoint, keep } => self.leave(network, endpoint, keep).await,
+            Operation::Publish { endpoint, ports } => return self.publish(&endpoint, ports).await,
+            Operation::Unpublish { network, endpoint } => {
                 self.overlay.unpublish(network, endpoint).await.map_err(driver_error)?;
             }
         }
@@ -171,13 +171,13 @@ impl Controller {
         definition: &Definition,
         endpoint: &Endpoint,
         mut sandbox: Sandbox,
-        taken: Taken,
+        taken: SetupMode,
     ) -> Outcome {
         let is_ours = sandbox.placed_by == PlacedBy::Driver;
-        if taken == Taken::First && is_ours {
+        if taken == SetupMode::First && is_ours {
             default_routes::choose(definition, endpoint, &mut sandbox).await?;
         }
-        let mut left = if taken == Taken::Again && is_ours { JOIN_ATTEMPTS } else { 1 };
+        let mut left = if taken == SetupMode::Again && is_ours { JOIN_ATTEMPTS } else { 1 };
         let mut pause = JOIN_RETRY;
         let value = loop {
             let (key, far) = (sandbox.key.clone(), far_end(&sandbox, taken));
@@ -197,7 +197,7 @@ impl Controller {
             sandbox.ifname = names::handed(endpoint.id);
         }
         sandbox.mtu = Some(definition.mtu.unwrap_or_else(|| self.largest_mtu(&definition.driver)));
-        if taken == Taken::First {
+        if taken == SetupMode::First {
             let at: Vec<_> = endpoint.addresses().map(|address| address.ip().to_string()).collect();
             self.note_endpoint(endpoint, &format!("joined at {}", at.join(", ")));
         }
@@ -240,11 +240,11 @@ fn join_error(definition: &Definition, error: DriverError) -> ControlError {
     ControlError { hint: hint.or(control.hint), ..control }
 }
 
-fn far_end(sandbox: &Sandbox, taken: Taken) -> FarEnd {
+fn far_end(sandbox: &Sandbox, taken: SetupMode) -> ContainerEnd {
     match (sandbox.placed_by, taken) {
-        (PlacedBy::Engine, Taken::First) => FarEnd::Handed(HandOver::First),
-        (PlacedBy::Engine, Taken::Again) => FarEnd::Handed(HandOver::Adopted),
-        (PlacedBy::Driver, _) => FarEnd::Placed(weft_overlay::Sandbox {
+        (PlacedBy::Engine, SetupMode::First) => ContainerEnd::Handed(HandOver::First),
+        (PlacedBy::Engine, SetupMode::Again) => ContainerEnd::Handed(HandOver::Adopted),
+        (PlacedBy::Driver, _) => ContainerEnd::Placed(weft_overlay::Sandbox {
             path: sandbox.key.clone().into(),
             ifname: sandbox.ifname.clone(),
             default_route: if sandbox.default_route {

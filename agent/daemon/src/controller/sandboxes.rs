@@ -2,7 +2,7 @@
 
 use weft_api::control::{ControlError, EndpointJoin};
 use weft_api::{EndpointId, Mac};
-use weft_node::endpoints::{Endpoint, Leave, Order, Place, PlacedBy, Sandbox};
+use weft_node::endpoints::{Endpoint, Leave, EndpointCommand, Place, PlacedBy, Sandbox};
 use weft_overlay::netlink::link::{self, Link};
 use weft_overlay::netlink::namespace::Namespace;
 use weft_overlay::netlink::{connection::Connection, route};
@@ -89,7 +89,7 @@ impl Controller {
             }
             let id: EndpointId = endpoint.id;
             tracing::info!(endpoint = %id, netns = request.netns, "endpoint's interface is gone");
-            self.order(id, Order::Leave(Leave::Lost)).await?;
+            self.order(id, EndpointCommand::Leave(Leave::Lost)).await?;
         }
         Ok(())
     }

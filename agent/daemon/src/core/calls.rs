@@ -9,7 +9,7 @@ use weft_ipam::{BlockWant, Granted, Request, Ticket};
 use weft_names::Update;
 use weft_networkdb::{ClaimId, TableEvent, WatchFilter, WatchId};
 use weft_node::dns_updates;
-use weft_node::endpoints::{Answer, Call, Outcome, WorkId};
+use weft_node::endpoints::{Answer, Call, Outcome, OperationId};
 use weft_node::{AGENTS_CHANNEL, Node};
 
 use super::{Core, WATCH_QUEUED_MAX, PEER_MESSAGES_QUEUED_MAX};
@@ -103,7 +103,7 @@ impl Core {
     }
 
     /// Passes a driver operation's result to the node, unless its membership has ended since.
-    pub fn worked(&mut self, membership: u64, id: WorkId, outcome: Outcome, now: Instant) {
+    pub fn worked(&mut self, membership: u64, id: OperationId, outcome: Outcome, now: Instant) {
         self.operations.finish();
         if let Some(node) = self.node.as_mut().filter(|_| membership == self.membership) {
             node.worked(id, outcome, now);
@@ -151,7 +151,7 @@ impl Core {
     }
 
     /// Subscribes to messages from peer agents, replacing any previous subscriber.
-    pub(crate) fn hear_agents(&mut self) -> mpsc::Receiver<(NodeId, Vec<u8>)> {
+    pub(crate) fn subscribe_peer_messages(&mut self) -> mpsc::Receiver<(NodeId, Vec<u8>)> {
         let (sender, receiver) = mpsc::channel(PEER_MESSAGES_QUEUED_MAX);
         self.peer_message_sender = Some(sender);
         receiver

@@ -4,7 +4,7 @@ use weft_api::control::ControlError;
 use weft_networkdb::TableEvent;
 use weft_node::Effect;
 use weft_node::dns_updates;
-use weft_node::endpoints::{Work, WorkId};
+use weft_node::endpoints::{Operation, OperationId};
 
 use super::calls::Decision;
 use super::{Core, CoreEvent};
@@ -83,7 +83,7 @@ impl Core {
         }
     }
 
-    fn start_operation(&mut self, id: WorkId, operation: Box<Work>) {
+    fn start_operation(&mut self, id: OperationId, operation: Box<Operation>) {
         if self.operations.push(self.membership, id, operation) {
             return;
         }

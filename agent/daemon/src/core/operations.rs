@@ -1,7 +1,7 @@
 //! The queue of driver operations, from the core to the controller.
 
 use tokio::sync::mpsc;
-use weft_node::endpoints::{Work, WorkId};
+use weft_node::endpoints::{Operation, OperationId};
 
 /// A command for the task that runs driver operations.
 #[derive(Debug)]
@@ -11,9 +11,9 @@ pub enum Task {
         /// The membership that requested the operation.
         membership: u64,
         /// Matches the result to the operation.
-        id: WorkId,
+        id: OperationId,
         /// The operation.
-        work: Box<Work>,
+        work: Box<Operation>,
     },
     /// The membership ended: removes the data path of all its endpoints.
     Clear,
@@ -37,7 +37,7 @@ impl OperationQueue {
 
     /// Queues an operation. Returns `false` if the queue is full.
     #[must_use]
-    pub(super) fn push(&mut self, membership: u64, id: WorkId, work: Box<Work>) -> bool {
+    pub(super) fn push(&mut self, membership: u64, id: OperationId, work: Box<Operation>) -> bool {
         if self.pending == self.pending_max {
             return false;
         }
@@ -68,7 +68,7 @@ mod tests {
     fn a_full_queue_refuses_operations_until_one_finishes() {
         let (mut queue, receiver) = OperationQueue::new(2);
         let push = |queue: &mut OperationQueue| {
-            queue.push(0, WorkId(1), Box::new(Work::EndNetwork(NetworkId::from_bytes([1; 16]))))
+            queue.push(0, OperationId(1), Box::new(Operation::EndNetwork(NetworkId::from_bytes([1; 16]))))
         };
         assert_eq!([push(&mut queue), push(&mut queue), push(&mut queue)], [true, true, false]);
         queue.clear();

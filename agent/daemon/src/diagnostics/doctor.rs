@@ -96,7 +96,7 @@ impl Diagnostics {
         checks.extend(doctor::endpoints(&endpoints.await?));
         let (sandboxes, ended) = self.controller.dns().state();
         checks.push(doctor::lookups(&sandboxes, ended.as_deref()));
-        checks.extend(doctor::services(&self.controller.dns().unled()));
+        checks.extend(doctor::services(&self.controller.dns().service_errors()));
         checks.extend(doctor::unserved(&Services::new(self.controller.clone()).unserved().await?));
         checks.extend(self.added_address_checks().await?);
         let routes: Vec<(String, IpNetwork)> =

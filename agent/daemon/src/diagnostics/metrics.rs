@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 
 use weft_api::control::{ClusterState, EncryptedTunnel, EndpointState, IpamPool, StatusResource};
 use weft_api::{Definition, NetworkId, NodeId, Vni};
-use weft_networkdb::{Probing, Times};
+use weft_networkdb::{Probing, DurationHistogram};
 use weft_node::Node;
-use weft_overlay::netlink::traffic::{Traffic, Tunnelled};
+use weft_overlay::netlink::traffic::{Traffic, TunnelTraffic};
 
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
@@ -36,7 +36,7 @@ struct NodeSnapshot {
     peers: BTreeMap<NodeId, String>,
     endpoints: BTreeMap<(NetworkId, EndpointState), u64>,
     probing: Probing,
-    write_spread: Times,
+    write_spread: DurationHistogram,
 }
 
 impl NodeSnapshot {
@@ -131,7 +131,7 @@ fn named<I: Ord, T>(names: &BTreeMap<I, String>, of: BTreeMap<I, T>) -> Vec<(Str
     of.into_iter().filter_map(|(id, value)| Some((names.get(&id)?.clone(), value))).collect()
 }
 
-fn write_traffic(page: &mut Page, networks: &[(String, Tunnelled)]) {
+fn write_traffic(page: &mut Page, networks: &[(String, TunnelTraffic)]) {
     let by_path = networks.iter().flat_map(|(name, tunnelled)| {
         let both = [("device", Some(tunnelled.device)), ("shortcut", tunnelled.shortcut)];
         both.into_iter().filter_map(move |(path, traffic)| Some((name, path, traffic?)))

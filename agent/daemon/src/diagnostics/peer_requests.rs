@@ -109,7 +109,7 @@ impl PeerRequests {
 impl Diagnostics {
     /// Serves peers' requests, and routes replies to local requesters, until `stop`.
     pub(crate) async fn serve_peer_requests(self: Arc<Self>, stop: CancellationToken) {
-        let Ok(mut messages) = self.controller.core(|core, _| core.hear_agents()).await else {
+        let Ok(mut messages) = self.controller.core(|core, _| core.subscribe_peer_messages()).await else {
             return;
         };
         loop {

@@ -8,7 +8,7 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use weft_agent_diagnostics::doctor::encryption;
-use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, Tried, Way};
+use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe, Way};
 use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
 use weft_api::control::{
     Check, ControlError, MemberResource, MemberState, NetworkResource, PingRequest, PingResource,
@@ -76,14 +76,14 @@ impl Diagnostics {
             let peer = Peer { asker, address: member.address.ip() };
             async move {
                 let outcome = self.try_path(peer, port, size, deadline).await;
-                Tried { id: member.id, name: member.name, outcome }
+                PeerProbe { id: member.id, name: member.name, outcome }
             }
         });
-        let mut tried: Vec<Tried> = explored.buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
+        let mut tried: Vec<PeerProbe> = explored.buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
         if tried.iter().any(|tried| matches!(tried.outcome, Outcome::Path(Path::Blocked(_)))) {
             // Another check reports peers that failed in the meantime.
             let now = self.controller.list_members().await?;
-            let is_there = |tried: &Tried| {
+            let is_there = |tried: &PeerProbe| {
                 now.iter().any(|m| m.id == tried.id && m.state == MemberState::Alive)
             };
             tried.retain(is_there);
@@ -162,7 +162,7 @@ impl Diagnostics {
             let deadline = Instant::now() + PROBE_TIMEOUT;
             let port = ports.get(&member.id).copied();
             let outcome = self.try_path(peer, port, size, deadline).await;
-            let tried = Tried { id: member.id, name: member.name, outcome };
+            let tried = PeerProbe { id: member.id, name: member.name, outcome };
             (ping.problem, ping.hint) = tunnels::explain(&self.way(size).await, &tried);
             if let Outcome::Path(Path::Whole(time)) = tried.outcome { Some(time) } else { None }
         } else {

@@ -231,12 +231,12 @@ impl DnsSync {
     }
 
     /// Returns the services of all networks that this node is attached to.
-    async fn own_services(&self) -> Vec<weft_names::Served> {
+    async fn own_services(&self) -> Vec<weft_names::ServiceRecord> {
         let services =
             self.controller.core(|core, _| {
                 let services = core.node().map(services::here).unwrap_or_default().into_iter();
                 let served = services.map(|Service { network, name, addresses }| {
-                    weft_names::Served { network, name: name.name, addresses }
+                    weft_names::ServiceRecord { network, name: name.name, addresses }
                 });
                 served.collect()
             });
@@ -304,7 +304,7 @@ async fn becomes_true(flag: &mut watch::Receiver<bool>) {
 struct Served {
     /// `None` means not sent yet, rather than empty: an earlier resolver may still have such data.
     host: Option<Host>,
-    services: Option<Vec<weft_names::Served>>,
+    services: Option<Vec<weft_names::ServiceRecord>>,
     sandboxes: BTreeMap<String, (Sandbox, View)>,
     others: BTreeMap<String, BTreeSet<String>>,
 }

@@ -12,11 +12,11 @@ use weft_api::plugin::network::{
     EndpointRequest, InterfaceName, JoinRequest, JoinResponse, StaticRoute,
 };
 use weft_api::{Definition, Mac};
-use weft_node::endpoints::{Endpoint, Hold, WayOutBy};
+use weft_node::endpoints::{Endpoint, Hold, EgressProvider};
 
 use super::{Plugin, checked_id};
 use crate::control::Answer;
-use crate::controller::engine::{EndpointWanted, Handed, PORT_MAP};
+use crate::controller::engine::{EngineEndpointRequest, Handed, PORT_MAP};
 
 /// Name prefix of container interfaces.
 const DST_PREFIX: &str = "eth";
@@ -55,7 +55,7 @@ impl Plugin {
             }
         }
         self.endpoint_called(&engine_endpoint).await;
-        let wanted = EndpointWanted {
+        let wanted = EngineEndpointRequest {
             engine_network: hold.engine_network,
             engine_endpoint,
             addresses,
@@ -123,7 +123,7 @@ impl Plugin {
         if none {
             return Ok(());
         }
-        if hold.way_out == WayOutBy::Engine || definition.internal {
+        if hold.way_out == EgressProvider::Engine || definition.internal {
             return Ok(());
         }
         self.controller.publish_ports(endpoint.id, ports).await

@@ -116,7 +116,7 @@ impl Plugin {
                 "cannot decode a record of the Docker plugin: {error}"
             ))
         })?;
-        let unjoined = self.controller.engine_endpoints_apart().await?;
+        let unjoined = self.controller.unjoined_engine_endpoints().await?;
         self.activity().update(&unjoined, FoundAt::Startup);
         Ok(())
     }
@@ -204,7 +204,7 @@ impl Plugin {
     /// milliseconds. It forgets endpoints whose deletion call failed, such as while the agent was
     /// down.
     async fn delete_orphans(&self) -> Option<Instant> {
-        let endpoints = self.controller.engine_endpoints_apart().await.unwrap_or_default();
+        let endpoints = self.controller.unjoined_engine_endpoints().await.unwrap_or_default();
         self.activity().update(&endpoints, FoundAt::Runtime);
         let now = Instant::now();
         let mut next: Option<Instant> = None;
@@ -223,7 +223,7 @@ impl Plugin {
     /// Deletes the endpoint that holds `address` if it is orphaned. The engine requesting that
     /// address for another endpoint is the evidence.
     pub(super) async fn delete_orphan_at(&self, network: NetworkId, address: IpAddr) -> Answer<()> {
-        let unjoined = self.controller.engine_endpoints_apart().await?;
+        let unjoined = self.controller.unjoined_engine_endpoints().await?;
         let is_it = |endpoint: &&Endpoint| endpoint.network == network && endpoint.has(address);
         let holder = unjoined.iter().find(is_it);
         match holder.filter(|holder| self.activity().is_past_joining(holder)) {
@@ -247,7 +247,7 @@ impl Plugin {
             }
             left
         };
-        self.controller.end_endpoint_apart(&engine.engine_endpoint, is_left).await
+        self.controller.delete_unjoined_endpoint(&engine.engine_endpoint, is_left).await
     }
 
     /// Releases expired pool reservations, and returns the seconds until the next one expires.

@@ -24,7 +24,7 @@ use super::reservations::PoolSpec;
 use super::settings::{NETWORK, named_network};
 use super::{DEFINITION_TIMEOUT, Plugin};
 use crate::control::{Answer, ErrorKind};
-use crate::controller::engine::{AddressWanted, first_host};
+use crate::controller::engine::{RequestedAddress, first_host};
 use crate::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
 
 /// How many addresses from the end of a pool are tried as gateway if the first one is in use.
@@ -141,7 +141,7 @@ impl Plugin {
                 };
                 let (pool, within) = (id.pool, id.sub_pool);
                 let network = definition.id;
-                let wanted = AddressWanted { network, pool, address, within, mac, by };
+                let wanted = RequestedAddress { network, pool, address, within, mac, by };
                 self.controller.book_address(wanted).await?
             }
             Purpose::Swarm => {

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 use weft_agent_client::network_options::bridge;
-use weft_agent_client::network_options::{self, Wish};
+use weft_agent_client::network_options::{self, EncryptionRequest};
 use weft_agent_client::text::nearest;
 use weft_api::NetworkId;
 use weft_api::control::ControlError;
 use weft_api::driver::Options;
-use weft_node::endpoints::WayOutBy;
+use weft_node::endpoints::EgressProvider;
 
 use crate::control::Answer;
 use crate::overlay_driver::options::{INTERNAL, MTU, VXLAN_IDS};
@@ -44,7 +44,7 @@ pub(super) struct Settings {
     pub(super) internal: bool,
     /// Whether to encrypt tunnels; `None` if unspecified.
     pub(super) encrypted: Option<bool>,
-    pub(super) way_out: WayOutBy,
+    pub(super) way_out: EgressProvider,
     /// Options that are not interpreted here. They are stored with the network.
     pub(super) others: BTreeMap<String, String>,
 }
@@ -66,9 +66,9 @@ impl Settings {
         let beside = options.iter().filter(|(key, _)| *key != GENERIC);
         let beside = beside.map(|(key, value)| (key.clone(), text(value)));
         beside.for_each(|(key, value)| match network_options::encryption(&key, &value) {
-            Wish::Wanted => settings.encrypted = Some(true),
-            Wish::Unclear => drop(settings.others.insert(key, value)),
-            Wish::Unwanted | Wish::Unsaid => {}
+            EncryptionRequest::Wanted => settings.encrypted = Some(true),
+            EncryptionRequest::Unclear => drop(settings.others.insert(key, value)),
+            EncryptionRequest::Unwanted | EncryptionRequest::Unsaid => {}
         });
         Ok(settings)
     }
@@ -84,8 +84,8 @@ impl Settings {
         for (key, value) in &self.others {
             bridge::check(key, value)?;
             let wish = network_options::encryption(key, value);
-            let is_unclear = self.encrypted == Some(true) && wish == Wish::Unwanted;
-            if is_unclear || wish == Wish::Unclear {
+            let is_unclear = self.encrypted == Some(true) && wish == EncryptionRequest::Unwanted;
+            if is_unclear || wish == EncryptionRequest::Unclear {
                 return Err(network_options::unclear(key, value));
             }
             let meant = nearest(key, NETWORK_KEYS).map(|_| NETWORK);
@@ -135,18 +135,18 @@ impl Settings {
                 INTERNAL => settings.internal |= value == "true",
                 GATEWAY => {
                     settings.way_out = match value.as_str() {
-                        "weft" => WayOutBy::Weft,
-                        "engine" => WayOutBy::Engine,
+                        "weft" => EgressProvider::Weft,
+                        "engine" => EgressProvider::Engine,
                         _ => return Err(refused(key, value, "`weft` or `engine`")),
                     };
                 }
                 _ => {
                     let said = network_options::encryption(key, value);
-                    if said == Wish::Wanted {
+                    if said == EncryptionRequest::Wanted {
                         settings.encrypted = Some(true);
                         continue;
                     }
-                    if said == Wish::Unwanted {
+                    if said == EncryptionRequest::Unwanted {
                         settings.encrypted = settings.encrypted.or(Some(false));
                     }
                     settings.others.insert(key.clone(), value.clone());
@@ -163,7 +163,7 @@ impl Settings {
 /// An option is invalid as in [`Settings::check`], or belongs to the network driver.
 pub(super) fn named_network(options: &BTreeMap<String, String>) -> Answer<Option<String>> {
     for (key, value) in options.iter().filter(|(key, _)| *key != NETWORK) {
-        let is_encryption = network_options::encryption(key, value) != Wish::Unsaid;
+        let is_encryption = network_options::encryption(key, value) != EncryptionRequest::Unsaid;
         if is_encryption || [GATEWAY, MTU, VXLAN_IDS].contains(&key.as_str()) {
             return Err(ControlError::invalid(format!("there is no `--ipam-opt {key}`"))
                 .with_hint(format!("use `-o {key}={value}`: it is a network driver option")));
@@ -234,7 +234,7 @@ mod tests {
                 vnis: Some("5000".into()),
                 internal: true,
                 encrypted: None,
-                way_out: WayOutBy::Weft,
+                way_out: EgressProvider::Weft,
                 others: BTreeMap::from([("foo".into(), "bar".into())]),
             }
         );

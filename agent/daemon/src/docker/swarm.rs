@@ -127,7 +127,7 @@ impl Plugin {
     ) -> Answer<()> {
         let deadline = tokio::time::Instant::now() + DELETION_TIMEOUT;
         while let Some(ending) = self.pending_deletion(name, pool).await? {
-            let part = self.controller.taking_part(ending.id).await?;
+            let part = self.controller.attached_member_names(ending.id).await?;
             if !part.away.is_empty() {
                 // Deletion needs the unreachable members, so do not wait.
                 return Err(deletion_pending_error(&ending, &part.away));

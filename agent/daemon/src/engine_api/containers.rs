@@ -9,7 +9,7 @@ const DEFAULT_BRIDGE: &str = "bridge";
 
 /// A container's attachment to one of the engine's networks.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Place {
+pub(crate) struct ContainerNetwork {
     /// The engine's id of the network.
     pub(crate) network: String,
     /// The network's name in the engine.
@@ -34,7 +34,7 @@ pub(crate) struct Place {
     pub(crate) label: Option<String>,
 }
 
-impl Place {
+impl ContainerNetwork {
     /// Whether the engine resolves container names in this network.
     pub(crate) fn has_names(&self) -> bool {
         self.network_name != DEFAULT_BRIDGE
@@ -52,7 +52,7 @@ impl Place {
 /// The engine's running containers.
 #[derive(Debug, Default)]
 pub(crate) struct Containers {
-    places: BTreeMap<String, Vec<Place>>,
+    places: BTreeMap<String, Vec<ContainerNetwork>>,
     by_endpoint: BTreeMap<String, String>,
     /// The containers that ran before the agent connected are still being inspected.
     pub(crate) is_loading: bool,
@@ -62,7 +62,7 @@ pub(crate) struct Containers {
 
 impl Containers {
     /// Stores a container's networks; an empty list removes it. Returns whether anything changed.
-    pub(crate) fn put(&mut self, id: &str, places: Vec<Place>) -> bool {
+    pub(crate) fn put(&mut self, id: &str, places: Vec<ContainerNetwork>) -> bool {
         let before = self.places.remove(id).unwrap_or_default();
         let is_new = before != places;
         for place in before {
@@ -88,7 +88,7 @@ impl Containers {
     }
 
     /// Returns the attachments of Swarm tasks, each with its service name.
-    pub(crate) fn tasks(&self) -> impl Iterator<Item = (&str, &Place)> {
+    pub(crate) fn tasks(&self) -> impl Iterator<Item = (&str, &ContainerNetwork)> {
         let places = self.places.values().flatten();
         places.filter_map(|place| Some((place.service.as_deref()?, place)))
     }
@@ -106,12 +106,12 @@ impl Containers {
     }
 
     /// The networks of a container, as last inspected.
-    pub(crate) fn places(&self, id: &str) -> &[Place] {
+    pub(crate) fn places(&self, id: &str) -> &[ContainerNetwork] {
         self.places.get(id).map_or(&[], Vec::as_slice)
     }
 
     /// All networks of an endpoint's container, once they and the names in them are known.
-    pub(crate) fn report(&self, endpoint: &str) -> Option<&[Place]> {
+    pub(crate) fn report(&self, endpoint: &str) -> Option<&[ContainerNetwork]> {
         self.by_endpoint.get(endpoint).filter(|_| !self.is_loading).map(|id| self.places(id))
     }
 
@@ -127,14 +127,14 @@ impl Containers {
 mod tests {
     use super::*;
 
-    fn place(network: &str, endpoint: &str, names: &[&str]) -> Place {
+    fn place(network: &str, endpoint: &str, names: &[&str]) -> ContainerNetwork {
         let texts = |texts: &[&str]| texts.iter().map(ToString::to_string).collect();
-        Place {
+        ContainerNetwork {
             network: format!("{network}-id"),
             network_name: network.to_owned(),
             endpoint: endpoint.to_owned(),
             names: texts(names),
-            ..Place::default()
+            ..ContainerNetwork::default()
         }
     }
 

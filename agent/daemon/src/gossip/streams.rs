@@ -25,18 +25,18 @@ pub struct Streams {
     secrets: SharedSecrets,
     events: Events,
     writers: BTreeMap<StreamId, mpsc::Sender<Vec<u8>>>,
-    tasks: JoinSet<(Life, StreamId)>,
+    tasks: JoinSet<(Generation, StreamId)>,
 }
 
 /// The generation of the node that owns a stream, counted from the agent's start. Each node numbers
 /// its streams from the beginning, and streams can outlive their node.
-pub type Life = u64;
+pub type Generation = u64;
 
 /// The channel for one node's stream inputs.
 #[derive(Debug, Clone)]
 struct Events {
-    life: Life,
-    sender: mpsc::Sender<(Life, StreamInput)>,
+    life: Generation,
+    sender: mpsc::Sender<(Generation, StreamInput)>,
 }
 
 impl Events {
@@ -93,7 +93,7 @@ pub struct Incoming {
 
 impl Streams {
     /// Creates an empty set of streams that sends its events to `sender`.
-    pub fn new(secrets: SharedSecrets, sender: mpsc::Sender<(Life, StreamInput)>) -> Self {
+    pub fn new(secrets: SharedSecrets, sender: mpsc::Sender<(Generation, StreamInput)>) -> Self {
         let events = Events { life: 0, sender };
         Self { secrets, events, writers: BTreeMap::new(), tasks: JoinSet::new() }
     }
@@ -105,7 +105,7 @@ impl Streams {
     }
 
     /// Returns the current generation. Inputs of other generations must be ignored.
-    pub const fn life(&self) -> Life {
+    pub const fn life(&self) -> Generation {
         self.events.life
     }
 

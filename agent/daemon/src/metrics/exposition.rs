@@ -3,7 +3,7 @@
 use prometheus::proto::MetricType;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily};
 use prometheus::{Result, TextEncoder};
-use weft_networkdb::Times;
+use weft_networkdb::DurationHistogram;
 
 use super::families::{Family, Kind};
 
@@ -47,7 +47,7 @@ impl Page {
     }
 
     /// Adds a duration histogram.
-    pub(crate) fn times(&mut self, family: &Family, times: &Times) {
+    pub(crate) fn times(&mut self, family: &Family, times: &DurationHistogram) {
         let buckets = times.up_to().map(|(bound, count)| {
             let mut bucket = Bucket::default();
             bucket.set_upper_bound(bound.as_secs_f64());

@@ -11,7 +11,7 @@ use weft_api::driver::{
 };
 use weft_api::error::Error;
 use weft_api::{EndpointId, Mac, NetworkId};
-use weft_overlay::{Addresses, FarEnd, PEER_TABLE, names};
+use weft_overlay::{Addresses, ContainerEnd, PEER_TABLE, names};
 
 use super::options::{definition_from, far_end_from, limits_from, stamp_from};
 use super::{OverlayDriver, portmap};
@@ -108,7 +108,7 @@ impl Driver for OverlayDriver {
         options: &Options,
     ) -> Result<(), DriverError> {
         let far = far_end_from(sandbox_key, options)?;
-        let handed = matches!(far, FarEnd::Handed(_));
+        let handed = matches!(far, ContainerEnd::Handed(_));
         let record = self.enter(nid, eid, sandbox_key.to_owned(), far).await?;
         if handed {
             // The caller decides whether the endpoint gets a gateway, and which.

@@ -11,7 +11,7 @@ use weft_api::driver::{IpamData, Options};
 use weft_api::error::Error;
 use weft_api::{Definition, NetworkId, Stamp, Subnet, Vni};
 use weft_overlay::op::{Limit, Limits};
-use weft_overlay::{DefaultRoute, FarEnd, HandOver, Sandbox};
+use weft_overlay::{DefaultRoute, ContainerEnd, HandOver, Sandbox};
 
 pub use weft_agent_client::network_options::{INTERNAL, MTU, VXLAN_IDS};
 
@@ -140,10 +140,10 @@ pub fn definition_from(
 ///
 /// # Errors
 /// Invalid parameter when the interface is not handed over and has no name.
-pub fn far_end_from(sandbox_key: &str, options: &Options) -> Result<FarEnd, Error> {
+pub fn far_end_from(sandbox_key: &str, options: &Options) -> Result<ContainerEnd, Error> {
     if flag(options, HANDOVER) == Some(true) {
         let adopts = flag(options, ADOPT) == Some(true);
-        return Ok(FarEnd::Handed(if adopts { HandOver::Adopted } else { HandOver::First }));
+        return Ok(ContainerEnd::Handed(if adopts { HandOver::Adopted } else { HandOver::First }));
     }
     let ifname = text(options, IFNAME)
         .ok_or_else(|| Error::invalid_parameter(format!("{IFNAME} is missing")))?;
@@ -152,7 +152,7 @@ pub fn far_end_from(sandbox_key: &str, options: &Options) -> Result<FarEnd, Erro
         Some(true) | None => DefaultRoute::Gateway,
     };
     let path = PathBuf::from(sandbox_key);
-    Ok(FarEnd::Placed(Sandbox { path, ifname, default_route, routes: Vec::new() }))
+    Ok(ContainerEnd::Placed(Sandbox { path, ifname, default_route, routes: Vec::new() }))
 }
 
 /// Reads an endpoint's bandwidth limits.
@@ -275,7 +275,7 @@ mod tests {
             let labels = labels.iter().map(|label| ((*label).to_owned(), Value::Bool(true)));
             far_end_from("/var/run/docker/netns/1a2b", &labels.collect()).unwrap()
         };
-        assert_eq!(far(&[HANDOVER]), FarEnd::Handed(HandOver::First));
-        assert_eq!(far(&[HANDOVER, ADOPT]), FarEnd::Handed(HandOver::Adopted));
+        assert_eq!(far(&[HANDOVER]), ContainerEnd::Handed(HandOver::First));
+        assert_eq!(far(&[HANDOVER, ADOPT]), ContainerEnd::Handed(HandOver::Adopted));
     }
 }

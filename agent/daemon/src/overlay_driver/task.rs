@@ -19,7 +19,7 @@ use weft_api::{EndpointId, NetworkId};
 use weft_overlay::netlink::{Executor, NetlinkError};
 use weft_overlay::observed::Observed;
 use weft_overlay::op::KernelOp;
-use weft_overlay::{FarEnd, HandOver, Knowledge, PEER_TABLE, PlanError, Planner, Subject, names};
+use weft_overlay::{ContainerEnd, HandOver, Knowledge, PEER_TABLE, PlanError, Planner, Subject, names};
 
 use super::announcements::Announcements;
 use super::portmap::PortBinding;
@@ -71,11 +71,11 @@ enum Sandbox {
 }
 
 impl Sandbox {
-    fn of(far: &FarEnd) -> Self {
+    fn of(far: &ContainerEnd) -> Self {
         match far {
-            FarEnd::Placed(sandbox) => Self::Managed { inode: inode(&sandbox.path) },
-            FarEnd::Handed(HandOver::First) => Self::Engine { within: HANDOVER_TIMEOUT },
-            FarEnd::Handed(HandOver::Adopted) => Self::Engine { within: ADOPTED_HANDOVER_TIMEOUT },
+            ContainerEnd::Placed(sandbox) => Self::Managed { inode: inode(&sandbox.path) },
+            ContainerEnd::Handed(HandOver::First) => Self::Engine { within: HANDOVER_TIMEOUT },
+            ContainerEnd::Handed(HandOver::Adopted) => Self::Engine { within: ADOPTED_HANDOVER_TIMEOUT },
         }
     }
 }
@@ -178,10 +178,10 @@ pub(super) enum Undo {
 }
 
 impl Undo {
-    fn of(far: &FarEnd) -> Self {
+    fn of(far: &ContainerEnd) -> Self {
         match far {
-            FarEnd::Placed(_) | FarEnd::Handed(HandOver::First) => Self::AtOnce,
-            FarEnd::Handed(HandOver::Adopted) => Self::Later,
+            ContainerEnd::Placed(_) | ContainerEnd::Handed(HandOver::First) => Self::AtOnce,
+            ContainerEnd::Handed(HandOver::Adopted) => Self::Later,
         }
     }
 }
@@ -366,8 +366,8 @@ impl OverlayTask {
 
     /// Returns whether the port of an adoption is missing. Such a join is rejected before it
     /// creates anything that would need a rollback.
-    async fn lacks_port(&mut self, network: NetworkId, endpoint: EndpointId, far: &FarEnd) -> bool {
-        if !matches!(far, FarEnd::Handed(HandOver::Adopted)) {
+    async fn lacks_port(&mut self, network: NetworkId, endpoint: EndpointId, far: &ContainerEnd) -> bool {
+        if !matches!(far, ContainerEnd::Handed(HandOver::Adopted)) {
             return false;
         }
         match self.executor.has_link(&names::namespace(network), &names::port(endpoint)).await {
@@ -391,7 +391,7 @@ impl OverlayTask {
         &mut self,
         (network, endpoint): (NetworkId, EndpointId),
         sandbox_key: String,
-        far: FarEnd,
+        far: ContainerEnd,
         answer: Answer<Vec<u8>>,
     ) -> Option<Completion> {
         let (sandbox, undo) = (Sandbox::of(&far), Undo::of(&far));

@@ -13,7 +13,7 @@ const NAMES_LISTED_MAX: usize = 5;
 
 /// The process that listens on the plugin socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answers {
+pub enum SocketListener {
     /// This agent.
     Us,
     /// Another process has replaced the socket.
@@ -40,7 +40,7 @@ pub type EngineNetworks = BTreeMap<String, EngineNetwork>;
 
 /// Checks that the engine can reach the plugin. `served` holds the socket, the network scope and
 /// the listener. Without the plugin, the engine cannot delete its networks and endpoints.
-pub fn plugin(served: Option<(&Path, Scope, &Answers)>, networks: &EngineNetworks) -> Check {
+pub fn plugin(served: Option<(&Path, Scope, &SocketListener)>, networks: &EngineNetworks) -> Check {
     let name = "docker plugin";
     let Some((socket, scope, answers)) = served else {
         if networks.is_empty() {
@@ -55,9 +55,9 @@ pub fn plugin(served: Option<(&Path, Scope, &Answers)>, networks: &EngineNetwork
     let place = format!("`{}`, scope {scope}", socket.display());
     let hint = "restart the agent: an engine finds it there and nowhere else";
     match answers {
-        Answers::Us => Check::ok(name, format!("served at {place}")),
-        Answers::Another => Check::fail(name, format!("another process answers at {place}"), hint),
-        Answers::Nobody(error) => Check::fail(name, format!("{place}: {error}"), hint),
+        SocketListener::Us => Check::ok(name, format!("served at {place}")),
+        SocketListener::Another => Check::fail(name, format!("another process answers at {place}"), hint),
+        SocketListener::Nobody(error) => Check::fail(name, format!("{place}: {error}"), hint),
     }
 }
 
@@ -147,11 +147,11 @@ mod tests {
     fn unreachable_plugin_socket_fails() {
         let (path, none) = (Path::new("/run/docker/plugins/weft.sock"), EngineNetworks::new());
         let judge = |answers| plugin(Some((path, Scope::Local, &answers)), &none);
-        let served = judge(Answers::Us);
+        let served = judge(SocketListener::Us);
         assert_eq!(served.status, CheckStatus::Ok);
         assert_eq!(served.detail, "served at `/run/docker/plugins/weft.sock`, scope local");
-        assert_eq!(judge(Answers::Another).status, CheckStatus::Fail);
-        assert_eq!(judge(Answers::Nobody("not found".to_owned())).status, CheckStatus::Fail);
+        assert_eq!(judge(SocketListener::Another).status, CheckStatus::Fail);
+        assert_eq!(judge(SocketListener::Nobody("not found".to_owned())).status, CheckStatus::Fail);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use weft_api::control::{Check, NetworkResource};
-use weft_overlay::netlink::neighbour_tables::Low;
+use weft_overlay::netlink::neighbour_tables::LowThreshold;
 
 /// Reports that firewalld rejects egress traffic, with the command that allows it.
 pub fn firewalld(networks: &[NetworkResource]) -> Check {
@@ -37,7 +37,7 @@ pub fn open_forwarding() -> Check {
 }
 
 /// Reports neighbour table limits that are too low.
-pub fn neighbour_tables(low: &[Low]) -> Option<Check> {
+pub fn neighbour_tables(low: &[LowThreshold]) -> Option<Check> {
     let first = low.first()?;
     let settings = low.iter().map(|low| {
         // These keys contain no dots, which sysctl would need as slashes.
@@ -58,7 +58,7 @@ mod tests {
     fn low_limits_suggest_a_sysctl_command() {
         assert_eq!(neighbour_tables(&[]), None);
         let key = "ipv4/neigh/default/gc_thresh3".to_owned();
-        let check = neighbour_tables(&[Low { key, is: 1024, wanted: 65_536 }]).unwrap();
+        let check = neighbour_tables(&[LowThreshold { key, is: 1024, wanted: 65_536 }]).unwrap();
         assert!(check.detail.contains("is 1024"), "{check:?}");
         let command = "`sysctl -w net.ipv4.neigh.default.gc_thresh3=65536`";
         assert!(check.hint.unwrap().contains(command));

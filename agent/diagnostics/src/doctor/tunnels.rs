@@ -18,7 +18,7 @@ pub struct Way {
 
 /// The result of probing one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tried {
+pub struct PeerProbe {
     /// The peer's id.
     pub id: NodeId,
     /// The peer's name.
@@ -54,7 +54,7 @@ pub fn unneeded(port: u16) -> Check {
 
 /// Returns a summary check, and one check for each tunnel that was not probed or does not carry
 /// full-size packets.
-pub fn judge(way: &Way, tried: &[Tried]) -> Vec<Check> {
+pub fn judge(way: &Way, tried: &[PeerProbe]) -> Vec<Check> {
     let whole = tried.iter().filter(|t| matches!(t.outcome, Outcome::Path(Path::Whole(_))));
     let (whole, size) = (whole.count(), way.size);
     let detail = match tried.len() {
@@ -67,7 +67,7 @@ pub fn judge(way: &Way, tried: &[Tried]) -> Vec<Check> {
 }
 
 /// Returns the problem and a hint if full-size packets do not reach a peer.
-pub fn explain(way: &Way, tried: &Tried) -> (Option<String>, Option<String>) {
+pub fn explain(way: &Way, tried: &PeerProbe) -> (Option<String>, Option<String>) {
     if tried.outcome == Outcome::Older {
         let why = "its release of Weft answers no probes".to_owned();
         return (
@@ -79,7 +79,7 @@ pub fn explain(way: &Way, tried: &Tried) -> (Option<String>, Option<String>) {
     check.map_or((None, None), |check| (Some(check.detail), check.hint))
 }
 
-fn peer_check(way: &Way, tried: &Tried) -> Option<Check> {
+fn peer_check(way: &Way, tried: &PeerProbe) -> Option<Check> {
     let check = format!("tunnel {}", tried.name);
     let port = way.port;
     let (status, detail, hint) = match tried.outcome {
@@ -154,7 +154,7 @@ mod tests {
 
     fn judged(outcome: Outcome) -> Vec<Check> {
         let way = Way { size: 1450, port: 4789, uplink: Some("eth0".to_owned()) };
-        let tried = Tried { id: NodeId::default(), name: "b".to_owned(), outcome };
+        let tried = PeerProbe { id: NodeId::default(), name: "b".to_owned(), outcome };
         judge(&way, &[tried])
     }
 

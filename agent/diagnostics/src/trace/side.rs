@@ -5,13 +5,13 @@ use std::net::IpAddr;
 
 use weft_api::Mac;
 use weft_api::control::TraceHop;
-use weft_overlay::netlink::neigh::Memory;
+use weft_overlay::netlink::neigh::CachedNeighbour;
 use weft_overlay::netlink::route::Way;
 use weft_overlay::observed::{ObservedNamespace, ObservedVxlan};
 use weft_overlay::op::KernelOp;
 
 use super::{Hops, Ping, listed};
-use crate::doctor::tunnels::{self, Outcome, Tried};
+use crate::doctor::tunnels::{self, Outcome, PeerProbe};
 use crate::tunnels::{Fault, Path};
 
 /// The hint for any fault that the agent repairs automatically.
@@ -20,7 +20,7 @@ pub(super) const REPAIR_HINT: &str = "the agent puts it back within seconds; if 
 
 /// One host's observations of the path.
 #[derive(Debug, Clone)]
-pub struct Seen {
+pub struct HostObservation {
     /// This host's name.
     pub host: String,
     /// The container's name.
@@ -30,7 +30,7 @@ pub struct Seen {
     /// The destination addresses.
     pub to: Vec<IpAddr>,
     /// The state of the container's namespace.
-    pub inside: Inside,
+    pub inside: ContainerState,
     /// The name of the veth end on the bridge.
     pub port: String,
     /// The bridge's name.
@@ -40,7 +40,7 @@ pub struct Seen {
     /// The result of resolving the other end's name, if that was tested.
     pub lookup: Option<Lookup>,
     /// The location of the other end.
-    pub far: Far,
+    pub far: PeerLocation,
     /// The results of the pings from the container.
     pub pings: Vec<Ping>,
 }
@@ -74,7 +74,7 @@ impl Kernel {
 
 /// The state of a container's namespace.
 #[derive(Debug, Clone)]
-pub enum Inside {
+pub enum ContainerState {
     /// The endpoint has no namespace.
     Nowhere,
     /// The namespace no longer exists.
@@ -103,12 +103,12 @@ pub struct Interface {
     /// The route to each destination, or `None` if there is none.
     pub ways: BTreeMap<IpAddr, Option<Way>>,
     /// The interface's neighbour table.
-    pub memory: Vec<Memory>,
+    pub memory: Vec<CachedNeighbour>,
 }
 
 /// The location of the other end.
 #[derive(Debug, Clone)]
-pub enum Far {
+pub enum PeerLocation {
     /// On this host, with this MAC.
     Here(Option<Mac>),
     /// On another host of the cluster.
@@ -134,7 +134,7 @@ pub struct Elsewhere {
 #[derive(Debug, Clone)]
 pub enum Underlay {
     /// The result of probing an unencrypted tunnel.
-    Plain(tunnels::Way, Tried),
+    Plain(tunnels::Way, PeerProbe),
     /// An encrypted tunnel.
     Encrypted {
         /// The WireGuard handshake succeeded.
@@ -171,7 +171,7 @@ pub struct Outside {
 }
 
 /// Evaluates the hops, in the order in which an outgoing packet passes them.
-pub fn judge(seen: &Seen) -> Vec<TraceHop> {
+pub fn judge(seen: &HostObservation) -> Vec<TraceHop> {
     let hops = Hops { host: &seen.host };
     let mut judged: Vec<_> = seen.lookup.iter().map(|lookup| found(hops, lookup)).collect();
     judged.extend(seen.container(hops));
@@ -180,9 +180,9 @@ pub fn judge(seen: &Seen) -> Vec<TraceHop> {
             judged.extend(seen.port(hops, kernel));
             judged.push(seen.bridge(hops, kernel));
             match &seen.far {
-                Far::Here(_) => {}
-                Far::Elsewhere(far) => judged.extend(seen.tunnel(hops, kernel, far)),
-                Far::Outside(outside) => judged.extend(seen.way_out(hops, kernel, outside)),
+                PeerLocation::Here(_) => {}
+                PeerLocation::Elsewhere(far) => judged.extend(seen.tunnel(hops, kernel, far)),
+                PeerLocation::Outside(outside) => judged.extend(seen.way_out(hops, kernel, outside)),
             }
         }
         None => judged.push(hops.unknown(
@@ -191,13 +191,13 @@ pub fn judge(seen: &Seen) -> Vec<TraceHop> {
             "trace again in some seconds",
         )),
     }
-    if let Far::Elsewhere(far) = &seen.far {
+    if let PeerLocation::Elsewhere(far) = &seen.far {
         judged.push(underlay(hops, far));
     }
     judged
 }
 
-impl Seen {
+impl HostObservation {
     /// Returns whether an address replied to pings.
     fn is_answered(&self, ip: IpAddr) -> bool {
         self.pings.iter().any(|ping| ping.to == ip && ping.time_us.is_some())
@@ -206,12 +206,12 @@ impl Seen {
     fn container(&self, hops: Hops<'_>) -> Vec<TraceHop> {
         let name = &self.name;
         let interface = match &self.inside {
-            Inside::Nowhere => {
+            ContainerState::Nowhere => {
                 let detail = format!("`{name}` is in no container");
                 let hint = "`weft endpoint join` puts it into one, `weft endpoint rm` ends it";
                 return vec![hops.fault("container", detail, hint)];
             }
-            Inside::Gone => {
+            ContainerState::Gone => {
                 let detail = format!("the namespace of `{name}` is gone");
                 let hint = format!(
                     "start the container anew; `weft detach {name}` ends what is \
@@ -219,18 +219,18 @@ impl Seen {
                 );
                 return vec![hops.fault("container", detail, hint)];
             }
-            Inside::Hidden(why) => {
+            ContainerState::Hidden(why) => {
                 let detail = format!("`{name}` cannot be looked into: {why}");
                 let hint = "an agent in a container needs `--pid host` and the engine's namespaces";
                 return vec![hops.unknown("container", detail, hint)];
             }
-            Inside::Bare => {
+            ContainerState::Bare => {
                 let there = hops.ok("container", format!("`{name}` is there"));
                 let hint = "start the container anew: somebody removed it there";
                 let detail = "the network's interface is not in the container";
                 return vec![there, hops.fault("interface", detail, hint)];
             }
-            Inside::Interface(interface) => interface,
+            ContainerState::Interface(interface) => interface,
         };
         let mut judged = vec![hops.ok("container", format!("`{name}` is there"))];
         let Interface { name: link, up, mtu, .. } = interface;
@@ -281,25 +281,25 @@ impl Seen {
     }
 
     const fn is_outside(&self) -> bool {
-        matches!(self.far, Far::Outside(_))
+        matches!(self.far, PeerLocation::Outside(_))
     }
 
     /// Returns whether the destination is external and the container has only an internal network.
     fn is_internal_only(&self) -> bool {
         let has_none = |interface: &Interface| interface.ways.values().all(Option::is_none);
-        matches!(&self.far, Far::Outside(outside) if outside.is_internal)
-            && matches!(&self.inside, Inside::Interface(interface) if has_none(interface))
+        matches!(&self.far, PeerLocation::Outside(outside) if outside.is_internal)
+            && matches!(&self.inside, ContainerState::Interface(interface) if has_none(interface))
     }
 
     /// Checks the container's neighbour table. An unresolved entry is left to a later hop to
     /// explain.
     fn memory(&self, hops: Hops<'_>, interface: &Interface) -> Option<TraceHop> {
         let far_mac = match &self.far {
-            Far::Here(mac) => *mac,
+            PeerLocation::Here(mac) => *mac,
             // Without the peer table, it is unknown which of two entries is correct.
-            Far::Elsewhere(_) if self.kernel.as_ref().is_some_and(|k| k.is_unattended) => None,
-            Far::Elsewhere(far) => far.peer.map(|(mac, _)| mac),
-            Far::Outside(_) => None,
+            PeerLocation::Elsewhere(_) if self.kernel.as_ref().is_some_and(|k| k.is_unattended) => None,
+            PeerLocation::Elsewhere(far) => far.peer.map(|(mac, _)| mac),
+            PeerLocation::Outside(_) => None,
         };
         let bridge = self.kernel.as_ref().and_then(|k| k.there.bridges.get(&self.bridge));
         let mut known = Vec::new();
@@ -327,7 +327,7 @@ impl Seen {
 
     fn port(&self, hops: Hops<'_>, kernel: &Kernel) -> Option<TraceHop> {
         let (port, bridge) = (&self.port, &self.bridge);
-        if matches!(self.inside, Inside::Nowhere | Inside::Gone) {
+        if matches!(self.inside, ContainerState::Nowhere | ContainerState::Gone) {
             return None;
         }
         let fault = |detail: String| Some(hops.fault("port", detail, REPAIR_HINT));
@@ -340,7 +340,7 @@ impl Seen {
         if !there.up {
             return fault(format!("`{port}` is down"));
         }
-        if !there.carrier && matches!(self.inside, Inside::Hidden(_)) {
+        if !there.carrier && matches!(self.inside, ContainerState::Hidden(_)) {
             let hint = "`ip link` in the container shows it";
             return Some(hops.fault("interface", "the container's interface is down", hint));
         }
@@ -413,10 +413,10 @@ impl Seen {
     fn way_out(&self, hops: Hops<'_>, kernel: &Kernel, outside: &Outside) -> Vec<TraceHop> {
         let is_answered = self.to.iter().all(|ip| self.is_answered(*ip));
         let leaves_here = match &self.inside {
-            Inside::Interface(interface) => {
+            ContainerState::Interface(interface) => {
                 interface.ways.values().flatten().any(|way| way.link == interface.index)
             }
-            Inside::Nowhere | Inside::Gone | Inside::Hidden(_) | Inside::Bare => true,
+            ContainerState::Nowhere | ContainerState::Gone | ContainerState::Hidden(_) | ContainerState::Bare => true,
         };
         let mut judged = Vec::new();
         // A floating address is in no table either, but replies from inside the network.
@@ -476,7 +476,7 @@ fn found(hops: Hops<'_>, Lookup { name, outcome }: &Lookup) -> TraceHop {
     }
 }
 
-fn unknown_peer(hops: Hops<'_>, hop: &str, seen: &Seen, host: &str) -> TraceHop {
+fn unknown_peer(hops: Hops<'_>, hop: &str, seen: &HostObservation, host: &str) -> TraceHop {
     let detail = format!("this host has not heard where {} is", listed(&seen.to));
     let hint = format!("`weft members` here and on `{host}`: each should see the other `alive`");
     hops.fault(hop, detail, hint)

@@ -2,13 +2,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
 use weft_api::{Mac, Vni};
-use weft_overlay::netlink::neigh::Memory;
+use weft_overlay::netlink::neigh::CachedNeighbour;
 use weft_overlay::netlink::route::Way;
 use weft_overlay::observed::{ObservedPort, ObservedVxlan};
 use weft_overlay::op::{Bridge, FdbEntry, KernelOp, Neighbour, Origin, Vxlan};
 
 use super::report::{HostResult, report};
-use super::side::{Elsewhere, Far, Inside, Interface, Kernel, Lookup, Seen, Underlay, judge};
+use super::side::{Elsewhere, PeerLocation, ContainerState, Interface, Kernel, Lookup, HostObservation, Underlay, judge};
 use super::*;
 
 const FAR: Mac = Mac::from_bytes([2, 0, 0, 0, 0, 3]);
@@ -36,7 +36,7 @@ fn bridge() -> Bridge {
 }
 
 /// A fault-free path from `web` on h1 to `db` on h2.
-fn healthy() -> Seen {
+fn healthy() -> HostObservation {
     let (own, to) = (ip("10.64.0.2"), ip("10.64.0.3"));
     let neighbours = BTreeSet::from([Neighbour { ip: to, mac: FAR }]);
     let fdb = BTreeSet::from([FdbEntry { mac: FAR, vtep: ip("192.0.2.2") }]);
@@ -46,25 +46,25 @@ fn healthy() -> Seen {
     kernel.there.bridges.insert("wb1".to_owned(), bridge());
     let device = ObservedVxlan { shape: vxlan(), fdb, neighbours };
     kernel.there.vxlans.insert("wx1".to_owned(), device);
-    Seen {
+    HostObservation {
         host: "h1".to_owned(),
         name: "web".to_owned(),
         addresses: vec![own],
         to: vec![to],
-        inside: Inside::Interface(Interface {
+        inside: ContainerState::Interface(Interface {
             name: "eth0".to_owned(),
             index: 2,
             up: true,
             mtu: 1450,
             addresses: BTreeSet::from([own]),
             ways: BTreeMap::from([(to, Some(Way { link: 2, via: None }))]),
-            memory: vec![Memory { ip: to, mac: Some(FAR) }],
+            memory: vec![CachedNeighbour { ip: to, mac: Some(FAR) }],
         }),
         port: "wp1".to_owned(),
         bridge: "wb1".to_owned(),
         kernel: Some(kernel),
         lookup: Some(Lookup { name: "db".to_owned(), outcome: Ok(()) }),
-        far: Far::Elsewhere(Box::new(Elsewhere {
+        far: PeerLocation::Elsewhere(Box::new(Elsewhere {
             host: "h2".to_owned(),
             device: "wx1".to_owned(),
             peer: Some((FAR, Some(ip("192.0.2.2")))),
@@ -74,27 +74,27 @@ fn healthy() -> Seen {
     }
 }
 
-fn interface(seen: &mut Seen) -> &mut Interface {
-    let Inside::Interface(interface) = &mut seen.inside else { panic!("the container has no interface") };
+fn interface(seen: &mut HostObservation) -> &mut Interface {
+    let ContainerState::Interface(interface) = &mut seen.inside else { panic!("the container has no interface") };
     interface
 }
 
-fn kernel(seen: &mut Seen) -> &mut Kernel {
+fn kernel(seen: &mut HostObservation) -> &mut Kernel {
     seen.kernel.as_mut().unwrap()
 }
 
-fn device(seen: &mut Seen) -> &mut ObservedVxlan {
+fn device(seen: &mut HostObservation) -> &mut ObservedVxlan {
     kernel(seen).there.vxlans.get_mut("wx1").unwrap()
 }
 
 #[test]
 fn each_injected_fault_is_the_only_one_reported() {
-    type Plant = fn(&mut Seen);
+    type Plant = fn(&mut HostObservation);
     let cases: [(&str, Plant); 16] = [
         ("name", |seen| seen.lookup.as_mut().unwrap().outcome = Err("unknown".to_owned())),
-        ("container", |seen| seen.inside = Inside::Gone),
-        ("container", |seen| seen.inside = Inside::Nowhere),
-        ("interface", |seen| seen.inside = Inside::Bare),
+        ("container", |seen| seen.inside = ContainerState::Gone),
+        ("container", |seen| seen.inside = ContainerState::Nowhere),
+        ("interface", |seen| seen.inside = ContainerState::Bare),
         ("interface", |seen| {
             // The consequences are not reported as further faults.
             let interface = interface(seen);
@@ -117,7 +117,7 @@ fn each_injected_fault_is_the_only_one_reported() {
             device(seen).fdb = BTreeSet::from([FdbEntry { mac: FAR, vtep: ip("192.0.2.9") }]);
         }),
         ("encryption", |seen| {
-            let Far::Elsewhere(far) = &mut seen.far else { panic!("the other end should be remote") };
+            let PeerLocation::Elsewhere(far) = &mut seen.far else { panic!("the other end should be remote") };
             far.underlay = Underlay::Encrypted { agreed: false, port: Some(51820) };
         }),
     ];

@@ -6,7 +6,7 @@ use weft_api::Vni;
 
 use super::cluster::{Cluster, definition, id, pools, space_of};
 use crate::Error;
-use crate::request::{Block, BlockWant, Fate, Granted};
+use crate::request::{Block, BlockWant, ReturnReason, Granted};
 use crate::space::Space;
 
 fn founded(n: usize) -> Cluster {
@@ -83,7 +83,7 @@ fn reuse_delay_applies_to_deleted_pools_but_not_unused_ones() {
     let mut cluster = founded(1);
     let first = block(cluster.take(0, BlockWant::Default4, &[]));
     assert_eq!(cluster.nodes[0].ipam.as_ref().unwrap().pending_blocks(), [first]);
-    cluster.act(0, |ipam, now| ipam.return_block(first, Fate::Unused, now));
+    cluster.act(0, |ipam, now| ipam.return_block(first, ReturnReason::Unused, now));
     cluster.blocks.clear();
     assert_eq!(block(cluster.take(0, BlockWant::Default4, &[])), first);
     let network = subnet_of(first, 1, 0);
@@ -120,7 +120,7 @@ fn vni_is_never_reused_even_after_a_handover() {
     for node in [0, 1] {
         cluster.act(node, |ipam, now| ipam.forget_network(network.id, now));
     }
-    cluster.act(0, |ipam, now| ipam.return_block(taken, Fate::Deleted, now));
+    cluster.act(0, |ipam, now| ipam.return_block(taken, ReturnReason::Deleted, now));
     cluster.run(Duration::from_secs(100));
     assert_eq!(cluster.take(0, BlockWant::ExactVni(vni), &[]), Err(Error::IpAlreadyAllocated));
     cluster.act(0, |ipam, now| ipam.leave(now));

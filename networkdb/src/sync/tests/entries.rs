@@ -243,7 +243,7 @@ fn every_reason_has_its_deadline() {
     cluster.declare(0, 2, MemberChange::Failed);
     cluster.create(0, "k", "v");
     let heads = vec![(id(1), 5)];
-    let message = Message::Announce { network: NET, heads, wish: message::Wish::Difference };
+    let message = Message::Announce { network: NET, heads, wish: message::ReplyMode::Difference };
     cluster.deliver(1, 0, message);
     for _ in 0..2_000 {
         let Some((at, reason)) = cluster.nodes[0].sync.poll_timeout() else { break };

@@ -385,7 +385,7 @@ fn malformed_messages_are_counted_and_change_nothing() {
     assert!(counters.malformed_message + counters.record_bound >= count as u64);
     let other = NetworkId::from_bytes([8; 16]);
     let heads = vec![(id(1), u64::MAX)];
-    let wish = message::Wish::Word;
+    let wish = message::ReplyMode::Word;
     cluster.deliver(1, 0, Message::Announce { network: other, heads, wish });
     cluster.deliver(1, 0, Message::Hashes { facts: 0, networks: vec![(other, 1)] });
     assert!(!cluster.nodes[0].sync.replicas.contains_key(&other));

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use super::Executor;
 use crate::netlink::egress::Side;
 use crate::netlink::error::NetlinkError;
-use crate::netlink::fast_path::{self, HostConditions, LinkUsage, Own, FastPath, Status};
+use crate::netlink::fast_path::{self, HostConditions, LinkUsage, LocalVtep, FastPath, Status};
 use crate::netlink::traffic::Traffic;
 use crate::netlink::{link, namespace};
 use crate::observed::Observed;
@@ -21,13 +21,13 @@ impl Executor {
     /// # Errors
     /// The kernel is older than 5.10, lacks a feature, or denies its use. Packets then take the
     /// bridge path.
-    pub async fn start_shortcut(&mut self, own: Option<Own>) -> Result<(), NetlinkError> {
+    pub async fn start_shortcut(&mut self, own: Option<LocalVtep>) -> Result<(), NetlinkError> {
         let started = self.try_start_fast_path(own).await;
         self.fast_path_failure = started.as_ref().err().map(ToString::to_string);
         started
     }
 
-    async fn try_start_fast_path(&mut self, own: Option<Own>) -> Result<(), NetlinkError> {
+    async fn try_start_fast_path(&mut self, own: Option<LocalVtep>) -> Result<(), NetlinkError> {
         self.fast_path = None;
         let mut networks = namespace::list_pinned(self.connections.pins())?;
         networks.retain(|name| name != NAMESPACE);

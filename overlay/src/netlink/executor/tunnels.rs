@@ -9,7 +9,7 @@ use crate::names;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::fast_path::{self, FastPath};
 use crate::netlink::namespace;
-use crate::netlink::traffic::{self, Tunnelled};
+use crate::netlink::traffic::{self, TunnelTraffic};
 
 impl Executor {
     /// Reads each network's traffic to and from other hosts, on the VXLAN devices and on the fast
@@ -20,14 +20,14 @@ impl Executor {
     pub async fn tunnel_traffic(
         &mut self,
         networks: &[(NetworkId, Vec<Vni>)],
-    ) -> Result<BTreeMap<NetworkId, Tunnelled>, NetlinkError> {
+    ) -> Result<BTreeMap<NetworkId, TunnelTraffic>, NetlinkError> {
         let mut all = BTreeMap::new();
         for (id, vnis) in networks {
             let name = names::namespace(*id);
             if !namespace::is_pinned(self.pin_path(&name)) {
                 continue;
             }
-            let mut sum = Tunnelled::default();
+            let mut sum = TunnelTraffic::default();
             for vni in vnis {
                 if let Err(error) = self.add_traffic(&name, *vni, &mut sum).await {
                     if error.lost_responses() {
@@ -45,7 +45,7 @@ impl Executor {
         &mut self,
         namespace: &str,
         vni: Vni,
-        sum: &mut Tunnelled,
+        sum: &mut TunnelTraffic,
     ) -> Result<(), NetlinkError> {
         let both = self.connections.both(namespace).await?;
         let network = &mut both.network.connection;

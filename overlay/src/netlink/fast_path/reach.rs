@@ -11,7 +11,7 @@ use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType,
 };
 
-use super::Own;
+use super::LocalVtep;
 use crate::netlink::address::family;
 use crate::netlink::connection::Connection;
 use crate::netlink::error::NetlinkError;
@@ -26,7 +26,7 @@ const UDP: u8 = 17;
 /// if the route encapsulates packets or has an MTU below `size`.
 pub(super) async fn link_to(
     host: &mut Connection,
-    (own, peer): (Own, IpAddr),
+    (own, peer): (LocalVtep, IpAddr),
     size: u32,
 ) -> Result<Option<u32>, NetlinkError> {
     let address = |ip| match ip {
@@ -70,7 +70,7 @@ fn usable_link(answer: &RouteNetlinkMessage, size: u32) -> Option<u32> {
 #[expect(clippy::disallowed_types, reason = "the executor does I/O")]
 pub(super) fn blocked(
     host: &Namespace,
-    own: Own,
+    own: LocalVtep,
     peers: &BTreeSet<IpAddr>,
 ) -> Result<BTreeSet<IpAddr>, NetlinkError> {
     // One socket per peer: datagrams that wait for a dead neighbour would fill a shared buffer.

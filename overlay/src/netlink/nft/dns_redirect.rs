@@ -31,10 +31,11 @@ use super::expression::{Expressions, Is, Side};
 use super::message::Family;
 use super::rule::{self, ChainId, Change, Firewall, Hook, Place};
 use super::{Namespace, NetlinkError, OUTPUT_HOOK, POSTROUTING_HOOK};
+pub use crate::compat::dns_redirect::*;
 
 /// Marks the resolver's own queries, which go to the original server.
 pub const MARK: u32 = 0x7765_6674;
-/// How often [`Lookups::renew`] has to be called.
+/// How often [`DnsRedirect::renew`] has to be called.
 pub const RENEW_EVERY: Duration = Duration::from_secs(1);
 
 /// The table name prefix. The port follows, because an earlier resolver's table may still exist.
@@ -83,13 +84,13 @@ enum Redirect {
 
 /// Redirects a sandbox's DNS queries until it is dropped.
 #[derive(Debug)]
-pub struct Lookups {
+pub struct DnsRedirect {
     firewall: Firewall,
     to: Resolver,
     expiry: Expiry,
 }
 
-impl Lookups {
+impl DnsRedirect {
     /// Redirects a sandbox's queries to a resolver that listens inside it.
     ///
     /// # Errors

@@ -27,6 +27,7 @@ use super::expression::Expressions;
 use super::message::Family;
 use super::rule::{self, ChainId, Change, Hook, Place};
 use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK, PREROUTING_HOOK, maps};
+pub use crate::compat::services::*;
 
 /// The table's name in each family.
 const TABLE: &str = "weft-services";
@@ -44,14 +45,14 @@ const BEFORE_ENGINES: i32 = -110;
 pub const BEHIND_MAX: usize = 4096;
 
 /// The backends of each virtual address.
-pub type Behind = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
+pub type ServiceBackends = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
 
 /// The virtual addresses of one sandbox.
 #[derive(Debug)]
 pub struct Services {
     firewall: Firewall,
     namespace: Namespace,
-    written: Option<Behind>,
+    written: Option<ServiceBackends>,
     /// Virtual addresses whose conntrack entries may point to a missing backend.
     moved: Vec<(Family, BTreeSet<IpAddr>)>,
 }
@@ -107,7 +108,7 @@ impl Services {
     ///
     /// # Errors
     /// The kernel refuses. Reopen the sandbox before retrying.
-    pub async fn serve(&mut self, behind: &Behind) -> Result<(), NetlinkError> {
+    pub async fn serve(&mut self, behind: &ServiceBackends) -> Result<(), NetlinkError> {
         if self.written.as_ref() == Some(behind) {
             return Ok(());
         }
@@ -182,7 +183,7 @@ impl Services {
     }
 }
 
-fn of_family(behind: &Behind, family: Family) -> Behind {
+fn of_family(behind: &ServiceBackends, family: Family) -> ServiceBackends {
     let is_of = |address: &IpAddr| address.is_ipv6() == (family == Family::Ip6);
     let services = behind.iter().filter(|(address, _)| is_of(address));
     let services = services.map(|(address, all)| {
@@ -198,7 +199,7 @@ fn chain(family: Family, chain: &str) -> ChainId {
 
 /// The changes that install the current backends. If the virtual addresses are unchanged, only the
 /// chains with different backends are rewritten.
-fn changes(family: Family, before: Option<&Behind>, now: &Behind) -> Vec<Change> {
+fn changes(family: Family, before: Option<&ServiceBackends>, now: &ServiceBackends) -> Vec<Change> {
     let Some(before) = before.filter(|before| !now.is_empty() && before.keys().eq(now.keys()))
     else {
         return replace(family, now);
@@ -213,7 +214,7 @@ fn changes(family: Family, before: Option<&Behind>, now: &Behind) -> Vec<Change>
 
 /// Recreates the table. Open connections need it even without backends: the kernel translates only
 /// while a NAT chain exists, and tracks connections only while some rule uses conntrack.
-fn replace(family: Family, behind: &Behind) -> Vec<Change> {
+fn replace(family: Family, behind: &ServiceBackends) -> Vec<Change> {
     let output = chain(family, OUTPUT);
     let conntrack = chain(family, CONNTRACK);
     let uses_conntrack = Expressions::default().redirected();

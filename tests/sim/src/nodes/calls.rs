@@ -11,10 +11,10 @@ use weft_api::control::AttachmentKey;
 use weft_api::{Definition, EndpointId, Mac, NetworkId, Stamp};
 use weft_ipam::Error as Short;
 use weft_networkdb::Outcome;
-use weft_node::Book;
+use weft_node::ReservationRequest;
 use weft_node::endpoints::{
-    AllocatedBy, Answer, Call, Container, End, EngineEndpoint, Make, Order, Place, PlacedBy,
-    Refusal, Reply, Unasked, Wanted,
+    AllocatedBy, Answer, Call, Container, End, EngineEndpoint, Make, EndpointCommand, Place, PlacedBy,
+    Refusal, Reply, FamilyPolicy, AddressPlan,
 };
 
 use super::Nodes;
@@ -32,7 +32,7 @@ pub(super) enum Asked {
     /// An endpoint that is whole then.
     Attach(Wish),
     /// An engine's address.
-    Book(Wish),
+    ReservationRequest(Wish),
     /// An engine's endpoint, which it joins then.
     Make(Wish),
     /// The end of an endpoint.
@@ -95,8 +95,8 @@ impl Wish {
     }
 
     fn make(&self, definition: &Definition, addresses: &[IpAddr]) -> Make {
-        let unasked = if addresses.is_empty() { Unasked::Given } else { Unasked::LeftOut };
-        let wanted = Wanted::of(definition, addresses, &[], unasked);
+        let unasked = if addresses.is_empty() { FamilyPolicy::Given } else { FamilyPolicy::LeftOut };
+        let wanted = AddressPlan::of(definition, addresses, &[], unasked);
         let short = self.id.short();
         let key = AttachmentKey { container_id: short.clone(), ifname: "eth0".to_owned() };
         let container =
@@ -150,8 +150,8 @@ impl Nodes {
             return self.process_mut(host).node.make_endpoint(make, call, now);
         }
         for _ in 0..self.times() {
-            let call = self.call(host, Asked::Book(wish));
-            let book = Book {
+            let call = self.call(host, Asked::ReservationRequest(wish));
+            let book = ReservationRequest {
                 network: wish.network,
                 pool: definition.subnets[0].pool,
                 address: wish.named,
@@ -182,7 +182,7 @@ impl Nodes {
     /// Ends an endpoint, in a sandbox or not.
     pub(super) fn end(&mut self, host: usize, id: EndpointId, end: End) {
         let (now, call) = (self.local(host), self.call(host, Asked::End));
-        self.process_mut(host).node.order(id, Order::End(end), Some(call), now);
+        self.process_mut(host).node.order(id, EndpointCommand::End(end), Some(call), now);
     }
 
     /// `weft network create`, without a subnet or with one.
@@ -277,7 +277,7 @@ impl Nodes {
                 process.claims.insert(claim, super::host::Claimed::Delete);
             }
             (
-                Asked::Attach(wish) | Asked::Book(wish),
+                Asked::Attach(wish) | Asked::ReservationRequest(wish),
                 Err(Refusal::Address {
                     error: Short::IpAlreadyAllocated | Short::Resting(_), ..
                 }),
@@ -292,20 +292,20 @@ impl Nodes {
                     self.is_refused(wish);
                 }
             }
-            (Asked::Book(wish), Ok(Reply::Address(address))) => self.make(host, wish, address),
+            (Asked::ReservationRequest(wish), Ok(Reply::Address(address))) => self.make(host, wish, address),
             (Asked::Make(wish), Ok(_)) => {
                 if !self.forgets() {
                     let (now, place) = (self.local(host), wish.place(PlacedBy::Engine));
                     let call = self.call(host, Asked::Attach(Wish { named: None, ..wish }));
                     let node = &mut self.process_mut(host).node;
-                    node.order(wish.id, Order::Join(place), Some(call), now);
+                    node.order(wish.id, EndpointCommand::Join(place), Some(call), now);
                     // The engine tells what it calls the container, and what it calls it now.
                     for name in ["run", "renamed"] {
                         let names = vec![format!("{name}-{}", wish.id.short())];
-                        node.order(wish.id, Order::Rename(names), None, now);
+                        node.order(wish.id, EndpointCommand::Rename(names), None, now);
                     }
                     for serves in wish.serves() {
-                        node.order(wish.id, Order::Serve(serves), None, now);
+                        node.order(wish.id, EndpointCommand::Serve(serves), None, now);
                     }
                 }
             }
@@ -315,7 +315,7 @@ impl Nodes {
                 Asked::Create(..)
                 | Asked::Delete(_)
                 | Asked::Attach(_)
-                | Asked::Book(_)
+                | Asked::ReservationRequest(_)
                 | Asked::Make(_),
                 _,
             ) => {}

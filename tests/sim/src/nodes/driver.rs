@@ -7,7 +7,7 @@ use std::time::Duration;
 use weft_api::control::ControlError;
 use weft_api::driver::TableEntry;
 use weft_api::{EndpointId, Mac, NetworkId};
-use weft_node::endpoints::{Done, Endpoint, Outcome, Taken, Work, WorkId};
+use weft_node::endpoints::{Done, Endpoint, Outcome, SetupMode, Operation, OperationId};
 use weft_overlay::{Addresses, DefaultRoute, Event as PeerEvent, PEER_TABLE, PlanError, Sandbox};
 
 use super::invariant::Invariant;
@@ -20,13 +20,13 @@ const LATE_MS: u64 = 80;
 
 impl Nodes {
     /// Gives the driver something to do.
-    pub(super) fn take_work(&mut self, host: usize, id: WorkId, work: Work) {
-        if let Work::MakeNetwork(definition) = &work {
+    pub(super) fn take_work(&mut self, host: usize, id: OperationId, work: Operation) {
+        if let Operation::MakeNetwork(definition) = &work {
             // It takes part anew, and may be told first by one that has not heard of a delete.
             let network = definition.id;
             self.process_mut(host).buried.retain(|(of, _)| *of != network);
         }
-        let repeats = self.planted.is(Mutation::RepeatsWork) && matches!(work, Work::Join { .. });
+        let repeats = self.planted.is(Mutation::RepeatsWork) && matches!(work, Operation::Join { .. });
         if repeats {
             self.perform(host, id, work.clone());
         }
@@ -37,11 +37,11 @@ impl Nodes {
         self.ledger.tally.works_late += 1;
         let after = Duration::from_millis(rand::RngExt::random_range(&mut self.rng, 1..LATE_MS));
         let (at, life) = (self.now + after, self.hosts[host].life);
-        self.schedule(at, Event::Work { host, life, id, work: Box::new(work) });
+        self.schedule(at, Event::Operation { host, life, id, work: Box::new(work) });
     }
 
     /// Carries out a piece of work, and tells the node what came of it.
-    pub(super) fn perform(&mut self, host: usize, id: WorkId, work: Work) {
+    pub(super) fn perform(&mut self, host: usize, id: OperationId, work: Operation) {
         let forgets = self.forgets_to_answer(&work);
         let refuses = self.refuses(&work);
         let outcome = if refuses { Err(unable()) } else { self.drive(host, work) };
@@ -52,61 +52,61 @@ impl Nodes {
         }
     }
 
-    fn forgets_to_answer(&self, work: &Work) -> bool {
+    fn forgets_to_answer(&self, work: &Operation) -> bool {
         let planted = match work {
-            Work::MakeEndpoint { .. } => Mutation::NeverMakes,
-            Work::Join { .. } => Mutation::NeverJoins,
-            Work::Leave { .. } => Mutation::NeverLeaves,
-            Work::EndEndpoint { .. } => Mutation::NeverEnds,
-            Work::MakeNetwork(_)
-            | Work::EndNetwork(_)
-            | Work::LetGo(_)
-            | Work::Allocate { .. }
-            | Work::Publish { .. }
-            | Work::Unpublish { .. } => return false,
+            Operation::MakeEndpoint { .. } => Mutation::NeverMakes,
+            Operation::Join { .. } => Mutation::NeverJoins,
+            Operation::Leave { .. } => Mutation::NeverLeaves,
+            Operation::EndEndpoint { .. } => Mutation::NeverEnds,
+            Operation::MakeNetwork(_)
+            | Operation::EndNetwork(_)
+            | Operation::LetGo(_)
+            | Operation::Allocate { .. }
+            | Operation::Publish { .. }
+            | Operation::Unpublish { .. } => return false,
         };
         self.planted.is(planted)
     }
 
     /// Whether a driver cannot do now what it is asked for. What is to be taken down always is.
-    fn refuses(&mut self, work: &Work) -> bool {
+    fn refuses(&mut self, work: &Operation) -> bool {
         let makes =
-            matches!(work, Work::MakeNetwork(_) | Work::MakeEndpoint { .. } | Work::Join { .. });
+            matches!(work, Operation::MakeNetwork(_) | Operation::MakeEndpoint { .. } | Operation::Join { .. });
         let refuses = makes && self.odd_drivers && rand::RngExt::random_bool(&mut self.rng, 0.08);
         self.ledger.tally.works_refused += u64::from(refuses);
         refuses
     }
 
-    fn drive(&mut self, host: usize, work: Work) -> Outcome {
+    fn drive(&mut self, host: usize, work: Operation) -> Outcome {
         let planner = &mut self.process_mut(host).planner;
         match work {
-            Work::MakeNetwork(definition) => {
+            Operation::MakeNetwork(definition) => {
                 let made = planner.create_network(&definition);
                 self.must(host, "make a network", made);
                 self.tell_all(host, definition.id);
             }
-            Work::EndNetwork(network) => {
+            Operation::EndNetwork(network) => {
                 let ended = planner.delete_network(network);
                 self.must(host, "end a network", ended);
             }
             // Whatever it is that nobody waits for.
-            Work::LetGo(network) => drop(planner.let_go(network)),
-            Work::MakeEndpoint { endpoint, taken, .. } => {
+            Operation::LetGo(network) => drop(planner.let_go(network)),
+            Operation::MakeEndpoint { endpoint, taken, .. } => {
                 let addresses = addresses(&endpoint);
                 let made = planner.create_endpoint(endpoint.network, endpoint.id, addresses);
-                if taken == Taken::First {
+                if taken == SetupMode::First {
                     self.note_given(host, &endpoint);
                 }
                 return made.map(|()| Done::Made(endpoint.mac)).map_err(refused);
             }
-            Work::EndEndpoint { network, endpoint } => {
+            Operation::EndEndpoint { network, endpoint } => {
                 // Unknown where the planner refused it, or has not heard of it since a restart.
                 let ended = planner.delete_endpoint(network, endpoint);
                 if !matches!(ended, Err(PlanError::NoEndpoint(_) | PlanError::NoNetwork(_))) {
                     self.must(host, "end an endpoint", ended);
                 }
             }
-            Work::Join { endpoint, sandbox, .. } => {
+            Operation::Join { endpoint, sandbox, .. } => {
                 self.process_mut(host).vanished.remove(&endpoint.id);
                 let planner = &mut self.process_mut(host).planner;
                 let place = Sandbox {
@@ -122,7 +122,7 @@ impl Nodes {
                 let told = (!forgets).then_some(TableEntry { table, key, value });
                 return Ok(Done::Joined(sandbox, told.into_iter().collect()));
             }
-            Work::Leave { network, endpoint, keep } => {
+            Operation::Leave { network, endpoint, keep } => {
                 if keep {
                     let kept = planner.keep(network);
                     self.must(host, "keep a network", kept);
@@ -134,7 +134,7 @@ impl Nodes {
                     self.must(host, "take an endpoint out", left);
                 }
             }
-            Work::Allocate { .. } | Work::Publish { .. } | Work::Unpublish { .. } => {
+            Operation::Allocate { .. } | Operation::Publish { .. } | Operation::Unpublish { .. } => {
                 let what = format!("host {host} asks for what nobody here has");
                 self.break_off(Invariant::NoFault, what);
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Space, Vni, Write};
 use weft_ipam::{Space as Addresses, join_allocations, join_ranges, read_ranges};
 use weft_networkdb::{FactKind, Join, Joined};
-use weft_node::endpoints::{Booking, Choice, Endpoint};
+use weft_node::endpoints::{Reservation, Choice, Endpoint};
 use weft_node::host_routes::HostRoutesJoin;
 use weft_node::tunnel_ends::TunnelEndJoin;
 
@@ -79,7 +79,7 @@ pub(super) enum Given {
 pub(super) enum Record {
     Endpoint,
     /// It is yet to be made.
-    Booking,
+    Reservation,
 }
 
 /// An address that a record binds.
@@ -107,15 +107,15 @@ impl Bound {
             });
             return bound.collect();
         }
-        if !Booking::is_key(key) {
+        if !Reservation::is_key(key) {
             return Vec::new();
         }
-        let booking: Booking = serde_json::from_slice(value).expect(WRITTEN);
+        let booking: Reservation = serde_json::from_slice(value).expect(WRITTEN);
         vec![Self {
             network: booking.network,
             address: booking.address.ip(),
             endpoint: booking.endpoint,
-            record: Record::Booking,
+            record: Record::Reservation,
             is_named: booking.choice == Choice::Named,
         }]
     }
@@ -212,9 +212,9 @@ impl Ledger {
         let rested = commit.at.saturating_sub(freed);
         let given = match new.record {
             Record::Endpoint => self.given.get(&id).copied().unwrap_or(Given::AsAny),
-            Record::Booking if new.is_named => Given::ByName,
-            Record::Booking if commit.is_last => Given::AsLast,
-            Record::Booking => Given::AsAny,
+            Record::Reservation if new.is_named => Given::ByName,
+            Record::Reservation if commit.is_last => Given::AsLast,
+            Record::Reservation => Given::AsAny,
         };
         let is_anothers = before != id && commit.why == Why::Written;
         self.tally.named += u64::from(is_anothers && given == Given::ByName);

@@ -7,7 +7,7 @@ use weft_names::Update;
 use weft_networkdb::{FactKind, Member, MemberEvent, MemberState, RolledBackBy, TableEvent};
 use weft_node::Effect;
 use weft_node::dns_updates;
-use weft_node::endpoints::Booking;
+use weft_node::endpoints::Reservation;
 use weft_overlay::Knowledge;
 
 use super::crash::{Doom, RECONCILE, REST};
@@ -33,7 +33,7 @@ impl Event {
             Self::Wake { host }
             | Self::Reconcile { host, .. }
             | Self::TablesSettled { host, .. }
-            | Self::Work { host, .. }
+            | Self::Operation { host, .. }
             | Self::Flap { host, .. } => *host,
         }
     }
@@ -135,7 +135,7 @@ impl Nodes {
                     self.drain(host);
                 }
             }
-            Event::Work { host, life, id, work } => {
+            Event::Operation { host, life, id, work } => {
                 if self.hosts[host].process.is_some() && self.hosts[host].life == life {
                     self.perform(host, id, *work);
                     self.drain(host);
@@ -253,7 +253,7 @@ impl Nodes {
 
     /// Whether an engine booked the last address that its host had.
     fn is_last(&self, host: usize, write: &Write) -> bool {
-        let is_booking = write.space == weft_api::Space::Controller && Booking::is_key(&write.key);
+        let is_booking = write.space == weft_api::Space::Controller && Reservation::is_key(&write.key);
         let bound = write.value.as_ref().filter(|_| is_booking);
         let bound = bound.into_iter().flat_map(|value| Bound::by(&write.key, value)).next();
         bound.is_some_and(|bound| {

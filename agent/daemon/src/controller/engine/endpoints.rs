@@ -8,8 +8,8 @@ use serde_json::Value;
 use weft_api::control::ControlError;
 use weft_api::{Definition, EndpointId, Mac};
 use weft_node::endpoints::{
-    End, Endpoint, EngineEndpoint, Leave, Make, Order, Place, PlacedBy, Sandbox, Unasked, Wanted,
-    WayOutBy,
+    End, Endpoint, EngineEndpoint, Leave, Make, EndpointCommand, Place, PlacedBy, Sandbox, FamilyPolicy, AddressPlan,
+    EgressProvider,
 };
 
 use crate::boot::host_boot;
@@ -22,7 +22,7 @@ pub(crate) const PORT_MAP: &str = "com.docker.network.portmap";
 
 /// The parameters of a new engine endpoint.
 #[derive(Debug, Clone)]
-pub(crate) struct EndpointWanted {
+pub(crate) struct EngineEndpointRequest {
     /// The engine's id of the network.
     pub(crate) engine_network: String,
     /// The engine's id of the endpoint.
@@ -73,11 +73,11 @@ impl Controller {
 
     /// Sets the virtual addresses for which the endpoint is a backend.
     pub(crate) async fn serve(&self, endpoint: EndpointId, addresses: Vec<IpAddr>) -> Answer<()> {
-        self.order(endpoint, Order::Serve(addresses)).await.map(drop)
+        self.order(endpoint, EndpointCommand::Serve(addresses)).await.map(drop)
     }
 
     /// Returns the engine endpoints that are not joined to a sandbox.
-    pub(crate) async fn engine_endpoints_apart(&self) -> Answer<Vec<Endpoint>> {
+    pub(crate) async fn unjoined_engine_endpoints(&self) -> Answer<Vec<Endpoint>> {
         let apart = |e: &&Endpoint| e.engine.is_some() && e.sandbox.is_none();
         self.endpoints(move |all| all.all().filter(apart).cloned().collect()).await
     }
@@ -93,16 +93,16 @@ impl Controller {
     pub(crate) async fn make_engine_endpoint(
         &self,
         definition: &Definition,
-        wanted: EndpointWanted,
+        wanted: EngineEndpointRequest,
     ) -> Answer<Endpoint> {
-        let EndpointWanted { engine_network, engine_endpoint, addresses, mac, options } = wanted;
-        let unasked = if addresses.is_empty() { Unasked::LastResort } else { Unasked::LeftOut };
+        let EngineEndpointRequest { engine_network, engine_endpoint, addresses, mac, options } = wanted;
+        let unasked = if addresses.is_empty() { FamilyPolicy::LastResort } else { FamilyPolicy::LeftOut };
         let make = Make {
             id: fresh_endpoint()?,
             network: definition.id,
             // The short form of the id, truncated as Docker does.
             name: Some(engine_endpoint.chars().take(12).collect()),
-            addresses: Wanted::of(definition, &addresses, &[], unasked)?,
+            addresses: AddressPlan::of(definition, &addresses, &[], unasked)?,
             mac,
             options,
             engine: Some(EngineEndpoint {
@@ -125,7 +125,7 @@ impl Controller {
         endpoint: EndpointId,
         definition: &Definition,
         sandbox_key: &str,
-        egress: WayOutBy,
+        egress: EgressProvider,
     ) -> Answer<Handed> {
         let place = Place {
             key: sandbox_key.to_owned(),
@@ -137,7 +137,7 @@ impl Controller {
             boot: host_boot(),
             placed_by: PlacedBy::Engine,
         };
-        let order = Order::Join(Box::new(place));
+        let order = EndpointCommand::Join(Box::new(place));
         let ask = move |node: &mut weft_node::Node, call, now| {
             node.order(endpoint, order, Some(call), now);
         };
@@ -150,7 +150,7 @@ impl Controller {
 
     /// Removes an endpoint from its sandbox, if it has one.
     pub(crate) async fn take_back(&self, endpoint: EndpointId) -> Answer<()> {
-        self.order(endpoint, Order::Leave(Leave::Any)).await.map(drop)
+        self.order(endpoint, EndpointCommand::Leave(Leave::Any)).await.map(drop)
     }
 
     /// Deletes an endpoint, joined or not. Succeeds if it does not exist.
@@ -164,7 +164,7 @@ impl Controller {
 
     /// Deletes an endpoint if it has no sandbox and `is_left` returns true. Both conditions are
     /// checked after earlier operations on the endpoint, so a concurrent create or join is safe.
-    pub(crate) async fn end_endpoint_apart(
+    pub(crate) async fn delete_unjoined_endpoint(
         &self,
         engine_endpoint: &str,
         is_left: impl Fn(&Endpoint) -> bool + Send + 'static,
@@ -185,7 +185,7 @@ impl Controller {
         match self.engine_endpoint(engine_endpoint).await? {
             Some(endpoint) => {
                 let name = names.first().filter(|_| endpoint.hostnames().is_empty()).cloned();
-                self.order(endpoint.id, Order::Rename(names)).await?;
+                self.order(endpoint.id, EndpointCommand::Rename(names)).await?;
                 if let Some(name) = name {
                     let before = endpoint.called();
                     let renamed = Endpoint { name, ..endpoint };
@@ -199,12 +199,12 @@ impl Controller {
 
     /// Publishes ports of an endpoint on this host.
     pub(crate) async fn publish_ports(&self, endpoint: EndpointId, ports: Value) -> Answer<()> {
-        self.order(endpoint, Order::Publish(ports)).await.map(drop)
+        self.order(endpoint, EndpointCommand::Publish(ports)).await.map(drop)
     }
 
     /// Unpublishes an endpoint's ports.
     pub(crate) async fn unpublish_ports(&self, endpoint: EndpointId) -> Answer<()> {
-        self.order(endpoint, Order::Unpublish).await.map(drop)
+        self.order(endpoint, EndpointCommand::Unpublish).await.map(drop)
     }
 }
 
@@ -212,7 +212,7 @@ fn handed(
     definition: &Definition,
     endpoint: &Endpoint,
     sandbox: &Sandbox,
-    egress: WayOutBy,
+    egress: EgressProvider,
 ) -> Handed {
     let mut handed = Handed {
         src_name: sandbox.ifname.clone(),
@@ -226,12 +226,12 @@ fn handed(
             continue;
         };
         match egress {
-            WayOutBy::Weft if !definition.internal => {
+            EgressProvider::Weft if !definition.internal => {
                 let slot =
                     if gateway.is_ipv4() { &mut handed.gateway } else { &mut handed.gateway_ipv6 };
                 *slot = Some(gateway);
             }
-            WayOutBy::Weft | WayOutBy::Engine => {
+            EgressProvider::Weft | EgressProvider::Engine => {
                 let others = definition.subnets.iter().map(|other| other.pool);
                 let others =
                     others.filter(|other| *other != pool && other.is_ipv4() == pool.is_ipv4());

@@ -64,9 +64,9 @@ impl Controller {
     /// remains.
     pub(crate) async fn forget_holds(&self, network: &NetworkRef) -> Answer<()> {
         let network = self.definition(network).await?.id;
-        for endpoint in self.engine_endpoints_apart().await? {
+        for endpoint in self.unjoined_engine_endpoints().await? {
             if let (true, Some(engine)) = (endpoint.network == network, &endpoint.engine) {
-                self.end_endpoint_apart(&engine.engine_endpoint, |_| true).await?;
+                self.delete_unjoined_endpoint(&engine.engine_endpoint, |_| true).await?;
             }
         }
         if !self.endpoints_of(network).await?.is_empty() {

@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 use weft_api::control::ControlError;
 use weft_api::{Mac, NetworkId};
 use weft_node::endpoints::{AllocatedBy, Reply};
-use weft_node::{Book, Expired};
+use weft_node::{ReservationRequest, Expired};
 
 use crate::control::Answer;
 use crate::controller::Controller;
@@ -22,7 +22,7 @@ const EXPIRY_RETRY: Duration = Duration::from_secs(30);
 
 /// A request for an address reservation.
 #[derive(Debug, Clone)]
-pub(crate) struct AddressWanted {
+pub(crate) struct RequestedAddress {
     /// The network.
     pub(crate) network: NetworkId,
     /// The subnet within that network.
@@ -40,10 +40,10 @@ pub(crate) struct AddressWanted {
 impl Controller {
     /// Reserves an address for a future endpoint. A repeated request, recognised by its MAC
     /// address, gets the same address until the endpoint is created.
-    pub(crate) async fn book_address(&self, wanted: AddressWanted) -> Answer<IpNetwork> {
-        let AddressWanted { network, pool, address, within, mac, by } = wanted;
+    pub(crate) async fn book_address(&self, wanted: RequestedAddress) -> Answer<IpNetwork> {
+        let RequestedAddress { network, pool, address, within, mac, by } = wanted;
         let (endpoint, now_s) = (fresh_endpoint()?, now_s());
-        let book = Book { network, pool, address, within, mac, by, endpoint, now_s };
+        let book = ReservationRequest { network, pool, address, within, mac, by, endpoint, now_s };
         let reply = self.ask(move |node, call, now| node.book_address(book, call, now)).await?;
         self.engines.notify_one();
         let Reply::Address(address) = reply else {

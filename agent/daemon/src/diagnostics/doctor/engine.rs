@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use tokio::net::UnixStream;
-use weft_agent_diagnostics::doctor::engine::{self, Answers, EngineNetworks};
+use weft_agent_diagnostics::doctor::engine::{self, SocketListener, EngineNetworks};
 use weft_api::NetworkId;
 use weft_api::control::Check;
 use weft_node::endpoints::Endpoints;
@@ -73,16 +73,16 @@ fn held_by_engines(all: &Endpoints) -> (EngineNetworks, Vec<(String, NetworkId)>
 }
 
 /// Connects like an engine, and identifies the listener by its peer credentials.
-async fn socket_listener(socket: &Path) -> Answers {
+async fn socket_listener(socket: &Path) -> SocketListener {
     let stream = match UnixStream::connect(socket).await {
         Ok(stream) => stream,
-        Err(error) => return Answers::Nobody(error.to_string()),
+        Err(error) => return SocketListener::Nobody(error.to_string()),
     };
     let own = i32::try_from(std::process::id()).ok();
     match stream.peer_cred() {
-        Ok(credentials) if credentials.pid() == own => Answers::Us,
-        Ok(_) => Answers::Another,
-        Err(error) => Answers::Nobody(error.to_string()),
+        Ok(credentials) if credentials.pid() == own => SocketListener::Us,
+        Ok(_) => SocketListener::Another,
+        Err(error) => SocketListener::Nobody(error.to_string()),
     }
 }
 
@@ -94,10 +94,10 @@ mod tests {
     async fn own_socket_is_distinguished_from_one_without_listener() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("weft.sock");
-        assert!(matches!(socket_listener(&path).await, Answers::Nobody(_)));
+        assert!(matches!(socket_listener(&path).await, SocketListener::Nobody(_)));
         let listener = tokio::net::UnixListener::bind(&path).unwrap();
-        assert_eq!(socket_listener(&path).await, Answers::Us);
+        assert_eq!(socket_listener(&path).await, SocketListener::Us);
         drop(listener);
-        assert!(matches!(socket_listener(&path).await, Answers::Nobody(_)));
+        assert!(matches!(socket_listener(&path).await, SocketListener::Nobody(_)));
     }
 }

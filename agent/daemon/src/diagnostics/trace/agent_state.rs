@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weft_agent_diagnostics::doctor::tunnels::Tried;
-use weft_agent_diagnostics::peer_messages::{FarEnd, PathRequest};
+use weft_agent_diagnostics::doctor::tunnels::PeerProbe;
+use weft_agent_diagnostics::peer_messages::{FarEnd, TraceRequest};
 use weft_agent_diagnostics::trace::Side;
-use weft_agent_diagnostics::trace::side::{Elsewhere, Far, Kernel, Lookup, Underlay};
+use weft_agent_diagnostics::trace::side::{Elsewhere, PeerLocation, Kernel, Lookup, Underlay};
 use weft_agent_diagnostics::tunnels::{Peer, ends};
 use weft_api::control::ControlError;
 use weft_api::driver::DriverError;
@@ -155,10 +155,10 @@ impl Diagnostics {
     }
 
     /// Inspects the path between this host and the other end.
-    async fn explore(&self, plan: &Plan) -> Far {
+    async fn explore(&self, plan: &Plan) -> PeerLocation {
         match &plan.far {
-            Location::Here(mac) => Far::Here(*mac),
-            Location::Elsewhere(far) => Far::Elsewhere(Box::new(Elsewhere {
+            Location::Here(mac) => PeerLocation::Here(*mac),
+            Location::Elsewhere(far) => PeerLocation::Elsewhere(Box::new(Elsewhere {
                 host: far.host.clone(),
                 device: plan.walk.device(plan.walk.to.first(), names::vxlan),
                 peer: far.record.as_ref().map(|record| (record.mac, Some(record.vtep))),
@@ -170,7 +170,7 @@ impl Diagnostics {
 
     async fn underlay(&self, plan: &Plan, far: &Peering) -> Underlay {
         if plan.walk.definition.is_encrypted() {
-            let (agreed, port) = self.controller.agrees_with(far.node, HANDSHAKE_TIMEOUT).await;
+            let (agreed, port) = self.controller.wait_for_session(far.node, HANDSHAKE_TIMEOUT).await;
             return Underlay::Encrypted { agreed, port };
         }
         if let Some(why) = self.tunnels.broken() {
@@ -180,7 +180,7 @@ impl Diagnostics {
         let peer = Peer { asker: far.asker, address: far.address };
         let deadline = Instant::now() + PROBE_TIMEOUT;
         let outcome = self.try_path(peer, far.port, way.size, deadline).await;
-        Underlay::Plain(way, Tried { id: far.node, name: far.host.clone(), outcome })
+        Underlay::Plain(way, PeerProbe { id: far.node, name: far.host.clone(), outcome })
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
-use weft_agent_diagnostics::trace::side::{Inside, Interface};
+use weft_agent_diagnostics::trace::side::{ContainerState, Interface};
 use weft_api::Mac;
 use weft_overlay::netlink::link::Link;
 use weft_overlay::netlink::{Connection, Namespace, NetlinkError, address, link, neigh, route};
@@ -17,20 +17,20 @@ pub(super) struct InterfaceId {
 }
 
 /// Inspects a namespace without changing it.
-pub(super) async fn look(namespace: &Namespace, placed: &InterfaceId, to: &[IpAddr]) -> Inside {
+pub(super) async fn look(namespace: &Namespace, placed: &InterfaceId, to: &[IpAddr]) -> ContainerState {
     match try_inspect(namespace, placed, to).await {
-        Ok(Some(interface)) => Inside::Interface(interface),
-        Ok(None) => Inside::Bare,
-        Err(error) => Inside::Hidden(error.to_string()),
+        Ok(Some(interface)) => ContainerState::Interface(interface),
+        Ok(None) => ContainerState::Bare,
+        Err(error) => ContainerState::Hidden(error.to_string()),
     }
 }
 
 /// Opens the namespace of a container.
-pub(super) fn open(path: &str) -> Result<Namespace, Inside> {
+pub(super) fn open(path: &str) -> Result<Namespace, ContainerState> {
     Namespace::open(Path::new(path)).map_err(|error| {
         let is_gone =
             matches!(error, NetlinkError::NamespaceGone(_) | NetlinkError::NotNamespace(_));
-        if is_gone { Inside::Gone } else { Inside::Hidden(error.to_string()) }
+        if is_gone { ContainerState::Gone } else { ContainerState::Hidden(error.to_string()) }
     })
 }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use weft_agent_client::runtime_info::RuntimeInfo;
 use weft_agent_diagnostics::trace::report::{HostResult, report, unattended};
-use weft_agent_diagnostics::trace::side::{Elsewhere, Far, Kernel, Underlay};
+use weft_agent_diagnostics::trace::side::{Elsewhere, PeerLocation, Kernel, Underlay};
 use weft_api::control::{ContainerResource, ControlError, TraceEnd, TraceReport, TraceRequest};
 use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId};
 use weft_node::Node;
@@ -30,14 +30,14 @@ use crate::store::Store;
 const NOT_FOUND_HINT: &str = "the agent is not running: specify a local container and the other end's IP address, or run the trace on another host";
 
 /// The state that a stopped agent left on the host.
-pub struct Alone {
+pub struct OfflineTracer {
     node: Node,
     run_dir: PathBuf,
     /// The kernel state of the networks that have local endpoints.
     networks: BTreeMap<NetworkId, ObservedNamespace>,
 }
 
-impl Alone {
+impl OfflineTracer {
     /// Reads the state file and the kernel state.
     pub async fn read(places: RuntimeInfo) -> anyhow::Result<Self> {
         let RuntimeInfo { name, advertise, state, run_dir, namespace } = places;
@@ -192,9 +192,9 @@ impl Alone {
         let far = async {
             let End::Container(other) = other else { return walk.outside().await };
             if let Some(beside) = self.node.endpoints().get(other.endpoint) {
-                return Far::Here(beside.mac);
+                return PeerLocation::Here(beside.mac);
             }
-            Far::Elsewhere(Box::new(Elsewhere {
+            PeerLocation::Elsewhere(Box::new(Elsewhere {
                 host: other.host.clone(),
                 device: walk.device(to.first(), names::vxlan),
                 peer,

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use weft_agent_diagnostics::ping::{Families, Pace, Probe, Source};
+use weft_agent_diagnostics::ping::{Families, PingTiming, Probe, Source};
 use weft_agent_diagnostics::trace::side::{
-    Far, Inside, Kernel, Lookup, Outside, Seen, Underlay, judge,
+    PeerLocation, ContainerState, Kernel, Lookup, Outside, HostObservation, Underlay, judge,
 };
 use weft_agent_diagnostics::trace::{Loss, Ping, Side};
 use weft_api::Definition;
@@ -19,10 +19,10 @@ use weft_overlay::netlink::{Namespace, uplink};
 use super::container::{self, InterfaceId};
 
 /// Ping timing for the first attempt, and for the retry after an unexplained timeout.
-pub(super) const QUICK: Pace =
-    Pace { every: Duration::from_millis(100), give_up: Duration::from_millis(600) };
-pub(super) const SLOW: Pace =
-    Pace { every: Duration::from_millis(100), give_up: Duration::from_millis(1200) };
+pub(super) const QUICK: PingTiming =
+    PingTiming { every: Duration::from_millis(100), give_up: Duration::from_millis(600) };
+pub(super) const SLOW: PingTiming =
+    PingTiming { every: Duration::from_millis(100), give_up: Duration::from_millis(1200) };
 /// Extra delay after which a reply counts as lost.
 const LATE: Duration = Duration::from_millis(300);
 
@@ -50,7 +50,7 @@ pub(super) struct HostContext<'a> {
     /// The MTU of the network's containers.
     pub(super) size: u32,
     pub(super) kernel: Option<Kernel>,
-    pub(super) pace: Pace,
+    pub(super) pace: PingTiming,
 }
 
 /// The results of the probes.
@@ -66,7 +66,7 @@ impl Walk {
     pub(super) async fn take(
         &self,
         context: HostContext<'_>,
-        far: impl Future<Output = Far>,
+        far: impl Future<Output = PeerLocation>,
         lookup: impl Future<Output = Option<Lookup>>,
     ) -> Side {
         let sandbox = self.endpoint.sandbox.as_ref();
@@ -76,7 +76,7 @@ impl Walk {
         };
         let opened = match sandbox {
             Some(sandbox) => container::open(&sandbox.key),
-            None => Err(Inside::Nowhere),
+            None => Err(ContainerState::Nowhere),
         };
         let before = match &opened {
             Ok(namespace) => container::look(namespace, &placed, &self.to).await,
@@ -84,7 +84,7 @@ impl Walk {
         };
         let sent = self.send(&context, opened.as_ref().ok(), &before);
         let (sent, far, lookup) = tokio::join!(sent, far, lookup);
-        let mut seen = Seen {
+        let mut seen = HostObservation {
             host: self.host.clone(),
             name: self.endpoint.called(),
             addresses: self.own(),
@@ -101,23 +101,23 @@ impl Walk {
             // The probes have filled the neighbour table by now.
             seen.inside = container::look(namespace, &placed, &self.to).await;
         }
-        if let Far::Elsewhere(far) = &mut seen.far
+        if let PeerLocation::Elsewhere(far) = &mut seen.far
             && let Underlay::Encrypted { agreed, .. } = &mut far.underlay
         {
             *agreed |= sent.pings.iter().any(|ping| ping.time_us.is_some());
         }
         let hops = judge(&seen);
-        let is_silent = matches!(&seen.far, Far::Elsewhere(far) if far.underlay.is_silent());
+        let is_silent = matches!(&seen.far, PeerLocation::Elsewhere(far) if far.underlay.is_silent());
         let ProbeResults { pings, loss, answers_here, host_answers } = sent;
         let mtu = match &seen.inside {
-            Inside::Interface(interface) => Some(interface.mtu),
-            Inside::Nowhere | Inside::Gone | Inside::Hidden(_) | Inside::Bare => None,
+            ContainerState::Interface(interface) => Some(interface.mtu),
+            ContainerState::Nowhere | ContainerState::Gone | ContainerState::Hidden(_) | ContainerState::Bare => None,
         };
         Side { hops, pings, mtu, answers_here, host_answers, is_silent, deaf_at: None, loss }
     }
 
     /// Inspects the host's own egress.
-    pub(super) async fn outside(&self) -> Far {
+    pub(super) async fn outside(&self) -> PeerLocation {
         let host = Namespace::current().ok();
         let obstacles = match &host {
             Some(host) => uplink::obstacles(host).await.unwrap_or_default(),
@@ -128,7 +128,7 @@ impl Walk {
             Some(host) => ping(host, &self.to, None, QUICK).await,
             None => None,
         };
-        Far::Outside(Outside {
+        PeerLocation::Outside(Outside {
             is_internal: self.definition.internal,
             host_reaches: host_reaches.map(|pings| pings.iter().all(Ping::is_well)),
             obstacles: theirs.map(|one| one.chain).collect(),
@@ -157,11 +157,11 @@ impl Walk {
         &self,
         context: &HostContext<'_>,
         namespace: Option<&Namespace>,
-        inside: &Inside,
+        inside: &ContainerState,
     ) -> ProbeResults {
         let pace = context.pace;
         let size = match (inside, self.destination) {
-            (Inside::Interface(interface), Destination::Network(_)) => {
+            (ContainerState::Interface(interface), Destination::Network(_)) => {
                 Some(interface.mtu.min(context.size))
             }
             (_, _) => None,
@@ -209,7 +209,7 @@ impl Walk {
 
 /// Sends a small ping to each address, and a large one if `size` is given. Returns `None` if the
 /// process cannot open the sockets.
-async fn ping(from: &Namespace, to: &[IpAddr], size: Option<u32>, pace: Pace) -> Option<Vec<Ping>> {
+async fn ping(from: &Namespace, to: &[IpAddr], size: Option<u32>, pace: PingTiming) -> Option<Vec<Ping>> {
     let source = source(from, to)?;
     let small = to.iter().map(|ip| Probe::small(*ip));
     let large = size.iter().flat_map(|size| to.iter().map(|ip| Probe::full(*ip, *size)));
@@ -230,7 +230,7 @@ async fn ping(from: &Namespace, to: &[IpAddr], size: Option<u32>, pace: Pace) ->
 /// Sends a burst of pings and returns the number lost. Returns `None` for fewer than two, which may
 /// be coincidence, and for all, which means that the target ignores pings.
 async fn count_lost(from: &Namespace, to: IpAddr, wait: Duration) -> Option<usize> {
-    let once = Pace { every: wait, give_up: wait };
+    let once = PingTiming { every: wait, give_up: wait };
     let answers = source(from, &[to])?.round(&[Probe::small(to); Loss::OF], once).await;
     Some(answers.iter().filter(|answer| answer.is_none()).count())
         .filter(|lost| (2..Loss::OF).contains(lost))

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use weft_api::Stamp;
-use weft_names::{Behind, Inspection, Sandbox, View, ViewNetwork};
+use weft_names::{Upstream, Inspection, Sandbox, View, ViewNetwork};
 use weft_node::Node;
 use weft_node::endpoints::{Endpoint, PlacedBy};
 
 use super::DnsScope;
-use crate::engine_api::{Containers, Place};
+use crate::engine_api::{Containers, ContainerNetwork};
 
 /// The directory of `ip netns` namespaces.
 const NAMED_NAMESPACES: &str = "/run/netns";
@@ -18,7 +18,7 @@ const NAMED_NAMESPACES: &str = "/run/netns";
 pub(super) struct Joined {
     path: String,
     id: String,
-    behind: Behind,
+    behind: Upstream,
     network: ViewNetwork,
     is_internal: bool,
     stamp: Stamp,
@@ -30,9 +30,9 @@ impl Joined {
     pub(super) fn of(node: &Node, endpoint: &Endpoint, serves: DnsScope) -> Option<Self> {
         let sandbox = endpoint.sandbox.as_ref()?;
         let (behind, id) = match sandbox.placed_by {
-            PlacedBy::Engine if serves == DnsScope::AllButEngines => (Behind::Swarm, String::new()),
-            PlacedBy::Engine => (Behind::Engine, String::new()),
-            PlacedBy::Driver => (Behind::Host, sandbox.id.clone()),
+            PlacedBy::Engine if serves == DnsScope::AllButEngines => (Upstream::Swarm, String::new()),
+            PlacedBy::Engine => (Upstream::Engine, String::new()),
+            PlacedBy::Driver => (Upstream::Host, sandbox.id.clone()),
         };
         // A CNI runtime gives its containers their own `resolv.conf`.
         let netns = Path::new(&sandbox.key).strip_prefix(NAMED_NAMESPACES).ok();
@@ -44,7 +44,7 @@ impl Joined {
             network.subnets = definition.subnets.iter().map(|subnet| subnet.pool).collect();
         }
         // The engine's networks keep rank 0, before any that were attached by hand.
-        if behind == Behind::Host {
+        if behind == Upstream::Host {
             network.rank = sandbox.since_s.unwrap_or(1);
         }
         Some(Self {
@@ -61,7 +61,7 @@ impl Joined {
 
     /// Attachment order. For an engine, the best guess at its order before the inspection.
     fn order(&self) -> impl Ord + use<> {
-        let by_engine = self.behind != Behind::Host;
+        let by_engine = self.behind != Upstream::Host;
         let guess = by_engine.then(|| (self.is_internal, self.network.names.clone()));
         (self.network.rank, guess, self.stamp)
     }
@@ -93,20 +93,20 @@ pub(super) fn build(
 fn view(endpoints: &[Joined], containers: &Containers) -> View {
     let mut view = View::new(endpoints.iter().map(|one| one.network.clone()).collect());
     let (by_engine, by_hand): (Vec<&Joined>, Vec<&Joined>) =
-        endpoints.iter().partition(|one| one.behind == Behind::Engine);
+        endpoints.iter().partition(|one| one.behind == Upstream::Engine);
     let reports = by_engine.iter().map(|one| containers.report(one.engine_endpoint.as_ref()?));
-    let Some(reports) = reports.collect::<Option<Vec<&[Place]>>>() else {
+    let Some(reports) = reports.collect::<Option<Vec<&[ContainerNetwork]>>>() else {
         let is_unreadable = containers.is_unreadable;
         view.inspection = if is_unreadable { Inspection::Unavailable } else { Inspection::Pending };
         return view;
     };
-    let ours = |place: &Place| {
+    let ours = |place: &ContainerNetwork| {
         by_engine.iter().find(|one| one.engine_endpoint.as_ref() == Some(&place.endpoint))
     };
-    let mut places: Vec<&Place> = reports.first().copied().unwrap_or_default().iter().collect();
+    let mut places: Vec<&ContainerNetwork> = reports.first().copied().unwrap_or_default().iter().collect();
     // The engine sends queries to `--dns` servers from inside the container.
     let is_closed =
-        |place: &&Place| !place.has_dns && ours(place).is_some_and(|one| one.is_internal);
+        |place: &&ContainerNetwork| !place.has_dns && ours(place).is_some_and(|one| one.is_internal);
     view.is_internal = places.iter().all(is_closed) && by_hand.iter().all(|one| one.is_internal);
     places.retain(|place| place.has_names());
     places.sort_by_key(|place| place.search_order(ours(place).is_some()));

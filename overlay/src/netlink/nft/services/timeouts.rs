@@ -11,7 +11,7 @@ use std::{fs, io};
 
 use nix::errno::Errno;
 
-use super::Behind;
+use super::ServiceBackends;
 use crate::netlink::namespace::run_in;
 use crate::netlink::nft::message::{Attributes, Family, NftMessage, Tracked, find};
 use crate::netlink::nft::rule::Firewall;
@@ -61,7 +61,7 @@ pub(super) fn configure(namespace: &Namespace) -> Result<u32, NetlinkError> {
 pub(super) async fn renew(
     firewall: &mut Firewall,
     namespace: &Namespace,
-    backends: &Behind,
+    backends: &ServiceBackends,
     idle_seconds: u32,
 ) -> Result<Duration, NetlinkError> {
     // While a receive window is zero, the kernel applies its timeout for retransmissions.
