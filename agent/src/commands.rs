@@ -65,8 +65,9 @@ where
         Ok(invocation) => invocation,
         Err(error) if error.use_stderr() && arguments.iter().any(|word| may_be_token(word)) => {
             // The error from clap would print the token.
-            let failure = Failure::usage("a join token is a secret and must not be passed as an argument")
-                .with_hint("use `weft join --token-file FILE ADDR`, or standard input");
+            let failure =
+                Failure::usage("a join token is a secret and must not be passed as an argument")
+                    .with_hint("use `weft join --token-file FILE ADDR`, or standard input");
             output::print_failure(&failure);
             return ExitCode::from(failure.code());
         }

@@ -77,7 +77,8 @@ impl Fixture {
     /// Adds an attachment to the cache.
     fn attached(&self, network: &str, id: &str, netns: &str) {
         let list = conf_list_from_bytes(list(network, "1.1.0").to_string().as_bytes()).unwrap();
-        let cni = CniConfig::with_cache_dir(Vec::new(), self.path("cache"), Some(Arc::new(StubExec)));
+        let cni =
+            CniConfig::with_cache_dir(Vec::new(), self.path("cache"), Some(Arc::new(StubExec)));
         let mut rt = RuntimeConf::new(id, netns, "eth0");
         rt.args = vec![("MADE".to_owned(), "so".to_owned())];
         cni.add_network_list(&list, &rt).unwrap();
@@ -409,13 +410,21 @@ fn invalid_add_is_refused_before_any_plugin_runs() {
     assert!(stderr_text.contains("bad.conflist` cannot be used: "), "{stderr_text}");
     // One file that is malformed does not hide the others.
     fixture.fails("add green --netns /nonexistent", 1, "`/nonexistent` does not exist");
-    fixture.fails("add green --netns /proc/version", 1, "`/proc/version` is not a network namespace");
+    fixture.fails(
+        "add green --netns /proc/version",
+        1,
+        "`/proc/version` is not a network namespace",
+    );
     fixture.fails(&format!("add green --netns {EXISTING}"), 1, "is the host's own network");
     fixture.fails("add green --container-id web", 2, "no namespace is given");
     fixture.fails("add --conf /nonexistent --netns web", 2, "`/nonexistent` cannot be used");
     let bad = fixture.path("net.d/bad.conflist").display().to_string();
     fixture.fails(&format!("add --conf {bad} --netns web"), 2, "bad.conflist` cannot be used");
     fixture.attached("green", "web", EXISTING);
-    fixture.fails(&format!("add green --netns {EXISTING}"), 1, "has `eth0` of `web` attached already");
+    fixture.fails(
+        &format!("add green --netns {EXISTING}"),
+        1,
+        "has `eth0` of `web` attached already",
+    );
     assert!(fixture.asked().is_empty());
 }

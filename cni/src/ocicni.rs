@@ -198,7 +198,10 @@ pub trait CniPlugin: Send + Sync {
     ///
     /// # Errors
     /// A plugin's error, [`Error::Loopback`], [`Error::Namespace`], [`Error::NoInterface`].
-    fn get_pod_network_status<'a>(&'a self, pod: &'a PodNetwork) -> ResultFuture<'a, Vec<NetResult>>;
+    fn get_pod_network_status<'a>(
+        &'a self,
+        pod: &'a PodNetwork,
+    ) -> ResultFuture<'a, Vec<NetResult>>;
 
     /// Removes the attachments of all pods except `valid_pods`, on every configured network. Other
     /// pod operations wait until it finishes.
@@ -351,7 +354,10 @@ impl CniPlugin for Ocicni {
         Box::pin(self.engine.tear_down(pod))
     }
 
-    fn get_pod_network_status<'a>(&'a self, pod: &'a PodNetwork) -> ResultFuture<'a, Vec<NetResult>> {
+    fn get_pod_network_status<'a>(
+        &'a self,
+        pod: &'a PodNetwork,
+    ) -> ResultFuture<'a, Vec<NetResult>> {
         Box::pin(self.engine.pod_status(pod))
     }
 

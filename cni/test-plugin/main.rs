@@ -201,7 +201,8 @@ impl Noop {
 impl Plugin for Noop {
     fn versions(&self) -> PluginInfo {
         let versions = self.debug.get("ReportVersionSupport").and_then(Value::as_array);
-        let versions: Vec<&str> = versions.into_iter().flatten().filter_map(Value::as_str).collect();
+        let versions: Vec<&str> =
+            versions.into_iter().flatten().filter_map(Value::as_str).collect();
         if versions.is_empty() {
             // Include an unknown version, to check that callers tolerate it.
             return PluginInfo::supports(std::iter::once("0.-42.0").chain(cni::version::ALL));

@@ -1,3 +1,3 @@
 //! Released names of renamed items. Each is re-exported at its released path.
 
-pub use crate::{ReturnReason as Fate};
+pub use crate::ReturnReason as Fate;

@@ -71,11 +71,11 @@ mod record;
 mod request;
 mod space;
 
-pub use compat::*;
 pub use allocation::join_allocations;
+pub use compat::*;
 pub use error::{Error, RestoreError, Shortage};
 pub use machine::{Config, Counters, Holding, Ipam, Local};
 pub use output::{Alarm, FactKind, Output, Reason};
 pub use ranges::{JoinError, Span, join_ranges, read_ranges};
-pub use request::{Block, BlockWant, ReturnReason, Granted, Purpose, Request, Ticket, Want};
+pub use request::{Block, BlockWant, Granted, Purpose, Request, ReturnReason, Ticket, Want};
 pub use space::{BlockPool, ClusterPools, Space};

@@ -325,7 +325,14 @@ impl Ipam {
         self.pools.get_mut(&space)
     }
 
-    fn start_reuse_delay(&mut self, space: Space, low: u128, high: u128, cause: Cause, now: Instant) {
+    fn start_reuse_delay(
+        &mut self,
+        space: Space,
+        low: u128,
+        high: u128,
+        cause: Cause,
+        now: Instant,
+    ) {
         let until = now + self.config.rest;
         if let Some(pool) = self.pools.get_mut(&space) {
             pool.start_reuse_delay(low, high, ReuseDelay { until, cause }, &mut self.out);

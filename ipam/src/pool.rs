@@ -165,7 +165,8 @@ impl Pool {
         let (first, last) = self.space.usable();
         let cut = ranges.iter().map(|&(low, high)| (low.max(first), high.min(last)));
         let reuse_delays = cut.flat_map(|(low, high)| self.rest.within(low, high));
-        let open = reuse_delays.filter_map(|(l, h, rest)| Some((rest.until, self.unbound_in(l, h)?)));
+        let open =
+            reuse_delays.filter_map(|(l, h, rest)| Some((rest.until, self.unbound_in(l, h)?)));
         open.min().map(|(_, at)| at)
     }
 

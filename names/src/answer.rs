@@ -8,7 +8,7 @@ use simple_dns::{
     CLASS, Name, OPCODE, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, ResourceRecord, TYPE,
 };
 
-use crate::zone::{Zone, InNetwork};
+use crate::zone::{InNetwork, Zone};
 
 /// The TTL of responses, in seconds. It is short because a container can exit at any time.
 const TTL_S: u32 = 1;
@@ -337,11 +337,7 @@ mod tests {
         assert_eq!(answers("web", TYPE::A), texts(&["10.1.0.1", "10.1.0.2"]));
         assert_eq!(answers("Web-2.blue", TYPE::A), texts(&["10.1.0.2"]));
         assert_eq!(answers("web", TYPE::AAAA), texts(&["fd00::1"]));
-        assert_eq!(
-            answers("web-2", TYPE::AAAA),
-            texts(&[]),
-            "NODATA, without forwarding"
-        );
+        assert_eq!(answers("web-2", TYPE::AAAA), texts(&[]), "NODATA, without forwarding");
         assert_eq!(answers("web", TYPE::MX), texts(&[]));
         assert_eq!(answers("2.0.1.10.in-addr.arpa", TYPE::PTR), texts(&["web-2.blue"]));
         let v6 = format!("1.{}0.0.d.f.ip6.arpa", "0.".repeat(27));

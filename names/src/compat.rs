@@ -6,7 +6,10 @@ use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NetworkId};
 
 use crate::{ContainerRecord, Directory, Host, Sandbox, ServiceRecord, Update};
-pub use crate::{Zone as Book, ContainerRecord as Called, ServiceRecord as Served, Upstream as Behind, Querier as Asker};
+pub use crate::{
+    ContainerRecord as Called, Querier as Asker, ServiceRecord as Served, Upstream as Behind,
+    Zone as Book,
+};
 
 /// The released form of [`Update`], which documents the variants.
 #[expect(missing_docs, reason = "documented on the successor")]
@@ -109,7 +112,12 @@ mod tests {
             Told::Anew,
             Told::Whole,
             Told::Partly,
-            Told::Container { network, endpoint, called: ContainerRecord::default(), is_away: true },
+            Told::Container {
+                network,
+                endpoint,
+                called: ContainerRecord::default(),
+                is_away: true,
+            },
             Told::Away { network, endpoint, is_away: true },
             Told::Gone { network, endpoint },
             Told::Others { set: "own".to_owned(), names: ["db".to_owned()].into() },

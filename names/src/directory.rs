@@ -11,7 +11,7 @@ use crate::answer::{Querier, Transport, answer, asked_name, deny_below, respond}
 use crate::search::{Identities, Search};
 use crate::update::Update;
 use crate::view::{View, ViewNetwork};
-use crate::zone::{Zone, InNetwork};
+use crate::zone::{InNetwork, Zone};
 
 /// The upstream for names that do not belong to a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -228,7 +228,8 @@ impl Directory {
     pub fn is_nobodys(&self, query: &[u8], sandbox: &str) -> bool {
         let sandbox = self.sandboxes.get(sandbox);
         asked_name(query).is_some_and(|name| {
-            !name.contains('.') && !sandbox.is_some_and(|sandbox| self.is_engine_name(sandbox, &name))
+            !name.contains('.')
+                && !sandbox.is_some_and(|sandbox| self.is_engine_name(sandbox, &name))
         })
     }
 

@@ -15,8 +15,8 @@ mod zone;
 
 pub use answer::{Querier, Transport, answer, deny, fail};
 pub use compat::*;
-pub use directory::{Upstream, Directory, Host, Sandbox};
+pub use directory::{Directory, Host, Sandbox, Upstream};
 pub use query::{addresses, ask, unqualify};
 pub use update::Update;
 pub use view::{Inspection, View, ViewNetwork};
-pub use zone::{Zone, ContainerRecord, InNetwork, ServiceRecord, TASKS};
+pub use zone::{ContainerRecord, InNetwork, ServiceRecord, TASKS, Zone};

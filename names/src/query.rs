@@ -51,7 +51,7 @@ mod tests {
     use weft_api::{EndpointId, NetworkId};
 
     use super::*;
-    use crate::{Querier, Zone, ContainerRecord, InNetwork, Transport, answer, fail};
+    use crate::{ContainerRecord, InNetwork, Querier, Transport, Zone, answer, fail};
 
     #[test]
     fn query_and_response_round_trip() {

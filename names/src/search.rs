@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use weft_api::{EndpointId, NetworkId};
 
 use crate::view::View;
-use crate::zone::{Zone, Selection};
+use crate::zone::{Selection, Zone};
 
 type Endpoint = (NetworkId, EndpointId);
 

@@ -109,7 +109,9 @@ impl Zone {
         for address in &called.addresses {
             names.by_address.entry(*address).or_default().insert(endpoint);
         }
-        names.entries.insert(endpoint, Entry { called, is_unreachable: false, is_unconfirmed: false });
+        names
+            .entries
+            .insert(endpoint, Entry { called, is_unreachable: false, is_unconfirmed: false });
     }
 
     /// Removes a container's record.
@@ -136,7 +138,8 @@ impl Zone {
     /// name.
     pub fn set_away(&mut self, network: NetworkId, endpoint: EndpointId, is_unreachable: bool) {
         let Some(entry) = self.entry_mut(network, endpoint) else { return };
-        let changes_backends = entry.is_unreachable != is_unreachable && !entry.called.serves.is_empty();
+        let changes_backends =
+            entry.is_unreachable != is_unreachable && !entry.called.serves.is_empty();
         entry.is_unreachable = is_unreachable;
         self.shifts += u64::from(changes_backends);
     }
@@ -167,7 +170,8 @@ impl Zone {
     pub fn all(&self) -> impl Iterator<Item = (NetworkId, EndpointId, &ContainerRecord, bool)> {
         self.networks.iter().flat_map(|(network, names)| {
             let entries = names.entries.iter();
-            entries.map(|(endpoint, entry)| (*network, *endpoint, &entry.called, entry.is_unreachable))
+            entries
+                .map(|(endpoint, entry)| (*network, *endpoint, &entry.called, entry.is_unreachable))
         })
     }
 
@@ -284,7 +288,9 @@ impl Names {
         all: impl Iterator<Item = &'e EndpointId>,
     ) -> BTreeSet<EndpointId> {
         let (sure, unsure): (BTreeSet<EndpointId>, _) = all.copied().partition(|endpoint| {
-            self.entries.get(endpoint).is_some_and(|entry| !entry.is_unreachable && !entry.is_unconfirmed)
+            self.entries
+                .get(endpoint)
+                .is_some_and(|entry| !entry.is_unreachable && !entry.is_unconfirmed)
         });
         if sure.is_empty() { unsure } else { sure }
     }
@@ -295,7 +301,11 @@ impl Names {
     }
 }
 
-pub(crate) fn remove_from_index<K: Ord, E: Ord>(index: &mut BTreeMap<K, BTreeSet<E>>, key: &K, endpoint: E) {
+pub(crate) fn remove_from_index<K: Ord, E: Ord>(
+    index: &mut BTreeMap<K, BTreeSet<E>>,
+    key: &K,
+    endpoint: E,
+) {
     if let Some(all) = index.get_mut(key) {
         all.remove(&endpoint);
         if all.is_empty() {
@@ -313,7 +323,11 @@ mod tests {
 
     fn called(names: &[&str], address: &str) -> ContainerRecord {
         let names = names.iter().map(ToString::to_string).collect();
-        ContainerRecord { names, addresses: vec![address.parse().unwrap()], ..ContainerRecord::default() }
+        ContainerRecord {
+            names,
+            addresses: vec![address.parse().unwrap()],
+            ..ContainerRecord::default()
+        }
     }
 
     fn id(number: u8) -> EndpointId {

@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use weft_api::{EndpointId, NetworkId};
 use weft_names::{
-    Upstream, ContainerRecord, Directory, Inspection, Sandbox, ServiceRecord, Transport, Update, View, ViewNetwork,
+    ContainerRecord, Directory, Inspection, Sandbox, ServiceRecord, Transport, Update, Upstream,
+    View, ViewNetwork,
 };
 
 const PLAIN: u8 = 1;

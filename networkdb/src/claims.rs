@@ -40,7 +40,7 @@ pub use message::{ClaimBody, ClaimId, Origin, Reach};
 #[cfg(test)]
 pub(crate) use message::{Refusal, Verdict};
 pub use outcome::{ClaimError, Outcome};
-pub(crate) use view::{Standing, RotationStatus, View};
+pub(crate) use view::{RotationStatus, Standing, View};
 
 /// Durations of the claim protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -143,9 +143,7 @@ pub enum JoinRefusal {
     #[error("peers know boot {} of this node: its disk was rolled back or cloned", .0.counter)]
     RolledBack(Boot),
     /// The seed accepts none of the joining node's keys.
-    #[error(
-        "the cluster does not accept this key: it was rotated out, or the token is wrong"
-    )]
+    #[error("the cluster does not accept this key: it was rotated out, or the token is wrong")]
     WrongKey,
 }
 

@@ -7,12 +7,17 @@ use weft_networkdb::{
     JoinRefusal, KeyRing, MemberEvent, RolledBackBy, StreamId, TableEvent, WatchId,
 };
 
+pub use crate::ReservationRequest as Book;
 use crate::endpoints::{Answer, Call, Operation, OperationId};
 use crate::{Effect, Node};
-pub use crate::ReservationRequest as Book;
 
 pub(crate) mod endpoints {
-pub use crate::endpoints::{Reservation as Booking, EgressProvider as WayOutBy, Operation as Work, OperationId as WorkId, AddressPlan as Wanted, FamilyPolicy as Unasked, AddressRequest as Ask, SetupMode as Taken, ReservationState as Standing, EndpointCommand as Order};
+    pub use crate::endpoints::{
+        AddressPlan as Wanted, AddressRequest as Ask, EgressProvider as WayOutBy,
+        EndpointCommand as Order, FamilyPolicy as Unasked, Operation as Work,
+        OperationId as WorkId, Reservation as Booking, ReservationState as Standing,
+        SetupMode as Taken,
+    };
 }
 
 /// The released form of [`Effect`], which documents the variants.

@@ -8,10 +8,10 @@ use std::time::Instant;
 use ipnetwork::IpNetwork;
 use weft_api::control::{NetworkCreate, SubnetRequest};
 use weft_api::{Definition, NetworkId, Stamp, Subnet, Vni};
-use weft_ipam::{Block, BlockWant, ReturnReason, Granted};
+use weft_ipam::{Block, BlockWant, Granted, ReturnReason};
 use weft_networkdb::{Origin, Outcome};
 
-use crate::endpoints::{Requester, Call, Refusal, Reply};
+use crate::endpoints::{Call, Refusal, Reply, Requester};
 use crate::host_routes::{self, Reach};
 use crate::node::Node;
 

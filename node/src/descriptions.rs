@@ -28,14 +28,17 @@ impl Node {
 
     /// Describes which node has outdated keys and must rejoin.
     pub(crate) fn outdated(&self, who: Outdated) -> String {
-        let rejoin = "run `weft token -o FILE` on a live member, then `weft join --token-file FILE ADDR`";
+        let rejoin =
+            "run `weft token -o FILE` on a live member, then `weft join --token-file FILE ADDR`";
         match who {
             Outdated::This(node) => format!(
-                "member `{}` accepts none of this node's keys: the cluster key was rotated while this node was unreachable; {rejoin} here, which keeps its endpoints",
+                "member `{}` accepts none of this node's keys: the cluster key was rotated \
+                 while this node was unreachable; {rejoin} here, which keeps its endpoints",
                 self.member_name(node)
             ),
             Outdated::Other(node) => format!(
-                "member `{}` accepts none of the cluster's keys: they were rotated while it was unreachable; {rejoin} there, which keeps its endpoints",
+                "member `{}` accepts none of the cluster's keys: they were rotated while it was \
+                 unreachable; {rejoin} there, which keeps its endpoints",
                 self.member_name(node)
             ),
         }

@@ -19,16 +19,19 @@ use weft_api::{EndpointId, Mac, NetworkId};
 use weft_ipam::Ticket;
 
 pub use crate::compat::endpoints::*;
-pub use addresses::{AddressRequest, FamilyPolicy, AddressPlan};
+pub use addresses::{AddressPlan, AddressRequest, FamilyPolicy};
 pub use container::Container;
 pub use engine::{
-    AllocatedBy, AttachedFor, Reservation, Choice, EngineEndpoint, Hold, ReservationState, EgressProvider,
+    AllocatedBy, AttachedFor, Choice, EgressProvider, EngineEndpoint, Hold, Reservation,
+    ReservationState,
 };
-pub use lifecycle::{Answer, Call, End, Leave, Make, EndpointCommand, Place, Refusal, Reply, Stage};
-pub use operation::{Done, Outcome, SetupMode, Operation, OperationId};
+pub use lifecycle::{
+    Answer, Call, End, EndpointCommand, Leave, Make, Place, Refusal, Reply, Stage,
+};
+pub use operation::{Done, Operation, OperationId, Outcome, SetupMode};
 pub use record::{Endpoint, PlacedBy, Sandbox};
 
-pub(crate) use lifecycle::{Transition, JoinTarget, Lifecycle, Step, Wait};
+pub(crate) use lifecycle::{JoinTarget, Lifecycle, Step, Transition, Wait};
 pub(crate) use network::{DriverState, Usage, User};
 
 use crate::definitions::BlockRequest;

@@ -34,7 +34,7 @@ pub use definitions::first_host;
 pub use effect::Effect;
 pub use hostnames::{HOSTNAMES_TABLE, Hostnames, SERVES_MAX};
 pub use node::{AGENTS_CHANNEL, Node, NodeConfig, RestoreError};
-pub use reservations::{ReservationRequest, Expired};
+pub use reservations::{Expired, ReservationRequest};
 
 /// The type of networks that the planner serves: the built-in driver's name.
 pub const NETWORK_TYPE: &str = Definition::OVERLAY;

@@ -13,7 +13,7 @@ use weft_networkdb::{
 
 use crate::definitions::Draft;
 use crate::effect::Effect;
-use crate::endpoints::{Requester, Due, Endpoints, is_own};
+use crate::endpoints::{Due, Endpoints, Requester, is_own};
 use crate::{counters, descriptions, joins};
 
 /// The channel of ipam's messages between nodes.

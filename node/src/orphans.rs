@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use weft_api::{EndpointId, NetworkId};
-use weft_ipam::{ReturnReason, Purpose};
+use weft_ipam::{Purpose, ReturnReason};
 use weft_networkdb::Entry;
 use weft_overlay::PEER_TABLE;
 

@@ -11,7 +11,8 @@ use weft_api::{EndpointId, Mac, NetworkId, Subnet};
 use weft_ipam::{Granted, Purpose, Request, Space, Want};
 
 use crate::endpoints::{
-    AllocatedBy, Requester, Reservation, Call, Choice, Endpoint, Make, Refusal, Reply, ReservationState,
+    AllocatedBy, Call, Choice, Endpoint, Make, Refusal, Reply, Requester, Reservation,
+    ReservationState,
 };
 use crate::holders;
 use crate::node::Node;

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use weft_api::{EndpointId, NetworkId};
 
 use crate::endpoints::{
-    AttachedFor, Call, Transition, Due, Endpoint, JoinTarget, Hold, Lifecycle, EndpointCommand, Refusal, Reply, Stage, Step,
-    SetupMode, User, Operation,
+    AttachedFor, Call, Due, Endpoint, EndpointCommand, Hold, JoinTarget, Lifecycle, Operation,
+    Refusal, Reply, SetupMode, Stage, Step, Transition, User,
 };
 use crate::node::Node;
 
@@ -98,15 +98,22 @@ impl Node {
     }
 
     /// Completes an endpoint's restore, successful or not, by publishing its ports if it is joined.
-    pub(crate) fn endpoint_restored(&mut self, endpoint: Endpoint, transition: Transition, now: Instant) {
+    pub(crate) fn endpoint_restored(
+        &mut self,
+        endpoint: Endpoint,
+        transition: Transition,
+        now: Instant,
+    ) {
         let (id, network) = (endpoint.id, endpoint.network);
         let stage = self.endpoints.life(id).map_or(Stage::Gone, |life| life.stage);
         let has_entered = stage == Stage::Joined && transition.rollback_to < Stage::Joined;
         let ports = endpoint.engine.as_ref().and_then(|engine| engine.published.clone());
         if let Some(ports) = ports.filter(|_| has_entered) {
             let work = Operation::Publish { endpoint: Box::new(endpoint), ports };
-            let publishing =
-                Transition { taken: SetupMode::Again, ..self.run_in_place(id, Step::Publish, work, None) };
+            let publishing = Transition {
+                taken: SetupMode::Again,
+                ..self.run_in_place(id, Step::Publish, work, None)
+            };
             if let Some(life) = self.endpoints.life_mut(id) {
                 life.transition = Some(publishing);
             }
@@ -124,7 +131,8 @@ impl Node {
 
     /// Retries an endpoint's restore, unless its state has changed since.
     pub(crate) fn retry_restore(&mut self, id: EndpointId) {
-        let is_unrestored = |life: &&Lifecycle| life.stage < Stage::Made && life.endpoint.sandbox.is_some();
+        let is_unrestored =
+            |life: &&Lifecycle| life.stage < Stage::Made && life.endpoint.sandbox.is_some();
         if self.endpoints.life(id).filter(is_unrestored).is_some() {
             self.queue(id, EndpointCommand::Resume { lost: false }, None);
         }

@@ -20,8 +20,9 @@ use weft_overlay::PEER_TABLE;
 use crate::HOSTNAMES_TABLE;
 use crate::effect::Effect;
 use crate::endpoints::{
-    Answer, Call, Transition, Done, End, Endpoint, Endpoints, JoinTarget, Leave, Lifecycle, Make, EndpointCommand, Outcome,
-    PlacedBy, Refusal, Reply, Stage, Step, Subject, SetupMode, Wait, Operation, OperationId,
+    Answer, Call, Done, End, Endpoint, EndpointCommand, Endpoints, JoinTarget, Leave, Lifecycle,
+    Make, Operation, OperationId, Outcome, PlacedBy, Refusal, Reply, SetupMode, Stage, Step,
+    Subject, Transition, Wait,
 };
 use crate::node::Node;
 
@@ -38,7 +39,13 @@ impl Node {
     }
 
     /// Queues a command for an endpoint. It runs after the earlier commands have finished.
-    pub fn order(&mut self, id: EndpointId, order: EndpointCommand, call: Option<Call>, now: Instant) {
+    pub fn order(
+        &mut self,
+        id: EndpointId,
+        order: EndpointCommand,
+        call: Option<Call>,
+        now: Instant,
+    ) {
         self.queue(id, order, call);
         self.settle(now);
     }
@@ -247,10 +254,18 @@ impl Node {
 
     /// Starts the next command. It fails immediately if it is invalid, and succeeds immediately if
     /// there is nothing to do.
-    fn start_command(&mut self, id: EndpointId, order: EndpointCommand, call: Option<Call>, now: Instant) {
+    fn start_command(
+        &mut self,
+        id: EndpointId,
+        order: EndpointCommand,
+        call: Option<Call>,
+        now: Instant,
+    ) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
         let begun = match order {
-            EndpointCommand::Make(make) if life.is_persisted => check_matches(&life.endpoint, &make).map(|()| None),
+            EndpointCommand::Make(make) if life.is_persisted => {
+                check_matches(&life.endpoint, &make).map(|()| None)
+            }
             EndpointCommand::Make(mut make) => {
                 let place = make.place.take();
                 let goal = if place.is_some() { Stage::Joined } else { Stage::Made };
@@ -287,7 +302,12 @@ impl Node {
             EndpointCommand::Resume { lost } => Ok(self.restore_endpoint(id, lost, call)),
             EndpointCommand::Publish(ports) => {
                 let endpoint = Box::new(life.endpoint.clone());
-                Ok(Some(self.run_in_place(id, Step::Publish, Operation::Publish { endpoint, ports }, call)))
+                Ok(Some(self.run_in_place(
+                    id,
+                    Step::Publish,
+                    Operation::Publish { endpoint, ports },
+                    call,
+                )))
             }
             EndpointCommand::Unpublish => {
                 let published = life.endpoint.engine.as_mut().and_then(|of| of.published.take());
@@ -481,7 +501,11 @@ fn join(
     }
 }
 
-fn leave_of(life: &mut Lifecycle, leave: Leave, call: Option<Call>) -> Result<Option<Transition>, Refusal> {
+fn leave_of(
+    life: &mut Lifecycle,
+    leave: Leave,
+    call: Option<Call>,
+) -> Result<Option<Transition>, Refusal> {
     let name = || life.endpoint.name.clone();
     match (leave, &life.endpoint.sandbox) {
         (Leave::Any | Leave::Lost | Leave::Vanished(_), None) => return Ok(None),

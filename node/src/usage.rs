@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use weft_api::{EndpointId, NetworkId};
 
 use crate::endpoints::{
-    Answer, AttachedFor, Call, Due, Hold, DriverState, Outcome, Refusal, Reply, Subject, Usage, User,
-    Operation,
+    Answer, AttachedFor, Call, DriverState, Due, Hold, Operation, Outcome, Refusal, Reply, Subject,
+    Usage, User,
 };
 use crate::node::Node;
 
@@ -110,7 +110,9 @@ impl Node {
     /// Keeps a network for the next container. Returns `false` if the driver has not created it.
     pub(crate) fn linger(&mut self, network: NetworkId, now: Instant) -> bool {
         let usage = self.endpoints.usages.get_mut(&network);
-        let Some(usage) = usage.filter(|usage| usage.known == DriverState::Created) else { return false };
+        let Some(usage) = usage.filter(|usage| usage.known == DriverState::Created) else {
+            return false;
+        };
         let until = now + LINGER_TIME;
         usage.kept_until = Some(until);
         self.endpoints.due.insert((until, Due::Network(network)));
@@ -135,7 +137,9 @@ impl Node {
         usage.pending_answers.extend(call.map(|call| (call, answer)));
         if in_use {
             let pending_answers = std::mem::take(&mut usage.pending_answers);
-            return pending_answers.into_iter().for_each(|(call, answer)| self.answer(Some(call), answer));
+            return pending_answers
+                .into_iter()
+                .for_each(|(call, answer)| self.answer(Some(call), answer));
         }
         if usage.known == DriverState::Created {
             usage.known = DriverState::Deleting;
@@ -143,7 +147,12 @@ impl Node {
         }
     }
 
-    pub(crate) fn network_operation_done(&mut self, network: NetworkId, outcome: Outcome, now: Instant) {
+    pub(crate) fn network_operation_done(
+        &mut self,
+        network: NetworkId,
+        outcome: Outcome,
+        now: Instant,
+    ) {
         let Some(usage) = self.endpoints.usages.get_mut(&network) else { return };
         let waiting = std::mem::take(&mut usage.waiting);
         match (usage.known, outcome) {

@@ -8,10 +8,10 @@ use weft_api::{Boot, ClusterId, Definition, EndpointId, Mac, NodeId, Space, Writ
 use weft_ipam::{BlockPool, ClusterPools};
 use weft_networkdb::{Key, KeyRing};
 use weft_node::endpoints::{
-    AllocatedBy, Answer, Call, Container, Done, End, EngineEndpoint, Leave, Make, EndpointCommand, Place,
-    PlacedBy, Refusal, Reply, FamilyPolicy, AddressPlan, Operation,
+    AddressPlan, AllocatedBy, Answer, Call, Container, Done, End, EndpointCommand, EngineEndpoint,
+    FamilyPolicy, Leave, Make, Operation, Place, PlacedBy, Refusal, Reply,
 };
-use weft_node::{ReservationRequest, Effect, HOSTNAMES_TABLE, Hostnames, Node, NodeConfig};
+use weft_node::{Effect, HOSTNAMES_TABLE, Hostnames, Node, NodeConfig, ReservationRequest};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -201,7 +201,8 @@ fn make(definition: &Definition, id: u8) -> Make {
         id: EndpointId::from_bytes([id; 16]),
         network: definition.id,
         name: Some(format!("e{id}")),
-        addresses: AddressPlan::of(definition, &[], &[], FamilyPolicy::Given).expect("nothing is asked for"),
+        addresses: AddressPlan::of(definition, &[], &[], FamilyPolicy::Given)
+            .expect("nothing is asked for"),
         mac: None,
         options: BTreeMap::new(),
         engine: None,
@@ -231,8 +232,8 @@ fn of_engine(definition: &Definition, id: u8, addresses: &[std::net::IpAddr]) ->
         named: Vec::new(),
         published: None,
     };
-    let addresses =
-        AddressPlan::of(definition, addresses, &[], FamilyPolicy::LeftOut).expect("addresses of the network");
+    let addresses = AddressPlan::of(definition, addresses, &[], FamilyPolicy::LeftOut)
+        .expect("addresses of the network");
     Make { addresses, engine: Some(engine), place: None, ..make(definition, id) }
 }
 
@@ -261,7 +262,8 @@ fn deletion_undoes_each_step_of_creation() {
     assert!(endpoint.address.is_some() && endpoint.mac.is_some() && endpoint.sandbox.is_some());
     assert_eq!(host.free(), free - 1);
     host.operations.clear();
-    let apart = host.ask(|node, call, now| node.order(id, EndpointCommand::End(End::Apart), Some(call), now));
+    let apart = host
+        .ask(|node, call, now| node.order(id, EndpointCommand::End(End::Apart), Some(call), now));
     assert!(matches!(apart, Some(Err(Refusal::Joined(..)))), "{apart:?}");
     let end = EndpointCommand::End(End::Always);
     assert_eq!(
@@ -445,7 +447,12 @@ fn an_endpoint_is_found_by_its_names_while_it_is_in_a_sandbox() {
     host.ask(|node, call, now| node.make_endpoint(make(&blue, 1), call, now));
     assert_eq!(called(&host), [["e1"]]);
     host.ask(|node, call, now| {
-        node.order(EndpointId::from_bytes([1; 16]), EndpointCommand::End(End::Always), Some(call), now);
+        node.order(
+            EndpointId::from_bytes([1; 16]),
+            EndpointCommand::End(End::Always),
+            Some(call),
+            now,
+        );
     });
     let order = |host: &mut Host, order: EndpointCommand| {
         let done = host.ask(|node, call, now| node.order(id, order, Some(call), now));

@@ -17,30 +17,30 @@ pub(crate) mod nft {
 
 #[cfg(feature = "netlink")]
 pub(crate) mod fast_path {
-pub use crate::netlink::fast_path::{LocalVtep as Own};
+    pub use crate::netlink::fast_path::LocalVtep as Own;
 }
 
 #[cfg(feature = "netlink")]
 pub(crate) mod neighbour_tables {
-pub use crate::netlink::neighbour_tables::{LowThreshold as Low};
+    pub use crate::netlink::neighbour_tables::LowThreshold as Low;
 }
 
 #[cfg(feature = "netlink")]
 pub(crate) mod neigh {
-pub use crate::netlink::neigh::{CachedNeighbour as Memory};
+    pub use crate::netlink::neigh::CachedNeighbour as Memory;
 }
 
 #[cfg(feature = "netlink")]
 pub(crate) mod traffic {
-pub use crate::netlink::traffic::{TunnelTraffic as Tunnelled};
+    pub use crate::netlink::traffic::TunnelTraffic as Tunnelled;
 }
 
 #[cfg(feature = "netlink")]
 pub(crate) mod dns_redirect {
-pub use crate::netlink::nft::dns_redirect::{DnsRedirect as Lookups};
+    pub use crate::netlink::nft::dns_redirect::DnsRedirect as Lookups;
 }
 
 #[cfg(feature = "netlink")]
 pub(crate) mod services {
-pub use crate::netlink::nft::services::{ServiceBackends as Behind};
+    pub use crate::netlink::nft::services::ServiceBackends as Behind;
 }

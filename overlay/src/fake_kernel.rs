@@ -158,7 +158,8 @@ impl FakeKernel {
 
     /// Reads all of Weft's kernel state.
     pub fn observe(&self) -> Observed {
-        let host_links = self.egress_links.keys().filter(|name| names::is_ours(name)).cloned().collect();
+        let host_links =
+            self.egress_links.keys().filter(|name| names::is_ours(name)).cloned().collect();
         let waiting = self.handed.values().filter(|pair| pair.taken.is_none());
         let handed = waiting.map(|pair| pair.host_link.clone()).collect();
         let published = self.published.clone();
@@ -222,7 +223,11 @@ impl FakeKernel {
     }
 
     /// Resolves the device of a neighbour entry: a VXLAN device, or its bridge if it floods.
-    fn neighbour_device(&mut self, namespace: &str, name: &str) -> Result<&mut ObservedVxlan, FakeError> {
+    fn neighbour_device(
+        &mut self,
+        namespace: &str,
+        name: &str,
+    ) -> Result<&mut ObservedVxlan, FakeError> {
         let there = &self.namespace(namespace)?.vxlans;
         let device = there.values().find(|device| device.shape.neighbours_on() == name);
         let device = device.map_or_else(|| name.to_owned(), |device| device.shape.name.clone());

@@ -81,7 +81,7 @@ mod segment;
 pub mod wireguard;
 
 pub use compat::FarEnd;
-pub use endpoint::{Addresses, DefaultRoute, ContainerEnd, Sandbox};
+pub use endpoint::{Addresses, ContainerEnd, DefaultRoute, Sandbox};
 pub use error::{PlanError, Refusal};
 pub use op::HandOver;
 pub use peer_db::{Claimant, Conflict, Subject};

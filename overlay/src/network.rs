@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use weft_api::{Definition, EndpointId, Mac, NetworkId};
 
-use crate::endpoint::{Addresses, DefaultRoute, Endpoint, ContainerEnd, Sandbox};
+use crate::endpoint::{Addresses, ContainerEnd, DefaultRoute, Endpoint, Sandbox};
 use crate::error::PlanError;
 use crate::mtu::{self, Families};
 use crate::names;
@@ -340,7 +340,8 @@ impl Programmer<'_> {
     pub(crate) fn op(self, change: Change) -> KernelOp {
         let namespace = self.namespace.to_owned();
         let device = |index: SegmentIndex| self.segments[index].vxlan.name.clone();
-        let neighbour_device = |index: SegmentIndex| self.segments[index].vxlan.neighbours_on().to_owned();
+        let neighbour_device =
+            |index: SegmentIndex| self.segments[index].vxlan.neighbours_on().to_owned();
         match change {
             Change::SetFdb(at, entry) => {
                 KernelOp::ReplaceFdb { namespace, device: device(at), entry }

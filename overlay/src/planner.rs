@@ -542,7 +542,8 @@ impl Planner {
     pub fn vanished(&self, observed: &Observed) -> Vec<(NetworkId, EndpointId)> {
         let gone = self.networks.values().flat_map(|network| {
             let there = observed.namespaces.get(&network.namespace);
-            let handed = network.joined().filter(|(_, _, far)| matches!(far, ContainerEnd::Handed(_)));
+            let handed =
+                network.joined().filter(|(_, _, far)| matches!(far, ContainerEnd::Handed(_)));
             handed
                 .filter(move |(id, ..)| {
                     !there.is_some_and(|n| n.ports.contains_key(&names::port(*id)))

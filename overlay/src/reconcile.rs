@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_api::{EndpointId, NetworkId};
 
-use crate::endpoint::{Endpoint, ContainerEnd};
+use crate::endpoint::{ContainerEnd, Endpoint};
 use crate::names;
 use crate::network::Network;
 use crate::observed::{Observed, ObservedNamespace, ObservedPort};
@@ -197,7 +197,9 @@ fn remove_leftovers(built: &BTreeMap<&str, &Network>, observed: &Observed, repai
     let leftover = |name: &&String| names::is_ours(name) && !built.contains_key(name.as_str());
     for link in observed.host_links.iter().filter(leftover) {
         repair.drift(Kind::WayOut).stray += 1;
-        repair.ops.push(KernelOp::RemoveWayOut { namespace: link.clone(), way: egress_from_name(link) });
+        repair
+            .ops
+            .push(KernelOp::RemoveWayOut { namespace: link.clone(), way: egress_from_name(link) });
     }
     for (name, there) in observed.namespaces.iter().filter(|(name, _)| leftover(name)) {
         repair.drift(Kind::Namespace).stray += 1;
@@ -426,9 +428,11 @@ fn entries(
                         device: neighbour_device(),
                         entry,
                     },
-                    EntryChange::Remove(entry) => {
-                        KernelOp::RemoveNeighbour { namespace: namespace(), device: neighbour_device(), entry }
-                    }
+                    EntryChange::Remove(entry) => KernelOp::RemoveNeighbour {
+                        namespace: namespace(),
+                        device: neighbour_device(),
+                        entry,
+                    },
                 });
             },
         );
@@ -452,7 +456,8 @@ fn difference<E: Ord + Clone, K: Ord>(
 ) -> Drift {
     let mut drift = Drift::default();
     let mut there = observed.iter().peekable();
-    let stray = |entry: &E, drift: &mut Drift, emit: &mut dyn FnMut(EntryChange<E>)| match knowledge {
+    let stray = |entry: &E, drift: &mut Drift, emit: &mut dyn FnMut(EntryChange<E>)| match knowledge
+    {
         Knowledge::Complete => {
             drift.stray += 1;
             emit(EntryChange::Remove(entry.clone()));

@@ -17,8 +17,8 @@ use weft_overlay::observed::Observed;
 use weft_overlay::op::{FdbEntry, KernelOp, Neighbour, Place};
 use weft_overlay::publish::{Protocol, PublishedPort};
 use weft_overlay::{
-    Addresses, DefaultRoute, Event, ContainerEnd, HandOver, Host, Knowledge, PEER_TABLE, PeerRecord,
-    Planner, Repair, Sandbox, names,
+    Addresses, ContainerEnd, DefaultRoute, Event, HandOver, Host, Knowledge, PEER_TABLE,
+    PeerRecord, Planner, Repair, Sandbox, names,
 };
 
 /// One host's data plane, with a sandbox beside it.

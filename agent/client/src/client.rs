@@ -198,13 +198,12 @@ impl Client {
     pub async fn containers(&self, query: &ContainerQuery) -> Called<Vec<ContainerResource>> {
         let parameters = [("network", &query.network), ("name", &query.name)];
         let target =
-            parameters.into_iter().fold(
-                Target::new("/containers"),
-                |target, (key, value)| match value {
+            parameters.into_iter().fold(Target::new("/containers"), |target, (key, value)| {
+                match value {
                     Some(value) => target.query(key, value),
                     None => target,
-                },
-            );
+                }
+            });
         self.get(target).await
     }
 

@@ -179,7 +179,9 @@ impl Config {
             Some(MetricsAt::Socket(path)) => Some(path),
             Some(MetricsAt::Address(_)) | None => None,
         };
-        for path in docker.iter().map(|docker| &docker.socket).chain([&socket]).chain(metrics_socket) {
+        for path in
+            docker.iter().map(|docker| &docker.socket).chain([&socket]).chain(metrics_socket)
+        {
             if path.as_os_str().len() > SOCKET_PATH_MAX {
                 let path = path.clone();
                 return Err(ConfigError::SocketPath { path, max: SOCKET_PATH_MAX });

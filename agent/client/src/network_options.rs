@@ -88,8 +88,10 @@ pub fn encryption_of(options: &BTreeMap<String, String>) -> Answer<Option<bool>>
             EncryptionRequest::Unclear => return Err(unclear(key, value)),
         };
         if found.replace(parsed).is_some_and(|before| before != parsed) {
-            return Err(ControlError::invalid("one option enables encryption, and another disables it")
-                .with_hint("remove one of them"));
+            return Err(ControlError::invalid(
+                "one option enables encryption, and another disables it",
+            )
+            .with_hint("remove one of them"));
         }
     }
     Ok(found)
@@ -108,7 +110,8 @@ pub fn settle_encryption(request: &mut NetworkCreate) -> Answer<Option<bool>> {
     let parsed = encryption_of(&request.options)?;
     let by_driver = request.driver == Definition::ENCRYPTED_OVERLAY;
     if by_driver && parsed == Some(false) {
-        let error = format!("driver `{}` encrypts, but an option disables encryption", request.driver);
+        let error =
+            format!("driver `{}` encrypts, but an option disables encryption", request.driver);
         return Err(ControlError::invalid(error).with_hint("remove one of them"));
     }
     if by_driver || parsed == Some(true) {
@@ -141,8 +144,9 @@ fn normalise_booleans(options: &mut BTreeMap<String, String>) -> Answer<()> {
 
 /// Returns the error for an ambiguous encryption option.
 pub fn unclear(key: &str, value: &str) -> ControlError {
-    ControlError::invalid(format!("option `{key}` is `{value}`"))
-        .with_hint(format!("to encrypt traffic, use `{ENCRYPTED}=true`; otherwise remove the option"))
+    ControlError::invalid(format!("option `{key}` is `{value}`")).with_hint(format!(
+        "to encrypt traffic, use `{ENCRYPTED}=true`; otherwise remove the option"
+    ))
 }
 
 /// Validates the options of a new network of the overlay driver.

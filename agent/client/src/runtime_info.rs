@@ -37,7 +37,10 @@ pub struct RuntimeInfo {
 impl RuntimeInfo {
     /// Writes the runtime info beside the control socket.
     pub fn keep(&self, socket: &Path) {
-        write_atomically(&beside(socket, INFO_SUFFIX), &serde_json::to_vec(self).unwrap_or_default());
+        write_atomically(
+            &beside(socket, INFO_SUFFIX),
+            &serde_json::to_vec(self).unwrap_or_default(),
+        );
     }
 
     /// Reads the runtime info of the socket's last agent.

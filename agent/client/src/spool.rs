@@ -70,7 +70,9 @@ impl Spool {
         self.make()?;
         let files = fs::read_dir(&self.directory)?.take(FILES_MAX).count();
         if files == FILES_MAX && !self.has(detached) {
-            return Err(io::Error::other(format!("{FILES_MAX} deletions already wait for the agent")));
+            return Err(io::Error::other(format!(
+                "{FILES_MAX} deletions already wait for the agent"
+            )));
         }
         let bytes = serde_json::to_vec(detached)?;
         if bytes.len() as u64 > BYTES_MAX {
@@ -166,7 +168,10 @@ impl Spool {
         }
         Err(io::Error::new(
             io::ErrorKind::PermissionDenied,
-            format!("`{}` is not a directory that only this user can write to", self.directory.display()),
+            format!(
+                "`{}` is not a directory that only this user can write to",
+                self.directory.display()
+            ),
         ))
     }
 

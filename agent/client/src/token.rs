@@ -99,7 +99,8 @@ impl FromStr for Token {
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let answer = token_from_json(text);
         let text = answer.as_deref().unwrap_or(text);
-        let text: String = text.chars().filter(|character| !is_paste_artefact(*character)).collect();
+        let text: String =
+            text.chars().filter(|character| !is_paste_artefact(*character)).collect();
         if text.is_empty() {
             return Err(TokenError::Empty);
         }

@@ -25,8 +25,11 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<Reply, PluginError
         log(&format!("ignoring unknown configuration key `{key}`"));
     }
     if let Err(error) = fs::metadata(&args.netns) {
-        return Err(PluginError::new(Code::INVALID_ENVIRONMENT, "CNI_NETNS is not a network namespace")
-            .with_details(format!("`{}`: {error}", args.netns)));
+        return Err(PluginError::new(
+            Code::INVALID_ENVIRONMENT,
+            "CNI_NETNS is not a network namespace",
+        )
+        .with_details(format!("`{}`: {error}", args.netns)));
     }
     let previous = result::previous(&configuration.standard)?;
     let requested = Requested::read(&configuration, &args.args)?;
@@ -130,7 +133,8 @@ fn add_subnet(network: &mut NetworkCreate, ip: &v100::IpConfig) -> Result<(), Pl
         return Ok(());
     }
     if network.subnets.iter().any(|s| s.pool.is_ipv4() == ip.address.is_ipv4()) {
-        let reason = format!("the IPAM plugin's address `{}` is in none of the subnets", ip.address);
+        let reason =
+            format!("the IPAM plugin's address `{}` is in none of the subnets", ip.address);
         return Err(invalid("subnet", reason));
     }
     let pool = IpNetwork::new(ip.address.network(), ip.address.prefix())

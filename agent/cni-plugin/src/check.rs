@@ -41,7 +41,8 @@ fn parse_chain_result(configuration: &mut Configuration) -> Result<v100::Result,
         |error: cni::Error| PluginError::new(Code::DECODING_FAILURE, error.to_string());
     parse_prev_result(&mut configuration.standard).map_err(undecodable)?;
     let prev_result = configuration.standard.prev_result.as_ref().map(CniResult::to_current);
-    prev_result.transpose()
+    prev_result
+        .transpose()
         .map_err(undecodable)?
         .ok_or_else(|| PluginError::new(Code::INVALID_NETWORK_CONFIG, "CHECK needs `prevResult`"))
 }

@@ -33,8 +33,7 @@ pub(super) fn of(error: CallError) -> PluginError {
                 .with_details(reason)
         }
         CallError::Unusable(reason) => {
-            PluginError::new(Code::IO_FAILURE, "cannot call the local agent")
-                .with_details(reason)
+            PluginError::new(Code::IO_FAILURE, "cannot call the local agent").with_details(reason)
         }
     }
 }

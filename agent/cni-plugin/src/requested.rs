@@ -245,7 +245,9 @@ fn encryption(members: &Map<String, Value>) -> BTreeMap<String, String> {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let given = members.iter().filter(|(_, value)| !value.is_null());
     let given = given.map(|(key, value)| (key.clone(), text(value)));
-    given.filter(|(key, value)| network_options::encryption(key, value) != EncryptionRequest::Unsaid).collect()
+    given
+        .filter(|(key, value)| network_options::encryption(key, value) != EncryptionRequest::Unsaid)
+        .collect()
 }
 
 /// Returns whether the network has no egress. Weft's gateway always masquerades.
@@ -256,11 +258,13 @@ fn is_internal(members: &Map<String, Value>) -> Result<bool, PluginError> {
         (false, None | Some(false)) => Ok(true),
         (true, Some(false)) => Err(unsupported(
             "ipMasq",
-            "Weft's gateway always masquerades: remove this key, or set `isGateway: false` for a network without egress",
+            "Weft's gateway always masquerades: remove this key, or set `isGateway: false` for \
+             a network without egress",
         )),
         (false, Some(true)) => Err(unsupported(
             "ipMasq",
-            "masquerading requires a gateway, but `isGateway` is false: remove one of the two keys",
+            "masquerading requires a gateway, but `isGateway` is false: remove one of the two \
+             keys",
         )),
     }
 }

@@ -34,7 +34,11 @@ pub(super) fn previous(conf: &NetConf) -> Result<Previous, PluginError> {
 }
 
 /// Builds the reply.
-pub(super) fn reply(args: &CmdArgs, made: &AddResult, previous: Previous) -> Result<Reply, PluginError> {
+pub(super) fn reply(
+    args: &CmdArgs,
+    made: &AddResult,
+    previous: Previous,
+) -> Result<Reply, PluginError> {
     let encode_error = |error: &dyn std::fmt::Display| {
         PluginError::new(Code::INTERNAL, format!("cannot encode the result: {error}"))
     };
@@ -52,7 +56,10 @@ pub(super) fn reply(args: &CmdArgs, made: &AddResult, previous: Previous) -> Res
 /// No host interface is listed, because none belongs to this container alone. The reference
 /// `bandwidth` plugin would throttle a shared interface whose index equals that of the veth peer,
 /// which is in another namespace.
-fn own(args: &CmdArgs, AddResult { attached, dns }: &AddResult) -> Result<v100::Result, PluginError> {
+fn own(
+    args: &CmdArgs,
+    AddResult { attached, dns }: &AddResult,
+) -> Result<v100::Result, PluginError> {
     let endpoint = &attached.endpoint;
     let sandbox = endpoint.sandbox.as_ref().ok_or_else(|| {
         PluginError::new(Code::INTERNAL, "the agent's response has no network namespace")

@@ -89,7 +89,8 @@ impl Agent {
             };
             let next = began.elapsed() + RETRY_INTERVAL;
             // One period for the shutdown, and one for the start.
-            let is_restarting = (was_expected || is_expected(&self.socket)) && next < 2 * EXPECTED_FOR;
+            let is_restarting =
+                (was_expected || is_expected(&self.socket)) && next < 2 * EXPECTED_FOR;
             match error {
                 CallError::Absent(_) if is_restarting || next < STARTUP_GRACE => {}
                 // A stopping agent closes connections that it has not read yet.
@@ -134,14 +135,19 @@ impl Agent {
     }
 
     fn post<T: DeserializeOwned>(&self, target: &str, request: &impl Serialize) -> CallResult<T> {
-        let body = serde_json::to_vec(request).map_err(|error| {
-            CallError::Unusable(format!("cannot encode the request: {error}"))
-        })?;
+        let body = serde_json::to_vec(request)
+            .map_err(|error| CallError::Unusable(format!("cannot encode the request: {error}")))?;
         decode(&self.call("POST", target, &body, OPERATION_TIMEOUT)?)
     }
 
     /// Makes one call. `within` covers everything from connecting to the response's last byte.
-    fn call(&self, method: &str, target: &str, body: &[u8], within: Duration) -> CallResult<Vec<u8>> {
+    fn call(
+        &self,
+        method: &str,
+        target: &str,
+        body: &[u8],
+        within: Duration,
+    ) -> CallResult<Vec<u8>> {
         let deadline = Instant::now() + within;
         let mut stream = self.connect(deadline)?;
         let request = exchange::request(method, target, body);
@@ -189,7 +195,10 @@ fn response_body(answer: &Response) -> CallResult<Vec<u8>> {
     }
     match serde_json::from_slice(&answer.body) {
         Ok(error) => Err(CallError::Refused(error)),
-        Err(_) => Err(CallError::Unusable(format!("HTTP status {} without an error message", answer.status))),
+        Err(_) => Err(CallError::Unusable(format!(
+            "HTTP status {} without an error message",
+            answer.status
+        ))),
     }
 }
 

@@ -274,7 +274,9 @@ fn check_reports_a_modified_attachment() {
     };
     check(&made, &prev_result).succeeds_like(&made);
     made.call("CHECK").fails(7);
-    check(&MockAgent::answering(|_| no(404, "not_found")), &prev_result).same_netns(&made).fails(100);
+    check(&MockAgent::answering(|_| no(404, "not_found")), &prev_result)
+        .same_netns(&made)
+        .fails(100);
     let faulty = MockAgent::answering(|_| {
         let mut answer = attachment(&[ADDRESS]);
         answer["faults"] = json!(["`eth0` is down"]);

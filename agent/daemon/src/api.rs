@@ -167,7 +167,9 @@ impl<C: Components> ControlApi for C {
             c.forget_holds(&network).await?;
             c.undefine_network(&network).await.map_err(|mut error| {
                 if error.kind == ErrorKind::Forbidden {
-                    error.error.push_str("; the Docker Engine on this host has been detached from the network");
+                    error.error.push_str(
+                        "; the Docker Engine on this host has been detached from the network",
+                    );
                 }
                 error
             })

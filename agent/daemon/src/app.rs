@@ -28,7 +28,7 @@ use crate::control::{Server, ServerLimits};
 use crate::controller::{Controller, Dispatcher, RestoreOutcome};
 use crate::core::{Channels, Core, Inputs, Task};
 use crate::diagnostics::{Diagnostics, MetricsServer};
-use crate::discovery::{DnsSync, HealthChecker, DnsScope};
+use crate::discovery::{DnsScope, DnsSync, HealthChecker};
 use crate::docker::{Plugin, PluginServer};
 use crate::gossip::streams::{self, SharedSecrets};
 use crate::ipam_driver::{self, WeftIpam};
@@ -108,8 +108,11 @@ impl App {
         };
         let (core, inputs, Channels { handle, events, operations }) =
             Core::open(settings, store, udp, secrets.clone(), taken, now).map_err(|error| {
-                Failure::failed(format!("cannot load the state in `{}`: {error:#}", config.data_dir.display()))
-                    .with_hint("move the directory aside and join again as a new node")
+                Failure::failed(format!(
+                    "cannot load the state in `{}`: {error:#}",
+                    config.data_dir.display()
+                ))
+                .with_hint("move the directory aside and join again as a new node")
             })?;
         let planner = Planner::new(Host {
             node: core.identity().map(|identity| identity.node).unwrap_or_default(),
@@ -119,8 +122,11 @@ impl App {
         })
         .behind_translation(config.local_address);
         let mut executor = Executor::new(&config.run_dir).map_err(|error| {
-            Failure::failed(format!("cannot set up run directory `{}`: {error}", config.run_dir.display()))
-                .with_hint("run `weft doctor` to check for missing kernel features")
+            Failure::failed(format!(
+                "cannot set up run directory `{}`: {error}",
+                config.run_dir.display()
+            ))
+            .with_hint("run `weft doctor` to check for missing kernel features")
         })?;
         let shortcut = config
             .shortcut
@@ -398,8 +404,10 @@ async fn join_at_start(
         tracing::warn!(%error, "cannot resolve seed");
     }
     if addresses.is_empty() && seeds.is_empty() {
-        return Err(ControlError::unavailable("no other node is known yet")
-            .with_hint("name a member with --join, or wait for the Docker Engine to report its Swarm's nodes"));
+        return Err(ControlError::unavailable("no other node is known yet").with_hint(
+            "name a member with --join, or wait for the Docker Engine to report its Swarm's \
+                 nodes",
+        ));
     }
     let source = weft_agent_client::token::TokenSource::File(token_file.to_owned());
     let (token, _) = weft_agent_client::token::read_token(&source).map_err(|failure| {
@@ -463,7 +471,8 @@ async fn uplink_mtu(config: &Config) -> Result<u32, Failure> {
             config.local_address
         ))
         .with_hint(
-            "set --advertise to an address of this host (`ip address` lists them); behind NAT, set `local_address` (WEFT_LOCAL_ADDRESS) to the host's own address",
+            "set --advertise to an address of this host (`ip address` lists them); behind NAT, \
+             set `local_address` (WEFT_LOCAL_ADDRESS) to the host's own address",
         )),
         Err(error) => Err(Failure::failed(format!("cannot list interfaces: {error}"))),
     }

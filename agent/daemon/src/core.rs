@@ -19,7 +19,7 @@ use weft_networkdb::{ClaimId, MemberEvent, StreamId, StreamInput, TableEvent, Wa
 use weft_node::endpoints::{Answer, Call};
 use weft_node::{Effect, Node};
 
-use crate::gossip::streams::{Incoming, Generation, SharedSecrets, Streams};
+use crate::gossip::streams::{Generation, Incoming, SharedSecrets, Streams};
 use crate::identity::Identity;
 use crate::store::{Store, StoreError};
 use crate::tunnel_keys::TunnelKeys;

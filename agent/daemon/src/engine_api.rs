@@ -14,11 +14,11 @@ use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode, header};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use weft_agent_client::client::{Lines, ExchangeError, exchange, segment};
+use weft_agent_client::client::{ExchangeError, Lines, exchange, segment};
 use weft_agent_client::docker_names::SHORT_ID_LENGTH;
 use weft_names::TASKS;
 
-pub(crate) use containers::{Containers, ContainerNetwork};
+pub(crate) use containers::{ContainerNetwork, Containers};
 
 /// Maximum response size, enough for several thousand containers.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -268,9 +268,12 @@ impl EngineApi {
     async fn get(&self, path: &str) -> Result<Response<Incoming>, EngineError> {
         let request =
             Request::get(format!("{}{path}", self.version)).header(header::HOST, "docker");
-        let request = request.body(Full::new(Bytes::new())).map_err(|error| self.bad_response(error))?;
+        let request =
+            request.body(Full::new(Bytes::new())).map_err(|error| self.bad_response(error))?;
         let response = exchange(&self.socket, request).await.map_err(|error| match error {
-            ExchangeError::Socket(source) => EngineError::Socket { path: self.socket.clone(), source },
+            ExchangeError::Socket(source) => {
+                EngineError::Socket { path: self.socket.clone(), source }
+            }
             ExchangeError::Broken(error) => self.bad_response(error),
         })?;
         if response.status().is_success() {
@@ -352,7 +355,8 @@ impl Events {
     pub(crate) async fn next(&mut self) -> Result<Option<(String, Change)>, EngineError> {
         let next = self.lines.next().await.map_err(|reason| self.engine.bad_response(reason))?;
         let Some(line) = next else { return Ok(None) };
-        let event: Event = serde_json::from_slice(&line).map_err(|error| self.engine.bad_response(error))?;
+        let event: Event =
+            serde_json::from_slice(&line).map_err(|error| self.engine.bad_response(error))?;
         let Actor { id, mut attributes } = event.actor;
         let change = match event.action.as_str() {
             "die" => Change::Exited,

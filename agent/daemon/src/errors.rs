@@ -21,7 +21,9 @@ pub(crate) fn driver_error(error: DriverError) -> ControlError {
 pub(crate) fn ipam_error(error: IpamError) -> ControlError {
     let hint = match &error {
         IpamError::NoAvailableIps => Some("detach endpoints, or use a network with a larger pool"),
-        IpamError::IpAlreadyAllocated => Some("`weft endpoint ls` on each node shows which endpoint has it"),
+        IpamError::IpAlreadyAllocated => {
+            Some("`weft endpoint ls` on each node shows which endpoint has it")
+        }
         IpamError::IpOutOfRange => Some("choose an address inside the network's subnet"),
         IpamError::PoolOverlap => Some("`weft network ls` shows the pools in use"),
         IpamError::InvalidAddressSpace

@@ -15,7 +15,7 @@ use weft_api::ipam::{
     ALLOC_SERIAL_PREFIX, AllocatedPool, GATEWAY, Ipam, IpamError, PoolRequest, REQUEST_ADDRESS_TYPE,
 };
 use weft_api::{EndpointId, NetworkId, NodeId};
-use weft_ipam::{Block, BlockWant, ReturnReason, Granted, Purpose, Request, Space, Want};
+use weft_ipam::{Block, BlockWant, Granted, Purpose, Request, ReturnReason, Space, Want};
 
 use crate::core::{CoreHandle, Stopped};
 
@@ -275,7 +275,10 @@ pub(crate) async fn refused(core: &CoreHandle, error: weft_ipam::Error) -> IpamE
             IpamError::Other(Error::unavailable(text))
         }
         Ip::OwnerAway { owner, .. } => {
-            let text = format!("the owner {} is unreachable: start it, or remove it with `weft forget`", name(&owner));
+            let text = format!(
+                "the owner {} is unreachable: start it, or remove it with `weft forget`",
+                name(&owner)
+            );
             IpamError::Other(Error::unavailable(text))
         }
         error @ Ip::Resting(_) => IpamError::Other(Error::forbidden(error)),

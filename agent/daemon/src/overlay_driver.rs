@@ -28,8 +28,8 @@ mod status;
 pub mod task;
 
 use portmap::PortBinding;
-pub use task::{DataPathStatus, OverlayTask, Vanished};
 use task::{Completion, complete_or_refuse};
+pub use task::{DataPathStatus, OverlayTask, Vanished};
 use weft_agent_diagnostics::trace::side::Kernel;
 
 pub use weft_node::NETWORK_TYPE;
@@ -190,8 +190,9 @@ impl OverlayDriver {
     /// # Errors
     /// The kernel query fails, or the agent is starting.
     pub async fn look(&self, network: NetworkId) -> Result<Kernel, DriverError> {
-        let look =
-            move |reply| Request::Plan(Box::new(move |_| Some(Completion::Inspect(network, reply))));
+        let look = move |reply| {
+            Request::Plan(Box::new(move |_| Some(Completion::Inspect(network, reply))))
+        };
         self.ask(look).await
     }
 
@@ -333,7 +334,10 @@ impl OverlayDriver {
         &self,
         change: impl FnOnce(&mut OverlayTask) -> Result<(), PlanError> + Send + 'static,
     ) -> Result<(), DriverError> {
-        self.ask(|answer| Request::Plan(Box::new(move |task| complete_or_refuse(change(task), answer)))).await
+        self.ask(|answer| {
+            Request::Plan(Box::new(move |task| complete_or_refuse(change(task), answer)))
+        })
+        .await
     }
 
     /// Sends a change to the task without waiting for its result.

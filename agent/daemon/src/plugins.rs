@@ -184,10 +184,13 @@ async fn ask<T: DeserializeOwned>(
     request: &impl Serialize,
 ) -> Result<T, Error> {
     let name = plugin.name();
-    let arguments = serde_json::to_value(request)
-        .map_err(|error| Error::internal(format!("cannot encode request to plugin `{name}`: {error}")))?;
+    let arguments = serde_json::to_value(request).map_err(|error| {
+        Error::internal(format!("cannot encode request to plugin `{name}`: {error}"))
+    })?;
     let answer = plugin.call(method, &arguments).await?;
     serde_json::from_value(answer).map_err(|error| {
-        Error::unavailable(format!("plugin `{name}` returned an invalid response to {method}: {error}"))
+        Error::unavailable(format!(
+            "plugin `{name}` returned an invalid response to {method}: {error}"
+        ))
     })
 }

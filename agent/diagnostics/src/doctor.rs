@@ -398,7 +398,8 @@ pub fn overlaps(networks: &[NetworkResource], routes: &[(String, IpNetwork)]) ->
         for subnet in &network.subnets {
             let meets = |to: IpNetwork| !stands_for_default(to) && overlap(to, subnet.pool);
             let mut reported = BTreeSet::new();
-            for (node, route) in routes.iter().filter(|(node, to)| meets(*to) && reported.insert(node))
+            for (node, route) in
+                routes.iter().filter(|(node, to)| meets(*to) && reported.insert(node))
             {
                 checks.push(Check::warn(
                     format!("network {}", network.name),

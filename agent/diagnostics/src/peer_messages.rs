@@ -88,7 +88,7 @@ pub enum PeerMessage {
 
 /// A request to trace the path from one of the receiver's endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TraceRequest {
+pub struct PathRequest {
     /// The source endpoint.
     pub endpoint: EndpointId,
     /// The other end, or `None` if it is external.
@@ -181,7 +181,8 @@ const RESPONSE_MAX: usize = CHUNK_LEN * CHUNKS_MAX;
 pub fn chunks(request_id: u64, answer: &impl Serialize) -> Vec<PeerMessage> {
     let text = serde_json::to_string(answer).expect("strings and numbers always serialise");
     let characters: Vec<char> = text.chars().collect();
-    let pieces: Vec<String> = characters.chunks(CHUNK_LEN).map(|piece| piece.iter().collect()).collect();
+    let pieces: Vec<String> =
+        characters.chunks(CHUNK_LEN).map(|piece| piece.iter().collect()).collect();
     let parts = pieces.len();
     let message =
         |(part, text)| PeerMessage::ResponseChunk { request_id, index: part, count: parts, text };
@@ -229,7 +230,7 @@ impl PeerMessage {
         }
         let message = serde_json::from_slice(bytes).ok()?;
         match &message {
-            Self::TraceRequest { request: question, .. } if question.to.len() > ADDRESSES_MAX => {
+            Self::PathRequest { request: question, .. } if question.to.len() > ADDRESSES_MAX => {
                 None
             }
             Self::PathRequest { .. }

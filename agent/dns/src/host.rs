@@ -9,13 +9,17 @@ use tokio::time::sleep;
 
 use super::sandbox_server::SandboxEvent;
 use super::server::{self, Clients};
-use super::{Shared, Report, sockets};
+use super::{Report, Shared, sockets};
 
 /// Delay before a failed bind is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Serves DNS for the host at an address. Retries on failure.
-pub(super) async fn listen(at: SocketAddr, shared: Arc<Shared>, event_sender: Sender<SandboxEvent>) {
+pub(super) async fn listen(
+    at: SocketAddr,
+    shared: Arc<Shared>,
+    event_sender: Sender<SandboxEvent>,
+) {
     loop {
         let bound = sockets::listen_at(at);
         let error = bound.as_ref().err().map(ToString::to_string);

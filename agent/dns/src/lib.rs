@@ -293,7 +293,8 @@ async fn serve(socket: &Path) -> io::Result<()> {
                 return Ok(());
             },
         }
-        if let Some(done) = taking_over.take_if(|one| sandboxes.is_settled() || one.is_timed_out()) {
+        if let Some(done) = taking_over.take_if(|one| sandboxes.is_settled() || one.is_timed_out())
+        {
             done.finish().await?;
         }
     }

@@ -18,7 +18,7 @@ use super::resolv_conf::ResolvConf;
 use super::server::{self, Clients};
 use super::services::{Balancer, Trigger};
 use super::sockets::{self, SERVER};
-use super::{Shared, Report};
+use super::{Report, Shared};
 
 /// The interface that the server's address is on.
 const LOOPBACK: &str = "lo";
@@ -112,7 +112,9 @@ async fn serve(
     let mut balancer = Balancer::new(shared.clone(), namespace.clone());
     let answering = match place.behind {
         Upstream::Swarm => None,
-        Upstream::Engine | Upstream::Host => Some(DnsListener::begin(place, namespace, shared).await),
+        Upstream::Engine | Upstream::Host => {
+            Some(DnsListener::begin(place, namespace, shared).await)
+        }
     };
     // Virtual addresses work even if the kernel refuses to redirect queries.
     let services_fault = balancer.follow(Trigger::BackendsChanged).await.flatten();

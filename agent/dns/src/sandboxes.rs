@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use weft_names::Update;
 
 use super::sandbox_server::{self, SandboxConfig, SandboxEvent};
-use super::{Shared, Report, host, namespaces, resolv_conf, services};
+use super::{Report, Shared, host, namespaces, resolv_conf, services};
 
 /// Events that may wait for the main task. Their senders wait when the queue is full.
 const EVENTS_QUEUED_MAX: usize = 256;
@@ -81,7 +81,12 @@ impl Sandboxes {
             self.all.entry(path).or_insert_with(|| {
                 let (shared, ends) = (self.shared.clone(), self.ends.clone());
                 let mut task = JoinSet::new();
-                task.spawn(sandbox_server::run(place.clone(), shared, self.event_sender.clone(), ends));
+                task.spawn(sandbox_server::run(
+                    place.clone(),
+                    shared,
+                    self.event_sender.clone(),
+                    ends,
+                ));
                 (place, task)
             });
         }

@@ -145,7 +145,8 @@ const EXIT_POLLS_MAX: usize = 200;
 
 /// Removes the rules from a detached namespace, if it still exists and no other sandbox uses it.
 pub(super) async fn clear(shared: Arc<Shared>, path: String) {
-    let Some(namespace) = namespaces::open(&path).filter(|one| !namespaces::is_host_namespace(one)) else {
+    let Some(namespace) = namespaces::open(&path).filter(|one| !namespaces::is_host_namespace(one))
+    else {
         return;
     };
     // The previous task is about to exit. Another sandbox's task may remain.

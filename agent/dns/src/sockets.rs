@@ -139,7 +139,8 @@ impl SocketPool {
         if let Some(socket) = ready {
             return UdpSocket::from_std(socket.into());
         }
-        let make = || (0..BATCH_SIZE).map(|_| to_engine(Type::DGRAM)).collect::<io::Result<Vec<_>>>();
+        let make =
+            || (0..BATCH_SIZE).map(|_| to_engine(Type::DGRAM)).collect::<io::Result<Vec<_>>>();
         let mut made = inside(&self.namespace, make).await?;
         let socket = made.pop().ok_or_else(|| io::Error::other("no socket was created"))?;
         self.sockets().append(&mut made);

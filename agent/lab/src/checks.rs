@@ -23,7 +23,8 @@ use super::topology::explain;
 /// Number of extra endpoints that measure the time to the first ping reply.
 const FIRST_PINGS: usize = 20;
 /// A short interval, so that it does not distort the time to the first reply.
-const EAGER: PingTiming = PingTiming { every: Duration::from_millis(2), give_up: Duration::from_secs(10) };
+const EAGER: PingTiming =
+    PingTiming { every: Duration::from_millis(2), give_up: Duration::from_secs(10) };
 /// Timing of the continuous ping to an endpoint whose agent is killed.
 const STREAM_EVERY: Duration = Duration::from_millis(10);
 const STREAM_GRACE: Duration = Duration::from_millis(500);

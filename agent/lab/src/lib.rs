@@ -34,7 +34,7 @@ pub use plan::{
 };
 pub use progress::Progress;
 pub use report::{FAILURES_MAX, Quantiles, Report, milliseconds};
-pub use state::{RunningLab, LabEndpoint, LabHost};
+pub use state::{LabEndpoint, LabHost, RunningLab};
 
 use build::Lab;
 use plan::Plan;

@@ -10,12 +10,14 @@ use weft_agent_diagnostics::ping::{PingTiming, Probe};
 use super::endpoint::Endpoint;
 
 /// For pairs that should reply. The timeout allows for convergence, which is not measured here.
-const EXPECT_REPLY: PingTiming = PingTiming { every: Duration::from_millis(100), give_up: Duration::from_secs(10) };
+const EXPECT_REPLY: PingTiming =
+    PingTiming { every: Duration::from_millis(100), give_up: Duration::from_secs(10) };
 /// For pairs that should not reply. Long enough for several requests and slow replies.
 const EXPECT_NO_REPLY: PingTiming =
     PingTiming { every: Duration::from_millis(300), give_up: Duration::from_millis(1000) };
 /// For round trips.
-const QUICK: PingTiming = PingTiming { every: Duration::from_millis(250), give_up: Duration::from_secs(1) };
+const QUICK: PingTiming =
+    PingTiming { every: Duration::from_millis(250), give_up: Duration::from_secs(1) };
 const ROUND_TRIPS: usize = 50;
 
 /// One ordered pair of endpoints, by index.

@@ -90,9 +90,7 @@ impl RunningLab {
         serde_json::to_vec_pretty(self)
             .map_err(std::io::Error::from)
             .and_then(|json| fs::write(&path, json))
-            .map_err(|error| {
-                Failure::failed(format!("cannot write `{}`: {error}", path.display()))
-            })
+            .map_err(|error| Failure::failed(format!("cannot write `{}`: {error}", path.display())))
     }
 }
 

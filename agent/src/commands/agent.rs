@@ -65,8 +65,7 @@ fn mistyped() -> impl Iterator<Item = (String, String)> {
 
 /// Cancels `stop` at the first SIGTERM or SIGINT.
 fn cancel_on_signal(stop: &CancellationToken) -> Result<(), Failure> {
-    let failed =
-        |error| Failure::failed(format!("cannot install signal handlers: {error}"));
+    let failed = |error| Failure::failed(format!("cannot install signal handlers: {error}"));
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let stop = stop.clone();

@@ -63,7 +63,8 @@ async fn join(args: EndpointJoinArgs) -> Result<(), Failure> {
     let request = EndpointJoin { netns: namespace(&args.sandbox)?, ifname: args.sandbox.ifname };
     let client = Client::new(args.connection.socket);
     let (network, endpoint) = locate(&client, &args.endpoint).await?;
-    let joined = with_progress("joining", client.join_sandbox(&network, &endpoint, &request)).await?;
+    let joined =
+        with_progress("joining", client.join_sandbox(&network, &endpoint, &request)).await?;
     print_endpoint(&joined, &args.output)
 }
 
@@ -103,8 +104,9 @@ pub(crate) fn namespace(args: &SandboxArgs) -> Result<String, Failure> {
 pub(crate) fn path_of(netns: Option<&Path>, pid: Option<u32>) -> Result<Option<String>, Failure> {
     let path = match (netns, pid) {
         (Some(name), _) if is_bare(name) => Path::new(NETNS_DIR).join(name),
-        (Some(path), _) => std::path::absolute(path)
-            .map_err(|error| Failure::usage(format!("invalid path `{}`: {error}", path.display())))?,
+        (Some(path), _) => std::path::absolute(path).map_err(|error| {
+            Failure::usage(format!("invalid path `{}`: {error}", path.display()))
+        })?,
         (None, Some(pid)) => Path::new("/proc").join(pid.to_string()).join("ns/net"),
         (None, None) => return Ok(None),
     };

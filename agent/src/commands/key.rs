@@ -31,7 +31,10 @@ async fn rotate(args: KeyRotateArgs) -> Result<(), Failure> {
     }
     let of = |role| keys.iter().find(|key| key.role == role);
     if let Some(key) = of(KeyRole::Primary) {
-        output::say(&format!("key {} is the primary; new tokens from `weft token` contain it", key.id));
+        output::say(&format!(
+            "key {} is the primary; new tokens from `weft token` contain it",
+            key.id
+        ));
     }
     if let Some(key) = of(KeyRole::Accepted) {
         output::say(&format!("key {0} is still accepted: `weft key rm {0}` removes it", key.id));

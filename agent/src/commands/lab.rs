@@ -33,9 +33,8 @@ async fn run(args: LabRunArgs) -> Result<(), Failure> {
     if report.ok {
         return Ok(());
     }
-    Err(Failure::failed("at least one lab check failed").with_hint(
-        "run `weft lab up` to keep a lab running, and inspect its agents' logs",
-    ))
+    Err(Failure::failed("at least one lab check failed")
+        .with_hint("run `weft lab up` to keep a lab running, and inspect its agents' logs"))
 }
 
 async fn up(args: LabUpArgs) -> Result<(), Failure> {
@@ -61,7 +60,8 @@ fn program(given: Option<PathBuf>) -> Result<PathBuf, Failure> {
             Failure::usage(format!("cannot run `{}`: {error}", path.display()))
                 .with_hint("--weft-bin takes the path of a `weft` program")
         }),
-        None => std::env::current_exe()
-            .map_err(|error| Failure::failed(format!("cannot find the current executable: {error}"))),
+        None => std::env::current_exe().map_err(|error| {
+            Failure::failed(format!("cannot find the current executable: {error}"))
+        }),
     }
 }

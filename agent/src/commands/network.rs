@@ -74,10 +74,13 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
     if Definition::is_built_in(&request.driver) {
         let unread = |(key, value): &(&String, &String)| {
             !network_options::is_read(key)
-                && network_options::encryption(key, value) == network_options::EncryptionRequest::Unsaid
+                && network_options::encryption(key, value)
+                    == network_options::EncryptionRequest::Unsaid
         };
         for (key, _) in request.options.iter().filter(unread) {
-            output::say(&format!("option `{key}` is stored but has no effect: Weft does not use it"));
+            output::say(&format!(
+                "option `{key}` is stored but has no effect: Weft does not use it"
+            ));
         }
     }
     if args.output.json {
@@ -100,11 +103,13 @@ fn warning(overlap: &NetworkOverlap) -> String {
     let NetworkOverlap { subnet, member, route, .. } = overlap;
     if stands_for_default(*route) {
         return format!(
-            "warning: `{member}` sends {route} through a VPN or another router; it can no longer reach remote hosts within {subnet}"
+            "warning: `{member}` sends {route} through a VPN or another router; it can no \
+             longer reach remote hosts within {subnet}"
         );
     }
     format!(
-        "warning: `{member}` has a route to {route}, which overlaps {subnet}: it keeps the route, so its host processes cannot reach endpoints in that range"
+        "warning: `{member}` has a route to {route}, which overlaps {subnet}: it keeps the \
+         route, so its host processes cannot reach endpoints in that range"
     )
 }
 

@@ -46,7 +46,9 @@ async fn list(args: TableLsArgs) -> Result<(), Failure> {
         if !tables.iter().any(|known| known.name == *table) {
             let known: Vec<&str> = tables.iter().map(|table| table.name.as_str()).collect();
             let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-            output::say(&format!("no table `{table}` has entries here; tables with entries: {known}"));
+            output::say(&format!(
+                "no table `{table}` has entries here; tables with entries: {known}"
+            ));
         }
     }
     output::table(&["KEY", "VALUE", "OWNER"], entries.iter().map(row))

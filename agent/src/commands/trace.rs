@@ -20,7 +20,8 @@ const TRACE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a status request. After two such timeouts, the agent is considered stalled.
 const STALL_TIMEOUT: Duration = Duration::from_millis(900);
 /// The hint for when this host's agent is unavailable.
-const NO_AGENT_HINT: &str = "traffic continues without the agent; diagnose it with `weft doctor`, or run `weft trace` on the other host to check that part of the path";
+const NO_AGENT_HINT: &str = "traffic continues without the agent; diagnose it with `weft doctor`, or run `weft trace` \
+     on the other host to check that part of the path";
 
 /// Traces a packet's path and prints the result.
 pub(crate) async fn exec(args: TraceArgs) -> Result<(), Failure> {
@@ -67,7 +68,10 @@ fn is_absent(error: &ClientError) -> bool {
 }
 
 async fn alone(client: &Client) -> anyhow::Result<OfflineTracer> {
-    OfflineTracer::read(RuntimeInfo::read(client.socket()).context("no stored agent state was found")?).await
+    OfflineTracer::read(
+        RuntimeInfo::read(client.socket()).context("no stored agent state was found")?,
+    )
+    .await
 }
 
 fn row(hop: &TraceHop) -> Vec<String> {

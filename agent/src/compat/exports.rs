@@ -84,7 +84,7 @@ pub mod doctor {
     /// Checks of the Docker Engine.
     pub mod engine {
         pub use weft_agent_diagnostics::doctor::engine::{
-            SocketListener as Answers, EngineNetwork, EngineNetworks, names, networks, plugin,
+            EngineNetwork, EngineNetworks, SocketListener as Answers, names, networks, plugin,
         };
     }
 
@@ -127,7 +127,7 @@ pub mod gossip {
     /// TCP streams between agents.
     pub mod streams {
         pub use weft_agent_daemon::gossip::streams::{
-            Incoming, Generation as Life, SharedSecrets, Streams, listen,
+            Generation as Life, Incoming, SharedSecrets, Streams, listen,
         };
     }
 }
@@ -164,14 +164,14 @@ pub mod journal {
 pub mod lab {
     pub use weft_agent_lab::{
         DEFAULT_ENDPOINTS, DEFAULT_NAME, DEFAULT_NETWORKS, DEFAULT_NODES, FAILURES_MAX, Inside,
-        Name, Options, Progress, Quantiles, Report, Size, RunningLab as Standing, LabEndpoint as StandingEndpoint, LabHost as StandingHost,
-        Underlay, down, milliseconds, run, up,
+        LabEndpoint as StandingEndpoint, LabHost as StandingHost, Name, Options, Progress,
+        Quantiles, Report, RunningLab as Standing, Size, Underlay, down, milliseconds, run, up,
     };
 
     /// Pings from other network namespaces.
     pub mod ping {
         pub use weft_agent_diagnostics::ping::{
-            Answer, Families, PingTiming as Pace, PingError, Probe, Source, Stream,
+            Answer, Families, PingError, PingTiming as Pace, Probe, Source, Stream,
         };
     }
 }
@@ -230,7 +230,9 @@ pub mod overlay_driver {
 /// Third-party network and IPAM plugins.
 pub mod plugins {
     pub use weft_agent_client::config::Directories;
-    pub use weft_agent_daemon::plugins::{PluginTimeouts, PluginTimeouts as Patience, Plugins, RemoteDriver, RemoteIpam};
+    pub use weft_agent_daemon::plugins::{
+        PluginTimeouts, PluginTimeouts as Patience, Plugins, RemoteDriver, RemoteIpam,
+    };
 }
 
 /// Drivers by name.
@@ -274,7 +276,8 @@ pub mod trace {
     /// One host's observations.
     pub mod side {
         pub use weft_agent_diagnostics::trace::side::{
-            Elsewhere, PeerLocation as Far, ContainerState as Inside, Interface, Kernel, Lookup, Outside, HostObservation as Seen, Underlay, judge,
+            ContainerState as Inside, Elsewhere, HostObservation as Seen, Interface, Kernel,
+            Lookup, Outside, PeerLocation as Far, Underlay, judge,
         };
     }
 }

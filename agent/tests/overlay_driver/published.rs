@@ -40,7 +40,11 @@ async fn port_map(run: &Run, n: u8) -> Value {
 }
 
 /// Connects to a port on the host's loopback address while the endpoint listens on port 80.
-pub(super) fn connect_to_port(bed: &Fixture, sandbox: &Namespace, host_port: u16) -> std::io::Result<()> {
+pub(super) fn connect_to_port(
+    bed: &Fixture,
+    sandbox: &Namespace,
+    host_port: u16,
+) -> std::io::Result<()> {
     let server = run_in(sandbox, || TcpListener::bind("0.0.0.0:80")).unwrap()?;
     let server = Socket::from(server);
     server.set_read_timeout(Some(TIMEOUT))?;

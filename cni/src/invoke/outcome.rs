@@ -115,7 +115,8 @@ mod tests {
 
     #[test]
     fn error_object_becomes_the_error() {
-        let error = result_of(1, r#"{"code":103,"msg":"banana","details":"d"}"#, "noise").unwrap_err();
+        let error =
+            result_of(1, r#"{"code":103,"msg":"banana","details":"d"}"#, "noise").unwrap_err();
         assert_eq!(error.to_string(), "banana; d");
         assert_eq!(error.code(), Some(Code(103)));
     }

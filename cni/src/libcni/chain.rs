@@ -189,7 +189,8 @@ impl CniConfig {
     ) -> Result<(), Error> {
         let prev = self.result_for_del(&list.name, &list.cni_version, rt, BadCache::Remove)?;
         for conf in list.plugins.iter().rev() {
-            let deleted = self.run("DEL", ChainedPlugin::of_list(list, conf), prev.as_ref(), rt).await;
+            let deleted =
+                self.run("DEL", ChainedPlugin::of_list(list, conf), prev.as_ref(), rt).await;
             deleted.map_err(|cause| in_chain(conf, "delete", cause))?;
         }
         self.remove_cached(&list.name, rt);

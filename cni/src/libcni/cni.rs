@@ -109,13 +109,21 @@ pub trait Cni: Send + Sync {
     ///
     /// # Errors
     /// Same as [`Cni::check_network_list`].
-    fn check_network<'a>(&'a self, conf: &'a NetworkConfig, rt: &'a RuntimeConf) -> ResultFuture<'a, ()>;
+    fn check_network<'a>(
+        &'a self,
+        conf: &'a NetworkConfig,
+        rt: &'a RuntimeConf,
+    ) -> ResultFuture<'a, ()>;
 
     /// Calls DEL on one plugin, with the cached result, and removes the cache entry.
     ///
     /// # Errors
     /// The plugin fails, or the cache entry is unusable and [`BadCache::Remove`] is not set.
-    fn del_network<'a>(&'a self, conf: &'a NetworkConfig, rt: &'a RuntimeConf) -> ResultFuture<'a, ()>;
+    fn del_network<'a>(
+        &'a self,
+        conf: &'a NetworkConfig,
+        rt: &'a RuntimeConf,
+    ) -> ResultFuture<'a, ()>;
 
     /// Like [`Cni::get_network_list_cached_result`], for a single configuration.
     ///
@@ -142,7 +150,10 @@ pub trait Cni: Send + Sync {
     ///
     /// # Errors
     /// [`Error::Validation`] with every problem found.
-    fn validate_network_list<'a>(&'a self, list: &'a NetworkConfigList) -> ResultFuture<'a, Vec<String>>;
+    fn validate_network_list<'a>(
+        &'a self,
+        list: &'a NetworkConfigList,
+    ) -> ResultFuture<'a, Vec<String>>;
 
     /// Like [`Cni::validate_network_list`], for one plugin.
     ///
@@ -342,11 +353,19 @@ impl Cni for CniConfig {
         Box::pin(self.add_single(conf, rt))
     }
 
-    fn check_network<'a>(&'a self, conf: &'a NetworkConfig, rt: &'a RuntimeConf) -> ResultFuture<'a, ()> {
+    fn check_network<'a>(
+        &'a self,
+        conf: &'a NetworkConfig,
+        rt: &'a RuntimeConf,
+    ) -> ResultFuture<'a, ()> {
         Box::pin(self.check_single(conf, rt))
     }
 
-    fn del_network<'a>(&'a self, conf: &'a NetworkConfig, rt: &'a RuntimeConf) -> ResultFuture<'a, ()> {
+    fn del_network<'a>(
+        &'a self,
+        conf: &'a NetworkConfig,
+        rt: &'a RuntimeConf,
+    ) -> ResultFuture<'a, ()> {
         Box::pin(self.del_single(conf, rt))
     }
 
@@ -366,7 +385,10 @@ impl Cni for CniConfig {
         self.cache(Some(rt)).config(&conf.network.name, rt)
     }
 
-    fn validate_network_list<'a>(&'a self, list: &'a NetworkConfigList) -> ResultFuture<'a, Vec<String>> {
+    fn validate_network_list<'a>(
+        &'a self,
+        list: &'a NetworkConfigList,
+    ) -> ResultFuture<'a, Vec<String>> {
         Box::pin(self.validate_list(list))
     }
 

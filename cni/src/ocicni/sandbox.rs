@@ -192,7 +192,9 @@ fn send_request(
             };
             interrupted |= message.header.flags & NLM_F_DUMP_INTR != 0;
             match message.payload {
-                NetlinkPayload::Done(_) if interrupted => return Err(io::ErrorKind::Interrupted.into()),
+                NetlinkPayload::Done(_) if interrupted => {
+                    return Err(io::ErrorKind::Interrupted.into());
+                }
                 NetlinkPayload::Done(_) => return Ok(answer),
                 NetlinkPayload::Error(error) if error.code.is_none() => return Ok(answer),
                 NetlinkPayload::Error(error) => return Err(error.to_io()),

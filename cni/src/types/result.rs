@@ -174,10 +174,16 @@ impl CniResult {
             | (ResultFormat::V040, Self::V040(_))
             | (ResultFormat::V100, Self::V100(_)) => self.relabelled(version),
             (ResultFormat::V040, Self::V020(old)) => Self::V040(old.to_v040(version)),
-            (ResultFormat::V100, Self::V020(old)) => Self::V100(old.to_v040("0.4.0").to_v100(version)),
+            (ResultFormat::V100, Self::V020(old)) => {
+                Self::V100(old.to_v040("0.4.0").to_v100(version))
+            }
             (ResultFormat::V100, Self::V040(old)) => Self::V100(old.to_v100(version)),
-            (ResultFormat::V040, Self::V100(new)) => Self::V040(v040::Result::from_v100(new, version)),
-            (ResultFormat::V020, Self::V040(new)) => Self::V020(v020::Result::from_v040(new, version)?),
+            (ResultFormat::V040, Self::V100(new)) => {
+                Self::V040(v040::Result::from_v100(new, version))
+            }
+            (ResultFormat::V020, Self::V040(new)) => {
+                Self::V020(v020::Result::from_v040(new, version)?)
+            }
             (ResultFormat::V020, Self::V100(new)) => {
                 let between = v040::Result::from_v100(new, "0.4.0");
                 Self::V020(v020::Result::from_v040(&between, version)?)

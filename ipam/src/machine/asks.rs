@@ -139,7 +139,9 @@ impl Ipam {
         match &target.span {
             Span::Exact(at) => self.holder(target.space, *at, tried),
             // The request is retried, and this node then writes the hold itself.
-            Span::Held { at, .. } if target.is_replay() && self.is_owner_unreachable(target.space, *at) => {
+            Span::Held { at, .. }
+                if target.is_replay() && self.is_owner_unreachable(target.space, *at) =>
+            {
                 Next::Nobody
             }
             Span::Held { at, .. } => self.holder(target.space, *at, tried),

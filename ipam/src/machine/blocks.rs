@@ -11,7 +11,7 @@ use crate::error::{Error, Shortage};
 use crate::interval::{IntervalSet, complement, width};
 use crate::message::Urgency;
 use crate::pool::{Cause, Pool};
-use crate::request::{Block, BlockWant, ReturnReason, Granted, Ticket};
+use crate::request::{Block, BlockWant, Granted, ReturnReason, Ticket};
 use crate::space::Space;
 
 /// A node with fewer free VNIs than this requests more.
@@ -50,7 +50,9 @@ impl Ipam {
             }
             match (fate, space) {
                 (ReturnReason::Deleted | ReturnReason::Refused, Space::Vni) => {}
-                (ReturnReason::Unused | ReturnReason::Refused, _) => pool.unspend(low, high, &mut self.out),
+                (ReturnReason::Unused | ReturnReason::Refused, _) => {
+                    pool.unspend(low, high, &mut self.out)
+                }
                 (ReturnReason::Deleted, Space::Blocks(_) | Space::Subnet { .. }) => {
                     pool.unspend(low, high, &mut self.out);
                     self.start_reuse_delay(space, low, high, Cause::Released, now);

@@ -87,7 +87,9 @@ impl Ipam {
             Some(owner) if owner == self.node => {
                 Decider::Here(pool.is_open(at).then_some(()).ok_or(Error::IpAlreadyAllocated))
             }
-            Some(_) if terms == Terms::Replay && self.is_owner_unreachable(space, at) => Decider::OwnerUnreachable,
+            Some(_) if terms == Terms::Replay && self.is_owner_unreachable(space, at) => {
+                Decider::OwnerUnreachable
+            }
             Some(_) => {
                 let span = Span::Held { at, kind: kind.clone(), terms };
                 Decider::Other(Wait::Ask(Target { space, span }))

@@ -97,7 +97,9 @@ impl Ipam {
         }
         for (subject, delta) in yours {
             match Space::from_subject(subject).map(|space| (space, Ranges::decode(delta))) {
-                Some((space, Ok(Ranges::Marked(marks)))) => self.merge_received_marks(space, &marks, now),
+                Some((space, Ok(Ranges::Marked(marks)))) => {
+                    self.merge_received_marks(space, &marks, now)
+                }
                 Some((_, Ok(Ranges::Dropped) | Err(_))) | None => self.counters.malformed += 1,
             }
         }

@@ -63,7 +63,8 @@ impl Ipam {
         let until = now + ipam.config.rest;
         for pool in ipam.pools.values_mut() {
             let reuse_delays = pool.restored(until);
-            ipam.reuse_delays.extend(reuse_delays.into_iter().map(|(l, h)| (until, pool.space, l, h)));
+            ipam.reuse_delays
+                .extend(reuse_delays.into_iter().map(|(l, h)| (until, pool.space, l, h)));
         }
         ipam.boot += 1;
         ipam.out.push_back(Key::Boot.put(&ipam.boot));

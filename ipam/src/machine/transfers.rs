@@ -147,7 +147,12 @@ impl Ipam {
     }
 
     /// Merges the marks from a message, and emits them as a fact to make them durable.
-    pub(super) fn merge_received_marks(&mut self, space: Space, marks: &IntervalMap<Mark>, now: Instant) {
+    pub(super) fn merge_received_marks(
+        &mut self,
+        space: Space,
+        marks: &IntervalMap<Mark>,
+        now: Instant,
+    ) {
         if self.is_deleted(space) || self.merge_remote_marks(space, marks, now).is_empty() {
             return;
         }
@@ -182,7 +187,8 @@ impl Ipam {
 
     pub(super) fn repeat_transfers(&mut self, now: Instant) {
         let endless = matches!(self.phase, Phase::Leaving { .. });
-        self.transfers.retain(|_, t| t.next > now || endless || t.tries < INITIAL_TRANSFER_TRIES_MAX);
+        self.transfers
+            .retain(|_, t| t.next > now || endless || t.tries < INITIAL_TRANSFER_TRIES_MAX);
         let pause = self.config.ask_timeout;
         for transfer in self.transfers.values_mut().filter(|t| t.next <= now) {
             transfer.tries += 1;

@@ -63,7 +63,8 @@ pub(crate) trait View {
     fn has_endpoints_here(&self, network: NetworkId) -> bool;
 
     /// Returns the status of a rotation from `base` to `key`.
-    fn rotation_status(&self, rotation: u64, key: Fingerprint, base: Fingerprint) -> RotationStatus;
+    fn rotation_status(&self, rotation: u64, key: Fingerprint, base: Fingerprint)
+    -> RotationStatus;
 
     /// Returns whether a key is in the key ring fact.
     fn is_in_force(&self, key: Fingerprint) -> bool;

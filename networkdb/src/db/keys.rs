@@ -216,7 +216,9 @@ impl NetworkDb {
                     self.settle(now);
                 }
                 let after = self.keyring.state().clone();
-                if filled || after != before && peer_ring.is_some_and(|peer_ring| peer_ring != after) {
+                if filled
+                    || after != before && peer_ring.is_some_and(|peer_ring| peer_ring != after)
+                {
                     // The sides of a partition rotated separately, so peers cannot decrypt with the
                     // merged primary key. Or a missing key arrived, which peers may have requested.
                     self.send_ring_to_peers(usize::MAX, now);

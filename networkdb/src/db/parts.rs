@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use weft_api::{Definition, NetworkId, NodeId, Vni};
 
-use crate::claims::{self, Definitions, Standing, RotationStatus, View};
+use crate::claims::{self, Definitions, RotationStatus, Standing, View};
 use crate::db::leave::Leave;
 use crate::db::{Joining, NetworkDb, Readiness};
 use crate::facts::FactKind;
@@ -81,7 +81,12 @@ impl View for PartsView<'_> {
         self.in_use.contains(&network)
     }
 
-    fn rotation_status(&self, rotation: u64, key: Fingerprint, base: Fingerprint) -> RotationStatus {
+    fn rotation_status(
+        &self,
+        rotation: u64,
+        key: Fingerprint,
+        base: Fingerprint,
+    ) -> RotationStatus {
         let state = self.keyring.state();
         let (latest, primary) = state.primary();
         if state.contains(key) {

@@ -116,7 +116,8 @@ fn keys_survive_a_restart() {
     for known in [1, 2] {
         let ring = KeyRing::new(known, key(known));
         let state = fact(1, 2, 1);
-        let mut again = Keyring::new(&ring, &lines, Some(&state), ROTATION_INTERVAL, now()).unwrap();
+        let mut again =
+            Keyring::new(&ring, &lines, Some(&state), ROTATION_INTERVAL, now()).unwrap();
         assert_eq!(ids(again.ring()), [2, 1]);
         again.keep(key(3).fingerprint());
         assert_eq!(ids(again.ring()), [2, 1, 3]);
@@ -126,7 +127,9 @@ fn keys_survive_a_restart() {
         assert_eq!(outputs(&mut again).iter().filter(|o| removed(o)).count(), 1);
     }
     let damaged = [(weft_api::Space::Keys, vec![1; 8], vec![9])];
-    assert!(Keyring::new(&KeyRing::new(1, key(1)), &damaged, None, ROTATION_INTERVAL, now()).is_err());
+    assert!(
+        Keyring::new(&KeyRing::new(1, key(1)), &damaged, None, ROTATION_INTERVAL, now()).is_err()
+    );
 }
 
 #[test]

@@ -52,7 +52,8 @@ impl Confirmations {
         now: Instant,
     ) -> Decision {
         let until = now + suspicion * Health::WORST;
-        let doubt = self.confirmations.entry(suspect).or_insert(Confirmation { until, answered: false });
+        let doubt =
+            self.confirmations.entry(suspect).or_insert(Confirmation { until, answered: false });
         if doubt.answered || doubt.until <= now || others.is_empty() {
             self.confirmations.remove(&suspect);
             return Decision::Dead;
@@ -111,7 +112,10 @@ mod tests {
         let asked = confirmations.rule(node(9), &others, SUSPICION, now + ASK_PERIOD);
         assert_eq!(asked, Decision::Ask(vec![node(4), node(1), node(2)]));
         confirmations.on_records(node(4), &[record_of(node(9))]);
-        assert_eq!(confirmations.rule(node(9), &others, SUSPICION, now + ASK_PERIOD), Decision::Dead);
+        assert_eq!(
+            confirmations.rule(node(9), &others, SUSPICION, now + ASK_PERIOD),
+            Decision::Dead
+        );
     }
 
     #[test]

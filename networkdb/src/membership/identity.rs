@@ -23,7 +23,8 @@ pub(crate) struct Identity {
 /// Returns whether a boot reported for a node shows that the disk whose latest boot is `own` was
 /// rolled back or cloned.
 pub(crate) fn contradicts(reported: Boot, own: Boot) -> bool {
-    reported.counter > own.counter || (reported.counter == own.counter && reported.nonce != own.nonce)
+    reported.counter > own.counter
+        || (reported.counter == own.counter && reported.nonce != own.nonce)
 }
 
 fn bounded_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {

@@ -69,7 +69,11 @@ pub(crate) struct Roster {
 }
 
 impl Roster {
-    pub(crate) fn new(own: &Identity, mut restored: BTreeMap<NodeId, Member>, limit: usize) -> Self {
+    pub(crate) fn new(
+        own: &Identity,
+        mut restored: BTreeMap<NodeId, Member>,
+        limit: usize,
+    ) -> Self {
         restored.remove(&own.node);
         let unheard = restored
             .values()

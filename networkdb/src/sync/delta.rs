@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use weft_api::{NetworkId, NodeId};
 
-use super::message::{Delta, Message, Rest, ReplyMode};
+use super::message::{Delta, Message, ReplyMode, Rest};
 use super::output::Carrier;
 use super::receive::Accept;
 use super::{ATTACHMENTS, Sync};

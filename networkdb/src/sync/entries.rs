@@ -10,7 +10,7 @@ use super::{ATTACHMENTS, Sync};
 use crate::table::durable::record_write;
 use crate::table::log::Verdict;
 use crate::table::record::{EntryKey, Record};
-use crate::table::replica::{Winner, Replica};
+use crate::table::replica::{Replica, Winner};
 use crate::table::{Entry, TableError};
 
 impl Sync {

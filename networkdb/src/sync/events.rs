@@ -5,7 +5,7 @@ use weft_api::{NetworkId, NodeId};
 use super::output::Output;
 use super::{ATTACHMENTS, Sync};
 use crate::table::record::EntryKey;
-use crate::table::replica::{Winner, Effect};
+use crate::table::replica::{Effect, Winner};
 use crate::table::{Cause, Change, TableEvent};
 
 impl Sync {

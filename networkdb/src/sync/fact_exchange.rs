@@ -94,7 +94,9 @@ impl Sync {
     }
 
     fn join_fact(&mut self, fact: &WireFact) -> Result<MergeResult, FactError> {
-        let Some(write) = self.facts.join(fact, &self.limits)? else { return Ok(MergeResult::Unchanged) };
+        let Some(write) = self.facts.join(fact, &self.limits)? else {
+            return Ok(MergeResult::Unchanged);
+        };
         let state = write.value.clone().unwrap_or_default();
         let WireFact { kind, subject, .. } = fact;
         self.outputs.push_back(Output::Persist(write));

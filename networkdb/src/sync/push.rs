@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use weft_api::{NetworkId, NodeId};
 
-use super::message::{Message, Pushed, Relay, WireFact, ReplyMode};
+use super::message::{Message, Pushed, Relay, ReplyMode, WireFact};
 use super::output::{Bound, Carrier, Output};
 use super::{ATTACHMENTS, Sync};
 use crate::table::record::Record;

@@ -12,7 +12,7 @@ use crate::claims::{ClaimBody, ClaimId, Origin, Reach};
 use crate::keys::{Fingerprint, Key, NamedKey, RingState};
 use crate::membership::identity::{Identity, Record, Standing};
 use crate::output::JoinRefusal;
-use crate::sync::message::{Delta, DeltaKind, Pushed, Relay, Rest, WireFact, ReplyMode};
+use crate::sync::message::{Delta, DeltaKind, Pushed, Relay, ReplyMode, Rest, WireFact};
 use crate::table::log::Extent;
 use crate::table::record::{EntryKey, Record as TableRecord};
 

@@ -69,8 +69,10 @@ impl AddressPlan {
         for address in addresses {
             let slot = if address.is_ipv4() { &mut wanted.v4 } else { &mut wanted.v6 };
             if slot.replace(*address).is_some() {
-                return Err(ControlError::invalid("an endpoint can have only one address of each family")
-                    .with_hint("give at most one for IPv4 and one for IPv6"));
+                return Err(ControlError::invalid(
+                    "an endpoint can have only one address of each family",
+                )
+                .with_hint("give at most one for IPv4 and one for IPv6"));
             }
             wanted.keep(definition, &format!("address `{address}`"), |subnet| {
                 subnet.pool.contains(*address)
@@ -88,8 +90,10 @@ impl AddressPlan {
         }
         for range in ranges {
             if wanted.ranges.iter().any(|other| other.is_ipv4() == range.is_ipv4()) {
-                return Err(ControlError::invalid("an endpoint can have only one range of each family")
-                    .with_hint("give at most one for IPv4 and one for IPv6"));
+                return Err(ControlError::invalid(
+                    "an endpoint can have only one range of each family",
+                )
+                .with_hint("give at most one for IPv4 and one for IPv6"));
             }
             wanted.ranges.push(*range);
             wanted.keep(definition, &format!("range `{range}`"), |subnet| {
@@ -135,7 +139,11 @@ impl AddressPlan {
             };
             if is_wanted {
                 let range = self.ranges.iter().copied().find(|range| is_within(*range, subnet));
-                return Some(AddressRequest { pool: subnet.pool, address, within: range.or(subnet.range) });
+                return Some(AddressRequest {
+                    pool: subnet.pool,
+                    address,
+                    within: range.or(subnet.range),
+                });
             }
             self.subnets_done += 1;
         }

@@ -11,7 +11,7 @@ use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId};
 use weft_ipam::{Block, BlockWant};
 use weft_networkdb::{ClaimError, TableError};
 
-use super::{Container, Endpoint, EngineEndpoint, PlacedBy, Sandbox, AddressPlan};
+use super::{AddressPlan, Container, Endpoint, EngineEndpoint, PlacedBy, Sandbox};
 
 /// An endpoint's lifecycle stage. Each stage includes the previous ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

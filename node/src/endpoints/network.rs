@@ -37,6 +37,11 @@ pub(crate) struct Usage {
 
 impl Usage {
     pub(crate) fn new(user: User) -> Self {
-        Self { known: DriverState::Creating, waiting: vec![user], kept_until: None, pending_answers: Vec::new() }
+        Self {
+            known: DriverState::Creating,
+            waiting: vec![user],
+            kept_until: None,
+            pending_answers: Vec::new(),
+        }
     }
 }

@@ -6,7 +6,7 @@ use weft_api::control::ControlError;
 use weft_api::driver::TableEntry;
 use weft_api::{Definition, EndpointId, Mac, NetworkId};
 
-use super::{Endpoint, Sandbox, AddressPlan};
+use super::{AddressPlan, Endpoint, Sandbox};
 
 /// The id of a driver operation, which its outcome repeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

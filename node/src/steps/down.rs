@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use weft_api::{EndpointId, NetworkId};
 use weft_ipam::{Purpose, Space};
 
-use crate::endpoints::{Stage, Step, Operation};
+use crate::endpoints::{Operation, Stage, Step};
 use crate::node::Node;
 use crate::{IPAM, NAMES_TABLE};
 
@@ -19,7 +19,10 @@ impl Node {
         match life.stage {
             Stage::Joined => {
                 let sandbox = life.endpoint.sandbox.take();
-                let ends = life.transition.as_ref().is_some_and(|transition| transition.goal == Stage::Gone);
+                let ends = life
+                    .transition
+                    .as_ref()
+                    .is_some_and(|transition| transition.goal == Stage::Gone);
                 let keep = ends && life.endpoint.container.is_some();
                 // Withdraw the entries first, so that peers stop sending before the data path is
                 // removed.

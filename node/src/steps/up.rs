@@ -9,8 +9,8 @@ use weft_ipam::{Granted, Purpose, Request, Space, Want};
 use weft_networkdb::TableError;
 
 use crate::endpoints::{
-    AllocatedBy, Requester, Choice, JoinTarget, Make, Refusal, Sandbox, Stage, Step, Subject, SetupMode, User,
-    Wait, Operation,
+    AllocatedBy, Choice, JoinTarget, Make, Operation, Refusal, Requester, Sandbox, SetupMode,
+    Stage, Step, Subject, User, Wait,
 };
 use crate::node::Node;
 use crate::{Hostnames, IPAM, NAMES_TABLE};
@@ -38,7 +38,9 @@ impl Node {
     }
 
     pub(super) fn wait(&mut self, id: EndpointId, wait: Wait) {
-        if let Some(transition) = self.endpoints.life_mut(id).and_then(|life| life.transition.as_mut()) {
+        if let Some(transition) =
+            self.endpoints.life_mut(id).and_then(|life| life.transition.as_mut())
+        {
             transition.wait = wait;
         }
     }
@@ -185,7 +187,8 @@ impl Node {
         let Some(life) = self.endpoints.life_mut(id) else { return Ok(()) };
         let endpoint = &mut life.endpoint;
         life.is_at_plugin = !is_built_in || definition.ipam != IPAM;
-        let taken = life.transition.as_ref().map_or(SetupMode::First, |transition| transition.taken);
+        let taken =
+            life.transition.as_ref().map_or(SetupMode::First, |transition| transition.taken);
         if taken == SetupMode::First {
             endpoint.stamp = stamp;
         }

@@ -69,7 +69,9 @@ fn send_here(announcements: &[Announcement]) -> Vec<Result<(), Errno>> {
         let mut outcome = Ok(());
         for link in announcement.ports.iter().filter_map(|port| links.get(port)) {
             match sendto(socket.as_raw_fd(), &frame, link, MsgFlags::empty()) {
-                Err(errno) if !TRANSIENT_ERRORS.contains(&errno) => outcome = outcome.and(Err(errno)),
+                Err(errno) if !TRANSIENT_ERRORS.contains(&errno) => {
+                    outcome = outcome.and(Err(errno))
+                }
                 Ok(_) | Err(_) => {}
             }
         }

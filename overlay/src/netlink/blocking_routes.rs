@@ -35,7 +35,8 @@ pub async fn open(connection: &mut Connection) -> Result<(), NetlinkError> {
         let others = routes.iter().filter(|entry| entry.table == MAIN && **entry != copy);
         let forwarding = others.map(|entry| entry.route.to).collect();
         // A blocking route with the pool's exact prefix would have to be replaced, so it stays.
-        let blocked = closest(&blocking, pool.route.to).filter(|bits| *bits < pool.route.to.prefix());
+        let blocked =
+            closest(&blocking, pool.route.to).filter(|bits| *bits < pool.route.to.prefix());
         let is_blocked = blocked > closest(&forwarding, pool.route.to);
         let mut message = route::message(&copy);
         message.attributes.push(RouteAttribute::Priority(METRIC));

@@ -24,7 +24,7 @@ use weft_api::EndpointId;
 
 use super::connection::Connection;
 use super::error::NetlinkError;
-use super::fast_path::{LinkUsage, FastPath};
+use super::fast_path::{FastPath, LinkUsage};
 use super::flood_lists::Floods;
 use super::link::Link;
 use super::namespace::{self, Namespace};

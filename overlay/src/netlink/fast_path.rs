@@ -21,17 +21,17 @@ use weft_api::Mac;
 pub(crate) use self::hook::LinkUsage;
 pub use self::maps::Packets;
 use self::maps::{Maps, Place, Programs, Settings, Use};
-pub(crate) use self::previous::{detach_from_network, remove_transit_veths, detach_from_host};
+pub(crate) use self::previous::{detach_from_host, detach_from_network, remove_transit_veths};
 pub(crate) use self::traffic::traffic;
 use super::connection::Connection;
 use super::egress::Side;
 use super::error::NetlinkError;
-use super::peer_hosts::{RemoteEndpoints, EndpointKey};
+use super::peer_hosts::{EndpointKey, RemoteEndpoints};
 use super::tc::{self, Program};
 use super::traffic::Traffic;
 use super::{fdb, link, sysctl, veth};
-use crate::op::{FdbEntry, Origin, Vxlan};
 pub use crate::compat::fast_path::*;
+use crate::op::{FdbEntry, Origin, Vxlan};
 
 /// Link group of both ends of a transit veth ("ws" in ASCII).
 pub const GROUP: u32 = 0x7773;
@@ -270,8 +270,13 @@ impl FastPath {
         let inner_index = link::get(network.connection, &inner).await?.index;
         let program =
             Program { name: "to_endpoint", program: &self.programs.to_endpoint, class: number };
-        hook::attach(network.connection, (inner_index, LinkUsage::Nothing), tc::FAST_PATH, &program)
-            .await?;
+        hook::attach(
+            network.connection,
+            (inner_index, LinkUsage::Nothing),
+            tc::FAST_PATH,
+            &program,
+        )
+        .await?;
         link::set_up(host.connection, &outer).await?;
         link::set_up(network.connection, &inner).await?;
         Ok(maps::Segment { vni, inner: inner_index, outer: index, mtu: mtu.min(self.mtu) })
@@ -414,7 +419,9 @@ impl FastPath {
     }
 
     fn displace(&mut self, segment: u16, peer: &FdbEntry) -> Result<(), NetlinkError> {
-        let Some(hosts) = self.remotes.remove((segment, peer.mac), peer.vtep) else { return Ok(()) };
+        let Some(hosts) = self.remotes.remove((segment, peer.mac), peer.vtep) else {
+            return Ok(());
+        };
         if let Some(host) = hosts.removed {
             self.forget_host(host)?;
         }
@@ -466,7 +473,8 @@ impl FastPath {
         let verified = self.remotes.iter().filter(|(_, host)| self.verified.contains(host));
         let mut wanted: BTreeMap<EndpointKey, Place> =
             verified.map(|(station, host)| (station, Place::Host(host))).collect();
-        wanted.extend(self.local_ports.iter().map(|(station, port)| (*station, Place::Port(*port))));
+        wanted
+            .extend(self.local_ports.iter().map(|(station, port)| (*station, Place::Port(*port))));
         let there = self.maps.stations();
         let mut outcome = Ok(());
         for station in there.keys().filter(|station| !wanted.contains_key(station)) {

@@ -78,7 +78,9 @@ impl Floods {
         let Some(device) = self.devices.get_mut(&key) else { return HostChange::default() };
         match change {
             Change::Set(host) => device.remotes.set((SEGMENT, mac), host),
-            Change::Removed(host) => device.remotes.remove((SEGMENT, mac), host).unwrap_or_default(),
+            Change::Removed(host) => {
+                device.remotes.remove((SEGMENT, mac), host).unwrap_or_default()
+            }
         }
     }
 
@@ -125,8 +127,10 @@ async fn send(
     let mut requests = requests.into_iter().peekable();
     while requests.peek().is_some() {
         let refusals = network.batch(doing, requests.by_ref().take(BATCH_MAX).collect()).await?;
-        let is_harmless = |refusal: &Refusal| [EEXIST, ENOENT].iter().any(|e| *e as i32 == refusal.errno);
-        if let Some((_, refusal)) = refusals.into_iter().find(|(_, refusal)| !is_harmless(refusal)) {
+        let is_harmless =
+            |refusal: &Refusal| [EEXIST, ENOENT].iter().any(|e| *e as i32 == refusal.errno);
+        if let Some((_, refusal)) = refusals.into_iter().find(|(_, refusal)| !is_harmless(refusal))
+        {
             return Err(NetlinkError::Refused { doing: doing(), refusal });
         }
     }

@@ -13,8 +13,8 @@ use weft_api::Mac;
 use super::address::family;
 use super::connection::{Connection, Request};
 use super::error::{NetlinkError, Tolerate};
-use crate::op::Neighbour;
 pub use crate::compat::neigh::*;
+use crate::op::Neighbour;
 
 /// The errors of a removal whose entry or device is already gone.
 pub(crate) const ABSENT: [Errno; 2] = [Errno::ENOENT, Errno::ENODEV];

@@ -143,7 +143,8 @@ pub(crate) async fn network(
             "vxlan" => {
                 if let Some(shape) = vxlan::observed(link, &master(link), encrypted) {
                     let fdb = fdb::list(connection, link.index).await?.into_iter().collect();
-                    let neighbour_link = link.master.filter(|_| shape.is_flooding()).unwrap_or(link.index);
+                    let neighbour_link =
+                        link.master.filter(|_| shape.is_flooding()).unwrap_or(link.index);
                     let neighbours = neigh::list(connection, neighbour_link).await?;
                     let neighbours = neighbours.into_iter().collect();
                     let vxlan = ObservedVxlan { shape, fdb, neighbours };
@@ -180,7 +181,8 @@ fn rates(port: &Link, links: &[Link], qdiscs: &Qdiscs) -> Option<(String, Rates)
     let shaper = names::shaper_beside(&port.name);
     let shaper = links.iter().find(|link| link.name == shaper && link.up);
     let redirects = qdiscs.redirects.get(&port.index);
-    let egress = shaper.filter(|shaper| redirects.is_some_and(|redirects| redirects.contains(&shaper.index)));
+    let egress = shaper
+        .filter(|shaper| redirects.is_some_and(|redirects| redirects.contains(&shaper.index)));
     let egress = egress.and_then(of);
     let rates = Rates { ingress: of(port), egress };
     (rates != Rates::default()).then(|| (port.name.clone(), rates))

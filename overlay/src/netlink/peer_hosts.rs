@@ -99,7 +99,10 @@ mod tests {
         assert_eq!(remotes.set(station(2), a), HostChange::default(), "set twice");
         assert_eq!(remotes.set(station(1), b), HostChange { added: Some(b), removed: None });
         assert_eq!(remotes.remove(station(1), a), None, "it has moved");
-        assert_eq!(remotes.remove(station(2), a), Some(HostChange { added: None, removed: Some(a) }));
+        assert_eq!(
+            remotes.remove(station(2), a),
+            Some(HostChange { added: None, removed: Some(a) })
+        );
         assert_eq!(remotes.of_segment(7).collect::<Vec<_>>(), [(station(1).1, b)]);
         assert_eq!(remotes.of_segment(8).count(), 0);
     }

@@ -194,7 +194,8 @@ pub(super) async fn observe(place: &mut Place) -> Result<Option<Found>, NetlinkE
     let own: Vec<_> = addresses.iter().filter(|(index, _)| *index == device.index).collect();
     let [(_, own)] = own[..] else { return Ok(None) };
     let routes = route::list(&mut place.connection).await?;
-    let is_default_route = |entry: &Entry| entry.link == device.index && entry.route.to.prefix() == 0;
+    let is_default_route =
+        |entry: &Entry| entry.link == device.index && entry.route.to.prefix() == 0;
     if !device.up || !routes.iter().any(is_default_route) {
         return Ok(None);
     }

@@ -177,7 +177,8 @@ async fn a_forward_policy_of_drop_is_passed_and_left_as_it_was() {
     for family in ["ip", "ip6"] {
         nft(&host.namespace, &format!("add table {family} filter"));
         let chain = format!(
-            "add chain {family} filter FORWARD {{ type filter hook forward priority 0; policy drop; }}"
+            "add chain {family} filter FORWARD {{ type filter hook forward priority 0; policy \
+             drop; }}"
         );
         assert!(nft(&host.namespace, &chain).status.success());
     }

@@ -1,7 +1,7 @@
 //! Which packets take the shortcut, and that all others arrive as well. That those which take it
 //! are right is what all other tests here say, which run with it and without.
 
-use weft_overlay::netlink::fast_path::{Obstacle, LocalVtep, Packets, Status};
+use weft_overlay::netlink::fast_path::{LocalVtep, Obstacle, Packets, Status};
 use weft_overlay::op::{KernelOp, Limit, Limits};
 
 use crate::bed::{Bed, Endpoint, Host, NETWORK, Underlay, remove_ops, sh, v4};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use simple_dns::{Packet, PacketFlag};
 use weft_api::{EndpointId, NetworkId};
-use weft_names::{Upstream, ContainerRecord, Directory, InNetwork, Sandbox, Transport, Update};
+use weft_names::{ContainerRecord, Directory, InNetwork, Sandbox, Transport, Update, Upstream};
 
 /// Bytes that cross any network in one piece.
 const UDP_BYTES_MAX: usize = 1232;

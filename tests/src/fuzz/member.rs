@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use weft_agent::node::{Node, NodeConfig, Effect};
+use weft_agent::node::{Effect, Node, NodeConfig};
 use weft_api::{Boot, ClusterId, NetworkId, NodeId};
 use weft_networkdb::{Key, KeyRing, StreamId, StreamInput};
 

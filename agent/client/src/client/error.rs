@@ -48,7 +48,8 @@ impl ClientError {
                 Some(error.hint.clone().unwrap_or_else(|| hint_for(error.kind).to_owned()))
             }
             Self::Broken { .. } => Some(
-                "the agent may have just stopped, or may be a different version; run `weft status`"
+                "the agent may have just stopped, or may be a different version; run `weft \
+                 status`"
                     .to_owned(),
             ),
         }
@@ -102,7 +103,9 @@ fn explain(path: &std::path::Path, error: &io::Error) -> String {
     let path = path.display();
     match ConnectFailure::of(error) {
         ConnectFailure::Absent => format!("no agent runs here: `{path}` does not exist"),
-        ConnectFailure::NotListening => format!("no agent runs here: no process listens on `{path}`"),
+        ConnectFailure::NotListening => {
+            format!("no agent runs here: no process listens on `{path}`")
+        }
         ConnectFailure::Denied => format!("permission denied for the control socket `{path}`"),
         ConnectFailure::Other => format!("cannot connect to the control socket `{path}`: {error}"),
     }

@@ -132,7 +132,9 @@ fn node_meanings(config: &Config) -> Vec<(&'static str, String)> {
         (
             "metrics",
             match &config.metrics {
-                Some(at) => format!("Prometheus metrics are served at {at}, without authentication"),
+                Some(at) => {
+                    format!("Prometheus metrics are served at {at}, without authentication")
+                }
                 None => "metrics are disabled".to_owned(),
             },
         ),
@@ -226,7 +228,10 @@ fn dns_and_pool_meanings(config: &Config) -> Vec<(&'static str, String)> {
             .into(),
         ),
         ("default4", "default IPv4 subnet pool of a cluster created on this node".into()),
-        ("default4_prefix", format!("each subnet is a /{}: {cut4} networks", pools.default4_prefix)),
+        (
+            "default4_prefix",
+            format!("each subnet is a /{}: {cut4} networks", pools.default4_prefix),
+        ),
         (
             "default6",
             if pools.default6.is_some() {

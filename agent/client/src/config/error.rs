@@ -146,17 +146,21 @@ impl ConfigError {
                 "remove the setting to use its default: 7950, 4789 or 51820"
             }
             Self::SocketPath { .. } => "choose a shorter path",
-            Self::Families { .. } => "use the same IP family for both; tunnels use the family of `advertise`",
-            Self::Name { .. } => "set a valid name with --name",
-            Self::Advertise(_) => "use the address of the interface that connects to the other nodes",
-            Self::NoAdvertise(_) => {
-                "set --advertise to the address at which peers reach this node"
+            Self::Families { .. } => {
+                "use the same IP family for both; tunnels use the family of `advertise`"
             }
+            Self::Name { .. } => "set a valid name with --name",
+            Self::Advertise(_) => {
+                "use the address of the interface that connects to the other nodes"
+            }
+            Self::NoAdvertise(_) => "set --advertise to the address at which peers reach this node",
             Self::NoPluginDirectory => {
                 "list the socket directory first, then the directories of .spec and .json files"
             }
             Self::Host { .. } => "set --name and --advertise",
-            Self::Pool { .. } => "fix or remove the setting; `weft agent --check` then lists the defaults",
+            Self::Pool { .. } => {
+                "fix or remove the setting; `weft agent --check` then lists the defaults"
+            }
         }
     }
 }

@@ -58,7 +58,9 @@ fn given(value: &DeValue<'_>) -> RawValue {
         DeValue::String(text) => RawValue::Text(text.clone().into_owned()),
         DeValue::Integer(number) => {
             let decimal = i64::from_str_radix(number.as_str(), number.radix());
-            RawValue::Plain(decimal.map_or_else(|_| number.to_string(), |number| number.to_string()))
+            RawValue::Plain(
+                decimal.map_or_else(|_| number.to_string(), |number| number.to_string()),
+            )
         }
         DeValue::Float(number) => RawValue::Plain(number.to_string()),
         DeValue::Boolean(switch) => RawValue::Plain(switch.to_string()),
@@ -68,7 +70,9 @@ fn given(value: &DeValue<'_>) -> RawValue {
                 RawValue::Text(text) => Some(text),
                 RawValue::Plain(_) | RawValue::List(_) | RawValue::Other(_) => None,
             });
-            items.collect::<Option<_>>().map_or(RawValue::Other("a list with non-string items"), RawValue::List)
+            items
+                .collect::<Option<_>>()
+                .map_or(RawValue::Other("a list with non-string items"), RawValue::List)
         }
         DeValue::Table(_) => RawValue::Other("a section"),
     }

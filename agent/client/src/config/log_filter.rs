@@ -55,7 +55,9 @@ fn is_module(word: &str) -> bool {
 fn is_crate_name(word: &str) -> bool {
     let lower = word.to_ascii_lowercase();
     let is_crate = word.len() > 1 && word.bytes().all(|byte| byte.is_ascii_alphabetic());
-    is_crate && level(word).is_err() && lookup(&SUGGESTIONS, &lower).or(nearest(&lower, LEVELS)).is_none()
+    is_crate
+        && level(word).is_err()
+        && lookup(&SUGGESTIONS, &lower).or(nearest(&lower, LEVELS)).is_none()
 }
 
 fn lookup(words: &[(&str, &'static str)], word: &str) -> Option<&'static str> {

@@ -63,8 +63,7 @@ pub fn read_token(source: &TokenSource) -> Result<(Token, Option<String>), Failu
         .with_hint("write it with `weft token -o FILE` on a member of the cluster")
     })?;
     let token = text.text.parse::<Token>().map_err(|error| {
-        Failure::failed(format!("no valid token in {name}: {error}"))
-            .with_hint(error.hint())
+        Failure::failed(format!("no valid token in {name}: {error}")).with_hint(error.hint())
     })?;
     Ok((token, warning))
 }
@@ -108,8 +107,7 @@ pub fn write_token(path: &Path, text: &str) -> Result<(), Failure> {
     write().map_err(|error| {
         let is_absent = error.kind() == std::io::ErrorKind::NotFound;
         let path = path.display();
-        let failure =
-            Failure::failed(format!("cannot write token file `{path}`: {error}"));
+        let failure = Failure::failed(format!("cannot write token file `{path}`: {error}"));
         let hint = "its directory does not exist: create it first";
         if is_absent { failure.with_hint(hint) } else { failure }
     })

@@ -42,7 +42,10 @@ pub(super) fn receive(socket: &mut Socket, deadline: Instant) -> io::Result<Resp
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the response"));
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "timed out waiting for the response",
+            ));
         }
         socket.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
         let length = match socket.read(&mut chunk) {

@@ -101,8 +101,11 @@ pub(crate) fn closed() -> Router {
 }
 
 async fn unknown_path(request: Request) -> Refusal {
-    ControlError::not_found(format!("`{}` is not a resource of the control API", request.uri().path()))
-        .into()
+    ControlError::not_found(format!(
+        "`{}` is not a resource of the control API",
+        request.uri().path()
+    ))
+    .into()
 }
 
 async fn unknown_method(request: Request) -> Refusal {

@@ -66,7 +66,9 @@ impl Controller {
         check_join(&join).await.map_err(as_invalid_request)?;
         let definition = self.network_for(network).await?;
         let (asked, ranges, unasked) = match addresses {
-            AttachmentAddresses::Network { wanted, ranges } => (wanted, ranges, FamilyPolicy::Given),
+            AttachmentAddresses::Network { wanted, ranges } => {
+                (wanted, ranges, FamilyPolicy::Given)
+            }
             AttachmentAddresses::Given { addresses } => {
                 let addresses = addresses.iter().map(IpNetwork::ip).collect();
                 (addresses, Vec::new(), FamilyPolicy::LeftOut)

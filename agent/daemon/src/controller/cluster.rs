@@ -102,7 +102,8 @@ impl Controller {
                 "no peer is reachable, so data that only this node has would be lost",
             )
             .with_hint(
-                "wait for a peer (`weft members`), remove permanently lost peers with `weft forget`, or run `weft leave --force`",
+                "wait for a peer (`weft members`), remove permanently lost peers with `weft \
+                 forget`, or run `weft leave --force`",
             ));
         }
         let closed = self.node(|node, _| (!node.endpoints().is_closed()).then(|| node.close()));
@@ -366,9 +367,8 @@ fn membership_error(error: MembershipError) -> ControlError {
         MembershipError::Member(_) => ControlError::conflict(text)
             .with_hint("to create or join another cluster, run `weft leave` first"),
         MembershipError::NoCluster => super::no_cluster(),
-        MembershipError::Busy => {
-            ControlError::conflict(text).with_hint("wait for it to finish; `weft status` shows the progress")
-        }
+        MembershipError::Busy => ControlError::conflict(text)
+            .with_hint("wait for it to finish; `weft status` shows the progress"),
         MembershipError::Refused(refusal) => {
             if let Some(reason) = refusal.dial_back_failure() {
                 return ControlError::unavailable(reason).with_hint(
@@ -379,15 +379,18 @@ fn membership_error(error: MembershipError) -> ControlError {
             let (kind, hint) = match refusal {
                 JoinRefusal::Unreachable(_) => (
                     ErrorKind::Unavailable,
-                    "check the address and port, that the agent there is running and in the cluster, and that the token belongs to that cluster",
+                    "check the address and port, that the agent there is running and in the \
+                     cluster, and that the token belongs to that cluster",
                 ),
                 JoinRefusal::WrongKey => (
                     ErrorKind::Forbidden,
-                    "get a new token from a member that its peers see as alive: `weft token -o FILE`",
+                    "get a new token from a member that its peers see as alive: `weft token -o \
+                     FILE`",
                 ),
-                JoinRefusal::ForeignCluster => {
-                    (ErrorKind::Forbidden, "use the token of the cluster that the address belongs to")
-                }
+                JoinRefusal::ForeignCluster => (
+                    ErrorKind::Forbidden,
+                    "use the token of the cluster that the address belongs to",
+                ),
                 JoinRefusal::Version { .. } => {
                     (ErrorKind::Forbidden, "run the same version on all nodes")
                 }

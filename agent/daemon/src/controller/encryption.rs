@@ -46,7 +46,10 @@ fn peers_in_encrypted_networks(node: &Node) -> BTreeMap<NodeId, EncryptedPeer> {
     let other = |id: NodeId| {
         let member = node.db().member(id).filter(|member| member.state == MemberState::Alive)?;
         let EncryptedEnd { key, port, .. } = *ends.get(&id)?;
-        Some((id, EncryptedPeer { name: member.name.clone(), key: PublicKey::from_bytes(key), port }))
+        Some((
+            id,
+            EncryptedPeer { name: member.name.clone(), key: PublicKey::from_bytes(key), port },
+        ))
     };
     attached.filter(|id| *id != node.id()).filter_map(other).collect()
 }
@@ -77,7 +80,10 @@ impl Controller {
             && requested != existing.is_encrypted()
         {
             let is = if requested { "unencrypted" } else { "encrypted" };
-            let error = format!("network `{}` already exists and is {is}, which cannot be changed", existing.name);
+            let error = format!(
+                "network `{}` already exists and is {is}, which cannot be changed",
+                existing.name
+            );
             return Err(ControlError::conflict(error)
                 .with_hint("choose another name, or remove that network first"));
         }
@@ -86,7 +92,9 @@ impl Controller {
             // Older releases stored the option in the network definition.
             Some(false) => request.options.retain(|key, value| {
                 let is_kept = existing.as_ref().is_some_and(|n| n.options.contains_key(key));
-                is_kept || network_options::encryption(key, value) == network_options::EncryptionRequest::Unsaid
+                is_kept
+                    || network_options::encryption(key, value)
+                        == network_options::EncryptionRequest::Unsaid
             }),
             None if request.driver == Definition::OVERLAY
                 && existing.map_or(self.settings.encrypted, |n| n.is_encrypted()) =>
@@ -118,7 +126,8 @@ impl Controller {
     /// WireGuard ignores handshakes from a peer whose wall clock went back. Such a peer only gets a
     /// session if this host initiates one, even when its containers have nothing to send.
     async fn probe_encrypted_peers(&self) {
-        let peers = self.node(|node, _| peers_in_encrypted_networks(node)).await.unwrap_or_default();
+        let peers =
+            self.node(|node, _| peers_in_encrypted_networks(node)).await.unwrap_or_default();
         if !peers.is_empty() {
             self.probe_tunnels(peers.values().map(|peer| peer.key).collect()).await;
         }

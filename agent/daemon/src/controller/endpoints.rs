@@ -8,7 +8,8 @@ use weft_api::control::{
 };
 use weft_api::{Definition, EndpointId, NetworkId};
 use weft_node::endpoints::{
-    Call, Container, End, Endpoint, Endpoints, Leave, Make, EndpointCommand, Reply, FamilyPolicy, AddressPlan,
+    AddressPlan, Call, Container, End, Endpoint, EndpointCommand, Endpoints, FamilyPolicy, Leave,
+    Make, Reply,
 };
 
 use super::Controller;

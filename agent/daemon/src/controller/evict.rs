@@ -49,7 +49,9 @@ impl Controller {
         request: &ForgetRequest,
     ) -> Answer<(Eviction, BTreeSet<NodeId>)> {
         if request.nodes.is_empty() {
-            return Err(ControlError::invalid("no node was specified").with_hint("name at least one"));
+            return Err(
+                ControlError::invalid("no node was specified").with_hint("name at least one")
+            );
         }
         self.wait_for_sync().await?;
         let members = self.list_members().await?;

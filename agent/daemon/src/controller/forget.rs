@@ -12,7 +12,8 @@ use super::cluster::{Names, listed};
 use super::keys::reach;
 use crate::control::{Answer, ErrorKind, resolve};
 
-const FORCE: &str = "or run `weft forget --force` if all named members are permanently stopped; addresses that an unreachable member got from them may then be allocated twice";
+const FORCE: &str = "or run `weft forget --force` if all named members are permanently stopped; addresses that \
+     an unreachable member got from them may then be allocated twice";
 
 impl Controller {
     /// Forgets members and returns them. Members that already left or were forgotten are accepted.
@@ -23,8 +24,10 @@ impl Controller {
         let members = self.list_members().await?;
         let victims = named(&request.nodes, &members)?;
         if !self.node(|node, _| node.ipam().knows_owners()).await? {
-            return Err(ControlError::unavailable("this node has not synced address ownership yet")
-                .with_hint("try again when `weft status` shows `ready`, or on another member"));
+            return Err(ControlError::unavailable(
+                "this node has not synced address ownership yet",
+            )
+            .with_hint("try again when `weft status` shows `ready`, or on another member"));
         }
         let reach = reach(request.force);
         let named: Vec<NodeId> = victims.iter().copied().collect();
@@ -99,9 +102,7 @@ fn refused(error: &ClaimError, names: &Names) -> ControlError {
     match error {
         ClaimError::Answers { nodes } => {
             ControlError::conflict(format!("member {} is still reachable", listed(nodes, names)))
-                .with_hint(
-                    "run `weft leave` there, or stop its agent and wait a few seconds",
-                )
+                .with_hint("run `weft leave` there, or stop its agent and wait a few seconds")
         }
         ClaimError::Unanswered { members } => ControlError::new(
             ErrorKind::Unavailable,
@@ -110,9 +111,12 @@ fn refused(error: &ClaimError, names: &Names) -> ControlError {
                 listed(members, names)
             ),
         )
-        .with_hint(format!("start it and try again; if it is permanently gone, name it too; {FORCE}")),
+        .with_hint(format!(
+            "start it and try again; if it is permanently gone, name it too; {FORCE}"
+        )),
         ClaimError::Half { named, members } => ControlError::forbidden(format!(
-            "cannot forget {named} of {members} members: in a partition, they could also forget this side"
+            "cannot forget {named} of {members} members: in a partition, they could also forget \
+             this side"
         ))
         .with_hint(format!("start some of them and try again, {FORCE}")),
         ClaimError::Contended { node, .. } => ControlError::conflict(format!(

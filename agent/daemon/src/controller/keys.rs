@@ -83,12 +83,15 @@ fn refused(error: &ClaimError, names: &Names) -> ControlError {
             format!("cannot rotate the key: no answer from {}", listed(members, names)),
         )
         .with_hint(
-            "start it and try again, `weft forget` it if it is permanently gone, or run `weft key rotate --force`; a member that misses more than one rotation, or the old key's removal, must then rejoin with a new token",
+            "start it and try again, `weft forget` it if it is permanently gone, or run `weft \
+             key rotate --force`; a member that misses more than one rotation, or the old key's \
+             removal, must then rejoin with a new token",
         ),
         ClaimError::Contended { node, .. } => {
             ControlError::conflict(format!("{} is also rotating the key", listed(&[*node], names)))
                 .with_hint(
-                    "`weft key ls` shows its rotation; if that node is unreachable, the rotation ends when it returns or is forgotten",
+                    "`weft key ls` shows its rotation; if that node is unreachable, the \
+                     rotation ends when it returns or is forgotten",
                 )
         }
         ClaimError::Rotated => ControlError::conflict(
@@ -124,16 +127,18 @@ fn not_retired(error: &RetireError, names: &Names) -> ControlError {
             ControlError::forbidden(format!("key `{key}` is the cluster's primary key"))
                 .with_hint("run `weft key rotate` first, then remove the key")
         }
-        RetireError::Pending(key) => {
-            ControlError::conflict(format!("key `{key}` is still being distributed"))
-                .with_hint("wait for the rotation to finish; `weft key ls` shows which node started it")
-        }
+        RetireError::Pending(key) => ControlError::conflict(format!(
+            "key `{key}` is still being distributed"
+        ))
+        .with_hint("wait for the rotation to finish; `weft key ls` shows which node started it"),
         RetireError::Unconfirmed(nodes) => ControlError::forbidden(format!(
             "{} would be cut off: not known to have a newer key",
             listed(nodes, names)
         ))
         .with_hint(
-            "start it and wait until `weft key ls` shows no pending nodes, `weft forget` it if it is permanently gone, or run `weft key rm --force`; it must then rejoin with a new token",
+            "start it and wait until `weft key ls` shows no pending nodes, `weft forget` it if \
+             it is permanently gone, or run `weft key rm --force`; it must then rejoin with a \
+             new token",
         ),
     }
 }

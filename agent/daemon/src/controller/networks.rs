@@ -229,8 +229,10 @@ fn explicit_vnis(options: &BTreeMap<String, String>) -> Answer<Vec<Vni>> {
         .map(|part| {
             part.trim().parse::<u32>().ok().and_then(|number| Vni::new(number).ok()).ok_or_else(
                 || {
-                    ControlError::invalid(format!("option `{VXLAN_IDS}` has an invalid VNI `{part}`"))
-                        .with_hint("use numbers from 1 to 16777215, separated by commas")
+                    ControlError::invalid(format!(
+                        "option `{VXLAN_IDS}` has an invalid VNI `{part}`"
+                    ))
+                    .with_hint("use numbers from 1 to 16777215, separated by commas")
                 },
             )
         })

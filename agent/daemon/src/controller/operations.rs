@@ -12,9 +12,9 @@ use weft_agent_diagnostics::doctor::encryption;
 use weft_api::control::ControlError;
 use weft_api::driver::{DriverError, TableEntry};
 use weft_api::{Definition, EndpointId, Kind, NetworkId};
-use weft_node::endpoints::{Done, Endpoint, Outcome, PlacedBy, Sandbox, SetupMode, Operation};
+use weft_node::endpoints::{Done, Endpoint, Operation, Outcome, PlacedBy, Sandbox, SetupMode};
 use weft_overlay::netlink::Namespace;
-use weft_overlay::{Addresses, DefaultRoute, ContainerEnd, HandOver, PEER_TABLE, names};
+use weft_overlay::{Addresses, ContainerEnd, DefaultRoute, HandOver, PEER_TABLE, names};
 
 use super::engine::now_s;
 use super::{Controller, default_routes, driver_error};
@@ -121,7 +121,9 @@ impl Controller {
                 }
                 return self.join(&definition, &endpoint, *sandbox, taken).await;
             }
-            Operation::Leave { network, endpoint, keep } => self.leave(network, endpoint, keep).await,
+            Operation::Leave { network, endpoint, keep } => {
+                self.leave(network, endpoint, keep).await
+            }
             Operation::Publish { endpoint, ports } => return self.publish(&endpoint, ports).await,
             Operation::Unpublish { network, endpoint } => {
                 self.overlay.unpublish(network, endpoint).await.map_err(driver_error)?;

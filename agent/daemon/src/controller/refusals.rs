@@ -112,8 +112,8 @@ fn exhaustion_hint(node: &Node, error: &weft_ipam::Error) -> Option<String> {
     let weft_ipam::Error::NoAvailableIps(shortage) = error else { return None };
     if let Some(owner) = shortage.away.first() {
         return Some(format!(
-            "start the agent on `{}`; if that host is permanently gone, `weft forget {}` frees its \
-             addresses",
+            "start the agent on `{}`; if that host is permanently gone, `weft forget {}` frees \
+             its addresses",
             node.member_name(*owner),
             owner.short()
         ));
@@ -155,7 +155,8 @@ fn refusal_error(node: &Node, refusal: &Refusal) -> ControlError {
             ControlError::not_found(format!("network `{name}` no longer exists"))
         }
         Refusal::Frozen(network) => ControlError::forbidden(format!(
-            "network `{}` is frozen: its name or subnet conflicts with a network from the other side of a partition",
+            "network `{}` is frozen: its name or subnet conflicts with a network from the other \
+             side of a partition",
             node.network_name(*network)
         ))
         .with_hint("use the other network, or delete one of the two; `weft doctor` names them"),
@@ -197,10 +198,10 @@ fn refusal_error(node: &Node, refusal: &Refusal) -> ControlError {
         Refusal::Elsewhere(name, sandbox) => ControlError::not_found(format!(
             "endpoint `{name}` is not joined to sandbox `{sandbox}`"
         )),
-        Refusal::Differs(id) => {
-            ControlError::conflict(format!("endpoint `{id}` already exists with different addresses"))
-                .with_hint("delete it first; `weft endpoint ls` shows it")
-        }
+        Refusal::Differs(id) => ControlError::conflict(format!(
+            "endpoint `{id}` already exists with different addresses"
+        ))
+        .with_hint("delete it first; `weft endpoint ls` shows it"),
         Refusal::InUse(network, endpoints) => ControlError::forbidden(format!(
             "network `{}` has {endpoints} endpoint(s) on this node",
             node.network_name(*network)
@@ -246,7 +247,8 @@ struct Holder {
 }
 
 fn holder_of(node: &Node, network: NetworkId, address: IpAddr) -> Holder {
-    let other = |what: String| Holder { what, hint: "choose another address, or delete that endpoint" };
+    let other =
+        |what: String| Holder { what, hint: "choose another address, or delete that endpoint" };
     let Some(definition) = node.db().definition(network) else { return other(String::new()) };
     let Definition { subnets, .. } = definition;
     let subnet = subnets.iter().find(|subnet| subnet.pool.contains(address));

@@ -30,14 +30,13 @@ impl Controller {
                 id.short()
             ))
             .with_hint(format!(
-                "choose another name, or match the settings shown by `weft network inspect {name}`"
+                "choose another name, or match the settings shown by `weft network inspect \
+                 {name}`"
             )),
             ClaimError::PoolOverlap { pool, other_pool, other } => ControlError::forbidden(
                 format!("subnet `{pool}` overlaps `{other_pool}` of network `{other}`"),
             )
-            .with_hint(
-                "`weft network ls` shows the pools in use; omit --subnet to get a free one",
-            ),
+            .with_hint("`weft network ls` shows the pools in use; omit --subnet to get a free one"),
             error @ ClaimError::VniTaken { .. } => ControlError::forbidden(error.to_string())
                 .with_hint("choose another VNI, or omit it"),
             ClaimError::InUse { network, nodes } => {
@@ -46,9 +45,11 @@ impl Controller {
                     listed(&nodes, &names)
                 ));
                 refused.with_hint(if self.is_held(network).await.unwrap_or_default() {
-                    "the Docker Engine on this host uses it: run `docker network rm`, or `weft network rm --force` if the engine no longer lists it"
+                    "the Docker Engine on this host uses it: run `docker network rm`, or `weft \
+                     network rm --force` if the engine no longer lists it"
                 } else {
-                    "on those nodes, detach its endpoints (`weft endpoint ls`), and run `docker network rm` if Docker uses the network"
+                    "on those nodes, detach its endpoints (`weft endpoint ls`), and run `docker \
+                     network rm` if Docker uses the network"
                 })
             }
             ClaimError::Unanswered { members } => ControlError::new(

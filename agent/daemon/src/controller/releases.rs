@@ -33,7 +33,8 @@ impl Controller {
         let deadline = Instant::now() + PUBLISH_TIMEOUT;
         while let Some(member) = self.node(|node, _| of_first_release(node)).await? {
             if Instant::now() >= deadline {
-                let error = format!("`{member}` runs 0.1.0, which does not support {option} networks");
+                let error =
+                    format!("`{member}` runs 0.1.0, which does not support {option} networks");
                 return Err(ControlError::invalid(error).with_hint("upgrade all members first"));
             }
             sleep(POLL_INTERVAL).await;

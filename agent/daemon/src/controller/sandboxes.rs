@@ -2,7 +2,7 @@
 
 use weft_api::control::{ControlError, EndpointJoin};
 use weft_api::{EndpointId, Mac};
-use weft_node::endpoints::{Endpoint, Leave, EndpointCommand, Place, PlacedBy, Sandbox};
+use weft_node::endpoints::{Endpoint, EndpointCommand, Leave, Place, PlacedBy, Sandbox};
 use weft_overlay::netlink::link::{self, Link};
 use weft_overlay::netlink::namespace::Namespace;
 use weft_overlay::netlink::{connection::Connection, route};

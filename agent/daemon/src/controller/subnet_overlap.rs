@@ -59,7 +59,8 @@ impl Controller {
             None => Ok(()),
             Some(NetworkOverlap { subnet, member, route, .. }) => {
                 Err(ControlError::forbidden(format!(
-                    "subnet `{subnet}` overlaps `{route}`, which is an on-link subnet or a name server of `{member}`"
+                    "subnet `{subnet}` overlaps `{route}`, which is an on-link subnet or a name \
+                     server of `{member}`"
                 ))
                 .with_hint(force_hint(subnet, &request.name)))
             }
@@ -168,8 +169,8 @@ fn force_hint(subnet: IpNetwork, name: &str) -> String {
         (name, "")
     };
     format!(
-        "choose another subnet, or create it anyway with --force: `weft network create --force --subnet \
-         {subnet} {name}`{then}"
+        "choose another subnet, or create it anyway with --force: `weft network create --force \
+         --subnet {subnet} {name}`{then}"
     )
 }
 

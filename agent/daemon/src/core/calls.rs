@@ -9,10 +9,10 @@ use weft_ipam::{BlockWant, Granted, Request, Ticket};
 use weft_names::Update;
 use weft_networkdb::{ClaimId, TableEvent, WatchFilter, WatchId};
 use weft_node::dns_updates;
-use weft_node::endpoints::{Answer, Call, Outcome, OperationId};
+use weft_node::endpoints::{Answer, Call, OperationId, Outcome};
 use weft_node::{AGENTS_CHANNEL, Node};
 
-use super::{Core, WATCH_QUEUED_MAX, PEER_MESSAGES_QUEUED_MAX};
+use super::{Core, PEER_MESSAGES_QUEUED_MAX, WATCH_QUEUED_MAX};
 use crate::store::{Record, StoreError};
 use crate::tunnel_keys::TunnelKeys;
 

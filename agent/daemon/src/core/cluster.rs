@@ -162,7 +162,8 @@ impl Core {
             return self.rejoin(Key::from_bytes(key), seeds, answer, now);
         }
         let begun = self.no_membership().and_then(|()| {
-            let identity = Identity::new(cluster, key_id, key).context("cannot get random bytes")?;
+            let identity =
+                Identity::new(cluster, key_id, key).context("cannot get random bytes")?;
             self.writes.push(identity.to_write());
             Ok(self.start_node(identity, now)?)
         });

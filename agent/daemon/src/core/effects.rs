@@ -106,7 +106,9 @@ impl Core {
     fn send_dns_update(&mut self, event: &TableEvent) {
         let (Some(dns_sender), Some(node)) = (&self.dns_sender, &self.node) else { return };
         // The receiver is slow or gone. Closing the channel signals that it missed updates.
-        if dns_updates::change(node, event).is_some_and(|update| dns_sender.try_send(update).is_err()) {
+        if dns_updates::change(node, event)
+            .is_some_and(|update| dns_sender.try_send(update).is_err())
+        {
             self.dns_sender = None;
         }
     }

@@ -68,7 +68,11 @@ mod tests {
     fn a_full_queue_refuses_operations_until_one_finishes() {
         let (mut queue, receiver) = OperationQueue::new(2);
         let push = |queue: &mut OperationQueue| {
-            queue.push(0, OperationId(1), Box::new(Operation::EndNetwork(NetworkId::from_bytes([1; 16]))))
+            queue.push(
+                0,
+                OperationId(1),
+                Box::new(Operation::EndNetwork(NetworkId::from_bytes([1; 16]))),
+            )
         };
         assert_eq!([push(&mut queue), push(&mut queue), push(&mut queue)], [true, true, false]);
         queue.clear();

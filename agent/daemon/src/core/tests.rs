@@ -151,7 +151,8 @@ async fn table_write_takes_one_core_iteration() {
     let create = EntryCreate { key: "k".to_owned(), value: value() };
 
     let (api, of) = (fixture.api.clone(), table.clone());
-    let (made, rounds) = fixture.rounds(async move { api.create_entry(blue(), of, create).await }).await;
+    let (made, rounds) =
+        fixture.rounds(async move { api.create_entry(blue(), of, create).await }).await;
     let made = made.unwrap();
     assert_eq!((&*made.key, made.owner_name.as_deref(), rounds), ("k", Some("one"), 1));
 

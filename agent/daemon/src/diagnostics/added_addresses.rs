@@ -41,7 +41,11 @@ impl Diagnostics {
         self.added_excluding(&allocated, endpoint).await
     }
 
-    async fn added_excluding(&self, allocated: &Allocated, endpoint: &Endpoint) -> Answer<Vec<AddedAddress>> {
+    async fn added_excluding(
+        &self,
+        allocated: &Allocated,
+        endpoint: &Endpoint,
+    ) -> Answer<Vec<AddedAddress>> {
         let Some(sandbox) = &endpoint.sandbox else { return Ok(Vec::new()) };
         let Some(definition) = self.controller.definition_of(endpoint.network).await? else {
             return Ok(Vec::new());

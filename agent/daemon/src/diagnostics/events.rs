@@ -44,7 +44,8 @@ impl Diagnostics {
         let others = others.await.unwrap_or_default();
         let asked = others.into_iter().map(|other| self.events_of(other, query.clone(), deadline));
         // Limit concurrency, because the responses share a socket with gossip.
-        let asked = stream::iter(asked).buffer_unordered(CONCURRENT_REQUESTS_MAX).collect::<Vec<_>>();
+        let asked =
+            stream::iter(asked).buffer_unordered(CONCURRENT_REQUESTS_MAX).collect::<Vec<_>>();
         let (own, others) =
             tokio::join!(self.controller.settings().journal.read(query.clone()), asked);
         in_order(own.into_iter().chain(others.into_iter().flatten()).collect())

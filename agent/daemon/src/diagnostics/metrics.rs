@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use weft_api::control::{ClusterState, EncryptedTunnel, EndpointState, IpamPool, StatusResource};
 use weft_api::{Definition, NetworkId, NodeId, Vni};
-use weft_networkdb::{Probing, DurationHistogram};
+use weft_networkdb::{DurationHistogram, Probing};
 use weft_node::Node;
 use weft_overlay::netlink::traffic::{Traffic, TunnelTraffic};
 

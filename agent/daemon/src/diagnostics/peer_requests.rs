@@ -109,7 +109,8 @@ impl PeerRequests {
 impl Diagnostics {
     /// Serves peers' requests, and routes replies to local requesters, until `stop`.
     pub(crate) async fn serve_peer_requests(self: Arc<Self>, stop: CancellationToken) {
-        let Ok(mut messages) = self.controller.core(|core, _| core.subscribe_peer_messages()).await else {
+        let Ok(mut messages) = self.controller.core(|core, _| core.subscribe_peer_messages()).await
+        else {
             return;
         };
         loop {
@@ -119,7 +120,7 @@ impl Diagnostics {
             };
             let Some((from, bytes)) = message else { return };
             match PeerMessage::decode(&bytes) {
-                Some(PeerMessage::TraceRequest { request_id, request: question }) => {
+                Some(PeerMessage::PathRequest { request_id, request: question }) => {
                     if self.requests.try_accept((from, request_id)) {
                         self.controller
                             .tasks()
@@ -163,10 +164,11 @@ impl Diagnostics {
                     self.requests.reply((from, request_id), Reply::Chunk(part, parts, text));
                 }
                 Some(PeerMessage::Failure { request_id, reason: why }) => {
-                    self.requests
-                        .reply((from, request_id), Reply::Result(HostResult::Failed(why)));
+                    self.requests.reply((from, request_id), Reply::Result(HostResult::Failed(why)));
                 }
-                None => tracing::debug!(%from, "ignoring unknown peer message, probably from a newer release"),
+                None => {
+                    tracing::debug!(%from, "ignoring unknown peer message, probably from a newer release")
+                }
             }
         }
     }
@@ -266,7 +268,7 @@ impl Diagnostics {
         drop(self.controller.core(move |core, now| core.say(to, bytes, now)).await);
     }
 
-    async fn answer(self: Arc<Self>, from: NodeId, request_id: u64, question: TraceRequest) {
+    async fn answer(self: Arc<Self>, from: NodeId, request_id: u64, question: PathRequest) {
         let messages = match timeout(RESPONSE_TIMEOUT, self.side(question)).await {
             Ok(Ok(side)) => chunks(request_id, &side),
             Ok(Err(error)) => vec![PeerMessage::Failure { request_id, reason: error.to_string() }],
@@ -280,7 +282,7 @@ impl Diagnostics {
     }
 
     /// Requests a host's observations of its part of the path.
-    pub(super) async fn ask_host(&self, host: NodeId, question: TraceRequest) -> HostResult {
+    pub(super) async fn ask_host(&self, host: NodeId, question: PathRequest) -> HostResult {
         let known = self.controller.node(move |node, _| {
             let member = node.db().member(host);
             let is_alive = member.is_some_and(|member| member.state == MemberState::Alive);
@@ -301,7 +303,7 @@ impl Diagnostics {
         };
         let (sender, mut replies) = mpsc::channel(REPLIES_QUEUED_MAX);
         locked(&self.requests.outgoing).insert((host, request_id), sender);
-        let message = PeerMessage::TraceRequest { request_id, request: question };
+        let message = PeerMessage::PathRequest { request_id, request: question };
         let time_limit = if is_alive { ACK_TIMEOUT } else { ACK_TIMEOUT_FAILED };
         let response = async {
             let acked = async {

@@ -128,7 +128,8 @@ impl Diagnostics {
             let found: Vec<_> = all.iter().filter(has).cloned().collect();
             if found.is_empty() {
                 if let Some(one) = all.iter().find(|one| one.serves.contains(&ip)) {
-                    let error = format!("{ip} is a service's virtual address, not a single container");
+                    let error =
+                        format!("{ip} is a service's virtual address, not a single container");
                     let hint = format!("specify one of its backends, such as `{}`", one.name);
                     return Err(ControlError::invalid(error).with_hint(hint));
                 }
@@ -198,7 +199,8 @@ fn pair(request: &TraceRequest, from: Resolved, to: Resolved) -> Answer<Paired> 
             single(&request.from, pairs.iter().map(|(one, _)| *one))?;
             single(&request.to, pairs.iter().map(|(_, other)| *other))?;
             if pair.0.endpoint == pair.1.endpoint {
-                let error = format!("`{}` and `{}` are the same container", request.from, request.to);
+                let error =
+                    format!("`{}` and `{}` are the same container", request.from, request.to);
                 return Err(ControlError::invalid(error));
             }
             (End::Container(pair.0.clone()), End::Container(pair.1.clone()))
@@ -244,7 +246,8 @@ fn unused_in(node: &Node, ip: IpAddr) -> Option<String> {
 }
 
 /// The hint for an unknown source or destination.
-const NOT_FOUND_HINT: &str = "`weft ps` lists the containers in this node's networks, and `weft events` shows removed ones; specify an external host by IP address";
+const NOT_FOUND_HINT: &str = "`weft ps` lists the containers in this node's networks, and `weft events` shows removed \
+     ones; specify an external host by IP address";
 
 /// Returns the only container that `text` matches.
 fn single<'c>(

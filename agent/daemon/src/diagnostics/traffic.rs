@@ -61,9 +61,12 @@ impl Diagnostics {
     async fn bytes_received(&self) -> Option<BTreeMap<(NodeId, TunnelKind), u64>> {
         let (plain, encrypted) =
             tokio::join!(self.traffic_by_member(), self.controller.encrypted_tunnels());
-        let plain = plain?.into_iter().map(|(from, all)| ((from, TunnelKind::Unencrypted), all.received.bytes));
+        let plain = plain?
+            .into_iter()
+            .map(|(from, all)| ((from, TunnelKind::Unencrypted), all.received.bytes));
         let encrypted = encrypted.into_iter();
-        let encrypted = encrypted.map(|(from, peer)| ((from, TunnelKind::Encrypted), peer.received_bytes));
+        let encrypted =
+            encrypted.map(|(from, peer)| ((from, TunnelKind::Encrypted), peer.received_bytes));
         Some(plain.chain(encrypted).collect())
     }
 
@@ -101,7 +104,8 @@ impl Diagnostics {
     /// Requests a peer's receive rates.
     async fn ask_traffic(&self, host: NodeId) -> (NodeId, Option<Vec<Received>>) {
         let request = |request_id| PeerMessage::TrafficRequest { request_id };
-        let responses: Option<Option<Vec<Received>>> = self.ask_agent(host, REQUEST_TIMEOUT, request).await;
+        let responses: Option<Option<Vec<Received>>> =
+            self.ask_agent(host, REQUEST_TIMEOUT, request).await;
         (host, responses.flatten())
     }
 

@@ -79,7 +79,8 @@ impl Diagnostics {
                 PeerProbe { id: member.id, name: member.name, outcome }
             }
         });
-        let mut tried: Vec<PeerProbe> = explored.buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
+        let mut tried: Vec<PeerProbe> =
+            explored.buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
         if tried.iter().any(|tried| matches!(tried.outcome, Outcome::Path(Path::Blocked(_)))) {
             // Another check reports peers that failed in the meantime.
             let now = self.controller.list_members().await?;
@@ -146,7 +147,9 @@ impl Diagnostics {
         };
         if size > SIZE_MAX {
             let error = format!("a probe of {size} bytes does not fit in an IP packet");
-            return Err(ControlError::invalid(error).with_hint(format!("use a size of at most {SIZE_MAX}")));
+            return Err(
+                ControlError::invalid(error).with_hint(format!("use a size of at most {SIZE_MAX}"))
+            );
         }
         let peer = Peer { asker, address: member.address.ip() };
         let mut ping = PingResource {

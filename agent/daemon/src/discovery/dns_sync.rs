@@ -64,8 +64,11 @@ impl DnsSync {
                 let begun = Instant::now();
                 let error = self.run_resolver(&socket, serves).await;
                 // Reset the backoff if the resolver had been running for a while.
-                pause =
-                    if begun.elapsed() > RESTART_DELAY_MAX { RESTART_DELAY } else { (pause * 2).min(RESTART_DELAY_MAX) };
+                pause = if begun.elapsed() > RESTART_DELAY_MAX {
+                    RESTART_DELAY
+                } else {
+                    (pause * 2).min(RESTART_DELAY_MAX)
+                };
                 let again_ms = pause.as_millis();
                 tracing::warn!(%error, again_ms, "restarting the resolver");
                 self.controller.dns().lost(error.to_string());
@@ -128,8 +131,8 @@ impl DnsSync {
                 resolver.send(&changes).await?;
                 resolver.send(&[Update::SyncEnd]).await?;
                 // The first attachment after `weft init` or `weft join` must not wait for a poll.
-                let _ =
-                    tokio::time::timeout(POLL_INTERVAL, self.controller.dns().moved.notified()).await;
+                let _ = tokio::time::timeout(POLL_INTERVAL, self.controller.dns().moved.notified())
+                    .await;
                 continue;
             };
             resolver.send(&self.with_identities(present).await).await?;
@@ -232,14 +235,13 @@ impl DnsSync {
 
     /// Returns the services of all networks that this node is attached to.
     async fn own_services(&self) -> Vec<weft_names::ServiceRecord> {
-        let services =
-            self.controller.core(|core, _| {
-                let services = core.node().map(services::here).unwrap_or_default().into_iter();
-                let served = services.map(|Service { network, name, addresses }| {
-                    weft_names::ServiceRecord { network, name: name.name, addresses }
-                });
-                served.collect()
+        let services = self.controller.core(|core, _| {
+            let services = core.node().map(services::here).unwrap_or_default().into_iter();
+            let served = services.map(|Service { network, name, addresses }| {
+                weft_names::ServiceRecord { network, name: name.name, addresses }
             });
+            served.collect()
+        });
         unless_stopping(services).await
     }
 

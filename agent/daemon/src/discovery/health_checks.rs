@@ -173,7 +173,8 @@ impl Candidate {
         let sandbox = self.sandbox.clone();
         let connect = move || {
             let namespace = weft_agent_dns::namespace(&sandbox)?;
-            let connect = || TcpStream::connect_timeout(&SocketAddr::new(address, port), CONNECT_TIMEOUT);
+            let connect =
+                || TcpStream::connect_timeout(&SocketAddr::new(address, port), CONNECT_TIMEOUT);
             run_in(&namespace, connect).ok()
         };
         match tokio::task::spawn_blocking(connect).await.ok()?? {

@@ -34,10 +34,11 @@ impl Services {
         let definition = self.controller.definition(&NetworkRef::new(request.network)).await?;
         let name = ServiceName { name: request.name.to_ascii_lowercase(), port: request.port };
         if !name.is_valid() {
-            return Err(ControlError::invalid(format!("`{}` is not a valid DNS name", request.name))
-                .with_hint(
-                    "use the containers' name: letters, digits, `-` and `_`",
-                ));
+            return Err(ControlError::invalid(format!(
+                "`{}` is not a valid DNS name",
+                request.name
+            ))
+            .with_hint("use the containers' name: letters, digits, `-` and `_`"));
         }
         if request.port == Some(0) {
             return Err(ControlError::invalid("the health check port must not be 0"));
@@ -95,7 +96,9 @@ impl Services {
             let port = port.map(|port| port.trim().parse()).transpose();
             let port = port.map_err(|_| ControlError::invalid("write `NAME` or `NAME:PORT`"))?;
             if !endpoint.hostnames().iter().any(|its| its.eq_ignore_ascii_case(name)) {
-                return Err(ControlError::invalid("use one of the container's names or aliases in this network"));
+                return Err(ControlError::invalid(
+                    "use one of the container's names or aliases in this network",
+                ));
             }
             let network = endpoint.network.to_string();
             self.create_service(ServiceCreate { name: name.to_owned(), network, port }).await

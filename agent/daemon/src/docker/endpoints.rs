@@ -12,7 +12,7 @@ use weft_api::plugin::network::{
     EndpointRequest, InterfaceName, JoinRequest, JoinResponse, StaticRoute,
 };
 use weft_api::{Definition, Mac};
-use weft_node::endpoints::{Endpoint, Hold, EgressProvider};
+use weft_node::endpoints::{EgressProvider, Endpoint, Hold};
 
 use super::{Plugin, checked_id};
 use crate::control::Answer;

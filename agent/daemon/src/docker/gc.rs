@@ -13,7 +13,7 @@ use weft_api::{EndpointId, NetworkId};
 use weft_node::endpoints::Endpoint;
 
 use super::Plugin;
-use super::records::{RetryPolicy, PREFIX};
+use super::records::{PREFIX, RetryPolicy};
 use crate::control::{Answer, ErrorKind};
 use crate::controller::engine::{LINGERING_S_MAX, now_s};
 
@@ -212,7 +212,9 @@ impl Plugin {
             let Some(due) = self.activity().orphaned_at(endpoint.id) else { continue };
             if due > now {
                 next = Some(next.map_or(due, |next| next.min(due)));
-            } else if let Err(error) = self.delete_unjoined(&endpoint, EngineActivity::is_orphaned).await {
+            } else if let Err(error) =
+                self.delete_unjoined(&endpoint, EngineActivity::is_orphaned).await
+            {
                 tracing::warn!(endpoint = %endpoint.id, %error, "cannot delete orphaned endpoint");
                 next = Some(now + RETRY_MAX);
             }

@@ -54,7 +54,10 @@ impl Plugin {
             })?;
         let network = match named_network(&request.options) {
             Err(refused) if self.is_swarm_pool(asked.pool).await? => {
-                tracing::warn!(error = refused.error, "ignoring invalid option of existing network");
+                tracing::warn!(
+                    error = refused.error,
+                    "ignoring invalid option of existing network"
+                );
                 request.options.get(NETWORK).filter(|name| !name.is_empty()).cloned()
             }
             read => read?,
@@ -197,11 +200,14 @@ impl Plugin {
         match asked {
             // The network was just created for this engine only. Recreate it with the requested
             // gateway.
-            Some(asked) if asked != theirs && self.is_new_and_unused(&definition, id.pool).await? => {
+            Some(asked)
+                if asked != theirs && self.is_new_and_unused(&definition, id.pool).await? =>
+            {
                 self.reserved_gateway(id, Some(asked)).await
             }
             Some(asked) if asked != theirs => Err(ControlError::conflict(format!(
-                "gateway `{asked}` does not match network `{}`, which uses `{theirs}` on every host",
+                "gateway `{asked}` does not match network `{}`, which uses `{theirs}` on every \
+                 host",
                 definition.name
             ))
             .with_hint(format!("use --gateway {theirs}, or omit the option"))),
@@ -360,9 +366,7 @@ fn missing_ipv6_subnet() -> ControlError {
     ControlError::invalid(
         "the network was created with --ipv6 but no IPv6 subnet, and Swarm does not allocate one",
     )
-    .with_hint(
-        "recreate the network with an IPv4 and an IPv6 --subnet, or without --ipv6",
-    )
+    .with_hint("recreate the network with an IPv4 and an IPv6 --subnet, or without --ipv6")
 }
 
 /// Returns a pool's host addresses in descending order.

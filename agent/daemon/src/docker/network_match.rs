@@ -79,7 +79,8 @@ impl NetworkSpec {
         if let Some(mtu) = settings.mtu
             && definition.mtu != Some(mtu)
         {
-            let theirs = definition.mtu.map_or_else(|| "the per-host default".to_owned(), |m| m.to_string());
+            let theirs =
+                definition.mtu.map_or_else(|| "the per-host default".to_owned(), |m| m.to_string());
             found.push(format!("MTU {mtu} is not {theirs}"));
         }
         if let Some(vnis) = &settings.vnis {
@@ -222,8 +223,8 @@ mod tests {
     #[test]
     fn create_request_matches_the_spec() {
         let settings = Settings { mtu: Some(1400), ..Settings::default() };
-        let request = spec("10.1.0.0/24", Some("10.1.0.1/24"), settings)
-            .request("blue", BTreeMap::new());
+        let request =
+            spec("10.1.0.0/24", Some("10.1.0.1/24"), settings).request("blue", BTreeMap::new());
         assert_eq!(request.subnets[0].gateway, Some("10.1.0.1".parse().unwrap()));
         assert_eq!(request.mtu, Some(1400));
         assert_eq!(request.options.get(MADE_BY).map(String::as_str), Some(DOCKER));

@@ -11,8 +11,10 @@ use weft_api::plugin::network::{Capabilities, CreateNetworkRequest, NetworkReque
 use weft_ipam::Want;
 use weft_node::endpoints::{AttachedFor, Hold};
 
-use super::network_match::{NetworkSpec, SWARM_NETWORK, mismatch_error, is_created_by_docker, swarm_network_id};
-use super::records::{RetryPolicy, Origin};
+use super::network_match::{
+    NetworkSpec, SWARM_NETWORK, is_created_by_docker, mismatch_error, swarm_network_id,
+};
+use super::records::{Origin, RetryPolicy};
 use super::settings::{NETWORK, Settings};
 use super::{DEFINITION_TIMEOUT, Plugin, checked_id, is_swarm_network};
 use crate::control::{Answer, ErrorKind};
@@ -122,7 +124,11 @@ impl Plugin {
 
     /// Reserves the engine's auxiliary addresses again. They were requested before the engine held
     /// the network, and are lost if the last other engine released the network in between.
-    async fn reserve_auxiliaries_again(&self, definition: &Definition, spec: &NetworkSpec) -> Answer<()> {
+    async fn reserve_auxiliaries_again(
+        &self,
+        definition: &Definition,
+        spec: &NetworkSpec,
+    ) -> Answer<()> {
         for data in &spec.data {
             let Some(pool) = data.pool else { continue };
             for address in data.aux_addresses.values() {
@@ -154,15 +160,22 @@ impl Plugin {
     }
 
     /// Finds or creates the cluster network that an engine describes.
-    async fn resolve_network(&self, id: &str, spec: &NetworkSpec, from: PoolsFrom) -> Answer<Definition> {
+    async fn resolve_network(
+        &self,
+        id: &str,
+        spec: &NetworkSpec,
+        from: PoolsFrom,
+    ) -> Answer<Definition> {
         if let Some(cluster) = spec.settings.cluster_network {
             let definition = self
                 .controller
                 .awaited(DEFINITION_TIMEOUT, move |definition| definition.id == cluster)
                 .await?;
             let definition = definition.ok_or_else(|| {
-                ControlError::not_found(format!("Swarm network `{cluster}` is not known on this node"))
-                    .with_hint("check this node with `weft doctor`, and retry when it is ready")
+                ControlError::not_found(format!(
+                    "Swarm network `{cluster}` is not known on this node"
+                ))
+                .with_hint("check this node with `weft doctor`, and retry when it is ready")
             })?;
             return require_match(definition, &spec.for_existing());
         }
@@ -194,7 +207,9 @@ impl Plugin {
                             return Err(subnet_in_use(&theirs, pool));
                         }
                         (Some(theirs), Some(_)) => return Err(subnet_in_use(&theirs, pool)),
-                        (Some(theirs), None) => return Err(third_party_subnet_in_use(&theirs, pool)),
+                        (Some(theirs), None) => {
+                            return Err(third_party_subnet_in_use(&theirs, pool));
+                        }
                         (None, Some(asked)) => self.check_network_option(asked, pool).await?,
                         (None, None) => {}
                     }
@@ -215,7 +230,8 @@ impl Plugin {
             pools.join(", ")
         ))
         .with_hint(format!(
-            "use --subnet {subnet} (in a compose file `{written}`), or use --ipam-opt {NETWORK}={name}, which selects the subnet automatically"
+            "use --subnet {subnet} (in a compose file `{written}`), or use --ipam-opt \
+             {NETWORK}={name}, which selects the subnet automatically"
         )))
     }
 
@@ -269,7 +285,9 @@ impl Plugin {
         }
         let Some(network) = self.controller.release_hold(id).await? else { return Ok(()) };
         let definition = self.controller.definition_of(network).await?;
-        if definition.is_some_and(|definition| is_created_by_docker(&definition)) && !is_swarm_network(id) {
+        if definition.is_some_and(|definition| is_created_by_docker(&definition))
+            && !is_swarm_network(id)
+        {
             self.retire(network, RetryPolicy::Briefly).await?;
         }
         Ok(())
@@ -279,7 +297,11 @@ impl Plugin {
 /// Returns the name of an unshared network, from Docker's short id. A Swarm network uses its full
 /// id on all nodes.
 pub(crate) fn own_name(id: &str) -> String {
-    if is_swarm_network(id) { id.to_owned() } else { format!("{LOCAL_PREFIX}{}", &id[..SHORT_ID_LENGTH]) }
+    if is_swarm_network(id) {
+        id.to_owned()
+    } else {
+        format!("{LOCAL_PREFIX}{}", &id[..SHORT_ID_LENGTH])
+    }
 }
 
 fn require_match(definition: Definition, spec: &NetworkSpec) -> Answer<Definition> {
@@ -299,7 +321,8 @@ pub(super) fn check_swarm_owner(definition: &Definition, swarm: Option<&str>) ->
             definition.name
         ))
         .with_hint(
-            "if that network is being removed, try again when its last tasks have stopped; otherwise choose another name",
+            "if that network is being removed, try again when its last tasks have stopped; \
+             otherwise choose another name",
         )),
         (Some(_) | None, Some(_) | None) => Ok(()),
     }
@@ -366,7 +389,8 @@ fn subnet_in_use(theirs: &Definition, pool: ipnetwork::IpNetwork) -> ControlErro
             engine_local_hint()
         } else {
             format!(
-                "use -o {NETWORK}={name} (in a compose file `driver_opts: {{{NETWORK}: {name}}}`) to join it, or choose another subnet"
+                "use -o {NETWORK}={name} (in a compose file `driver_opts: {{{NETWORK}: \
+                 {name}}}`) to join it, or choose another subnet"
             )
         },
     )
@@ -375,7 +399,8 @@ fn subnet_in_use(theirs: &Definition, pool: ipnetwork::IpNetwork) -> ControlErro
 /// Returns the hint on how to share a network that is local to one engine.
 fn engine_local_hint() -> String {
     format!(
-        "that network is local to one engine: choose another subnet, or recreate it on both engines with the same name in `-o {NETWORK}=NAME` (in a compose file `driver_opts: \
+        "that network is local to one engine: choose another subnet, or recreate it on both \
+         engines with the same name in `-o {NETWORK}=NAME` (in a compose file `driver_opts: \
          {{{NETWORK}: NAME}}`)"
     )
 }

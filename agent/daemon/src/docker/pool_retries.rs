@@ -46,7 +46,8 @@ impl PoolRetries {
             |network| format!("the subnet of network `{network}`"),
         );
         Err(ControlError::conflict(format!(
-            "the engine rejects {what}: it detects an overlap with a route or DNS server of this host"
+            "the engine rejects {what}: it detects an overlap with a route or DNS server of \
+             this host"
         ))
         .with_hint("specify the subnet with --subnet; the engine accepts an explicit subnet"))
     }
@@ -78,7 +79,9 @@ mod tests {
         }
         let refused = pool_retries.count(Some("blue"), false, start).unwrap_err();
         assert!(refused.error.contains("`blue`"), "{refused}");
-        pool_retries.count(Some("blue"), false, start + 2 * CONSECUTIVE_GAP_MAX).expect("a later try");
+        pool_retries
+            .count(Some("blue"), false, start + 2 * CONSECUTIVE_GAP_MAX)
+            .expect("a later try");
         pool_retries.count(None, false, start).unwrap();
         pool_retries.count(Some("blue"), true, start).unwrap();
     }

@@ -40,9 +40,9 @@ pub(super) fn infer(
         return Ok(Purpose::Gateway);
     }
     if let Some(text) = options.get(MAC_ADDRESS).filter(|text| !text.is_empty()) {
-        let mac: Mac = text.parse().map_err(|_| {
-            ControlError::invalid(format!("`{text}` is not a valid MAC address"))
-        })?;
+        let mac: Mac = text
+            .parse()
+            .map_err(|_| ControlError::invalid(format!("`{text}` is not a valid MAC address")))?;
         return Ok(Purpose::Endpoint(Some(mac)));
     }
     Ok(match (space, named) {

@@ -153,7 +153,8 @@ mod tests {
             swarm: false,
         };
         let network = NetworkId::from_bytes([3; 16]);
-        let writes = [original.reserve(reservation.clone()), original.retire(network, RetryPolicy::Always)];
+        let writes =
+            [original.reserve(reservation.clone()), original.retire(network, RetryPolicy::Always)];
         let records: Vec<_> =
             writes.into_iter().map(|write| (write.key, write.value.unwrap())).collect();
         let mut again = Records::default();

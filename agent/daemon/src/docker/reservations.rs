@@ -9,7 +9,7 @@ use weft_ipam::BlockWant;
 
 use super::Plugin;
 use super::network_match::{DOCKER, MADE_BY, is_created_by_docker, swarm_network_id};
-use super::records::{RetryPolicy, Origin, Reservation};
+use super::records::{Origin, Reservation, RetryPolicy};
 use crate::control::Answer;
 use crate::controller::engine::now_s;
 use crate::controller::engine::only_built_in;
@@ -96,7 +96,11 @@ impl Plugin {
     }
 
     /// Schedules a network for deletion once it is unused.
-    pub(super) async fn retire(&self, network: weft_api::NetworkId, policy: RetryPolicy) -> Answer<()> {
+    pub(super) async fn retire(
+        &self,
+        network: weft_api::NetworkId,
+        policy: RetryPolicy,
+    ) -> Answer<()> {
         let write: Write = self.records().retire(network, policy);
         self.controller.keep([write]).await?;
         self.cluster_gc.notify_one();
@@ -157,7 +161,8 @@ impl Plugin {
         match routes.into_iter().find(|route| overlap(*route, pool)) {
             None => Ok(pool),
             Some(route) => Err(ControlError::conflict(format!(
-                "subnet `{pool}` of network `{}` overlaps `{route}`, a route or DNS server of this host",
+                "subnet `{pool}` of network `{}` overlaps `{route}`, a route or DNS server of \
+                 this host",
                 definition.name
             ))
             .with_hint(format!("to use it anyway, add `--subnet {pool}`"))),
@@ -224,7 +229,10 @@ impl Plugin {
         swarm: Option<&str>,
     ) -> Answer<bool> {
         let is_anothers = swarm_network_id(definition).is_some_and(|theirs| Some(theirs) != swarm);
-        if !is_created_by_docker(definition) || is_anothers || self.controller.is_held(definition.id).await? {
+        if !is_created_by_docker(definition)
+            || is_anothers
+            || self.controller.is_held(definition.id).await?
+        {
             return Ok(false);
         }
         if !self.controller.attached_members(definition.id).await?.is_empty() {
@@ -295,6 +303,8 @@ fn no_such_subnet(definition: &Definition, wanted: &PoolSpec) -> ControlError {
         (None, true) => "no IPv6 subnet".to_owned(),
         (None, false) => "no IPv4 subnet".to_owned(),
     };
-    ControlError::conflict(format!("network `{name}` exists and has {what}"))
-        .with_hint(format!("its subnets are {}; use one of them, or choose another name", pools.join(", ")))
+    ControlError::conflict(format!("network `{name}` exists and has {what}")).with_hint(format!(
+        "its subnets are {}; use one of them, or choose another name",
+        pools.join(", ")
+    ))
 }

@@ -271,7 +271,9 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
 /// Formats an error as one line for the engine, replacing `weft` options with Docker's.
 fn in_one_line(error: &ControlError) -> String {
     match &error.hint {
-        Some(hint) => format!("{} (hint: {})", error.error, hint.replace("--mtu", DOCKER_MTU_OPTION)),
+        Some(hint) => {
+            format!("{} (hint: {})", error.error, hint.replace("--mtu", DOCKER_MTU_OPTION))
+        }
         None => error.error.clone(),
     }
 }

@@ -189,7 +189,8 @@ fn is_blank(name: &str) -> bool {
 
 fn nameless(option: &str) -> ControlError {
     ControlError::invalid(format!("`{option}` names no network")).with_hint(
-        "specify the cluster network's name (in a compose file, check that the variable is set), or omit the option for a network local to this engine",
+        "specify the cluster network's name (in a compose file, check that the variable is \
+         set), or omit the option for a network local to this engine",
     )
 }
 
@@ -273,7 +274,10 @@ mod tests {
                 let hint = named_network(&options).unwrap_err().hint.unwrap();
                 assert!(hint.contains("network driver option"), "--ipam-opt {key}={value}: {hint}");
             }
-            assert_eq!((encrypted("false"), error_text(key, "false")), (Some(false), String::new()));
+            assert_eq!(
+                (encrypted("false"), error_text(key, "false")),
+                (Some(false), String::new())
+            );
             assert!(error_text(key, "aes").contains("encrypted=true"));
         }
         for options in [

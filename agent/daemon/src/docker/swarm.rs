@@ -16,9 +16,9 @@ use weft_ipam::{Purpose, Want};
 
 use super::leader_addresses::{Registration, address_write};
 use super::network_match::{NetworkSpec, swarm_network_id, vnis_of};
-use super::networks::{create_hint, check_swarm_owner, own_name};
+use super::networks::{check_swarm_owner, create_hint, own_name};
 use super::pool_id::PoolId;
-use super::records::{RetryPolicy, Origin};
+use super::records::{Origin, RetryPolicy};
 use super::settings::{CLUSTER_NETWORK, Settings};
 use super::{Plugin, checked_id};
 use crate::control::Answer;
@@ -79,9 +79,9 @@ impl Plugin {
     async fn swarm_network(&self, id: &str, spec: &NetworkSpec) -> Answer<Definition> {
         let known = spec.settings.cluster_network;
         let definitions = self.controller.definitions().await?;
-        let existing = definitions
-            .into_iter()
-            .find(|definition| Some(definition.id) == known || swarm_network_id(definition) == Some(id));
+        let existing = definitions.into_iter().find(|definition| {
+            Some(definition.id) == known || swarm_network_id(definition) == Some(id)
+        });
         if let Some(definition) = &existing {
             check_swarm_owner(definition, Some(id))?;
         }
@@ -90,13 +90,12 @@ impl Plugin {
         {
             return Ok(definition);
         }
-        let reserved =
-            spec.data.iter().filter_map(|data| data.pool).find_map(|pool| {
-                match self.records().reservation(pool).map(|known| known.origin.clone()) {
-                    Some(Origin::Named(name)) => Some(name),
-                    Some(Origin::Found(_) | Origin::Asked | Origin::Default) | None => None,
-                }
-            });
+        let reserved = spec.data.iter().filter_map(|data| data.pool).find_map(|pool| {
+            match self.records().reservation(pool).map(|known| known.origin.clone()) {
+                Some(Origin::Named(name)) => Some(name),
+                Some(Origin::Found(_) | Origin::Asked | Origin::Default) | None => None,
+            }
+        });
         let name =
             reserved.or_else(|| spec.settings.network.clone()).unwrap_or_else(|| own_name(id));
         // The options returned to the last leader contain the old VNI, and VNIs are never reused.
@@ -113,7 +112,8 @@ impl Plugin {
         let writes = self.granted().end(id);
         self.controller.keep(writes).await?;
         let definitions = self.controller.definitions().await?;
-        let of_swarm = definitions.into_iter().find(|definition| swarm_network_id(definition) == Some(id));
+        let of_swarm =
+            definitions.into_iter().find(|definition| swarm_network_id(definition) == Some(id));
         let Some(definition) = of_swarm else { return Ok(()) };
         self.retire(definition.id, RetryPolicy::Always).await
     }
@@ -183,7 +183,8 @@ impl Plugin {
             && !self.granted().give(id.pool, address)
         {
             return Err(ControlError::forbidden(format!(
-                "address `{address}` of network `{}`: Address already in use: allocated to the Swarm",
+                "address `{address}` of network `{}`: Address already in use: allocated to the \
+                 Swarm",
                 definition.name
             ))
             .with_hint("choose another --ip, or omit it"));
@@ -223,11 +224,13 @@ fn deletion_pending_error(ending: &Definition, on: &[String]) -> ControlError {
     let network = swarm_network_id(ending).unwrap_or_default();
     let on = if on.is_empty() { String::new() } else { format!(" on `{}`", on.join("`, `")) };
     ControlError::unavailable(format!(
-        "network `{}` still belongs to Swarm network `{network}`, which was removed but is still in use{on}",
+        "network `{}` still belongs to Swarm network `{network}`, which was removed but is \
+         still in use{on}",
         ending.name
     ))
     .with_hint(
-        "the Swarm will try again when its last tasks have stopped; a node that is down holds the network until it returns, so in that case choose another name and subnet",
+        "the Swarm will try again when its last tasks have stopped; a node that is down holds \
+         the network until it returns, so in that case choose another name and subnet",
     )
 }
 
@@ -237,9 +240,9 @@ fn other_node(notification: &DiscoveryNotification) -> Answer<Option<IpAddr>> {
         return Ok(None);
     }
     let text = &notification.discovery_data.address;
-    text.parse().map(Some).map_err(|_| {
-        ControlError::invalid(format!("`{text}` is not a valid Swarm node address"))
-    })
+    text.parse()
+        .map(Some)
+        .map_err(|_| ControlError::invalid(format!("`{text}` is not a valid Swarm node address")))
 }
 
 #[cfg(test)]

@@ -60,7 +60,8 @@ impl ServiceState {
     }
 
     fn note(&mut self, health: &TaskHealth) {
-        let tasks = (health.here.keys().cloned().collect(), health.healthy.iter().copied().collect());
+        let tasks =
+            (health.here.keys().cloned().collect(), health.healthy.iter().copied().collect());
         if tasks != self.tasks {
             (self.tasks, self.changed_at) = (tasks, Instant::now());
             self.read_again_at = self.read_again_at.min(self.changed_at + READ_AGAIN_MIN);
@@ -105,7 +106,9 @@ impl Plugin {
             while let Some((service, health)) = asked.next().await {
                 let known = services.entry(service.clone()).or_insert_with(ServiceState::new);
                 let looked = match health {
-                    Ok(Some(health)) => self.update_backends(engine, &service, health, known, &mut read).await,
+                    Ok(Some(health)) => {
+                        self.update_backends(engine, &service, health, known, &mut read).await
+                    }
                     Ok(None) => Ok(true),
                     Err(error) => Err(error),
                 };
@@ -149,7 +152,8 @@ impl Plugin {
         let Some((_, sandbox)) = here.values().next() else { return Ok(None) };
         let name = format!("{TASKS}{}.{}", service.name, service.network_name);
         // While no task is healthy, the engine forwards the query upstream, which may not respond.
-        let healthy = timeout(QUERY_TIMEOUT, weft_agent_dns::ask_engine(&sandbox.key, &name)).await??;
+        let healthy =
+            timeout(QUERY_TIMEOUT, weft_agent_dns::ask_engine(&sandbox.key, &name)).await??;
         Ok(Some(TaskHealth { here, healthy }))
     }
 
@@ -185,7 +189,8 @@ impl Plugin {
                 (known.address, known.read_for) = (address, backends.clone());
             }
         }
-        for (endpoint, sandbox) in backends.intersection(&known.read_for).map(|id| &health.here[id]) {
+        for (endpoint, sandbox) in backends.intersection(&known.read_for).map(|id| &health.here[id])
+        {
             let serves: Vec<IpAddr> = known.address.into_iter().collect();
             if sandbox.serves != serves {
                 self.controller.serve(endpoint.id, serves).await?;

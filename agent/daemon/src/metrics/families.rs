@@ -52,7 +52,8 @@ families! {
     PROBE_ROUND_TRIP = Histogram "weft_probe_round_trip_seconds",
         "Round-trip time of directly acknowledged probes.";
     WRITE_SPREAD = Histogram "weft_write_spread_seconds",
-        "Time from a local write until all members of its network confirmed it. Confirmation is requested 0.1 s after the write.";
+        "Time from a local write until all members of its network confirmed it. Confirmation is \
+         requested 0.1 s after the write.";
     GOSSIP_RECEIVED = Counter "weft_gossip_received_messages_total",
         "Gossip messages received from other agents.";
     GOSSIP_SENT = Counter "weft_gossip_sent_messages_total",
@@ -69,7 +70,8 @@ families! {
     ENDPOINTS = Gauge "weft_endpoints",
         "Endpoints on this node.";
     POOL_ADDRESSES = Gauge "weft_pool_addresses",
-        "This node's addresses in a pool: in use, in their reuse delay, or free to allocate locally.";
+        "This node's addresses in a pool: in use, in their reuse delay, or free to allocate \
+         locally.";
 
     TUNNEL_RECEIVED_BYTES = Counter "weft_tunnel_received_bytes_total",
         "Bytes received from endpoints on other hosts.";
@@ -80,7 +82,8 @@ families! {
     TUNNEL_SENT = Counter "weft_tunnel_sent_packets_total",
         "Packets sent to endpoints on other hosts.";
     TUNNEL_DROPPED = Counter "weft_tunnel_dropped_packets_total",
-        "Packets from or to other hosts that this host's kernel dropped. Includes all multicast in networks without multicast.";
+        "Packets from or to other hosts that this host's kernel dropped. Includes all multicast \
+         in networks without multicast.";
     PEER_RECEIVED_BYTES = Counter "weft_peer_received_bytes_total",
         "Bytes received from endpoints on a peer's host, in unencrypted networks.";
     PEER_SENT_BYTES = Counter "weft_peer_sent_bytes_total",
@@ -90,7 +93,8 @@ families! {
     PEER_SENT = Counter "weft_peer_sent_packets_total",
         "Packets sent to endpoints on a peer's host, in unencrypted networks.";
     PEER_DROPPED = Counter "weft_peer_dropped_packets_total",
-        "Packets of a peer's unencrypted tunnels that this host's firewall or eBPF fast path dropped.";
+        "Packets of a peer's unencrypted tunnels that this host's firewall or eBPF fast path \
+         dropped.";
     ENCRYPTED_RECEIVED_BYTES = Counter "weft_encrypted_tunnel_received_bytes_total",
         "Bytes received from a peer through its encrypted tunnel.";
     ENCRYPTED_SENT_BYTES = Counter "weft_encrypted_tunnel_sent_bytes_total",

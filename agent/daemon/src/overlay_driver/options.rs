@@ -11,7 +11,7 @@ use weft_api::driver::{IpamData, Options};
 use weft_api::error::Error;
 use weft_api::{Definition, NetworkId, Stamp, Subnet, Vni};
 use weft_overlay::op::{Limit, Limits};
-use weft_overlay::{DefaultRoute, ContainerEnd, HandOver, Sandbox};
+use weft_overlay::{ContainerEnd, DefaultRoute, HandOver, Sandbox};
 
 pub use weft_agent_client::network_options::{INTERNAL, MTU, VXLAN_IDS};
 

@@ -19,7 +19,9 @@ use weft_api::{EndpointId, NetworkId};
 use weft_overlay::netlink::{Executor, NetlinkError};
 use weft_overlay::observed::Observed;
 use weft_overlay::op::KernelOp;
-use weft_overlay::{ContainerEnd, HandOver, Knowledge, PEER_TABLE, PlanError, Planner, Subject, names};
+use weft_overlay::{
+    ContainerEnd, HandOver, Knowledge, PEER_TABLE, PlanError, Planner, Subject, names,
+};
 
 use super::announcements::Announcements;
 use super::portmap::PortBinding;
@@ -75,7 +77,9 @@ impl Sandbox {
         match far {
             ContainerEnd::Placed(sandbox) => Self::Managed { inode: inode(&sandbox.path) },
             ContainerEnd::Handed(HandOver::First) => Self::Engine { within: HANDOVER_TIMEOUT },
-            ContainerEnd::Handed(HandOver::Adopted) => Self::Engine { within: ADOPTED_HANDOVER_TIMEOUT },
+            ContainerEnd::Handed(HandOver::Adopted) => {
+                Self::Engine { within: ADOPTED_HANDOVER_TIMEOUT }
+            }
         }
     }
 }
@@ -226,7 +230,9 @@ impl OverlayTask {
         }
         match self.executor.observe().await {
             Ok(observed) => self.restore_state = RestoreState::Restoring(Box::new(observed)),
-            Err(error) => tracing::warn!(%error, "cannot read the kernel state of the previous run"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot read the kernel state of the previous run")
+            }
         }
         let mut schedule = Schedule::new(self.reconcile_every, Instant::now());
         let mut refresh = Throttle::new(Instant::now());
@@ -267,7 +273,8 @@ impl OverlayTask {
         let mut planned = Vec::new();
         let mut next = Some(first);
         let mut taken = 0;
-        let joined_before = matches!(self.restore_state, RestoreState::Restored).then_some(self.joined.len());
+        let joined_before =
+            matches!(self.restore_state, RestoreState::Restored).then_some(self.joined.len());
         while let Some(request) = next.take() {
             taken += 1;
             let start = operations.len();
@@ -288,7 +295,9 @@ impl OverlayTask {
             self.allow_multihoming().await;
         }
         // Requests that observe the kernel must run after all others are complete.
-        let looks = |then: &Completion| matches!(then, Completion::PublishAgain { .. } | Completion::Inspect(..));
+        let looks = |then: &Completion| {
+            matches!(then, Completion::PublishAgain { .. } | Completion::Inspect(..))
+        };
         planned.sort_by_key(|done| looks(&done.then));
         for done in planned {
             let failure = failures.iter().find(|(index, _)| done.operations.contains(index));
@@ -366,7 +375,12 @@ impl OverlayTask {
 
     /// Returns whether the port of an adoption is missing. Such a join is rejected before it
     /// creates anything that would need a rollback.
-    async fn lacks_port(&mut self, network: NetworkId, endpoint: EndpointId, far: &ContainerEnd) -> bool {
+    async fn lacks_port(
+        &mut self,
+        network: NetworkId,
+        endpoint: EndpointId,
+        far: &ContainerEnd,
+    ) -> bool {
         if !matches!(far, ContainerEnd::Handed(HandOver::Adopted)) {
             return false;
         }
@@ -405,7 +419,13 @@ impl OverlayTask {
         }
     }
 
-    pub(super) fn on_peer_event(&mut self, event: EventType, network: NetworkId, key: &str, value: &[u8]) {
+    pub(super) fn on_peer_event(
+        &mut self,
+        event: EventType,
+        network: NetworkId,
+        key: &str,
+        value: &[u8],
+    ) {
         if let Err(refusal) = self.planner.event_notify(event, network, PEER_TABLE, key, value) {
             tracing::debug!(%refusal, %network, key, "peer record refused");
         }
@@ -549,7 +569,10 @@ impl OverlayTask {
 }
 
 /// Replies immediately if planning failed, and otherwise defers the reply.
-pub(super) fn complete_or_refuse(planned: Result<(), PlanError>, answer: Answer<()>) -> Option<Completion> {
+pub(super) fn complete_or_refuse(
+    planned: Result<(), PlanError>,
+    answer: Answer<()>,
+) -> Option<Completion> {
     match planned {
         Ok(()) => Some(Completion::Answer(answer)),
         Err(error) => refuse(plan_error(error), answer),

@@ -99,7 +99,9 @@ impl Call<'_> {
         let broken = |error: hyper::Error| {
             // A response that is not HTTP will not improve on retry.
             if error.is_parse() || error.is_user() {
-                AttemptError::Permanent(self.unavailable(format!("returned invalid HTTP at `{at}`: {error}")))
+                AttemptError::Permanent(
+                    self.unavailable(format!("returned invalid HTTP at `{at}`: {error}")),
+                )
             } else {
                 self.unreached(at, error)
             }
@@ -128,8 +130,11 @@ impl Call<'_> {
     }
 
     fn request(&self, host: &str) -> Result<Request<Full<Bytes>>, AttemptError> {
-        let unsendable =
-            |error: String| AttemptError::Permanent(Error::internal(format!("cannot build plugin request: {error}")));
+        let unsendable = |error: String| {
+            AttemptError::Permanent(Error::internal(format!(
+                "cannot build plugin request: {error}"
+            )))
+        };
         let body = if self.arguments.is_null() {
             Bytes::new()
         } else {

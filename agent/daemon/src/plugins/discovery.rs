@@ -154,7 +154,10 @@ async fn read(path: &Path) -> Result<Option<String>, Error> {
     };
     if !is_file {
         // Reading a pipe could block forever.
-        return Err(Error::invalid_parameter(format!("`{}` is not a regular file", path.display())));
+        return Err(Error::invalid_parameter(format!(
+            "`{}` is not a regular file",
+            path.display()
+        )));
     }
     let mut text = String::new();
     let file = tokio::fs::File::open(path).await.map_err(unread)?;

@@ -22,7 +22,8 @@ impl Location {
     pub(super) fn parse(url: &str) -> Result<Self, Error> {
         let malformed = || {
             Error::invalid_parameter(format!(
-                "`{url}` is not a valid plugin address: use unix://PATH, tcp://HOST:PORT or http://HOST:PORT"
+                "`{url}` is not a valid plugin address: use unix://PATH, tcp://HOST:PORT or \
+                 http://HOST:PORT"
             ))
         };
         let (scheme, rest) = url.trim().split_once("://").ok_or_else(malformed)?;
@@ -63,7 +64,8 @@ fn has_port(authority: &str) -> bool {
 
 fn without_tls(address: &str) -> Error {
     Error::not_implemented(format!(
-        "plugin at `{address}` requires TLS, which the agent does not support: use a unix socket, or a proxy that terminates TLS on this host"
+        "plugin at `{address}` requires TLS, which the agent does not support: use a unix \
+         socket, or a proxy that terminates TLS on this host"
     ))
 }
 

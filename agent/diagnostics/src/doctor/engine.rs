@@ -56,7 +56,9 @@ pub fn plugin(served: Option<(&Path, Scope, &SocketListener)>, networks: &Engine
     let hint = "restart the agent: an engine finds it there and nowhere else";
     match answers {
         SocketListener::Us => Check::ok(name, format!("served at {place}")),
-        SocketListener::Another => Check::fail(name, format!("another process answers at {place}"), hint),
+        SocketListener::Another => {
+            Check::fail(name, format!("another process answers at {place}"), hint)
+        }
         SocketListener::Nobody(error) => Check::fail(name, format!("{place}: {error}"), hint),
     }
 }

@@ -64,7 +64,11 @@ fn private_mount_namespace_warns() {
     assert_eq!(pins(None, None, false).status, CheckStatus::Warn);
     let detail = |own, first| pins(own, first, false).detail;
     assert_eq!(detail(Some(2), None), detail(None, Some(1)));
-    assert_ne!(detail(Some(2), None), detail(Some(2), Some(1)), "an unknown namespace has its own message");
+    assert_ne!(
+        detail(Some(2), None),
+        detail(Some(2), Some(1)),
+        "an unknown namespace has its own message"
+    );
 }
 
 #[test]

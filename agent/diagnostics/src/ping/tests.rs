@@ -6,9 +6,11 @@ use weft_overlay::netlink::{Connection, address, link, veth};
 
 use super::*;
 
-const QUICK: PingTiming = PingTiming { every: Duration::from_millis(10), give_up: Duration::from_secs(5) };
+const QUICK: PingTiming =
+    PingTiming { every: Duration::from_millis(10), give_up: Duration::from_secs(5) };
 /// For pings that get no reply, so tests wait for the full timeout. Long enough for a busy host.
-const SHORT: PingTiming = PingTiming { every: Duration::from_millis(10), give_up: Duration::from_secs(1) };
+const SHORT: PingTiming =
+    PingTiming { every: Duration::from_millis(10), give_up: Duration::from_secs(1) };
 
 /// Two unpinned namespaces, connected by a veth pair.
 struct Pair {

@@ -213,7 +213,9 @@ fn part_of(
                 let silent = its.iter_mut().filter(|hop| is_inter_host(hop));
                 silent.for_each(|hop| hop.state = HopState::Unknown);
             }
-            if let Some(fault) = others.side().and_then(|others| blocked_encrypted_tunnel(hops, other, side, others)) {
+            if let Some(fault) =
+                others.side().and_then(|others| blocked_encrypted_tunnel(hops, other, side, others))
+            {
                 let well = its.iter_mut().filter(|hop| hop.hop == ENCRYPTION && !is_fault(hop));
                 well.for_each(|hop| hop.clone_from(&fault));
             }
@@ -265,7 +267,12 @@ fn part_of(
 
 /// Detects a blocked encrypted tunnel, whose session keys stay valid for minutes. Both containers
 /// send, no local fault stops their packets, and nothing arrives from the tunnel.
-fn blocked_encrypted_tunnel(hops: Hops<'_>, other: &TraceEnd, side: &Side, others: &Side) -> Option<TraceHop> {
+fn blocked_encrypted_tunnel(
+    hops: Hops<'_>,
+    other: &TraceEnd,
+    side: &Side,
+    others: &Side,
+) -> Option<TraceHop> {
     let sends_without_reply = |side: &Side| {
         !side.pings.is_empty()
             && side.pings.iter().all(|ping| ping.time_us.is_none())

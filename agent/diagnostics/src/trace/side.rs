@@ -182,7 +182,9 @@ pub fn judge(seen: &HostObservation) -> Vec<TraceHop> {
             match &seen.far {
                 PeerLocation::Here(_) => {}
                 PeerLocation::Elsewhere(far) => judged.extend(seen.tunnel(hops, kernel, far)),
-                PeerLocation::Outside(outside) => judged.extend(seen.way_out(hops, kernel, outside)),
+                PeerLocation::Outside(outside) => {
+                    judged.extend(seen.way_out(hops, kernel, outside))
+                }
             }
         }
         None => judged.push(hops.unknown(
@@ -297,7 +299,9 @@ impl HostObservation {
         let far_mac = match &self.far {
             PeerLocation::Here(mac) => *mac,
             // Without the peer table, it is unknown which of two entries is correct.
-            PeerLocation::Elsewhere(_) if self.kernel.as_ref().is_some_and(|k| k.is_unattended) => None,
+            PeerLocation::Elsewhere(_) if self.kernel.as_ref().is_some_and(|k| k.is_unattended) => {
+                None
+            }
             PeerLocation::Elsewhere(far) => far.peer.map(|(mac, _)| mac),
             PeerLocation::Outside(_) => None,
         };
@@ -416,7 +420,10 @@ impl HostObservation {
             ContainerState::Interface(interface) => {
                 interface.ways.values().flatten().any(|way| way.link == interface.index)
             }
-            ContainerState::Nowhere | ContainerState::Gone | ContainerState::Hidden(_) | ContainerState::Bare => true,
+            ContainerState::Nowhere
+            | ContainerState::Gone
+            | ContainerState::Hidden(_)
+            | ContainerState::Bare => true,
         };
         let mut judged = Vec::new();
         // A floating address is in no table either, but replies from inside the network.

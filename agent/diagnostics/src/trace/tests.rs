@@ -8,7 +8,10 @@ use weft_overlay::observed::{ObservedPort, ObservedVxlan};
 use weft_overlay::op::{Bridge, FdbEntry, KernelOp, Neighbour, Origin, Vxlan};
 
 use super::report::{HostResult, report};
-use super::side::{Elsewhere, PeerLocation, ContainerState, Interface, Kernel, Lookup, HostObservation, Underlay, judge};
+use super::side::{
+    ContainerState, Elsewhere, HostObservation, Interface, Kernel, Lookup, PeerLocation, Underlay,
+    judge,
+};
 use super::*;
 
 const FAR: Mac = Mac::from_bytes([2, 0, 0, 0, 0, 3]);
@@ -75,7 +78,9 @@ fn healthy() -> HostObservation {
 }
 
 fn interface(seen: &mut HostObservation) -> &mut Interface {
-    let ContainerState::Interface(interface) = &mut seen.inside else { panic!("the container has no interface") };
+    let ContainerState::Interface(interface) = &mut seen.inside else {
+        panic!("the container has no interface")
+    };
     interface
 }
 
@@ -117,11 +122,17 @@ fn each_injected_fault_is_the_only_one_reported() {
             device(seen).fdb = BTreeSet::from([FdbEntry { mac: FAR, vtep: ip("192.0.2.9") }]);
         }),
         ("encryption", |seen| {
-            let PeerLocation::Elsewhere(far) = &mut seen.far else { panic!("the other end should be remote") };
+            let PeerLocation::Elsewhere(far) = &mut seen.far else {
+                panic!("the other end should be remote")
+            };
             far.underlay = Underlay::Encrypted { agreed: false, port: Some(51820) };
         }),
     ];
-    assert!(judge(&healthy()).iter().all(|hop| hop.state == HopState::Ok), "{:#?}", judge(&healthy()));
+    assert!(
+        judge(&healthy()).iter().all(|hop| hop.state == HopState::Ok),
+        "{:#?}",
+        judge(&healthy())
+    );
     for (wanted, plant) in cases {
         let mut seen = healthy();
         plant(&mut seen);

@@ -94,7 +94,11 @@ impl Frame {
         };
         (magic == MAGIC && *version == VERSION).then_some(Self {
             kind,
-            fragmentation: if *fragmentation == 0 { Fragmentation::Forbidden } else { Fragmentation::Allowed },
+            fragmentation: if *fragmentation == 0 {
+                Fragmentation::Forbidden
+            } else {
+                Fragmentation::Allowed
+            },
             number: u64::from_be_bytes(*number),
             asker: NodeId::from_bytes(*asker),
             size: packet.len(),

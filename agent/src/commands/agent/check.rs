@@ -27,12 +27,15 @@ pub(super) fn exec(args: &AgentArgs, sources: Sources) -> Result<(), Failure> {
     let (config, settings) = explain(&sources, &SystemHost)?;
     logging::filter(&config)?;
     let mut warnings: Vec<String> = super::mistyped()
-        .map(|(variable, meant)| format!("unknown variable `{variable}` is ignored; did you mean `{meant}`?"))
+        .map(|(variable, meant)| {
+            format!("unknown variable `{variable}` is ignored; did you mean `{meant}`?")
+        })
         .collect();
     // Only a warning, because the configuration may be for another host.
     let own = config.local_address;
     if SystemHost::addresses()?.iter().all(|(_, address)| *address != own) {
-        warnings.push(format!("`{own}` is on no interface of this host, so the agent cannot start"));
+        warnings
+            .push(format!("`{own}` is on no interface of this host, so the agent cannot start"));
     }
     if let StartUp::Join { token_file, .. } = config.start_up {
         match read_token(&TokenSource::File(token_file)) {

@@ -63,14 +63,17 @@ pub(super) fn exec(args: &CniInstallArgs) -> Result<(), Failure> {
     for Installed { path, done } in &plan {
         let written = match (*done, path.ends_with(NAME)) {
             (FileAction::Kept, _) => Ok(()),
-            (FileAction::Written | FileAction::Replaced, true) => write_atomically(path, 0o755, |file| {
-                io::copy(&mut File::open("/proc/self/exe")?, file).map(drop)
-            }),
+            (FileAction::Written | FileAction::Replaced, true) => {
+                write_atomically(path, 0o755, |file| {
+                    io::copy(&mut File::open("/proc/self/exe")?, file).map(drop)
+                })
+            }
             (FileAction::Written | FileAction::Replaced, false) => {
                 let list = configuration(args, &socket, &bin_dirs);
                 if list["disableCheck"] == true {
                     output::say(&format!(
-                        "`{PORTMAP}` does not support CNI {NEWEST}, so CHECK and STATUS are disabled; after upgrading it, install again with --force"
+                        "`{PORTMAP}` does not support CNI {NEWEST}, so CHECK and STATUS are \
+                         disabled; after upgrading it, install again with --force"
                     ));
                 }
                 write_atomically(path, 0o644, |file| writeln!(file, "{list:#}"))
@@ -97,7 +100,8 @@ pub(super) fn exec(args: &CniInstallArgs) -> Result<(), Failure> {
     }
     if kept.is_some_and(|kept| allows_gc(&kept.path)) {
         output::say(&format!(
-            "`{CONFLIST}` is kept and has no `disableGC`: if several runtimes use it, one runtime's GC detaches the containers of the others"
+            "`{CONFLIST}` is kept and has no `disableGC`: if several runtimes use it, one \
+             runtime's GC detaches the containers of the others"
         ));
     }
     if let Some(before) = earlier(&args.conf_dir) {
@@ -236,7 +240,11 @@ fn supports_newest(plugin: &Path) -> bool {
 }
 
 /// Writes a file atomically: readers see either the complete old file or the complete new one.
-fn write_atomically(path: &Path, mode: u32, fill: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
+fn write_atomically(
+    path: &Path,
+    mode: u32,
+    fill: impl FnOnce(&mut File) -> io::Result<()>,
+) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(directory)?;
     let name = path.file_name().unwrap_or_default().to_string_lossy();

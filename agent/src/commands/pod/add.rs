@@ -48,7 +48,9 @@ async fn add(
         signal = interrupted() => signal,
     };
     match with_progress("rolling back", cni.del_network_list(list, rt)).await {
-        Ok(()) => Err(Failure::failed(format!("stopped by {signal}; all changes were rolled back"))),
+        Ok(()) => {
+            Err(Failure::failed(format!("stopped by {signal}; all changes were rolled back")))
+        }
         Err(error) => Err(Failure::failed(format!(
             "stopped by {signal}, and the rollback failed: {}",
             refusal::message(&error)

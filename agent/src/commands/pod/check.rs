@@ -14,7 +14,8 @@ use crate::commands::progress::with_progress;
 pub(super) async fn exec(args: PodCheckArgs) -> Result<(), Failure> {
     let cni = runtime(&args.plugins, &args.cache);
     let target = Target::of(&args.target)?;
-    let Resolved { list, rt, is_cached } = Resolved::find(&cni, &args.network, &target, &args.values)?;
+    let Resolved { list, rt, is_cached } =
+        Resolved::find(&cni, &args.network, &target, &args.values)?;
     let (network, if_name, id) = (&list.name, &rt.if_name, &rt.container_id);
     if !is_cached {
         return Err(Failure::failed(format!(

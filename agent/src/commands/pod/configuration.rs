@@ -30,7 +30,8 @@ impl Directory {
         let mut directory = Self::default();
         for extensions in [&[".conflist"][..], &[".conf", ".json"]] {
             let files = conf_files(dir, extensions).map_err(|error| {
-                Failure::failed(error.to_string()).with_hint("choose another directory with --conf-dir")
+                Failure::failed(error.to_string())
+                    .with_hint("choose another directory with --conf-dir")
             })?;
             for file in files {
                 match load(&file) {
@@ -65,8 +66,7 @@ impl Directory {
         let names: Vec<String> =
             self.lists.iter().take(NAMES_MAX).map(|list| format!("`{}`", list.name)).collect();
         if names.is_empty() {
-            return "the directory has no configurations; use --conf-dir or --conf"
-                .to_owned();
+            return "the directory has no configurations; use --conf-dir or --conf".to_owned();
         }
         let more = if self.lists.len() > names.len() { " and others" } else { "" };
         format!("it has {}{more}; choose another directory with --conf-dir", names.join(", "))
@@ -114,7 +114,8 @@ fn refuse_top_level_encrypted(text: &str) -> Result<(), String> {
     let list: Value = serde_json::from_str(text).unwrap_or_default();
     let asks = !matches!(list["encrypted"], Value::Null | Value::Bool(false));
     if asks && list.get("plugins").is_some() {
-        let reason = "`encrypted` is at the top level, which plugins do not receive: move it into the `weft-cni` object";
+        let reason = "`encrypted` is at the top level, which plugins do not receive: move it into the \
+             `weft-cni` object";
         return Err(reason.to_owned());
     }
     Ok(())

@@ -5,7 +5,7 @@ use weft_agent_client::failure::Failure;
 
 use crate::cli::PodDelArgs;
 use crate::commands::output;
-use crate::commands::pod::attachment::{Resolved, Presence, Target};
+use crate::commands::pod::attachment::{Presence, Resolved, Target};
 use crate::commands::pod::{refusal, runtime, waiting};
 use crate::commands::progress::with_progress;
 

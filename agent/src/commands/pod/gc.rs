@@ -41,7 +41,8 @@ pub(super) async fn exec(args: PodGcArgs) -> Result<(), Failure> {
     let mut done = Ok(());
     if !args.dry_run {
         let failed;
-        (failed, done) = with_progress(&waiting(&list.name), collect(&cni, &list, &stale, &kept)).await;
+        (failed, done) =
+            with_progress(&waiting(&list.name), collect(&cni, &list, &stale, &kept)).await;
         let mut index = 0..;
         removed.retain(|_| index.next().is_some_and(|index| !failed.contains(&index)));
     }
@@ -99,8 +100,10 @@ async fn collect(
     if causes.is_empty() {
         return (failed, Ok(()));
     }
-    let sentence = format!("garbage collection of `{}` is incomplete: {}", list.name, causes.join("; "));
-    let failure = Failure::failed(sentence).with_hint("the remaining attachments stay in the cache; try again");
+    let sentence =
+        format!("garbage collection of `{}` is incomplete: {}", list.name, causes.join("; "));
+    let failure = Failure::failed(sentence)
+        .with_hint("the remaining attachments stay in the cache; try again");
     (failed, Err(failure))
 }
 
@@ -153,7 +156,9 @@ fn check_cache_complete(
             "the cache entry `{}` cannot be read",
             path.display()
         ))
-        .with_hint("the attachment may be in use; inspect the file, and remove it if it is obsolete"));
+        .with_hint(
+            "the attachment may be in use; inspect the file, and remove it if it is obsolete",
+        ));
     }
     Ok(())
 }

@@ -36,8 +36,8 @@ fn hint(error: &Error) -> String {
     #[expect(clippy::wildcard_enum_match_arm, reason = "the others have no hint of their own")]
     let hint = match innermost(error) {
         Error::PluginNotFound { .. } | Error::NoPaths => {
-            "choose another directory with --bin-dir; Debian's package containernetworking-plugins has \
-             the usual plugins in /usr/lib/cni"
+            "choose another directory with --bin-dir; Debian's package \
+             containernetworking-plugins has the usual plugins in /usr/lib/cni"
         }
         Error::CheckNotSupported { .. } => {
             "CHECK needs CNI 0.4.0: raise the network's `cniVersion` and attach again"
@@ -46,9 +46,7 @@ fn hint(error: &Error) -> String {
             "set the network's `cniVersion` to a version that all its plugins support"
         }
         Error::Execute { .. } => "check that the plugin's binary is executable and intact",
-        Error::CacheIo { .. } => {
-            "run as root, or choose another directory with --cache-dir"
-        }
+        Error::CacheIo { .. } => "run as root, or choose another directory with --cache-dir",
         Error::InvalidVersion { .. } => "set `cniVersion` to a version from 0.1.0 to 1.1.0",
         _ => "the plugin returned no error code; see its output above, or its log",
     };

@@ -57,7 +57,8 @@ enum InterfaceSource {
 impl LegacyEndpoint {
     /// Creates the list that is passed to a driver. The driver populates an empty list.
     pub fn new(interfaces: Vec<LegacyInterface>) -> Self {
-        let filled_by = if interfaces.is_empty() { InterfaceSource::Driver } else { InterfaceSource::Caller };
+        let filled_by =
+            if interfaces.is_empty() { InterfaceSource::Driver } else { InterfaceSource::Caller };
         Self { interfaces, filled_by }
     }
 
@@ -81,7 +82,8 @@ impl LegacyEndpoint {
 
     /// Copies the first interface that the driver added to the current API's `interface`.
     pub(super) fn apply_to(&self, interface: &mut dyn InterfaceInfo) -> Result<(), Error> {
-        let (InterfaceSource::Driver, Some(first)) = (self.filled_by, self.interfaces.first()) else {
+        let (InterfaceSource::Driver, Some(first)) = (self.filled_by, self.interfaces.first())
+        else {
             return Ok(());
         };
         if let Some(mac) = first.mac.filter(|&mac| interface.mac_address() != Some(mac)) {

@@ -112,7 +112,10 @@ impl LegacyDriver for DualNicDriver {
     }
 }
 
-fn create(adapter: &LegacyAdapter<DualNicDriver>, interface: &mut Interface) -> Result<(), DriverError> {
+fn create(
+    adapter: &LegacyAdapter<DualNicDriver>,
+    interface: &mut Interface,
+) -> Result<(), DriverError> {
     now(adapter.create_endpoint(NID, EID, interface, &Options::new()))
 }
 

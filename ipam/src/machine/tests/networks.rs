@@ -6,7 +6,7 @@ use weft_api::Vni;
 
 use super::cluster::{Cluster, definition, id, pools, space_of};
 use crate::Error;
-use crate::request::{Block, BlockWant, ReturnReason, Granted};
+use crate::request::{Block, BlockWant, Granted, ReturnReason};
 use crate::space::Space;
 
 fn founded(n: usize) -> Cluster {

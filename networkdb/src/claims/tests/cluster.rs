@@ -10,8 +10,8 @@ use weft_api::{Definition, NetworkId, NodeId, Vni, Write};
 use super::UP;
 use crate::claims::definition_fact::{Change, DefinitionJoin, Definitions, DeletedJoin};
 use crate::claims::{
-    ClaimBody, ClaimId, Claims, MemberChange, Message, Outcome, Output, Standing, Timing, RotationStatus,
-    View, record,
+    ClaimBody, ClaimId, Claims, MemberChange, Message, Outcome, Output, RotationStatus, Standing,
+    Timing, View, record,
 };
 use crate::facts::{FactKind, Join, Joined};
 use crate::keys::{Fingerprint, RingJoin, RingState};
@@ -248,7 +248,8 @@ impl Cluster {
 
     /// Joins a new node through `via`, whose member list it copies. Other nodes learn of it later.
     pub(super) fn join(&mut self, n: u8, via: u8) {
-        let mut view = TestView { members: self.node(via).view.members.clone(), ..TestView::default() };
+        let mut view =
+            TestView { members: self.node(via).view.members.clone(), ..TestView::default() };
         view.members.insert(id(via), Standing::Live);
         self.add(n, view);
         let pending = self.with(id(via), |claims, _, _| claims.pending_for_joiner());

@@ -214,9 +214,8 @@ fn a_forgotten_claimants_definition_completes_behind_all_others() {
     stop(&mut cluster, 4);
     cluster.submit(1, forget(&[4], Reach::Everyone));
     cluster.run_for(SECOND);
-    let late = |n: u8| {
-        cluster.node(n).view.definitions.by_name("blue").map(|definition| definition.stamp)
-    };
+    let late =
+        |n: u8| cluster.node(n).view.definitions.by_name("blue").map(|definition| definition.stamp);
     assert!((1..=3).all(|n| late(n).is_some()));
     let claim = cluster.submit(1, by_name(2, "red"));
     cluster.run_for(SECOND);

@@ -12,7 +12,7 @@ use crate::sync::message::Rest;
 use crate::sync::{Limits, Message, Output};
 use crate::table::log::{Extent, Verdict};
 use crate::table::record::{EntryKey, Record};
-use crate::table::replica::{Winner, Replica};
+use crate::table::replica::{Replica, Winner};
 
 /// An owner's writes: for each seq, a key and whether it is live or a tombstone.
 type Script = Vec<(u8, bool)>;

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use super::Executor;
 use crate::netlink::egress::Side;
 use crate::netlink::error::NetlinkError;
-use crate::netlink::fast_path::{self, HostConditions, LinkUsage, LocalVtep, FastPath, Status};
+use crate::netlink::fast_path::{self, FastPath, HostConditions, LinkUsage, LocalVtep, Status};
 use crate::netlink::traffic::Traffic;
 use crate::netlink::{link, namespace};
 use crate::observed::Observed;
@@ -45,7 +45,10 @@ impl Executor {
 
     /// Removes the fast path of an earlier run. Continues after a failure, because any remaining
     /// program would forward packets by stale maps.
-    async fn remove_previous_fast_path(&mut self, networks: Vec<String>) -> Result<(), NetlinkError> {
+    async fn remove_previous_fast_path(
+        &mut self,
+        networks: Vec<String>,
+    ) -> Result<(), NetlinkError> {
         let mut outcome = fast_path::detach_from_host(self.connections.host().await?).await;
         for name in networks {
             let retired = match self.connections.network(&name).await {
@@ -57,7 +60,11 @@ impl Executor {
         outcome.and(fast_path::remove_transit_veths(self.connections.host().await?).await)
     }
 
-    async fn host_conditions(&mut self, usage: LinkUsage, port: u16) -> Result<HostConditions, NetlinkError> {
+    async fn host_conditions(
+        &mut self,
+        usage: LinkUsage,
+        port: u16,
+    ) -> Result<HostConditions, NetlinkError> {
         let host = self.connections.host.try_clone()?;
         let firewall = self.connections.outside().await?.1;
         let watched = firewall.watches_tunnels(port).await?;

@@ -48,7 +48,8 @@ impl Executor {
     /// Restores conntrack exemption rules that were deleted.
     pub(super) async fn reconcile_notrack(&mut self, observed: &Observed) {
         let devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
-        let unencrypted = devices.map(|device| &device.shape).find(|shape| shape.origin == Origin::Host);
+        let unencrypted =
+            devices.map(|device| &device.shape).find(|shape| shape.origin == Origin::Host);
         if let Some(port) = unencrypted.map(|shape| shape.port) {
             let compared = self.restore_notrack(port).await;
             report(compared);
@@ -58,7 +59,8 @@ impl Executor {
     async fn ensure_notrack(&mut self, port: u16) -> Result<(), NetlinkError> {
         let host = self.connections.host.try_clone()?;
         self.connections.outside().await?.1.ensure_notrack(&host, port).await?;
-        self.untracked = self.connections.outside().await?.1.has_notrack(port).await?.then_some(port);
+        self.untracked =
+            self.connections.outside().await?.1.has_notrack(port).await?.then_some(port);
         Ok(())
     }
 

@@ -105,7 +105,8 @@ fn has_policies(host: &Namespace) -> Result<bool, NetlinkError> {
     })?;
     Ok(match answer {
         Ok(answer) => {
-            let is_answer = answer.get(TYPE_AT..TYPE_AT + 2) == Some(&XFRM_MSG_NEWSPDINFO.to_ne_bytes());
+            let is_answer =
+                answer.get(TYPE_AT..TYPE_AT + 2) == Some(&XFRM_MSG_NEWSPDINFO.to_ne_bytes());
             !is_answer || answer.get(POLICY_COUNTS).is_none_or(|numbers| numbers != [0; 12])
         }
         Err(error) => error.raw_os_error() != Some(Errno::EPROTONOSUPPORT as i32),

@@ -192,7 +192,11 @@ impl Maps {
         remove(&mut self.numbers, &vni)
     }
 
-    pub(super) fn set_station(&mut self, at: EndpointKey, place: Place) -> Result<(), NetlinkError> {
+    pub(super) fn set_station(
+        &mut self,
+        at: EndpointKey,
+        place: Place,
+    ) -> Result<(), NetlinkError> {
         let mut value = [0; 20];
         match place {
             Place::Port(index) => value[..4].copy_from_slice(&index.to_ne_bytes()),

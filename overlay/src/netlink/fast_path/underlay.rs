@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::host::{self, Uplink};
 use super::maps::Settings;
-use super::{HostConditions, LinkUsage, FastPath, hook, reach};
+use super::{FastPath, HostConditions, LinkUsage, hook, reach};
 use crate::mtu;
 use crate::netlink::connection::Connection;
 use crate::netlink::egress::Side;

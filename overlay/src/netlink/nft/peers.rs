@@ -113,7 +113,8 @@ impl Firewall {
         const ELEMENTS: u16 = 3;
         let named = Attributes::default().text(1, TABLE).text(2, set);
         let request = NftMessage::new(Verb::GetElement, Family::Inet, named);
-        let found = match self.0.dump(|| "read per-peer traffic counters".to_owned(), request).await {
+        let found = match self.0.dump(|| "read per-peer traffic counters".to_owned(), request).await
+        {
             Err(error) if error.is(Errno::ENOENT) => Vec::new(),
             found => found?,
         };

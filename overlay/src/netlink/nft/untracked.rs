@@ -53,7 +53,9 @@ impl Firewall {
         host: &Namespace,
         port: u16,
     ) -> Result<(), NetlinkError> {
-        if has_legacy_rules(host)? || self.is_stateful().await? || self.watches_tunnels(port).await?
+        if has_legacy_rules(host)?
+            || self.is_stateful().await?
+            || self.watches_tunnels(port).await?
         {
             return self.track().await;
         }
@@ -87,7 +89,8 @@ impl Firewall {
     /// Removes the exemption.
     pub(crate) async fn track(&mut self) -> Result<(), NetlinkError> {
         let changes = vec![rule::delete_table(Family::Inet, TABLE)];
-        let removed = self.transact(|| "remove the conntrack exemption for VXLAN".to_owned(), changes).await;
+        let removed =
+            self.transact(|| "remove the conntrack exemption for VXLAN".to_owned(), changes).await;
         removed.tolerate(&[Errno::ENOENT])
     }
 

@@ -9,7 +9,7 @@ use netlink_proto::sys::{AsyncSocket, SocketAddr, TokioSocket};
 use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
 
-use super::{GROUPS, DRAIN_MAX};
+use super::{DRAIN_MAX, GROUPS};
 use crate::names;
 use crate::netlink::egress::{DISCARD_TABLE, POOL_PRIORITIES, TABLE};
 use crate::netlink::error::NetlinkError;

@@ -13,8 +13,8 @@ use weft_ipam::Error as Short;
 use weft_networkdb::Outcome;
 use weft_node::ReservationRequest;
 use weft_node::endpoints::{
-    AllocatedBy, Answer, Call, Container, End, EngineEndpoint, Make, EndpointCommand, Place, PlacedBy,
-    Refusal, Reply, FamilyPolicy, AddressPlan,
+    AddressPlan, AllocatedBy, Answer, Call, Container, End, EndpointCommand, EngineEndpoint,
+    FamilyPolicy, Make, Place, PlacedBy, Refusal, Reply,
 };
 
 use super::Nodes;
@@ -95,7 +95,8 @@ impl Wish {
     }
 
     fn make(&self, definition: &Definition, addresses: &[IpAddr]) -> Make {
-        let unasked = if addresses.is_empty() { FamilyPolicy::Given } else { FamilyPolicy::LeftOut };
+        let unasked =
+            if addresses.is_empty() { FamilyPolicy::Given } else { FamilyPolicy::LeftOut };
         let wanted = AddressPlan::of(definition, addresses, &[], unasked);
         let short = self.id.short();
         let key = AttachmentKey { container_id: short.clone(), ifname: "eth0".to_owned() };
@@ -292,7 +293,9 @@ impl Nodes {
                     self.is_refused(wish);
                 }
             }
-            (Asked::ReservationRequest(wish), Ok(Reply::Address(address))) => self.make(host, wish, address),
+            (Asked::ReservationRequest(wish), Ok(Reply::Address(address))) => {
+                self.make(host, wish, address)
+            }
             (Asked::Make(wish), Ok(_)) => {
                 if !self.forgets() {
                     let (now, place) = (self.local(host), wish.place(PlacedBy::Engine));

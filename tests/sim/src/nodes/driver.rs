@@ -7,7 +7,7 @@ use std::time::Duration;
 use weft_api::control::ControlError;
 use weft_api::driver::TableEntry;
 use weft_api::{EndpointId, Mac, NetworkId};
-use weft_node::endpoints::{Done, Endpoint, Outcome, SetupMode, Operation, OperationId};
+use weft_node::endpoints::{Done, Endpoint, Operation, OperationId, Outcome, SetupMode};
 use weft_overlay::{Addresses, DefaultRoute, Event as PeerEvent, PEER_TABLE, PlanError, Sandbox};
 
 use super::invariant::Invariant;
@@ -26,7 +26,8 @@ impl Nodes {
             let network = definition.id;
             self.process_mut(host).buried.retain(|(of, _)| *of != network);
         }
-        let repeats = self.planted.is(Mutation::RepeatsWork) && matches!(work, Operation::Join { .. });
+        let repeats =
+            self.planted.is(Mutation::RepeatsWork) && matches!(work, Operation::Join { .. });
         if repeats {
             self.perform(host, id, work.clone());
         }
@@ -70,8 +71,10 @@ impl Nodes {
 
     /// Whether a driver cannot do now what it is asked for. What is to be taken down always is.
     fn refuses(&mut self, work: &Operation) -> bool {
-        let makes =
-            matches!(work, Operation::MakeNetwork(_) | Operation::MakeEndpoint { .. } | Operation::Join { .. });
+        let makes = matches!(
+            work,
+            Operation::MakeNetwork(_) | Operation::MakeEndpoint { .. } | Operation::Join { .. }
+        );
         let refuses = makes && self.odd_drivers && rand::RngExt::random_bool(&mut self.rng, 0.08);
         self.ledger.tally.works_refused += u64::from(refuses);
         refuses
@@ -134,7 +137,9 @@ impl Nodes {
                     self.must(host, "take an endpoint out", left);
                 }
             }
-            Operation::Allocate { .. } | Operation::Publish { .. } | Operation::Unpublish { .. } => {
+            Operation::Allocate { .. }
+            | Operation::Publish { .. }
+            | Operation::Unpublish { .. } => {
                 let what = format!("host {host} asks for what nobody here has");
                 self.break_off(Invariant::NoFault, what);
             }

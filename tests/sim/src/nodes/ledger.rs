@@ -7,7 +7,7 @@ use std::time::Duration;
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Space, Vni, Write};
 use weft_ipam::{Space as Addresses, join_allocations, join_ranges, read_ranges};
 use weft_networkdb::{FactKind, Join, Joined};
-use weft_node::endpoints::{Reservation, Choice, Endpoint};
+use weft_node::endpoints::{Choice, Endpoint, Reservation};
 use weft_node::host_routes::HostRoutesJoin;
 use weft_node::tunnel_ends::TunnelEndJoin;
 

@@ -253,7 +253,8 @@ impl Nodes {
 
     /// Whether an engine booked the last address that its host had.
     fn is_last(&self, host: usize, write: &Write) -> bool {
-        let is_booking = write.space == weft_api::Space::Controller && Reservation::is_key(&write.key);
+        let is_booking =
+            write.space == weft_api::Space::Controller && Reservation::is_key(&write.key);
         let bound = write.value.as_ref().filter(|_| is_booking);
         let bound = bound.into_iter().flat_map(|value| Bound::by(&write.key, value)).next();
         bound.is_some_and(|bound| {

@@ -89,7 +89,8 @@ async fn connections(bed: &Bed) -> anyhow::Result<Vec<Row>> {
     }
     let virtuals = [IpAddr::from([10, 255, 0, 1]), IpAddr::from([10, 255, 0, 2])];
     let behind = |count: usize| addresses.iter().take(count).copied().collect();
-    let all: ServiceBackends = BTreeMap::from([(virtuals[0], behind(FEW)), (virtuals[1], behind(MANY))]);
+    let all: ServiceBackends =
+        BTreeMap::from([(virtuals[0], behind(FEW)), (virtuals[1], behind(MANY))]);
     Services::open(&client).await?.serve(&all).await?;
     let measure = move || -> anyhow::Result<[Vec<f64>; 4]> {
         let mut costs = [const { Vec::new() }; 4];

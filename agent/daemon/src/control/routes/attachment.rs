@@ -7,7 +7,7 @@ use weft_api::control::{
     AttachmentAdd, AttachmentGc, AttachmentKey, AttachmentRef, NamedAttachmentAdd,
 };
 
-use crate::control::extract::{QueryParams, Body, PathParams};
+use crate::control::extract::{Body, PathParams, QueryParams};
 use crate::control::respond::{Reply, created, done, found};
 use crate::control::server::Context;
 

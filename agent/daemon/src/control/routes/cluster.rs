@@ -6,7 +6,7 @@ use weft_api::control::{
     TraceRequest,
 };
 
-use crate::control::extract::{QueryParams, Body, PathParams, NoParams};
+use crate::control::extract::{Body, NoParams, PathParams, QueryParams};
 use crate::control::respond::{Reply, created, done, found};
 use crate::control::server::Context;
 

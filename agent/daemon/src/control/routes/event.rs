@@ -8,7 +8,10 @@ use crate::control::extract::QueryParams;
 use crate::control::respond::{Reply, bounded, found};
 use crate::control::server::Context;
 
-pub(crate) async fn list(State(context): State<Context>, QueryParams(query): QueryParams<EventQuery>) -> Reply {
+pub(crate) async fn list(
+    State(context): State<Context>,
+    QueryParams(query): QueryParams<EventQuery>,
+) -> Reply {
     found(&context, context.api.events(query)).await
 }
 

@@ -4,7 +4,7 @@ use axum::extract::State;
 use serde::Deserialize;
 use weft_api::control::{ListFilter, NetworkCreate, NetworkCreateQuery};
 
-use crate::control::extract::{QueryParams, Body, PathParams};
+use crate::control::extract::{Body, PathParams, QueryParams};
 use crate::control::respond::{Reply, created, done, found};
 use crate::control::server::Context;
 use crate::control::{Detail, HeldByEngine, NetworkRef};

@@ -4,7 +4,7 @@ use axum::extract::State;
 use weft_api::control::{ServiceCreate, ServiceQuery};
 
 use crate::control::NetworkRef;
-use crate::control::extract::{QueryParams, Body, PathParams};
+use crate::control::extract::{Body, PathParams, QueryParams};
 use crate::control::respond::{Reply, created, done, found};
 use crate::control::server::Context;
 

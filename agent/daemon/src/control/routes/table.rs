@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use weft_api::control::{ControlError, EntryCreate, EntryUpdate, WatchLine, WatchQuery};
 
 use crate::control::NetworkRef;
-use crate::control::extract::{QueryParams, Body, PathParams, NoParams};
+use crate::control::extract::{Body, NoParams, PathParams, QueryParams};
 use crate::control::respond::{Reply, bounded, created, done, found};
 use crate::control::server::Context;
 

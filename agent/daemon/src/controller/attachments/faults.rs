@@ -57,7 +57,10 @@ impl Controller {
     }
 }
 
-async fn read_interface(namespace: &Namespace, ifname: &str) -> Result<Option<InterfaceState>, NetlinkError> {
+async fn read_interface(
+    namespace: &Namespace,
+    ifname: &str,
+) -> Result<Option<InterfaceState>, NetlinkError> {
     let mut inside = Connection::open(namespace).await?;
     let Some(link) = link::find(&mut inside, ifname).await? else { return Ok(None) };
     let addresses = address::list(&mut inside).await?;
@@ -78,7 +81,11 @@ async fn read_interface(namespace: &Namespace, ifname: &str) -> Result<Option<In
 
 /// Lists the deviations from the expected state. A smaller MTU or an additional address is
 /// accepted, because a chained plugin may have set it.
-pub(super) fn differences(endpoint: &Endpoint, sandbox: &Sandbox, seen: &InterfaceState) -> Vec<String> {
+pub(super) fn differences(
+    endpoint: &Endpoint,
+    sandbox: &Sandbox,
+    seen: &InterfaceState,
+) -> Vec<String> {
     let ifname = &sandbox.ifname;
     let mut faults = Vec::new();
     if !seen.up {

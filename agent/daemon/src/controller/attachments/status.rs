@@ -53,7 +53,9 @@ fn of_network(core: &Core, network: Option<&str>) -> Result<bool, AttachmentStat
     let Some(definition) = named else { return Ok(false) };
     let name = &definition.name;
     if node.db().is_frozen(definition.id) {
-        return Err(unready(format!("network `{name}` is frozen: its name or subnet conflicts with another network")));
+        return Err(unready(format!(
+            "network `{name}` is frozen: its name or subnet conflicts with another network"
+        )));
     }
     if is_full(definition, &node.ipam().holdings()) {
         return Err(unready(format!("network `{name}` has no address left")));

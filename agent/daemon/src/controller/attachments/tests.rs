@@ -77,7 +77,10 @@ fn explicit_settings_must_match() {
         assert_eq!(check_matches(&known(), &request), Err(what));
     }
     let open = Definition { internal: false, ..known() };
-    assert_eq!(check_matches(&open, &NetworkCreate { internal: true, ..named() }), Err("`internal` setting"));
+    assert_eq!(
+        check_matches(&open, &NetworkCreate { internal: true, ..named() }),
+        Err("`internal` setting")
+    );
     let v4 = Definition { subnets: known().subnets[..1].to_vec(), ..known() };
     assert_eq!(check_matches(&v4, &NetworkCreate { ipv6: true, ..named() }), Err("address family"));
 }
@@ -162,12 +165,19 @@ fn each_deviation_is_reported_as_a_fault() {
     };
     let faults = |seen: InterfaceState| differences(&endpoint, &sandbox, &seen);
     assert_eq!(faults(whole.clone()), Vec::<String>::new());
-    assert_eq!(faults(InterfaceState { mtu: 1300, ..whole.clone() }), Vec::<String>::new(), "tuned down");
+    assert_eq!(
+        faults(InterfaceState { mtu: 1300, ..whole.clone() }),
+        Vec::<String>::new(),
+        "tuned down"
+    );
     let rows = [
         (InterfaceState { up: false, ..whole.clone() }, "is down"),
         (InterfaceState { mac: None, ..whole.clone() }, "the MAC address of `eth0` is `none`"),
         (InterfaceState { mtu: 1500, ..whole.clone() }, "more than 1400"),
-        (InterfaceState { addresses: BTreeSet::new(), ..whole.clone() }, "no address `10.1.0.2/24`"),
+        (
+            InterfaceState { addresses: BTreeSet::new(), ..whole.clone() },
+            "no address `10.1.0.2/24`",
+        ),
         (InterfaceState { gateways: BTreeSet::new(), ..whole }, "no default route via `10.1.0.1`"),
     ];
     for (seen, words) in rows {

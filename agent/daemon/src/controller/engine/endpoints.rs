@@ -8,8 +8,8 @@ use serde_json::Value;
 use weft_api::control::ControlError;
 use weft_api::{Definition, EndpointId, Mac};
 use weft_node::endpoints::{
-    End, Endpoint, EngineEndpoint, Leave, Make, EndpointCommand, Place, PlacedBy, Sandbox, FamilyPolicy, AddressPlan,
-    EgressProvider,
+    AddressPlan, EgressProvider, End, Endpoint, EndpointCommand, EngineEndpoint, FamilyPolicy,
+    Leave, Make, Place, PlacedBy, Sandbox,
 };
 
 use crate::boot::host_boot;
@@ -95,8 +95,10 @@ impl Controller {
         definition: &Definition,
         wanted: EngineEndpointRequest,
     ) -> Answer<Endpoint> {
-        let EngineEndpointRequest { engine_network, engine_endpoint, addresses, mac, options } = wanted;
-        let unasked = if addresses.is_empty() { FamilyPolicy::LastResort } else { FamilyPolicy::LeftOut };
+        let EngineEndpointRequest { engine_network, engine_endpoint, addresses, mac, options } =
+            wanted;
+        let unasked =
+            if addresses.is_empty() { FamilyPolicy::LastResort } else { FamilyPolicy::LeftOut };
         let make = Make {
             id: fresh_endpoint()?,
             network: definition.id,

@@ -95,7 +95,8 @@ pub(crate) fn only_built_in(definition: &Definition) -> Answer<()> {
     match parts.into_iter().find(|(.., is_own)| !is_own) {
         None => Ok(()),
         Some((what, name, _)) => Err(ControlError::forbidden(format!(
-            "network `{}` uses third-party {what} driver `{name}`, so Docker cannot use it through Weft",
+            "network `{}` uses third-party {what} driver `{name}`, so Docker cannot use it \
+             through Weft",
             definition.name
         ))
         .with_hint("attach containers with `weft attach`, or use another network")),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use ipnetwork::IpNetwork;
 use weft_api::control::{ControlError, NetworkCreate};
 use weft_api::{Definition, NetworkId, NodeId};
-use weft_ipam::{Block, BlockWant, ReturnReason, Purpose, Request, Space, Want};
+use weft_ipam::{Block, BlockWant, Purpose, Request, ReturnReason, Space, Want};
 use weft_node::Node;
 use weft_node::endpoints::Reply;
 
@@ -76,7 +76,10 @@ impl Controller {
     }
 
     /// Returns the names of the members that are attached to a network, including this node.
-    pub(crate) async fn attached_member_names(&self, network: NetworkId) -> Answer<AttachedMembers> {
+    pub(crate) async fn attached_member_names(
+        &self,
+        network: NetworkId,
+    ) -> Answer<AttachedMembers> {
         self.node(move |node, _| {
             let mut part = AttachedMembers::default();
             for id in node.db().attached(network) {
@@ -129,7 +132,9 @@ impl Controller {
     /// Returns a reserved block that no network has used.
     pub(crate) async fn return_pool(&self, pool: IpNetwork) -> Answer<()> {
         self.node(move |node, now| {
-            node.with_ipam(now, |ipam| ipam.return_block(Block::Pool(pool), ReturnReason::Unused, now));
+            node.with_ipam(now, |ipam| {
+                ipam.return_block(Block::Pool(pool), ReturnReason::Unused, now)
+            });
         })
         .await
     }

@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 use weft_api::control::ControlError;
 use weft_api::{Mac, NetworkId};
 use weft_node::endpoints::{AllocatedBy, Reply};
-use weft_node::{ReservationRequest, Expired};
+use weft_node::{Expired, ReservationRequest};
 
 use crate::control::Answer;
 use crate::controller::Controller;

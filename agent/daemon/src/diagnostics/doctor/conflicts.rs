@@ -14,8 +14,9 @@ impl Diagnostics {
         if conflicts.is_empty() {
             return Vec::new();
         }
-        let describe =
-            self.controller.node(move |node, _| conflicts.iter().map(|c| describe(node, c)).collect());
+        let describe = self
+            .controller
+            .node(move |node, _| conflicts.iter().map(|c| describe(node, c)).collect());
         // A node that has just left its cluster has no conflicts.
         describe.await.unwrap_or_default()
     }

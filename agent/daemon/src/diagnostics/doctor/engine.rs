@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use tokio::net::UnixStream;
-use weft_agent_diagnostics::doctor::engine::{self, SocketListener, EngineNetworks};
+use weft_agent_diagnostics::doctor::engine::{self, EngineNetworks, SocketListener};
 use weft_api::NetworkId;
 use weft_api::control::Check;
 use weft_node::endpoints::Endpoints;

@@ -92,7 +92,10 @@ async fn metrics(State(diagnostics): State<Arc<Diagnostics>>) -> Response {
             Err(error) => unavailable(format!("cannot encode the metrics: {error}\n")),
         },
         Ok(Err(error)) => unavailable(format!("{error}\n")),
-        Err(_) => unavailable(format!("collecting the metrics timed out after {} s\n", READ_MAX.as_secs())),
+        Err(_) => unavailable(format!(
+            "collecting the metrics timed out after {} s\n",
+            READ_MAX.as_secs()
+        )),
     }
 }
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weft_agent_diagnostics::doctor::tunnels::PeerProbe;
-use weft_agent_diagnostics::peer_messages::{FarEnd, TraceRequest};
+use weft_agent_diagnostics::peer_messages::{FarEnd, PathRequest};
 use weft_agent_diagnostics::trace::Side;
-use weft_agent_diagnostics::trace::side::{Elsewhere, PeerLocation, Kernel, Lookup, Underlay};
+use weft_agent_diagnostics::trace::side::{Elsewhere, Kernel, Lookup, PeerLocation, Underlay};
 use weft_agent_diagnostics::tunnels::{Peer, ends};
 use weft_api::control::ControlError;
 use weft_api::driver::DriverError;
@@ -16,7 +16,7 @@ use weft_api::{Definition, Mac, NetworkId, NodeId};
 use weft_node::Node;
 use weft_overlay::{PEER_TABLE, PeerRecord, names};
 
-use super::walk::{HostContext, SLOW, QUICK, Destination, Walk};
+use super::walk::{Destination, HostContext, QUICK, SLOW, Walk};
 use super::{container, dns};
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
@@ -53,7 +53,8 @@ struct Peering {
 impl Plan {
     fn of(node: &Node, question: PathRequest) -> Answer<Self> {
         let endpoint = node.endpoints().get(question.endpoint).cloned();
-        let endpoint = endpoint.ok_or_else(|| ControlError::not_found("the endpoint no longer exists"))?;
+        let endpoint =
+            endpoint.ok_or_else(|| ControlError::not_found("the endpoint no longer exists"))?;
         let definition = node.db().definition(endpoint.network).cloned();
         let definition = definition.ok_or_else(|| ControlError::not_found("no such network"))?;
         if !Definition::is_built_in(&definition.driver) {
@@ -83,7 +84,8 @@ impl Peering {
         let entries = node.db().walk_counting(network, PEER_TABLE);
         let entry = entries.into_iter().find(|entry| *entry.key == key);
         let member = node.db().member(far.node);
-        let member = member.ok_or_else(|| ControlError::not_found("the other end's host has left the cluster"))?;
+        let member = member
+            .ok_or_else(|| ControlError::not_found("the other end's host has left the cluster"))?;
         Ok(Self {
             node: far.node,
             host: node.member_name(far.node),
@@ -97,7 +99,7 @@ impl Peering {
 
 impl Diagnostics {
     /// Inspects the path from a local endpoint, and sends probes along it.
-    pub(in crate::diagnostics) async fn side(&self, question: TraceRequest) -> Answer<Side> {
+    pub(in crate::diagnostics) async fn side(&self, question: PathRequest) -> Answer<Side> {
         let (mut plan, mut kernel) = self.plan(question.clone()).await?;
         if matches!(&kernel, Ok(kernel) if is_update_pending(kernel, &plan)) {
             tokio::time::sleep(PROPAGATION_DELAY).await;
@@ -115,8 +117,12 @@ impl Diagnostics {
         let lookup = async { self.look_up(&plan, question.name.as_deref()?).await };
         let decrypted_bytes = self.decrypted_bytes(&plan).await;
         let side = plan.walk.take(context, self.explore(&plan), lookup).await;
-        let received_nothing = decrypted_bytes.is_some() && decrypted_bytes == self.decrypted_bytes(&plan).await;
-        Ok(Side { deaf_at: received_nothing.then_some(self.controller.settings().wireguard_port), ..side })
+        let received_nothing =
+            decrypted_bytes.is_some() && decrypted_bytes == self.decrypted_bytes(&plan).await;
+        Ok(Side {
+            deaf_at: received_nothing.then_some(self.controller.settings().wireguard_port),
+            ..side
+        })
     }
 
     /// Returns the bytes received from the other end's host over the encrypted tunnel, if any.
@@ -170,7 +176,8 @@ impl Diagnostics {
 
     async fn underlay(&self, plan: &Plan, far: &Peering) -> Underlay {
         if plan.walk.definition.is_encrypted() {
-            let (agreed, port) = self.controller.wait_for_session(far.node, HANDSHAKE_TIMEOUT).await;
+            let (agreed, port) =
+                self.controller.wait_for_session(far.node, HANDSHAKE_TIMEOUT).await;
             return Underlay::Encrypted { agreed, port };
         }
         if let Some(why) = self.tunnels.broken() {

@@ -17,7 +17,11 @@ pub(super) struct InterfaceId {
 }
 
 /// Inspects a namespace without changing it.
-pub(super) async fn look(namespace: &Namespace, placed: &InterfaceId, to: &[IpAddr]) -> ContainerState {
+pub(super) async fn look(
+    namespace: &Namespace,
+    placed: &InterfaceId,
+    to: &[IpAddr],
+) -> ContainerState {
     match try_inspect(namespace, placed, to).await {
         Ok(Some(interface)) => ContainerState::Interface(interface),
         Ok(None) => ContainerState::Bare,

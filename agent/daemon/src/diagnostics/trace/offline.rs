@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use weft_agent_client::runtime_info::RuntimeInfo;
 use weft_agent_diagnostics::trace::report::{HostResult, report, unattended};
-use weft_agent_diagnostics::trace::side::{Elsewhere, PeerLocation, Kernel, Underlay};
+use weft_agent_diagnostics::trace::side::{Elsewhere, Kernel, PeerLocation, Underlay};
 use weft_api::control::{ContainerResource, ControlError, TraceEnd, TraceReport, TraceRequest};
 use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId};
 use weft_node::Node;
@@ -17,8 +17,8 @@ use weft_overlay::names;
 use weft_overlay::netlink::{Namespace, observe_network};
 use weft_overlay::observed::ObservedNamespace;
 
-use super::walk::{HostContext, SLOW, Destination, Walk};
-use super::{End, Resolved, Pair, Paired, SHORT_ID, container, describe, dns, own, pair};
+use super::walk::{Destination, HostContext, SLOW, Walk};
+use super::{End, Pair, Paired, Resolved, SHORT_ID, container, describe, dns, own, pair};
 use crate::control::Answer;
 use crate::controller::is_called;
 use crate::core::Settings;
@@ -27,7 +27,8 @@ use crate::identity::Identity;
 use crate::store::Store;
 
 /// The hint for an unknown source or destination.
-const NOT_FOUND_HINT: &str = "the agent is not running: specify a local container and the other end's IP address, or run the trace on another host";
+const NOT_FOUND_HINT: &str = "the agent is not running: specify a local container and the other end's IP address, or run \
+     the trace on another host";
 
 /// The state that a stopped agent left on the host.
 pub struct OfflineTracer {
@@ -128,8 +129,12 @@ impl OfflineTracer {
             let Some(first) = addresses.first() else { continue };
             let v4 = addresses.iter().filter(|ip| ip.is_ipv4()).count();
             if v4 > 1 || addresses.len() - v4 > 1 {
-                let error = format!("`{text}` is ambiguous: it resolves to several addresses, including {first}");
-                return Err(ControlError::conflict(error).with_hint("specify the container by IP address"));
+                let error = format!(
+                    "`{text}` is ambiguous: it resolves to several addresses, including {first}"
+                );
+                return Err(
+                    ControlError::conflict(error).with_hint("specify the container by IP address")
+                );
             }
             let vtep = self.entries(network.id, *first).and_then(|(_, vtep)| vtep);
             let mut members = self.node.db().members().filter(|member| !member.state.is_gone());

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use weft_agent_diagnostics::ping::{Families, PingTiming, Probe, Source};
 use weft_agent_diagnostics::trace::side::{
-    PeerLocation, ContainerState, Kernel, Lookup, Outside, HostObservation, Underlay, judge,
+    ContainerState, HostObservation, Kernel, Lookup, Outside, PeerLocation, Underlay, judge,
 };
 use weft_agent_diagnostics::trace::{Loss, Ping, Side};
 use weft_api::Definition;
@@ -107,11 +107,15 @@ impl Walk {
             *agreed |= sent.pings.iter().any(|ping| ping.time_us.is_some());
         }
         let hops = judge(&seen);
-        let is_silent = matches!(&seen.far, PeerLocation::Elsewhere(far) if far.underlay.is_silent());
+        let is_silent =
+            matches!(&seen.far, PeerLocation::Elsewhere(far) if far.underlay.is_silent());
         let ProbeResults { pings, loss, answers_here, host_answers } = sent;
         let mtu = match &seen.inside {
             ContainerState::Interface(interface) => Some(interface.mtu),
-            ContainerState::Nowhere | ContainerState::Gone | ContainerState::Hidden(_) | ContainerState::Bare => None,
+            ContainerState::Nowhere
+            | ContainerState::Gone
+            | ContainerState::Hidden(_)
+            | ContainerState::Bare => None,
         };
         Side { hops, pings, mtu, answers_here, host_answers, is_silent, deaf_at: None, loss }
     }
@@ -209,7 +213,12 @@ impl Walk {
 
 /// Sends a small ping to each address, and a large one if `size` is given. Returns `None` if the
 /// process cannot open the sockets.
-async fn ping(from: &Namespace, to: &[IpAddr], size: Option<u32>, pace: PingTiming) -> Option<Vec<Ping>> {
+async fn ping(
+    from: &Namespace,
+    to: &[IpAddr],
+    size: Option<u32>,
+    pace: PingTiming,
+) -> Option<Vec<Ping>> {
     let source = source(from, to)?;
     let small = to.iter().map(|ip| Probe::small(*ip));
     let large = size.iter().flat_map(|size| to.iter().map(|ip| Probe::full(*ip, *size)));

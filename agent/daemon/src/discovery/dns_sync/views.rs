@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use weft_api::Stamp;
-use weft_names::{Upstream, Inspection, Sandbox, View, ViewNetwork};
+use weft_names::{Inspection, Sandbox, Upstream, View, ViewNetwork};
 use weft_node::Node;
 use weft_node::endpoints::{Endpoint, PlacedBy};
 
 use super::DnsScope;
-use crate::engine_api::{Containers, ContainerNetwork};
+use crate::engine_api::{ContainerNetwork, Containers};
 
 /// The directory of `ip netns` namespaces.
 const NAMED_NAMESPACES: &str = "/run/netns";
@@ -30,7 +30,9 @@ impl Joined {
     pub(super) fn of(node: &Node, endpoint: &Endpoint, serves: DnsScope) -> Option<Self> {
         let sandbox = endpoint.sandbox.as_ref()?;
         let (behind, id) = match sandbox.placed_by {
-            PlacedBy::Engine if serves == DnsScope::AllButEngines => (Upstream::Swarm, String::new()),
+            PlacedBy::Engine if serves == DnsScope::AllButEngines => {
+                (Upstream::Swarm, String::new())
+            }
             PlacedBy::Engine => (Upstream::Engine, String::new()),
             PlacedBy::Driver => (Upstream::Host, sandbox.id.clone()),
         };
@@ -103,10 +105,12 @@ fn view(endpoints: &[Joined], containers: &Containers) -> View {
     let ours = |place: &ContainerNetwork| {
         by_engine.iter().find(|one| one.engine_endpoint.as_ref() == Some(&place.endpoint))
     };
-    let mut places: Vec<&ContainerNetwork> = reports.first().copied().unwrap_or_default().iter().collect();
+    let mut places: Vec<&ContainerNetwork> =
+        reports.first().copied().unwrap_or_default().iter().collect();
     // The engine sends queries to `--dns` servers from inside the container.
-    let is_closed =
-        |place: &&ContainerNetwork| !place.has_dns && ours(place).is_some_and(|one| one.is_internal);
+    let is_closed = |place: &&ContainerNetwork| {
+        !place.has_dns && ours(place).is_some_and(|one| one.is_internal)
+    };
     view.is_internal = places.iter().all(is_closed) && by_hand.iter().all(|one| one.is_internal);
     places.retain(|place| place.has_names());
     places.sort_by_key(|place| place.search_order(ours(place).is_some()));

@@ -61,7 +61,8 @@ async fn frames_of_every_size_arrive_whole_and_in_order() {
 
 #[tokio::test]
 async fn an_older_key_of_the_ring_is_accepted() {
-    let (client, server) = run_handshake(&secrets(1, &[(1, 1)]), &secrets(1, &[(2, 2), (1, 1)])).await;
+    let (client, server) =
+        run_handshake(&secrets(1, &[(1, 1)]), &secrets(1, &[(2, 2), (1, 1)])).await;
     assert!(client.is_ok() && server.is_ok());
 }
 

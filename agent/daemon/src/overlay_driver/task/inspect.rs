@@ -8,7 +8,7 @@ use weft_api::error::Error;
 use weft_overlay::names;
 use weft_overlay::op::KernelOp;
 
-use super::{RestoreState, OverlayTask, netlink_error};
+use super::{OverlayTask, RestoreState, netlink_error};
 
 /// The reply channel of an inspection.
 pub(in crate::overlay_driver) type InspectReply = oneshot::Sender<Result<Kernel, DriverError>>;

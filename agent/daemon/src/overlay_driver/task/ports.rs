@@ -7,8 +7,8 @@ use weft_overlay::netlink::NetlinkError;
 use weft_overlay::publish::PUBLISHED_MAX;
 
 use super::{
-    Answer, RestoreState, DriverError, OverlayTask, GracePeriod, PortBinding, Completion, netlink_error,
-    plan_error, refuse,
+    Answer, Completion, DriverError, GracePeriod, OverlayTask, PortBinding, RestoreState,
+    netlink_error, plan_error, refuse,
 };
 
 /// Why publishing failed.

@@ -7,7 +7,7 @@ use weft_overlay::netlink::watch::Notification;
 use weft_overlay::{Drift, names};
 
 use super::schedule::Scan;
-use super::{OverlayTask, GracePeriod, Sandbox, inode};
+use super::{GracePeriod, OverlayTask, Sandbox, inode};
 use crate::overlay_driver::status::kind_name;
 
 /// Minimum interval between journal events for repairs of one kind.
