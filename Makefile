@@ -1,4 +1,4 @@
-# The one menu. `make demo` and `make test` do all the set-up they need.
+# Run `make` to list the targets. `make demo` and `make test` install their own dependencies.
 SHELL := /bin/bash
 .ONESHELL:
 .SHELLFLAGS := -euo pipefail -c
@@ -8,58 +8,58 @@ CARGO ?= cargo
 
 .PHONY: help setup demo check test bench ci lint image plugin dist compose sim ipam soak engines
 
-help: ## this list
+help: ## list the targets
 	@grep -E '^[a-z]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z]+):.*## /  make \1\t/' | expand -t 16
 
-setup: ## install what builds and tests need (Debian or Ubuntu, as root)
+setup: ## install the build and test dependencies (Debian or Ubuntu, as root)
 	@scripts/setup
 
-demo: setup ## three agents on three simulated hosts: see packets cross
+demo: setup ## run three agents on three simulated hosts and send traffic between them
 	@scripts/progress "building weft" $(CARGO) build --profile demo --locked --package weft-agent --bin weft
 	@$$($(CARGO) metadata --format-version 1 --no-deps | python3 -c 'import json,sys; print(json.load(sys.stdin)["target_directory"])')/demo/weft lab run
 
-image: ## the agent as an image of the Docker Engine, weft:latest
+image: ## build the agent's Docker image, weft:latest
 	@scripts/setup image
 	@scripts/image
 
-plugin: ## the managed plugin for `docker plugin create`, in target/plugin
+plugin: ## build the managed plugin for `docker plugin create`, in target/plugin
 	@scripts/setup image
 	@scripts/plugin
 
-dist: ## what people install, for x86-64 and arm64: packages, tarball, image, plugin, in target/dist
+dist: ## build the packages, tarball, image and plugin for x86-64 and arm64, in target/dist
 	@scripts/setup dist
 	@scripts/dist --fresh --arch amd64
 	@scripts/dist --arch arm64
 
-compose: ## three nodes in containers: four scenarios, and their outcome (ARGS=--json)
+compose: ## run four test scenarios on three nodes in containers (ARGS=--json)
 	@scripts/setup image
 	@compose/run $(ARGS)
 
-check: ## format, unit tests and simulators; needs no root and no packages
+check: ## run the format check, unit tests and simulators; needs no root and no packages
 	@scripts/check
 
-test: ## those, plus real agents in namespaces and CNI; needs root
+test: ## run the same, plus tests with real agents in namespaces and CNI; needs root
 	@scripts/setup test
 	@scripts/test
 
-lint: ## format, clippy, docs, shellcheck, eBPF objects
+lint: ## check formatting, clippy, docs, shell scripts and eBPF objects
 	@scripts/lint
 
 SEEDS ?= 0..10000
-sim: ## sweep the simulator of the whole cluster: SEEDS=0..10000, ARGS=--json (docs/contributing/testing.md)
+sim: ## run the cluster simulator over a range of seeds: SEEDS=0..10000, ARGS=--json (docs/contributing/testing.md)
 	@$(CARGO) run --release --locked --quiet -p weft-sim --bin sim -- --seeds $(SEEDS) $(ARGS)
 
 SCHEDULES ?= 100000
-ipam: ## sweep the schedules of address allocation: SCHEDULES=100000 (docs/contributing/testing.md)
+ipam: ## simulate address allocation with random schedules: SCHEDULES=100000 (docs/contributing/testing.md)
 	@WEFT_IPAM_SCHEDULES=$(SCHEDULES) $(CARGO) test --release --locked -p weft-ipam --lib -- --nocapture no_schedule_binds_twice | tail -4
 
 MINUTES ?= 60
-soak: setup ## real agents through changes and faults, and what they hold: MINUTES=60, ARGS=--json
-	@scripts/progress "building weft and the soak (release)" $(CARGO) build --release --locked --bin weft --bin soak
+soak: setup ## run real agents under churn and faults, and track their resource use: MINUTES=60, ARGS=--json
+	@scripts/progress "building weft and the soak test (release)" $(CARGO) build --release --locked --bin weft --bin soak
 	@$$($(CARGO) metadata --format-version 1 --no-deps | python3 -c 'import json,sys; print(json.load(sys.stdin)["target_directory"])')/release/soak --minutes $(MINUTES) $(ARGS)
 
 ENGINES ?= 26 28
-engines: setup ## all tests with engines, against others than the machine's: ENGINES="26 28"
+engines: setup ## run the Docker tests against other Docker Engine versions: ENGINES="26 28"
 	@scripts/setup engine
 	scripts/engines $(ENGINES)
 	$(CARGO) build --locked --workspace --bins --test docker
@@ -68,10 +68,10 @@ engines: setup ## all tests with engines, against others than the machine's: ENG
 	  WEFT_TEST_ENGINE=$$engine $(CARGO) test --locked --workspace --test docker
 	done
 
-bench: setup ## measure, and print ratios
+bench: setup ## run the benchmarks and print the comparison
 	@scripts/bench
 
-ci: ## lint, `make test`, API check, engines, packages, browser and guests
+ci: ## run lint, `make test`, the API check, and the Docker, package, browser and VM tests
 	@scripts/setup engine
 	@$(MAKE) --no-print-directory lint
 	# Tests with real agents mostly wait, so tools are built meanwhile.

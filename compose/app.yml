@@ -1,16 +1,16 @@
-# What a user writes. The same file on both engines, each with a Weft agent beside it:
+# An example application. Use the same file on two Docker hosts that each run a Weft agent:
 #
 #   on engine 1:  docker compose -f app.yml up -d server
 #   on engine 2:  docker compose -f app.yml up -d client
 #
-# (`docker-compose` with Compose 1.) Both engines make the network for themselves; `network: blue`
-# and the subnet say that it is one and the same network of the Weft cluster. Both drivers have to
-# be named: without Weft's own IPAM each engine would hand out addresses by itself.
+# (Use `docker-compose` with Compose 1.) Each engine creates its own Docker network; `network: blue`
+# and the subnet map both to the same Weft network. Set both drivers: without Weft's IPAM driver,
+# each engine would allocate addresses independently.
 #
-# The images come from `compose/images`, on each engine. Where the cluster has a network `blue` with
-# another subnet already, name another one in `driver_opts` below.
+# Build the images with `compose/images` on each engine. If the cluster already has a network `blue`
+# with a different subnet, choose another name in `driver_opts` below.
 #
-# A service finds the other one by its name, on whichever engine that runs.
+# The services resolve each other by name, on either engine.
 
 services:
   server:

@@ -1,10 +1,10 @@
-# Three nodes and a container on each. `compose/run` brings it up, tries it and takes it down.
+# Three nodes with one workload each. `compose/run` starts, tests and removes this environment.
 #
-# host-*  stands for a machine: it holds a network namespace, which outlives the agent as a
-#         machine's does, and it is on the underlay.
-# node-*  is the agent of that machine, in that namespace, with just the rights it needs.
-# web-*   is a workload: a container without any network of Docker's. `compose/up` attaches each to
-#         the Weft network `blue` by `weft attach --pid`.
+# host-*  represents a host. It holds a network namespace that is connected to the underlay and
+#         outlives the agent, as on a real host.
+# node-*  is the host's agent. It runs in that namespace with the minimum capabilities.
+# web-*   is a workload: a container without a Docker network. `compose/up` attaches it to
+#         the Weft network `blue` with `weft attach --pid`.
 
 x-host: &host
   image: ${WEFT_BUSYBOX_IMAGE:-weft-busybox:latest}
@@ -14,13 +14,13 @@ x-host: &host
 
 x-node: &node
   image: ${WEFT_IMAGE:-weft:latest}
-  # Processes of the machine are found by their number (`weft attach --pid`).
+  # `weft attach --pid` takes PIDs of the host.
   pid: host
   cap_drop: [ALL]
-  # Devices, routes and rules; announcing MACs; entering and pinning namespaces; looking at other
-  # containers' processes.
+  # In order: configure devices, routes and rules; announce MAC addresses; enter and pin namespaces;
+  # access other containers' processes.
   cap_add: [NET_ADMIN, NET_RAW, SYS_ADMIN, SYS_PTRACE]
-  # AppArmor's profile for containers forbids every mount, and pinning a namespace is one.
+  # Pinning a namespace needs a mount, which the default AppArmor profile forbids.
   security_opt: ["apparmor:unconfined"]
   stop_grace_period: 10s
   healthcheck:
@@ -91,7 +91,7 @@ services:
       host-c: { condition: service_started }
       invitation: { condition: service_started }
 
-  # Writes the join token, a secret, where the joiners look for it, and ends.
+  # Writes the secret join token to the volume that the joining nodes read, then exits.
   invitation:
     image: ${WEFT_IMAGE:-weft:latest}
     command: ["token", "-o", "/etc/weft/token"]
@@ -107,7 +107,7 @@ services:
   web-a: *web
   web-b: *web
   web-c: *web
-  # Not attached at first; the scenario `partition` does it.
+  # Initially unattached; the `partition` scenario attaches them.
   extra-a: *web
   extra-c: *web
 

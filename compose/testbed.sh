@@ -1,8 +1,8 @@
 # shellcheck shell=bash
-# The testbed as its scripts see it. Sourced.
+# Shared functions, sourced by the scripts of the test environment.
 #
-# Everything goes through the engine of DOCKER_HOST, so that it may be any: the machine's, one in
-# namespaces of its own (scripts/engine), one elsewhere.
+# All operations use the engine in DOCKER_HOST, which may be the local engine, a temporary one
+# (scripts/engine) or a remote one.
 set -euo pipefail
 
 COMPOSE_DIRECTORY=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -10,7 +10,7 @@ export COMPOSE_PROJECT_NAME=${COMPOSE_PROJECT_NAME:-weft}
 export WEFT_IMAGE=${WEFT_IMAGE:-weft:latest}
 export WEFT_BUSYBOX_IMAGE=${WEFT_BUSYBOX_IMAGE:-weft-busybox:latest}
 export WEFT_COMPOSE_RUN=${WEFT_COMPOSE_RUN:-/run/weft-compose}
-# How long anything may take that is waited for, in seconds: far more than it needs.
+# The timeout of every wait, in seconds. Deliberately generous.
 readonly PATIENCE=60
 # The Weft network of the workloads.
 readonly NETWORK=blue
@@ -23,29 +23,29 @@ die() {
   exit 1
 }
 
-# Ends the script, with a hint, when no engine answers.
+# Exits with a hint if the Docker Engine is unreachable.
 need_engine() {
   docker version >/dev/null 2>&1 ||
-    die "no Docker Engine answers at \`${DOCKER_HOST:-unix:///var/run/docker.sock}\`" \
-      'start it, set DOCKER_HOST, or try `scripts/engine make compose`: an engine of its own'
+    die "cannot connect to the Docker Engine at \`${DOCKER_HOST:-unix:///var/run/docker.sock}\`" \
+      'start Docker, set DOCKER_HOST, or use a temporary engine: `scripts/engine make compose`'
 }
 
-# Compose, of either generation.
+# Runs Compose 1 or 2, whichever is installed.
 compose() {
   local program=(docker-compose)
   command -v docker-compose >/dev/null || program=(docker compose)
   "${program[@]}" --file "$COMPOSE_DIRECTORY/docker-compose.yml" "$@"
 }
 
-# run_directories LETTER...: makes run directories of nodes on the engine's machine, where they are
-# not there. `docker run --volume` does; Compose 2.40 leaves it out for mounts that are shared.
+# run_directories LETTER...: creates the nodes' run directories on the engine's host. `docker run
+# --volume` creates missing directories; Compose 2.40 does not for shared mounts.
 run_directories() {
   local letter volumes=()
   for letter in "$@"; do volumes+=(--volume "$WEFT_COMPOSE_RUN/$letter:/$letter"); done
   docker run --rm --network none --cap-drop ALL "${volumes[@]}" "$WEFT_BUSYBOX_IMAGE" true
 }
 
-# container SERVICE: prints its id.
+# container SERVICE: prints the id of the service's container.
 container() {
   docker ps --all --quiet --no-trunc \
     --filter "label=com.docker.compose.project=$COMPOSE_PROJECT_NAME" \
@@ -59,22 +59,22 @@ weft_on() {
   docker exec --interactive "$id" weft "${@:2}"
 }
 
-# members LETTER STATE: prints how many members of that state a node sees.
+# members LETTER STATE: prints the number of members that a node reports in STATE.
 members() {
   weft_on "$1" members --json |
     python3 -c 'import json,sys; print(sum(m["state"] == sys.argv[1] for m in json.load(sys.stdin)))' "$2"
 }
 
-# sees LETTER COUNT STATE: true when a node sees that many members of that state.
+# sees LETTER COUNT STATE: succeeds if a node reports COUNT members in STATE.
 sees() { [[ $(members "$1" "$3" 2>/dev/null) == "$2" ]]; }
 
-# eventually WHAT COMMAND...: tries again until it succeeds.
+# eventually DESCRIPTION COMMAND...: retries the command until it succeeds or times out.
 eventually() {
   local what=$1 end=$((SECONDS + PATIENCE))
   shift
   until "$@"; do
     if ((SECONDS >= end)); then
-      say "compose: not within $PATIENCE s: $what"
+      say "compose: timed out after $PATIENCE s waiting until: $what"
       return 1
     fi
     sleep 0.2
@@ -89,7 +89,7 @@ all_alive() {
   done
 }
 
-# attach LETTER SERVICE: puts a workload on the network, by the number of its process.
+# attach LETTER SERVICE: attaches a workload to the network by its PID.
 attach() {
   local id pid
   id=$(container "$2")
@@ -104,7 +104,7 @@ address() {
   docker exec "$id" ip -4 -o address show dev eth0 | awk '{ sub("/.*", "", $4); print $4 }'
 }
 
-# answered FROM ADDRESS...: prints how many of the addresses answer a ping of workload FROM.
+# answered FROM ADDRESS...: prints how many of the addresses reply to a ping from workload FROM.
 answered() {
   local id
   id=$(container "$1")
@@ -112,7 +112,7 @@ answered() {
     sh "${@:2}" | wc -l
 }
 
-# pairs SERVICE...: pings each of them from each other one, and prints how many answer.
+# pairs SERVICE...: pings between all pairs of workloads, and prints how many reply.
 pairs() {
   local from to asked=0 answers=0
   local -A addresses=()
@@ -129,7 +129,7 @@ pairs() {
   ((asked == answers))
 }
 
-# ping_begin FROM TO: starts a ping, ten a second.
+# ping_begin FROM TO: starts a background ping at ten packets per second.
 ping_begin() {
   local id to
   id=$(container "$1")
@@ -138,11 +138,11 @@ ping_begin() {
     sh -c "echo \$\$ >/tmp/ping-$2.pid; exec ping -i 0.1 $to >/tmp/ping-$2 2>&1"
 }
 
-# ping_end FROM TO: ends it, prints what was lost, and is true when nothing was.
+# ping_end FROM TO: stops the ping, prints the packet loss, and succeeds if there was none.
 ping_end() {
   local id
   id=$(container "$1")
-  # The numbers are counted from the replies: one packet may be under way when the ping is ended.
+  # Compute the loss from the replies, because one packet may be in flight when the ping stops.
   docker exec "$id" sh -c "
     pid=\$(cat /tmp/ping-$2.pid)
     kill -INT \$pid; while [ -d /proc/\$pid ]; do usleep 10000; done
@@ -162,8 +162,8 @@ ping_end() {
       }'
 }
 
-# step WHAT COMMAND...: runs a step of a scenario and prints a line for the report: scenario, step,
-# outcome, milliseconds, detail (the last line that the command printed), parted by tabs.
+# step DESCRIPTION COMMAND...: runs a scenario step and prints a tab-separated line for the report:
+# scenario, step, outcome, milliseconds, detail (the command's last line of output).
 step() {
   local what=$1 outcome=ok detail start end
   shift

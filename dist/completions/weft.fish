@@ -1,2 +1,2 @@
-# The program itself knows what can follow, and asks the agent for names.
+# The binary generates the completions, and queries the agent for names.
 WEFT_COMPLETE=fish weft | source

@@ -1,9 +1,9 @@
-# Run by `promtool test rules`: a cluster in which everything is wrong, and one that is well.
+# Tests for `promtool test rules`: one cluster that fires every alert, and one healthy cluster.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 
 tests:
-  - name: everything is wrong
+  - name: every alert fires
     interval: 1m
     input_series:
       - { series: 'up{job="weft", instance="a"}', values: 0x60 }
@@ -36,7 +36,7 @@ tests:
           - { labels: '{alertname="WeftRepairs"}', value: 1 }
           - { labels: '{alertname="WeftLookNeeded"}', value: 1 }
 
-  - name: all is well, but for what passes
+  - name: transient problems fire no alert
     interval: 1m
     input_series:
       - { series: 'up{job="weft", instance="a"}', values: 1x30 0 1x30 }

@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. They expect agents to be scraped as the job `weft`.
-# docs/reference/metrics.md says how to load them; `promtool test rules alerts-test.yml` tries them.
+# docs/guides/monitoring.md explains how to load them. Test: `promtool test rules alerts-test.yml`.
 groups:
   - name: weft
     rules:
@@ -9,10 +9,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: No agent answers at {{ $labels.instance }}
+          summary: The agent at {{ $labels.instance }} is down
           description: >-
-            Its containers keep their connections, and no new ones can be attached there.
-            On that host, `systemctl status weft` and `weft doctor` say why. Start it again.
+            Running containers keep their connections, but no new containers can be attached.
+            Run `systemctl status weft` and `weft doctor` on the host, then restart the agent.
 
       - alert: WeftNodeNotReady
         expr: weft_node_state{job="weft", state="ready"} == 0
@@ -20,10 +20,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The node at {{ $labels.instance }} is in no cluster, or not in step with it
+          summary: The node at {{ $labels.instance }} is not in a cluster, or not synchronised
           description: >-
-            It gives out no addresses. `weft status` there says how far it is. Where it is in no
-            cluster, `weft join` lets it in; where it is syncing, `weft members` names who is silent.
+            The node cannot allocate addresses. Check `weft status` on its host. If it is not in a
+            cluster, run `weft join`. If it is syncing, `weft members` shows the unreachable peers.
 
       - alert: WeftMemberFailed
         expr: max by (job) (weft_members{job="weft", state="failed"}) > 0
@@ -31,10 +31,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Members of the cluster that do not answer: {{ $value }}"
+          summary: "Failed cluster members: {{ $value }}"
           description: >-
-            `weft members` names them. Start their agents again, or `weft forget` those that are gone
-            for good; until then their addresses stay theirs.
+            `weft members` lists them. Restart their agents, or remove permanently lost nodes with
+            `weft forget`. Until then, their addresses remain reserved.
 
       - alert: WeftProbesLost
         expr: >-
@@ -44,10 +44,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Packets between {{ $labels.instance }} and other members get lost
+          summary: Packet loss between {{ $labels.instance }} and its peers
           description: >-
-            More than one probe in eight was not answered. `weft doctor` there tries the way to each
-            member and names what does not pass; or the machine is overloaded.
+            More than one in eight liveness probes failed. Run `weft doctor` on the host to test
+            connectivity to each peer. An overloaded host can also cause this.
 
       - alert: WeftTunnelDropped
         expr: rate(weft_peer_dropped_packets_total{job="weft"}[5m]) > 0
@@ -55,10 +55,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The host at {{ $labels.instance }} drops packets of its tunnels with {{ $labels.peer }}
+          summary: The host at {{ $labels.instance }} drops tunnel packets to or from {{ $labels.peer }}
           description: >-
-            Its firewall has to let the tunnels' port (UDP 4789, or `vxlan_port`) in and out.
-            `weft ping` tries the way to that member.
+            The host's firewall must allow the VXLAN port (UDP 4789, or `vxlan_port`) in and out.
+            Run `weft ping` to test connectivity to the peer.
 
       - alert: WeftPoolNearlyFull
         expr: >-
@@ -68,10 +68,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: More than 90 % of {{ $labels.pool }} of the network {{ $labels.network }} is in use
+          summary: Pool {{ $labels.pool }} of network {{ $labels.network }} is more than 90 % full
           description: >-
-            When it is full, containers are refused. `weft ipam ls` shows who has how much. End
-            endpoints that nobody needs (`weft endpoint ls`), or move some to a larger network.
+            A full pool prevents new containers from attaching. `weft ipam ls` shows usage per node.
+            Delete unused endpoints (`weft endpoint ls`), or move containers to a larger network.
 
       - alert: WeftKernelRefuses
         expr: increase(weft_kernel_operations_failed_total{job="weft"}[10m]) > 0
@@ -79,10 +79,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The kernel at {{ $labels.instance }} refuses what networks need
+          summary: The kernel at {{ $labels.instance }} rejects network configuration changes
           description: >-
-            Some containers there may not reach others. `weft doctor` has the kernel's words
-            (`data path`), and says which module or right is missing.
+            Some containers on the host may have no connectivity. `weft doctor` shows the kernel's
+            error (check `data path`) and the missing module or capability.
 
       - alert: WeftRepairs
         expr: increase(weft_repairs_total{job="weft", fault!="stray"}[15m]) > 0
@@ -90,17 +90,17 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Something at {{ $labels.instance }} changes devices of networks again and again
+          summary: Weft's network devices at {{ $labels.instance }} are repeatedly modified
           description: >-
-            The agent puts them right every few seconds, and packets get lost in between. The agent's
-            log says what was changed. Look for another program that manages the network there.
+            The agent repairs them every few seconds, and packets are lost in between. Its log shows
+            the changes. Look for another program that manages networking on the host.
 
       - alert: WeftLookNeeded
         expr: weft_alarms{job="weft"} + weft_address_conflicts{job="weft"} > 0
         labels:
           severity: critical
         annotations:
-          summary: The agent at {{ $labels.instance }} has found what only a person can settle
+          summary: The agent at {{ $labels.instance }} needs manual intervention
           description: >-
-            A copied disk, a lost key, or an address that two containers claim. `weft doctor` there
-            names it, and what to do.
+            The cause is a cloned disk, a lost key, or an address that two containers claim. Run
+            `weft doctor` on the host to see the problem and its fix.
