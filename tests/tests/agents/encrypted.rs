@@ -1,5 +1,5 @@
-//! Encrypted networks on whatever kernel there is. What needs WireGuard is tried in a guest:
-//! `scripts/guest encryption`.
+//! Encrypted networks on any kernel. Tests that need WireGuard run in a VM: `scripts/guest
+//! encryption`.
 
 use weft_agent::control::Detail;
 use weft_api::Definition;
@@ -9,7 +9,7 @@ use weft_overlay::op::Origin;
 use weft_tests::testbed::{Testbed, addresses, with_subnets};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_joins_an_encrypted_network_if_it_can_encrypt_and_else_says_what_it_lacks() {
+async fn attach_to_an_encrypted_network_works_or_reports_missing_wireguard() {
     let testbed = Testbed::cluster(2).await;
     let [one, two] = &testbed.hosts[..] else { panic!("two hosts") };
     one.weft(&["network", "create", "secret", "--encrypted"]).done();
@@ -27,12 +27,12 @@ async fn a_host_joins_an_encrypted_network_if_it_can_encrypt_and_else_says_what_
     attached.refuses(&["modprobe wireguard"]);
     one.finds("encryption", "`secret`").await;
     for host in [one, two] {
-        assert!(host.kernel().await.is_clean(), "nothing of it is built on {}", host.name);
+        assert!(host.kernel().await.is_clean(), "kernel objects remain on {}", host.name);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_can_encrypt_every_network_that_nobody_wants_plain() {
+async fn a_cluster_can_encrypt_networks_by_default() {
     let testbed = Testbed::configured(2, "encrypted = true\n").await;
     let [one, two] = &testbed.hosts[..] else { panic!("two hosts") };
     let driver = async |name: &str| {
@@ -42,7 +42,7 @@ async fn a_cluster_can_encrypt_every_network_that_nobody_wants_plain() {
     assert_eq!(driver("all").await, Definition::ENCRYPTED_OVERLAY);
     one.weft(&["network", "create", "but-this", "--encrypted=false"]).done();
     assert_eq!(driver("but-this").await, Definition::OVERLAY);
-    // Who does not say so takes part in what there is.
+    // A node without the setting accepts the existing network.
     two.weft(&["network", "create", "all"]).done();
     let too_large = NetworkCreate { mtu: Some(1400), ..with_subnets("large", &["10.70.0.0/24"]) };
     let refused = one.client.create_network(&too_large).await.expect_err("it does not fit");

@@ -1,4 +1,4 @@
-//! The life of endpoints, through the command line.
+//! The endpoint lifecycle, through the command line.
 
 use std::process::{Command, Stdio};
 
@@ -19,7 +19,7 @@ fn endpoint(host: &Host, name: &str) -> EndpointResource {
     host.weft(&["endpoint", "inspect", name, "--json"]).json()
 }
 
-/// Addresses of the network's IPv4 pool in use on a host, and resting there.
+/// Counts a host's addresses of the IPv4 pool: those in use, and those in their reuse delay.
 fn used(host: &Host) -> (u64, u64) {
     let pools: Vec<IpamPool> = host.weft(&["ipam", "ls", "--json"]).json();
     let pool = pools.into_iter().find(|pool| pool.pool == POOL).expect("the pool");
@@ -42,10 +42,10 @@ async fn an_endpoint_keeps_its_addresses_from_sandbox_to_sandbox() {
     assert_eq!(first.link("eth0").await.mac, joined.mac);
     let refused = host.weft(&["endpoint", "rm", "web"]);
     refused.fails(1, "is joined to sandbox");
-    host.weft(&["endpoint", "join", "web", "--netns", second.text()]).fails(1, "is joined");
+    host.weft(&["endpoint", "join", "web", "--netns", second.text()]).fails(1, "already joined");
     assert_eq!(host.weft(&["endpoint", "leave", "web"]).code, 0);
     assert_eq!(first.links().await.len(), 1, "only lo is left");
-    host.weft(&["endpoint", "leave", "web"]).fails(1, "is joined to no sandbox");
+    host.weft(&["endpoint", "leave", "web"]).fails(1, "is not joined to a sandbox");
     host.weft(&["endpoint", "join", "web", "--netns", second.text()]).line();
     let again = endpoint(host, "web");
     assert_eq!(addresses(&again), addresses(&created));
@@ -54,12 +54,12 @@ async fn an_endpoint_keeps_its_addresses_from_sandbox_to_sandbox() {
     far.reaches(&addresses(&created)).await;
     assert_eq!(host.weft(&["endpoint", "leave", "web"]).code, 0);
     assert_eq!(host.weft(&["endpoint", "rm", "web"]).code, 0);
-    assert_eq!(used(host), (before, 1), "its address rests");
+    assert_eq!(used(host), (before, 1), "its address is in the reuse delay");
     host.weft(&["endpoint", "inspect", "web"]).fails(1, "web");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_an_endpoint_is_to_be_is_honoured_or_refused() {
+async fn endpoint_options_are_honoured_or_refused() {
     let testbed = with_network(2).await;
     let host = &testbed.hosts[0];
     let sandbox = testbed.sandbox("one");
@@ -84,9 +84,9 @@ async fn what_an_endpoint_is_to_be_is_honoured_or_refused() {
     attach(host, &["--ip", "10.63.0.255"]).fails(1, "10.63.0.255");
     attach(host, &["--ip", "10.64.0.7"]).fails(1, "is in no subnet");
     attach(host, &["--mac", "03:00:00:00:00:01"]).fails(1, "03:00:00:00:00:01");
-    attach(host, &["--ifname", "lo"]).fails(1, "interface `lo` exists already");
+    attach(host, &["--ifname", "lo"]).fails(1, "interface `lo` already exists");
     let same = ["attach", "blue", "--netns", sandbox.text(), "--ifname", "net7"];
-    host.weft(&same).fails(1, "interface `net7` exists already");
+    host.weft(&same).fails(1, "interface `net7` already exists");
     assert_eq!(other.links().await.len(), 1, "nothing half-made");
     let endpoints: Vec<EndpointResource> = host.weft(&["endpoint", "ls", "--json"]).json();
     assert_eq!(endpoints.len(), 1);
@@ -118,11 +118,11 @@ async fn a_vanished_namespace_makes_its_endpoint_stale_and_keeps_its_address() {
     })
     .await;
     assert_eq!(host.weft(&["detach", "web"]).code, 0);
-    assert_eq!(used(host).1, 1, "its address rests");
+    assert_eq!(used(host).1, 1, "its address is in the reuse delay");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_stands_for_its_namespace() {
+async fn a_pid_selects_its_namespace() {
     let testbed = with_network(1).await;
     let host = &testbed.hosts[0];
     let sandbox = testbed.sandbox("process");
@@ -142,7 +142,7 @@ async fn a_process_stands_for_its_namespace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_networks_in_a_sandbox_the_second_carries_no_default_route() {
+async fn the_second_network_of_a_sandbox_has_no_default_route() {
     let mut testbed = with_network(2).await;
     let outside = testbed.add_host().await;
     let outside = testbed.hosts[outside].addresses();
@@ -212,7 +212,7 @@ async fn endpoints_go_to_the_next_subnet_when_one_is_full() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_has_an_address_or_a_mac_is_named_to_whoever_wants_it() {
+async fn address_and_mac_conflicts_name_the_owner() {
     let mut testbed = Testbed::cluster(3).await;
     let mut network = with_subnets("blue", &[POOL]);
     network.subnets[0].auxiliary.insert("printer".to_owned(), "10.63.0.9".parse().expect("one"));
@@ -230,7 +230,7 @@ async fn what_has_an_address_or_a_mac_is_named_to_whoever_wants_it() {
         testbed.hosts[host].weft(&netns).line();
     }
     let host = &testbed.hosts[0];
-    eventually("the first host has heard of both", async || {
+    eventually("the first host has both entries", async || {
         let entries = host.client.entries("blue", weft_overlay::PEER_TABLE).await.ok()?;
         (entries.len() == 2).then_some(())
     })
@@ -238,7 +238,7 @@ async fn what_has_an_address_or_a_mac_is_named_to_whoever_wants_it() {
     for (ip, what) in [
         ("10.63.0.0", "it is the network address of its subnet"),
         ("10.63.0.1", "it is the gateway of the network"),
-        ("10.63.0.9", "it is set aside as auxiliary address `printer`"),
+        ("10.63.0.9", "it is reserved as auxiliary address `printer`"),
         ("10.63.0.255", "it is the broadcast address of its subnet"),
         ("10.63.0.50", "by endpoint `web` on node `h1`"),
         ("10.63.0.60", "by endpoint `db` on node `h2`"),
@@ -250,13 +250,13 @@ async fn what_has_an_address_or_a_mac_is_named_to_whoever_wants_it() {
     create(host, "more", &mac).fails(1, "is in use by endpoint `db` on node `h2`");
     testbed.hosts[1].kill();
     let host = &testbed.hosts[0];
-    eventually("the second host is seen to be away", async || {
+    eventually("the second host is declared failed", async || {
         let members = host.client.members().await.ok()?;
         members.iter().any(|member| member.state == MemberState::Failed).then_some(())
     })
     .await;
     let refused = create(host, "more", &["--ip", "10.63.0.60"]);
-    refused.fails(1, "the owner `h2` is away: start it or `weft forget` it");
-    // Its container may run on; of a MAC that nobody vouches for nothing is known.
+    refused.fails(1, "the owner `h2` is unreachable: start it, or remove it with `weft forget`");
+    // The failed node's container may still run, but its MAC address is no longer known.
     create(host, "more", &mac).line();
 }

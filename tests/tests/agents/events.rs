@@ -1,4 +1,4 @@
-//! What happened, as `weft events` tells it.
+//! `weft events`.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use weft_api::control::{EventKind, EventQuery, EventResource};
 use weft_tests::testbed::{Testbed, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_asks_later_why_something_was_not_reached_is_told() {
+async fn events_record_detaches_and_failures_and_survive_a_restart() {
     let mut testbed = Testbed::cluster(2).await;
     testbed.hosts[0].weft(&["network", "create", "blue"]).line();
     let (_db, _) = testbed.attach(1, "blue", "db").await;
@@ -21,11 +21,11 @@ async fn who_asks_later_why_something_was_not_reached_is_told() {
         }
         None
     };
-    let left = tokio::time::timeout(Duration::from_secs(10), left).await.expect("it is told");
+    let left = tokio::time::timeout(Duration::from_secs(10), left).await.expect("event in time");
     assert_eq!(left.as_deref(), Some("blue"));
 
     testbed.hosts[1].kill();
-    eventually("its end is noticed", async || {
+    eventually("the node's failure is recorded", async || {
         let events = testbed.hosts[0].client.events(&EventQuery::default()).await.ok()?;
         let is_end = |event: &&EventResource| {
             event.kind == EventKind::Member && event.text == "does not answer"
@@ -33,19 +33,19 @@ async fn who_asks_later_why_something_was_not_reached_is_told() {
         events.iter().find(is_end).map(|event| event.subject.clone())
     })
     .await;
-    let told = testbed.hosts[0].weft(&["events"]).stdout;
-    assert!(told.contains("h2 did not tell its events"), "{told}");
+    let output = testbed.hosts[0].weft(&["events"]).stdout;
+    assert!(output.contains("h2 did not tell its events"), "{output}");
     testbed.hosts[1].start(&[]);
     testbed.hosts[1].answers().await;
-    let told = testbed.hosts[1].weft(&["events", "--network", "blue"]).stdout;
-    assert!(told.contains("db joined at 10.") && told.contains("db left"), "{told}");
-    assert!(!told.contains("the agent"), "{told}");
+    let output = testbed.hosts[1].weft(&["events", "--network", "blue"]).stdout;
+    assert!(output.contains("db joined at 10.") && output.contains("db left"), "{output}");
+    assert!(!output.contains("the agent"), "{output}");
     let mistyped = testbed.hosts[1].weft(&["events", "--network", "bleu"]);
     assert!(mistyped.stderr.contains("no network is called `bleu`"), "{mistyped:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_of_a_busy_night_at_another_host_is_told() {
+async fn a_long_journal_of_another_host_is_returned_completely() {
     let testbed = Testbed::cluster(2).await;
     let event = |number: u64| EventResource {
         at_ms: 1_000 + number / 7,
@@ -62,10 +62,10 @@ async fn all_of_a_busy_night_at_another_host_is_told() {
     let client = &testbed.hosts[0].client;
     let query = EventQuery { network: Some("blue".to_owned()), ..EventQuery::default() };
     let is_whole = async || (client.events(&query).await.ok()? == night).then_some(());
-    eventually("the whole night is told", is_whole).await;
+    eventually("all events are returned", is_whole).await;
     let early = EventQuery { until_ms: Some(1_001), ..query.clone() };
     assert_eq!(client.events(&early).await.expect("events"), night[..14]);
-    // Who follows gets the newest, and hears that there are more.
+    // A follower receives the newest events, and a gap marker for the older ones.
     let mut following = client.follow_events(&query).await.expect("events");
     let mut kinds = Vec::new();
     for _ in 0..8 {
@@ -76,17 +76,17 @@ async fn all_of_a_busy_night_at_another_host_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_repair_and_a_container_that_dies_are_told_with_their_network_on_another_host() {
+async fn remote_repairs_and_lost_containers_are_listed_under_their_network() {
     let testbed = Testbed::cluster(2).await;
     testbed.hosts[0].weft(&["network", "create", "blue"]).line();
     let (db, _) = testbed.attach(1, "blue", "db").await;
-    let tells = async |words: &str| {
-        let told = || testbed.hosts[0].weft(&["events", "--network", "blue"]).stdout;
-        eventually(words, async || told().contains(words).then_some(())).await;
+    let wait_for_event = async |words: &str| {
+        let output = || testbed.hosts[0].weft(&["events", "--network", "blue"]).stdout;
+        eventually(words, async || output().contains(words).then_some(())).await;
     };
     let inside = format!("--net={}", db.text());
     testbed.hosts[1].run("nsenter", &[&inside, "ip", "link", "set", "eth0", "down"]);
-    tells("was repaired").await;
+    wait_for_event("was repaired").await;
     db.vanish();
-    tells("db lost its container").await;
+    wait_for_event("db lost its container").await;
 }

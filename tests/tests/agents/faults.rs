@@ -1,5 +1,5 @@
-//! Real agents and what goes wrong around them: traffic flows where it must, `weft doctor` says
-//! what happened, and nothing is left. docs/contributing/testing.md has the table.
+//! Fault injection on real agents: traffic keeps flowing where it must, `weft doctor` reports the
+//! fault, and nothing leaks. See the table in docs/contributing/testing.md.
 
 use std::net::IpAddr;
 use std::process::Command;
@@ -14,8 +14,8 @@ use weft_tests::testbed::{
 };
 use weft_tests::transcript::Caller;
 
-/// Time in which traffic runs undisturbed beside what a test does.
-const A_WHILE: Duration = Duration::from_millis(500);
+/// How long a test pauses to let background traffic run.
+const TRAFFIC_TIME: Duration = Duration::from_millis(500);
 /// Ten years, in seconds.
 const TEN_YEARS: i64 = 10 * 366 * 86_400;
 
@@ -23,36 +23,36 @@ fn dual_stack(name: &str) -> NetworkCreate {
     NetworkCreate { ipv6: true, ..NetworkCreate::named(name) }
 }
 
-/// An endpoint, and where it is.
-struct Place {
+/// An endpoint's sandbox and addresses.
+struct Container {
     sandbox: Sandbox,
     addresses: Vec<IpAddr>,
 }
 
-/// Makes the network `blue`, of both families, with an endpoint on each host that reaches all
-/// others: `e0` on the first, and so on.
-async fn blue_everywhere(testbed: &Testbed) -> Vec<Place> {
+/// Creates the dual-stack network `blue` with one endpoint per host (`e0`, `e1`, ...), and checks
+/// that all endpoints reach each other.
+async fn blue_everywhere(testbed: &Testbed) -> Vec<Container> {
     testbed.hosts[0].client.create_network(&dual_stack("blue")).await.expect("blue");
-    let mut places = Vec::new();
+    let mut containers = Vec::new();
     for host in 0..testbed.hosts.len() {
         knows(&testbed.hosts[host].client, "blue").await;
         let (sandbox, endpoint) = testbed.attach(host, "blue", &format!("e{host}")).await;
-        places.push(Place { sandbox, addresses: addresses(&endpoint) });
+        containers.push(Container { sandbox, addresses: addresses(&endpoint) });
     }
-    all_reach_all(&places).await;
-    places
+    all_reach_all(&containers).await;
+    containers
 }
 
-async fn all_reach_all(places: &[Place]) {
-    for from in places {
-        for to in places {
+async fn all_reach_all(containers: &[Container]) {
+    for from in containers {
+        for to in containers {
             from.sandbox.reaches(&to.addresses).await;
         }
     }
 }
 
-/// Waits until a host holds another one for failed.
-async fn holds_failed(host: &Host, name: &str) {
+/// Waits until `host` has declared the node `name` failed.
+async fn wait_until_failed(host: &Host, name: &str) {
     eventually(&format!("{} declares {name} failed", host.name), async || {
         let members = host.client.members().await.ok()?;
         let member = members.into_iter().find(|member| member.name == name)?;
@@ -62,12 +62,12 @@ async fn holds_failed(host: &Host, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_every_agent_dead_traffic_flows_and_doctor_says_that_none_runs() {
+async fn traffic_flows_with_all_agents_dead_and_doctor_reports_them() {
     let mut testbed = Testbed::cluster(3).await;
-    let places = blue_everywhere(&testbed).await;
+    let containers = blue_everywhere(&testbed).await;
     let pings = [
-        places[0].sandbox.stream_to(places[1].addresses[0]),
-        places[1].sandbox.stream_to(places[2].addresses[1]),
+        containers[0].sandbox.stream_to(containers[1].addresses[0]),
+        containers[1].sandbox.stream_to(containers[2].addresses[1]),
     ];
     for host in &mut testbed.hosts {
         host.kill();
@@ -75,8 +75,8 @@ async fn with_every_agent_dead_traffic_flows_and_doctor_says_that_none_runs() {
     for host in &testbed.hosts {
         host.finds("agent", "no agent runs here").await;
     }
-    // Nobody was asked for these before.
-    places[2].sandbox.reaches(&places[0].addresses).await;
+    // These endpoints also reach each other without any agent.
+    containers[2].sandbox.reaches(&containers[0].addresses).await;
     for host in &mut testbed.hosts {
         host.start(&[]);
     }
@@ -84,7 +84,7 @@ async fn with_every_agent_dead_traffic_flows_and_doctor_says_that_none_runs() {
         host.answers().await;
     }
     testbed.settled().await;
-    tokio::time::sleep(A_WHILE).await;
+    tokio::time::sleep(TRAFFIC_TIME).await;
     for ping in pings {
         ping.lost_nothing().await;
     }
@@ -94,19 +94,19 @@ async fn with_every_agent_dead_traffic_flows_and_doctor_says_that_none_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_that_is_stopped_and_goes_on_stops_no_traffic_and_says_that_it_stood_still() {
+async fn a_frozen_agent_loses_no_traffic_and_reports_the_stall() {
     let mut testbed = Testbed::cluster(2).await;
-    let places = blue_everywhere(&testbed).await;
+    let containers = blue_everywhere(&testbed).await;
     let (_old, old) = testbed.attach(0, "blue", "old").await;
-    places[1].sandbox.reaches(&addresses(&old)).await;
+    containers[1].sandbox.reaches(&addresses(&old)).await;
     let pings = [
-        places[0].sandbox.stream_to(places[1].addresses[0]),
-        places[1].sandbox.stream_to(places[0].addresses[1]),
+        containers[0].sandbox.stream_to(containers[1].addresses[0]),
+        containers[1].sandbox.stream_to(containers[0].addresses[1]),
     ];
     testbed.hosts[1].freeze();
-    holds_failed(&testbed.hosts[0], "h2").await;
+    wait_until_failed(&testbed.hosts[0], "h2").await;
     testbed.hosts[0].finds("peer h2", "does not answer").await;
-    // What the one that stands still is asked and told, it hears when it goes on.
+    // The frozen agent processes requests and updates after it resumes.
     testbed.hosts[1].finds("agent", "did not answer in").await;
     testbed.hosts[0].detach("old").await;
     let (new, endpoint) = testbed.attach(0, "blue", "new").await;
@@ -114,8 +114,8 @@ async fn an_agent_that_is_stopped_and_goes_on_stops_no_traffic_and_says_that_it_
     testbed.settled().await;
     testbed.hosts[1].finds("clock", "the agent stood still for").await;
     testbed.hosts[0].finds_well("peer h2").await;
-    new.reaches(&places[1].addresses).await;
-    places[1].sandbox.reaches(&addresses(&endpoint)).await;
+    new.reaches(&containers[1].addresses).await;
+    containers[1].sandbox.reaches(&addresses(&endpoint)).await;
     for ping in pings {
         ping.lost_nothing().await;
     }
@@ -123,34 +123,34 @@ async fn an_agent_that_is_stopped_and_goes_on_stops_no_traffic_and_says_that_it_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_is_cut_off_and_comes_back_has_all_that_changed_and_the_others_its_own() {
+async fn both_sides_of_a_partition_converge_after_it_heals() {
     let testbed = Testbed::cluster(3).await;
-    let mut places = blue_everywhere(&testbed).await;
+    let mut containers = blue_everywhere(&testbed).await;
     let (beside, near) = testbed.attach(2, "blue", "beside").await;
     let (_going, gone) = testbed.attach(2, "blue", "going").await;
-    beside.reaches(&places[2].addresses).await;
+    beside.reaches(&containers[2].addresses).await;
     let pings = [
-        places[0].sandbox.stream_to(places[1].addresses[0]),
-        places[2].sandbox.stream_to(addresses(&near)[0]),
+        containers[0].sandbox.stream_to(containers[1].addresses[0]),
+        containers[2].sandbox.stream_to(addresses(&near)[0]),
     ];
     testbed.cut(&[Cut::Both(2)]);
-    places[0].sandbox.reaches_none_of(&places[2].addresses).await;
+    containers[0].sandbox.reaches_none_of(&containers[2].addresses).await;
     for host in 0..2 {
         testbed.hosts[host].finds("peer h3", "does not answer").await;
     }
     testbed.hosts[2].finds("peers", "0 of 2 answer: this node is cut off").await;
-    holds_failed(&testbed.hosts[0], "h3").await;
-    // Both sides go on.
+    wait_until_failed(&testbed.hosts[0], "h3").await;
+    // Both sides of the partition make changes.
     let (sandbox, late) = testbed.attach(0, "blue", "late").await;
     testbed.hosts[0].client.create_network(&dual_stack("green")).await.expect("green");
     testbed.hosts[2].detach("going").await;
     testbed.cut(&[]);
     testbed.settled().await;
-    places.push(Place { sandbox, addresses: addresses(&late) });
-    all_reach_all(&places).await;
+    containers.push(Container { sandbox, addresses: addresses(&late) });
+    all_reach_all(&containers).await;
     knows(&testbed.hosts[2].client, "green").await;
     let mac = gone.mac.expect("a MAC");
-    eventually("the endpoint that went meanwhile is no peer any more", async || {
+    eventually("the detached endpoint's FDB entry is removed", async || {
         let kernel = testbed.hosts[0].kernel().await;
         let mut vxlans = kernel.observed.namespaces.values().flat_map(|ns| ns.vxlans.values());
         vxlans.all(|vxlan| vxlan.fdb.iter().all(|entry| entry.mac != mac)).then_some(())
@@ -166,83 +166,83 @@ async fn a_host_that_is_cut_off_and_comes_back_has_all_that_changed_and_the_othe
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_nobody_hears_is_declared_failed_and_keeps_its_traffic() {
+async fn a_host_whose_gossip_is_dropped_is_declared_failed_and_keeps_its_traffic() {
     let testbed = Testbed::cluster(3).await;
-    let places = blue_everywhere(&testbed).await;
+    let containers = blue_everywhere(&testbed).await;
     let pings = [
-        places[0].sandbox.stream_to(places[2].addresses[0]),
-        places[2].sandbox.stream_to(places[1].addresses[1]),
+        containers[0].sandbox.stream_to(containers[2].addresses[0]),
+        containers[2].sandbox.stream_to(containers[1].addresses[1]),
     ];
     testbed.cut(&[Cut::Mute(2)]);
     for host in 0..2 {
-        holds_failed(&testbed.hosts[host], "h3").await;
+        wait_until_failed(&testbed.hosts[host], "h3").await;
         testbed.hosts[host].finds("peer h3", "does not answer").await;
     }
     testbed.hosts[2].finds("peers", "0 of 2 answer").await;
     let (sandbox, late) = testbed.attach(1, "blue", "late").await;
-    places[0].sandbox.reaches(&addresses(&late)).await;
+    containers[0].sandbox.reaches(&addresses(&late)).await;
     testbed.cut(&[]);
     testbed.settled().await;
     for ping in pings {
         ping.lost_nothing().await;
     }
-    sandbox.reaches(&places[2].addresses).await;
-    // Now packets of endpoints are lost in that direction, too.
-    let ping = places[0].sandbox.stream_to(places[1].addresses[0]);
+    sandbox.reaches(&containers[2].addresses).await;
+    // Now the endpoints' packets are also dropped in that direction.
+    let ping = containers[0].sandbox.stream_to(containers[1].addresses[0]);
     testbed.cut(&[Cut::From(2)]);
-    places[0].sandbox.reaches_none_of(&places[2].addresses).await;
+    containers[0].sandbox.reaches_none_of(&containers[2].addresses).await;
     testbed.hosts[0].finds("peer h3", "does not answer").await;
     testbed.cut(&[]);
     testbed.settled().await;
-    all_reach_all(&places).await;
+    all_reach_all(&containers).await;
     testbed.hosts[0].finds_well("peer h3").await;
     ping.lost_nothing().await;
     testbed.ends_clean().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_three_packets_in_ten_lost_all_goes_on_and_doctor_says_that_probes_are_missed() {
+async fn the_cluster_works_with_30_percent_loss_and_doctor_reports_lost_probes() {
     let testbed = Testbed::cluster(3).await;
-    let mut places = blue_everywhere(&testbed).await;
+    let mut containers = blue_everywhere(&testbed).await;
     testbed.cut(&[Cut::Loss(30)]);
-    let ping = places[0].sandbox.stream_to(places[1].addresses[0]);
+    let ping = containers[0].sandbox.stream_to(containers[1].addresses[0]);
     for (host, name) in [(0, "one"), (1, "two"), (2, "three")] {
         let client = &testbed.hosts[host].client;
-        // A claim that was not answered in time is tried again, as its error says.
+        // Retry a claim that timed out, as its error advises.
         eventually(&format!("network `{name}` is made"), async || {
             client.create_network(&dual_stack(name)).await.ok()
         })
         .await;
         let (sandbox, endpoint) = testbed.attach(host, "blue", name).await;
-        places.push(Place { sandbox, addresses: addresses(&endpoint) });
+        containers.push(Container { sandbox, addresses: addresses(&endpoint) });
     }
     for host in &testbed.hosts {
         for name in ["one", "two", "three"] {
             knows(&host.client, name).await;
         }
     }
-    all_reach_all(&places).await;
+    all_reach_all(&containers).await;
     for host in &testbed.hosts {
         host.finds("probes", "probes were answered").await;
     }
     let seen = ping.end().await;
     let share = seen.answered as f64 / seen.sent as f64;
-    assert!((0.35..0.65).contains(&share), "half of what goes there and back arrives: {seen:?}");
+    assert!((0.35..0.65).contains(&share), "about half of the round trips succeed: {seen:?}");
     testbed.cut(&[]);
     testbed.settled().await;
     testbed.ends_clean().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_whose_disk_is_full_ends_says_why_and_has_kept_what_it_answered() {
+async fn a_full_disk_stops_the_agent_and_loses_no_acknowledged_write() {
     let mut testbed = Testbed::new(Underlay::V4).await;
     for _ in 0..2 {
         testbed.add_host().await;
     }
     let disk = SmallDisk::mount(&testbed.hosts[1].data_dir(), 8);
     testbed.found(&[]).await;
-    let places = blue_everywhere(&testbed).await;
-    let ping = places[0].sandbox.stream_to(places[1].addresses[0]);
+    let containers = blue_everywhere(&testbed).await;
+    let ping = containers[0].sandbox.stream_to(containers[1].addresses[0]);
     disk.fill();
     testbed.hosts[1].finds("disk", "has 0 MiB left").await;
     let mut made = Vec::new();
@@ -250,8 +250,8 @@ async fn an_agent_whose_disk_is_full_ends_says_why_and_has_kept_what_it_answered
         if start == "next" {
             testbed.hosts[1].start(&[]);
         }
-        // It ends when something has no room, at its start or later, and leaves the data path as
-        // it is.
+        // The agent exits when a write fails, at startup or later, and leaves the data path
+        // unchanged.
         let client = testbed.hosts[1].client.clone();
         let fill = async {
             loop {
@@ -266,10 +266,10 @@ async fn an_agent_whose_disk_is_full_ends_says_why_and_has_kept_what_it_answered
             code = testbed.hosts[1].ends() => assert_eq!(code, Some(1)),
             () = fill => {}
         }
-        testbed.hosts[1].finds("agent", "one ended: state could not be kept").await;
+        testbed.hosts[1].finds("agent", "one ended: cannot store the state").await;
         testbed.hosts[1].finds("agent", "No space left on device").await;
     }
-    places[1].sandbox.reaches(&places[0].addresses).await;
+    containers[1].sandbox.reaches(&containers[0].addresses).await;
     disk.empty();
     testbed.hosts[1].start(&[]);
     testbed.hosts[1].answers().await;
@@ -282,12 +282,12 @@ async fn an_agent_whose_disk_is_full_ends_says_why_and_has_kept_what_it_answered
     testbed.ends_clean().await;
 }
 
-/// What a disk does to a file.
+/// A corruption of a file.
 #[derive(Debug, Clone, Copy)]
 enum Damage {
-    /// It ends here.
+    /// Truncates the file to this length.
     Cut(usize),
-    /// One bit of the byte here is another.
+    /// Flips one bit of the byte at this offset.
     Flip(usize),
 }
 
@@ -302,7 +302,7 @@ impl Damage {
     }
 }
 
-/// Cuts, and a bit in each page of which something is used.
+/// Returns two truncations, and one bit flip for each page that contains data.
 fn damages(whole: &[u8]) -> Vec<Damage> {
     let page = 4096;
     let flips = whole.chunks(page).enumerate().filter_map(|(number, bytes)| {
@@ -313,10 +313,10 @@ fn damages(whole: &[u8]) -> Vec<Damage> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_state_file_cut_short_or_with_a_flipped_bit_is_never_taken_for_what_it_was() {
+async fn a_truncated_or_corrupted_state_file_is_detected() {
     let mut testbed = Testbed::cluster(2).await;
-    let places = blue_everywhere(&testbed).await;
-    let ping = places[0].sandbox.stream_to(places[1].addresses[0]);
+    let containers = blue_everywhere(&testbed).await;
+    let ping = containers[0].sandbox.stream_to(containers[1].addresses[0]);
     testbed.hosts[1].stop();
     let file = testbed.hosts[1].data_dir().join("weft.redb");
     let mut whole = std::fs::read(&file).expect("the state file");
@@ -332,20 +332,20 @@ async fn a_state_file_cut_short_or_with_a_flipped_bit_is_never_taken_for_what_it
         })
         .await;
         if code == Some(0) {
-            // What was flipped means nothing: all is there.
+            // The flipped bit was unused, so the state must be complete.
             testbed.settled().await;
             let endpoint = testbed.hosts[1].client.endpoint(None, "e1").await.expect("endpoint");
             assert_eq!(endpoint.state, EndpointState::Joined);
-            assert_eq!(addresses(&endpoint), places[1].addresses);
+            assert_eq!(addresses(&endpoint), containers[1].addresses);
             testbed.hosts[1].stop();
-            // The next one is a later file: an earlier one would be a disk that was rolled back.
+            // Continue with the newer file: the earlier one would look like a disk rollback.
             whole = std::fs::read(&file).expect("the state file");
             continue;
         }
         refused += 1;
         assert_eq!(testbed.hosts[1].ends().await, Some(1));
         let left = std::fs::read(&file).expect("the state file");
-        assert!(left == bytes, "what is damaged is left as it is");
+        assert!(left == bytes, "a damaged file is not modified");
         testbed.hosts[1].finds("agent", "weft.redb` is damaged").await;
     }
     assert!(refused >= 3, "only {refused} were refused");
@@ -353,7 +353,7 @@ async fn a_state_file_cut_short_or_with_a_flipped_bit_is_never_taken_for_what_it
     testbed.hosts[1].start(&[]);
     testbed.hosts[1].answers().await;
     testbed.settled().await;
-    all_reach_all(&places).await;
+    all_reach_all(&containers).await;
     ping.lost_nothing().await;
     testbed.ends_clean().await;
 }
@@ -364,7 +364,7 @@ fn years(log: &str) -> Vec<i64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wall_clock_that_jumps_changes_nothing_while_an_agent_runs_and_when_it_starts() {
+async fn wall_clock_jumps_do_not_affect_a_running_or_starting_agent() {
     let mut testbed = Testbed::new(Underlay::V4).await;
     for _ in 0..2 {
         testbed.add_host().await;
@@ -372,8 +372,8 @@ async fn a_wall_clock_that_jumps_changes_nothing_while_an_agent_runs_and_when_it
     let clock = Clock::make(&testbed.path("clock"));
     testbed.hosts[1].set_clock(&clock);
     testbed.found(&[]).await;
-    let places = blue_everywhere(&testbed).await;
-    let ping = places[0].sandbox.stream_to(places[1].addresses[0]);
+    let containers = blue_everywhere(&testbed).await;
+    let ping = containers[0].sandbox.stream_to(containers[1].addresses[0]);
     for (number, offset_s) in [TEN_YEARS, -TEN_YEARS, 0].into_iter().enumerate() {
         clock.set(offset_s);
         for (host, name) in [(0, "near"), (1, "far")] {
@@ -381,7 +381,7 @@ async fn a_wall_clock_that_jumps_changes_nothing_while_an_agent_runs_and_when_it
             testbed.hosts[host].client.create_network(&dual_stack(&name)).await.expect("a network");
             knows(&testbed.hosts[1 - host].client, &name).await;
             let (sandbox, endpoint) = testbed.attach(host, "blue", &name).await;
-            places[1 - host].sandbox.reaches(&addresses(&endpoint)).await;
+            containers[1 - host].sandbox.reaches(&addresses(&endpoint)).await;
             drop(sandbox);
         }
         let status = testbed.hosts[0].client.status().await.expect("status");
@@ -390,7 +390,7 @@ async fn a_wall_clock_that_jumps_changes_nothing_while_an_agent_runs_and_when_it
         let check = report.checks.iter().find(|check| check.check == "clock").expect("a check");
         assert_eq!(check.status, CheckStatus::Ok, "{check:?}");
         assert!(check.detail.contains("wall clocks do not matter"), "{check:?}");
-        // The next step comes while no agent runs.
+        // The next clock jump happens while the agent is stopped.
         testbed.hosts[1].stop();
         clock.set(-offset_s);
         testbed.hosts[1].start(&[]);
@@ -405,7 +405,7 @@ async fn a_wall_clock_that_jumps_changes_nothing_while_an_agent_runs_and_when_it
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_an_engine_asked_for_goes_back_in_its_time_whatever_the_wall_clock_does() {
+async fn docker_reservations_expire_on_time_despite_wall_clock_jumps() {
     let mut testbed = Testbed::new(Underlay::V4).await;
     testbed.add_host().await;
     let clock = Clock::make(&testbed.path("clock"));
@@ -429,17 +429,17 @@ async fn what_an_engine_asked_for_goes_back_in_its_time_whatever_the_wall_clock_
     };
     caller.address(&pool, "", "02:42:00:00:00:01");
     let claimed = used().await;
-    // Each claim is a reason to look for those that have waited too long.
+    // Each request triggers a scan for expired reservations.
     clock.set(TEN_YEARS);
     caller.address(&pool, "", "02:42:00:00:00:02");
-    tokio::time::sleep(A_WHILE).await;
-    assert_eq!(used().await, claimed + 1, "none of them has waited for an hour");
-    // What waits since a time that is yet to come waits no longer than from now on.
+    tokio::time::sleep(TRAFFIC_TIME).await;
+    assert_eq!(used().await, claimed + 1, "no reservation has expired");
+    // A reservation with a timestamp in the future expires as if it had been created now.
     testbed.hosts[0].stop();
     clock.set(-TEN_YEARS);
     config(1);
     callers::start_again(&mut testbed, 0, "local").await;
-    eventually("both go back", async || {
+    eventually("both addresses are released", async || {
         let pools = testbed.hosts[0].client.ipam().await.ok()?;
         let pool = pools.into_iter().find(|pool| pool.network_name.as_deref() == Some("used"))?;
         (pool.used == claimed - 1).then_some(())
@@ -449,7 +449,7 @@ async fn what_an_engine_asked_for_goes_back_in_its_time_whatever_the_wall_clock_
     testbed.ends_clean().await;
 }
 
-/// Runs a command of iproute2 in a namespace.
+/// Runs an iproute2 command in a namespace.
 fn by_hand(namespace: &Namespace, line: &str) {
     let mut words = line.split(' ');
     let mut command = Command::new(words.next().expect("a program"));
@@ -458,7 +458,7 @@ fn by_hand(namespace: &Namespace, line: &str) {
     assert!(ran.status.success(), "{line}: {}", String::from_utf8_lossy(&ran.stderr));
 }
 
-/// Where the only network of a host is pinned, by name and opened.
+/// Returns the name and an open handle of the namespace of a host's only network.
 async fn network_of(host: &Host) -> (String, Namespace) {
     let kernel = host.kernel().await;
     let [name] = &kernel.pins[..] else { panic!("one network: {kernel:?}") };
@@ -467,9 +467,9 @@ async fn network_of(host: &Host) -> (String, Namespace) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn entries_and_links_that_somebody_deletes_are_made_again_and_doctor_says_which() {
+async fn deleted_entries_and_links_are_repaired_and_reported() {
     let testbed = Testbed::cluster(2).await;
-    let places = blue_everywhere(&testbed).await;
+    let containers = blue_everywhere(&testbed).await;
     let host = &testbed.hosts[1];
     host.finds_well("repairs").await;
     let (name, network) = network_of(host).await;
@@ -484,26 +484,26 @@ async fn entries_and_links_that_somebody_deletes_are_made_again_and_doctor_says_
     }
     host.finds("repairs", "fdb missing").await;
     host.finds("repairs", "neighbour missing").await;
-    all_reach_all(&places).await;
+    all_reach_all(&containers).await;
     for vxlan in there.vxlans.keys() {
         by_hand(&network, &format!("ip link del {vxlan}"));
     }
     by_hand(&host.namespace, &format!("ip link del {name}"));
     host.finds("repairs", "vxlan missing").await;
     host.finds("repairs", "wayout wrong").await;
-    all_reach_all(&places).await;
-    places[1].sandbox.reaches(&testbed.hosts[0].addresses()).await;
+    all_reach_all(&containers).await;
+    containers[1].sandbox.reaches(&testbed.hosts[0].addresses()).await;
     // One kind at a time: the repair of a bridge also recreates a port that is deleted meanwhile.
     for link in there.bridges.keys() {
         by_hand(&network, &format!("ip link del {link}"));
     }
     host.finds("repairs", "bridge missing").await;
-    all_reach_all(&places).await;
+    all_reach_all(&containers).await;
     for link in there.ports.keys() {
         by_hand(&network, &format!("ip link del {link}"));
     }
     host.finds("repairs", "port missing").await;
-    all_reach_all(&places).await;
+    all_reach_all(&containers).await;
     eventually("the kernel is as before", async || {
         (host.kernel().await.observed == before.observed).then_some(())
     })
@@ -513,19 +513,19 @@ async fn entries_and_links_that_somebody_deletes_are_made_again_and_doctor_says_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn namespaces_that_are_removed_under_an_agent_are_made_again_or_told_of() {
+async fn deleted_namespaces_are_recreated_or_reported() {
     let testbed = Testbed::cluster(2).await;
-    let places = blue_everywhere(&testbed).await;
+    let containers = blue_everywhere(&testbed).await;
     let (going, stale) = testbed.attach(1, "blue", "going").await;
-    places[0].sandbox.reaches(&addresses(&stale)).await;
+    containers[0].sandbox.reaches(&addresses(&stale)).await;
     let host = &testbed.hosts[1];
-    // That of a container: its endpoint stays until somebody detaches it, and is no peer.
+    // A container's namespace: the endpoint remains until it is detached, but is no longer a peer.
     going.vanish();
     host.finds("endpoint going", "the namespace it was in is gone").await;
     let found = host.client.endpoint(None, "going").await.expect("endpoint");
     assert_eq!(found.state, EndpointState::Stale);
     let mac = stale.mac.expect("a MAC");
-    eventually("what is gone is no peer", async || {
+    eventually("the stale endpoint's FDB entry is removed", async || {
         let kernel = testbed.hosts[0].kernel().await;
         let mut vxlans = kernel.observed.namespaces.values().flat_map(|ns| ns.vxlans.values());
         vxlans.all(|vxlan| vxlan.fdb.iter().all(|entry| entry.mac != mac)).then_some(())
@@ -533,13 +533,13 @@ async fn namespaces_that_are_removed_under_an_agent_are_made_again_or_told_of() 
     .await;
     host.detach("going").await;
     host.finds_well("endpoint going").await;
-    // That of the network, with all that is in it.
+    // The network's namespace, with all its devices.
     let before = host.kernel().await;
     let [name] = &before.pins[..] else { panic!("one network: {before:?}") };
     unpin(host.run_dir().join("netns").join(name)).expect("a pin to remove");
     host.finds("repairs", "namespace missing").await;
-    all_reach_all(&places).await;
-    places[1].sandbox.reaches(&testbed.hosts[0].addresses()).await;
+    all_reach_all(&containers).await;
+    containers[1].sandbox.reaches(&testbed.hosts[0].addresses()).await;
     eventually("the kernel is as before", async || {
         let now = host.kernel().await;
         (now.observed == before.observed && now.pins == before.pins).then_some(())

@@ -1,11 +1,11 @@
-//! Nodes that are gone for good, are forgotten, and return all the same.
+//! `weft forget`, and forgotten nodes that return.
 
 use weft_agent::control::HeldByEngine;
 use weft_api::control::{IpamPool, MemberResource, MemberState, StatusResource};
 use weft_tests::testbed::{Host, Testbed, addresses, eventually, knows, with_subnets};
 
 const POOL: &str = "10.69.0.0/28";
-/// Addresses of the pool that endpoints can have: less network, broadcast and gateway.
+/// Addresses available to endpoints: the pool without network, broadcast and gateway addresses.
 const USABLE: usize = 13;
 
 fn members(host: &Host) -> Vec<MemberResource> {
@@ -29,13 +29,13 @@ async fn is_failed(host: &Host, name: &str) {
     .await;
 }
 
-/// Released addresses rest for two seconds only.
+/// Shortens the reuse delay of released addresses to two seconds.
 const CONFIG: &str = "rest_seconds = 2\n";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_nodes_share_is_used_by_the_others_and_it_is_told_when_it_returns() {
+async fn a_forgotten_nodes_addresses_are_reused_and_it_returns_with_a_new_id() {
     let mut testbed = Testbed::configured(3, CONFIG).await;
-    // Its maker owns a network's addresses at first.
+    // The node that creates a network initially owns all its addresses.
     let lost = with_subnets("blue", &[POOL]);
     testbed.hosts[2].client.create_network(&lost).await.expect("blue");
     let red = with_subnets("red", &["10.69.1.0/28"]);
@@ -49,7 +49,7 @@ async fn a_dead_nodes_share_is_used_by_the_others_and_it_is_told_when_it_returns
     near.reaches(&addresses(&far)).await;
     let status: StatusResource = testbed.hosts[2].weft(&["status", "--json"]).json();
     let old = status.node.expect("a node");
-    testbed.hosts[0].weft(&["forget", "h3"]).fails(1, "still answers");
+    testbed.hosts[0].weft(&["forget", "h3"]).fails(1, "is still reachable");
     testbed.hosts[2].kill();
     for host in 0..2 {
         is_failed(&testbed.hosts[host], "h3").await;
@@ -63,7 +63,7 @@ async fn a_dead_nodes_share_is_used_by_the_others_and_it_is_told_when_it_returns
             (state_of(there, "h3") == [MemberState::Forgotten]).then_some(())
         })
         .await;
-        eventually("its addresses are the others'", async || {
+        eventually("the other nodes own its addresses", async || {
             let pool = pool(there);
             let owned = pool.shares.iter().all(|share| share.node != old);
             (owned && pool.size == 16).then_some(())
@@ -87,13 +87,13 @@ async fn a_dead_nodes_share_is_used_by_the_others_and_it_is_told_when_it_returns
         let (host, name) = (serial % 2, format!("n{serial}"));
         let sandbox = testbed.sandbox(&name);
         let attach = ["attach", "blue", "--netns", sandbox.text(), "--name", &name];
-        eventually("an address has rested", async || {
+        eventually("an address's reuse delay has passed", async || {
             (testbed.hosts[host].weft(&attach).code == 0).then_some(())
         })
         .await;
         sandboxes.push(sandbox);
     }
-    // It returns, and finds its address in other hands.
+    // The forgotten node returns after its address has been reassigned.
     let config = testbed.config();
     testbed.hosts[2].start(&["--config", &config]);
     testbed.hosts[2].answers().await;
@@ -112,7 +112,7 @@ async fn a_dead_nodes_share_is_used_by_the_others_and_it_is_told_when_it_returns
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_is_away_is_waited_for_and_named_unless_forced() {
+async fn an_unreachable_member_blocks_forget_unless_forced() {
     let mut testbed = Testbed::configured(5, CONFIG).await;
     for host in [3, 4] {
         testbed.hosts[host].kill();
@@ -123,11 +123,11 @@ async fn a_member_that_is_away_is_waited_for_and_named_unless_forced() {
     }
     testbed.hosts[0].weft(&["forget", "h5"]).refuses(&["no answer from `h4`", "--force"]);
     testbed.hosts[0].weft(&["forget", "nobody"]).fails(1, "`nobody` does not exist");
-    testbed.hosts[0].weft(&["forget", "h1"]).fails(1, "the node that is asked");
+    testbed.hosts[0].weft(&["forget", "h1"]).fails(1, "`h1` is this node");
     assert_eq!(state_of(&testbed.hosts[0], "h5"), [MemberState::Failed]);
     let ran = testbed.hosts[0].weft(&["forget", "--force", "h5"]);
     assert_eq!((ran.code, ran.stdout.as_str()), (0, ""), "{ran:?}");
     assert!(ran.stderr.contains("h5 (") && ran.stderr.contains("is forgotten"), "{ran:?}");
     assert_eq!(state_of(&testbed.hosts[0], "h5"), [MemberState::Forgotten]);
-    assert_eq!(testbed.hosts[0].weft(&["forget", "h5"]).code, 0, "once more is as good");
+    assert_eq!(testbed.hosts[0].weft(&["forget", "h5"]).code, 0, "forget is idempotent");
 }

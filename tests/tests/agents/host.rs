@@ -1,4 +1,5 @@
-//! What others change of a host under an agent is put right, followed, or named by `weft doctor`.
+//! Changes that other programs make to a host: the agent repairs them, adapts to them, or reports
+//! them in `weft doctor`.
 
 use ipnetwork::IpNetwork;
 use weft_api::control::{EndpointResource, NetworkCreate, SubnetRequest};
@@ -10,7 +11,7 @@ fn dual_stack(name: &str) -> NetworkCreate {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn settings_that_the_way_out_needs_and_others_undo_are_put_right() {
+async fn sysctls_that_egress_needs_are_repaired() {
     let testbed = Testbed::cluster(2).await;
     testbed.hosts[0].client.create_network(&dual_stack("blue")).await.expect("blue");
     let (sandbox, _) = testbed.attach(0, "blue", "web").await;
@@ -18,7 +19,7 @@ async fn settings_that_the_way_out_needs_and_others_undo_are_put_right() {
     sandbox.reaches(&outside).await;
     let host = &testbed.hosts[0];
     host.finds_well("repairs").await;
-    // As `sysctl --system` does where a file says so; strict reverse paths are nobody's harm.
+    // As `sysctl --system` might set them. Strict reverse path filtering is harmless.
     for setting in [
         "net.ipv4.conf.all.rp_filter=1",
         "net.ipv4.conf.default.rp_filter=1",
@@ -36,7 +37,7 @@ async fn settings_that_the_way_out_needs_and_others_undo_are_put_right() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_uplinks_mtu_is_followed_by_the_doctor_and_by_new_endpoints() {
+async fn doctor_and_new_endpoints_follow_the_uplink_mtu() {
     let testbed = Testbed::cluster(2).await;
     testbed.hosts[0].client.create_network(&dual_stack("blue")).await.expect("blue");
     knows(&testbed.hosts[1].client, "blue").await;
@@ -57,11 +58,11 @@ async fn the_uplinks_mtu_is_followed_by_the_doctor_and_by_new_endpoints() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_firewalld_that_rejects_what_networks_send_out_is_named_with_its_command() {
+async fn doctor_reports_firewalld_rejecting_egress_and_gives_the_fix() {
     let testbed = Testbed::cluster(1).await;
     let host = &testbed.hosts[0];
     testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
-    // Its chains as version 0.9 makes them.
+    // The chains that firewalld 0.9 creates.
     host.run("nft", &["add table inet firewalld"]);
     let hook = "{ type filter hook forward priority 10; policy accept; }";
     host.run("nft", &[&format!("add chain inet firewalld filter_FORWARD {hook}")]);
@@ -72,19 +73,19 @@ async fn a_firewalld_that_rejects_what_networks_send_out_is_named_with_its_comma
     let check = report.checks.iter().find(|check| check.check == "firewall firewalld");
     let hint = check.and_then(|check| check.hint.clone()).expect("a hint");
     assert!(hint.contains("firewall-cmd --permanent --zone=trusted --add-source=10."), "{hint}");
-    // What the command makes.
+    // The effect of the hinted command.
     host.run("nft", &["add chain inet firewalld filter_FWDI_trusted"]);
     host.finds_well("firewall firewalld").await;
     testbed.ends_clean().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_forward_chain_that_docker_left_open_is_named_with_the_command_that_closes_it() {
+async fn doctor_reports_a_forward_chain_that_docker_left_open() {
     let testbed = Testbed::cluster(1).await;
     let host = &testbed.hosts[0];
     host.client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
     let check = "firewall ip filter FORWARD";
-    // The chains that an engine makes; where forwarding was on before, it leaves the policy alone.
+    // Docker's chains. Docker does not change the policy if forwarding was already enabled.
     host.run("iptables-nft", &["-N", "DOCKER-USER"]);
     host.run("iptables-nft", &["-I", "FORWARD", "-j", "DOCKER-USER"]);
     host.finds(check, "it accepts by policy").await;
@@ -94,7 +95,7 @@ async fn a_forward_chain_that_docker_left_open_is_named_with_the_command_that_cl
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_address_that_was_added_inside_of_a_container_is_named() {
+async fn doctor_reports_an_address_added_inside_a_container() {
     let testbed = Testbed::cluster(1).await;
     let host = &testbed.hosts[0];
     let subnet = SubnetRequest::of("10.66.0.0/24".parse().expect("a subnet"));
@@ -106,7 +107,7 @@ async fn an_address_that_was_added_inside_of_a_container_is_named() {
     let link = sandbox.link("eth0").await.index;
     let added: IpNetwork = "10.66.0.100/24".parse().expect("an address");
     let elsewhere = "10.9.9.9/24".parse().expect("an address");
-    // As keepalived does; what is in no subnet of the network is nobody's affair.
+    // As keepalived does. An address outside the network's subnets is not reported.
     for address in [added, elsewhere] {
         address::add(&mut inside, link, address).await.expect("an address more");
     }
@@ -116,7 +117,7 @@ async fn an_address_that_was_added_inside_of_a_container_is_named() {
     testbed.ends_clean().await;
 }
 
-/// Waits until a check of the doctor says this, well or not.
+/// Waits until a doctor check's detail contains `words`, regardless of its status.
 async fn says(host: &Host, check: &str, words: &str) {
     eventually(&format!("`{check}` on {} says: {words}", host.name), async || {
         let report = host.doctor();

@@ -1,4 +1,4 @@
-//! The cluster's key, rotated over real agents: nothing is lost, and nothing tells it.
+//! Cluster key rotation on real agents: no packet is lost, and no key is disclosed.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -31,10 +31,10 @@ async fn key_of(testbed: &Testbed) -> ([u8; 32], JoinRequest) {
     (token.key, invitation)
 }
 
-/// Waits until all that run seal with the same key and have told each other.
+/// Waits until all running nodes have confirmed the same primary key.
 async fn agreed(testbed: &Testbed) {
     for host in testbed.hosts.iter().filter(|host| host.runs()) {
-        eventually("all have said that they use the key", async || {
+        eventually("all nodes have confirmed the key", async || {
             let ring = keys(host);
             let settled = ring.iter().all(|key| key.role != KeyRole::Pending);
             (settled && ring.iter().all(|key| key.missing.is_empty())).then_some(())
@@ -43,7 +43,7 @@ async fn agreed(testbed: &Testbed) {
     }
 }
 
-/// Every way in which a key could be spelled in a text.
+/// Returns the encodings in which a key could appear in text.
 fn spellings(key: &[u8; 32]) -> Vec<String> {
     let hex: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
     let list: Vec<String> = key[..8].iter().map(u8::to_string).collect();
@@ -60,7 +60,7 @@ fn base64(bytes: &[u8]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_key_is_rotated_under_traffic_and_a_removed_one_lets_nobody_in() {
+async fn key_rotation_loses_no_traffic_and_a_removed_key_cannot_join() {
     let mut testbed = Testbed::cluster(3).await;
     testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
     let (here, one) = testbed.attach(0, "blue", "one").await;
@@ -77,7 +77,7 @@ async fn the_key_is_rotated_under_traffic_and_a_removed_one_lets_nobody_in() {
         let host = &testbed.hosts[round % 3];
         let shown: Vec<KeyResource> = host.weft(&["key", "rotate", "--json"]).json();
         assert_eq!((shown[0].role, shown[0].rotation), (KeyRole::Primary, round as u64 + 1));
-        // What is made just after is on all nodes that take part.
+        // An endpoint created right after the rotation is replicated to the network's other nodes.
         let name = format!("n{round}");
         let sandbox = testbed.sandbox(&name);
         let other = &testbed.hosts[1 + round % 2];
@@ -98,10 +98,10 @@ async fn the_key_is_rotated_under_traffic_and_a_removed_one_lets_nobody_in() {
         assert_eq!(lost(host), before, "{}", host.name);
     }
     let (_, new) = key_of(&testbed).await;
-    // A token of the key before still works; then it is removed.
+    // The previous key is still accepted until it is removed.
     let ring = keys(&testbed.hosts[1]);
     let accepted = ring.iter().find(|key| key.role == KeyRole::Accepted).expect("one before");
-    testbed.hosts[1].weft(&["key", "rm", &ring[0].id]).fails(1, "is what the members speak with");
+    testbed.hosts[1].weft(&["key", "rm", &ring[0].id]).fails(1, "is the cluster's primary key");
     testbed.hosts[1].weft(&["key", "rm", "nothing"]).fails(1, "`nothing` does not exist");
     testbed.hosts[1].weft(&["key", "rm", &accepted.id[..8]]).done();
     for host in &testbed.hosts {
@@ -122,8 +122,8 @@ async fn the_key_is_rotated_under_traffic_and_a_removed_one_lets_nobody_in() {
     client.join(&new).await.expect("the new token lets it in");
     testbed.settled().await;
     agreed(&testbed).await;
-    nothing_tells(&testbed, &secrets);
-    // A restart finds the ring.
+    assert_not_disclosed(&testbed, &secrets);
+    // The key ring survives a restart.
     testbed.hosts[2].stop();
     testbed.hosts[2].start(&[]);
     testbed.hosts[2].answers().await;
@@ -136,15 +136,16 @@ fn old_cluster(invitation: &JoinRequest) -> ClusterId {
     invitation.token.reveal().parse::<Token>().expect("a token").cluster
 }
 
-/// The digits of the token that carries a key, in the middle, which is the key's own.
+/// Returns a part of a token's text that depends only on the key.
 fn token_digits(cluster: ClusterId, key: [u8; 32]) -> String {
     let text = Token { cluster, key }.to_text();
     let end = text.len() - 12;
     text[end - 24..end].to_owned()
 }
 
-/// Looks for the keys, and the tokens that carry them, wherever somebody else could.
-fn nothing_tells(testbed: &Testbed, secrets: &[[u8; 32]]) {
+/// Checks that no key or token appears in logs, command output or process arguments, and that the
+/// data files are private.
+fn assert_not_disclosed(testbed: &Testbed, secrets: &[[u8; 32]]) {
     let cluster = status(&testbed.hosts[0]).cluster.expect("a cluster");
     let tokens: Vec<String> = secrets.iter().map(|key| token_digits(cluster, *key)).collect();
     for host in &testbed.hosts {
@@ -169,7 +170,7 @@ fn nothing_tells(testbed: &Testbed, secrets: &[[u8; 32]]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_was_away_is_waited_for_cut_off_by_force_and_brought_back_by_token() {
+async fn an_unreachable_node_blocks_rotation_unless_forced_and_rejoins_by_token() {
     let mut testbed = Testbed::cluster(3).await;
     let node = status(&testbed.hosts[2]).node;
     testbed.hosts[2].kill();
@@ -178,9 +179,9 @@ async fn a_node_that_was_away_is_waited_for_cut_off_by_force_and_brought_back_by
     })
     .await;
     let rotate = |words: &[&str]| testbed.hosts[0].weft(&[&["key", "rotate"][..], words].concat());
-    rotate(&[]).refuses(&["the key is not rotated: no answer from `h3`", "--force"]);
+    rotate(&[]).refuses(&["cannot rotate the key: no answer from `h3`", "--force"]);
     rotate(&["--force"]).done();
-    eventually("the one that is away is waited for", async || {
+    eventually("the unreachable node is listed as missing", async || {
         (keys(&testbed.hosts[0])[0].missing == ["h3"]).then_some(())
     })
     .await;
@@ -190,15 +191,15 @@ async fn a_node_that_was_away_is_waited_for_cut_off_by_force_and_brought_back_by
     testbed.hosts[2].start(&[]);
     testbed.hosts[2].answers().await;
     let back = &testbed.hosts[2];
-    eventually("it is told what happened and what to do", async || {
+    eventually("doctor reports the cause and the fix", async || {
         let report: DoctorReport =
             serde_json::from_str(&back.weft(&["doctor", "--json"]).stdout).ok()?;
-        let told =
+        let explains =
             |text: &str| text.contains("none of this node's keys") && text.contains("weft join");
-        report.checks.iter().any(|check| told(&check.detail)).then_some(())
+        report.checks.iter().any(|check| explains(&check.detail)).then_some(())
     })
     .await;
-    eventually("it reaches nobody", async || (status(back).members.failed == 2).then_some(()))
+    eventually("both peers have failed", async || (status(back).members.failed == 2).then_some(()))
         .await;
     let file = testbed.path("token").to_str().expect("a path").to_owned();
     testbed.hosts[0].weft(&["token", "-o", &file]).done();

@@ -1,4 +1,4 @@
-//! Names of plain namespaces, and what their hosts find.
+//! DNS for namespaces attached with `weft attach`, and for their hosts.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::process::Command;
@@ -12,14 +12,14 @@ use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::lookup::{Answer, Client, SERVER};
 use weft_tests::testbed::{Host, Sandbox, Testbed, addresses, eventually};
 
-/// What each agent reads: its host's name server is the test's, and the host may look up as well.
+/// Forwards queries to the test's DNS server, and lets the host query the resolver.
 const CONFIG: &str = "name_servers = \"127.0.0.1\"\nnames_listen = \"127.0.0.1:5354\"\n";
-const HOSTS: &str = "127.0.0.1:5354";
-/// How long a client waits. Who is not answered then has a fault.
-const PATIENCE: Duration = Duration::from_secs(5);
+const HOST_RESOLVER: &str = "127.0.0.1:5354";
+/// How long a client waits for a response before the test fails.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn asked(client: &Client, name: &str) -> Answer {
-    let answer = client.ask(name, PATIENCE).expect("a query");
+    let answer = client.ask(name, QUERY_TIMEOUT).expect("a query");
     answer.unwrap_or_else(|| panic!("no answer for `{name}`"))
 }
 
@@ -27,10 +27,10 @@ fn client_in(sandbox: &Sandbox) -> Client {
     Client::inside(sandbox.namespace(), SERVER, None).expect("a socket")
 }
 
-/// Waits until a name means this and nothing else.
-async fn means(client: &Client, name: &str, expected: &[IpAddr]) {
+/// Waits until `name` resolves to exactly the `expected` addresses.
+async fn resolves_to(client: &Client, name: &str, expected: &[IpAddr]) {
     let what = format!("`{name}` is {expected:?}");
-    let matches = async || (client.ask(name, PATIENCE).ok()??.addresses == expected).then_some(());
+    let matches = async || (client.ask(name, QUERY_TIMEOUT).ok()??.addresses == expected).then_some(());
     eventually(&what, matches).await;
 }
 
@@ -40,11 +40,11 @@ async fn with_blue(hosts: usize) -> Testbed {
     testbed
 }
 
-/// A name server of a host, which knows nobody. Returns whether it was asked.
-fn serve_nobody(host: &Host) -> Arc<AtomicBool> {
+/// Starts an upstream DNS server that always returns NXDOMAIN. The flag is set by its first query.
+fn serve_nxdomain(host: &Host) -> Arc<AtomicBool> {
     let socket = run_in(&host.namespace, || UdpSocket::bind("127.0.0.1:53"));
     let socket = socket.expect("the namespace").expect("port 53");
-    socket.set_read_timeout(Some(PATIENCE)).expect("a socket's setting");
+    socket.set_read_timeout(Some(QUERY_TIMEOUT)).expect("a socket's setting");
     let is_asked = Arc::new(AtomicBool::new(false));
     let note = is_asked.clone();
     thread::spawn(move || {
@@ -61,29 +61,29 @@ fn serve_nobody(host: &Host) -> Arc<AtomicBool> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn namespaces_find_each_other_and_their_hosts_find_them() {
+async fn namespaces_and_hosts_resolve_container_names() {
     let testbed = with_blue(2).await;
     let (web_sandbox, web) = testbed.attach(0, "blue", "web").await;
     let (db_sandbox, db) = testbed.attach(1, "blue", "db").await;
-    // Who is attached can ask at once.
+    // DNS works as soon as the attach returns.
     let (in_web, in_db) = (client_in(&web_sandbox), client_in(&db_sandbox));
     assert_eq!(asked(&in_db, "db").addresses, addresses(&db));
-    means(&in_web, "db.blue", &addresses(&db)).await;
-    means(&in_db, "WEB", &addresses(&web)).await;
-    let asks_host = serve_nobody(&testbed.hosts[1]);
+    resolves_to(&in_web, "db.blue", &addresses(&db)).await;
+    resolves_to(&in_db, "WEB", &addresses(&web)).await;
+    let asks_host = serve_nxdomain(&testbed.hosts[1]);
     assert_eq!(asked(&in_db, "web").addresses, addresses(&web));
-    assert!(!asks_host.load(Ordering::Relaxed), "a known name is asked nowhere else");
+    assert!(!asks_host.load(Ordering::Relaxed), "a known name is not forwarded");
     assert_eq!(asked(&in_db, "example.test").code, RCODE::NameError);
     assert!(asks_host.load(Ordering::Relaxed));
 
-    let server: SocketAddr = HOSTS.parse().expect("an address");
+    let server: SocketAddr = HOST_RESOLVER.parse().expect("an address");
     let on_host = Client::inside(&testbed.hosts[1].namespace, server, None).expect("a socket");
-    means(&on_host, "web.blue.weft", &addresses(&web)).await;
+    resolves_to(&on_host, "web.blue.weft", &addresses(&web)).await;
     assert_eq!(asked(&on_host, "nobody.blue.weft").code, RCODE::NameError);
     assert_eq!(asked(&on_host, "example.test").code, RCODE::Refused);
 
     testbed.hosts[0].detach("web").await;
-    means(&in_db, "web", &[]).await;
+    resolves_to(&in_db, "web", &[]).await;
     testbed.ends_clean().await;
 }
 
@@ -116,7 +116,7 @@ async fn no_lookup_fails_while_agents_are_killed_and_come_back() {
     let (sandbox, _) = testbed.attach(0, "blue", "web").await;
     let (_db_sandbox, db) = testbed.attach(1, "blue", "db").await;
     let client = client_in(&sandbox);
-    means(&client, "db", &addresses(&db)).await;
+    resolves_to(&client, "db", &addresses(&db)).await;
     let stops = Arc::new(AtomicBool::new(false));
     let asking = thread::spawn({
         let (stops, expected) = (stops.clone(), addresses(&db));
@@ -138,28 +138,28 @@ async fn no_lookup_fails_while_agents_are_killed_and_come_back() {
         testbed.hosts[0].answers().await;
         testbed.settled().await;
     }
-    // What ends while nobody tells of it is not found for long.
+    // While the agent is stopped, the resolver keeps a stale record. The restart removes it.
     testbed.hosts[0].stop();
     stops.store(true, Ordering::Relaxed);
     let (client, count) = asking.join().expect("every lookup is answered");
     assert!(count > 100, "{count} lookups");
     testbed.hosts[1].detach("db").await;
-    assert_eq!(asked(&client, "db").addresses, addresses(&db), "nobody can tell of it");
+    assert_eq!(asked(&client, "db").addresses, addresses(&db), "the record is stale");
     testbed.hosts[0].start(&["--config", &config]);
     testbed.hosts[0].answers().await;
-    means(&client, "db", &[]).await;
+    resolves_to(&client, "db", &[]).await;
     testbed.ends_clean().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_floods_the_resolver_takes_nobody_elses_answers() {
+async fn dns_flood_does_not_starve_other_containers() {
     let testbed = with_blue(1).await;
     let (noisy, _) = testbed.attach(0, "blue", "noisy").await;
     let (quiet, endpoint) = testbed.attach(0, "blue", "quiet").await;
     let stops = Arc::new(AtomicBool::new(false));
     let floods = ["quiet", "nobody.example"].map(|name| {
         let (stops, client) = (stops.clone(), client_in(&noisy));
-        // It hears no answer, so it asks as fast as it can.
+        // The client does not wait for responses, so it sends as fast as it can.
         thread::spawn(move || {
             while !stops.load(Ordering::Relaxed) {
                 let _ = client.ask(name, Duration::from_micros(1));
@@ -186,13 +186,13 @@ async fn programs_in_a_named_namespace_find_containers() {
     testbed.hosts[0].weft(&["attach", "blue", "--netns", &path, "--name", "app"]).done();
     let found = ip(&["netns", "exec", &name, "getent", "ahostsv4", "web"]);
     let file = format!("/etc/netns/{name}/resolv.conf");
-    let told = std::fs::read_to_string(&file);
+    let resolv_conf = std::fs::read_to_string(&file);
     testbed.hosts[0].weft(&["detach", "app"]).done();
     let is_gone = eventually("its file is gone", async || {
         (!std::path::Path::new(&file).exists()).then_some(())
     });
     is_gone.await;
     ip(&["netns", "del", &name]).done();
-    assert!(found.stdout.starts_with(&addresses(&web)[0].to_string()), "{found:?}, {told:?}");
+    assert!(found.stdout.starts_with(&addresses(&web)[0].to_string()), "{found:?}, {resolv_conf:?}");
     testbed.ends_clean().await;
 }

@@ -1,4 +1,4 @@
-//! Networks and their tables, made and used from different hosts.
+//! Networks and their tables, created and used from different hosts.
 
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
@@ -14,7 +14,7 @@ use weft_tests::testbed::{GOSSIP_PORT, Host, PATIENCE, Testbed, addresses, event
 const PEERS: &str = "overlay_peer_table";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_network_made_anywhere_is_used_everywhere_by_name() {
+async fn a_network_created_on_one_host_is_usable_by_name_on_all() {
     let testbed = Testbed::cluster(3).await;
     let [one, two, three] = &testbed.hosts[..] else { panic!("three hosts") };
     let made = one.weft(&["network", "create", "blue", "--ipv6"]).line();
@@ -44,7 +44,7 @@ async fn a_network_made_anywhere_is_used_everywhere_by_name() {
     two.detach("far").await;
     three.detach("near").await;
     eventually("the network is removed", async || {
-        // The others hear of a detach a moment later.
+        // The other nodes learn of a detach with a short delay.
         (one.weft(&["network", "rm", "blue"]).code == 0).then_some(())
     })
     .await;
@@ -60,7 +60,7 @@ async fn a_network_made_anywhere_is_used_everywhere_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_creates_at_once_make_one_network() {
+async fn concurrent_creates_yield_one_network() {
     let testbed = Testbed::cluster(3).await;
     let create = |host: usize| {
         let mut command = testbed.hosts[host].command(&["network", "create", "blue"]);
@@ -89,7 +89,7 @@ async fn entries_written_on_one_host_are_read_and_watched_on_another() {
     let [one, two] = &testbed.hosts[..] else { panic!("two hosts") };
     one.weft(&["network", "create", "blue"]).line();
     knows(&two.client, "blue").await;
-    two.weft(&["table", "ls", "blue", "names"]).fails(1, "takes no part");
+    two.weft(&["table", "ls", "blue", "names"]).fails(1, "is not attached to network");
     for host in 0..2 {
         let sandbox = testbed.sandbox(&format!("t{host}"));
         testbed.hosts[host].attach("blue", &format!("e{host}"), &sandbox).await;
@@ -153,14 +153,14 @@ async fn the_drivers_table_is_decoded_and_not_written_by_hand() {
     seen.sort();
     let mut keys: Vec<_> = rows.iter().map(|row| row.key.clone()).collect();
     keys.sort();
-    assert_eq!(seen.to_vec(), keys, "a watch begins with what there is");
+    assert_eq!(seen.to_vec(), keys, "a watch starts with the existing entries");
     one.detach("far").await;
     let event = next(&mut watch).await;
     assert_eq!((event.event, event.key), (TableEventKind::Delete, far.id.to_string()));
     assert!(event.decoded.values().any(|value| *value == vtep), "{:?}", event.decoded);
 }
 
-/// A host's own programs reach another host.
+/// Returns whether a host process on `from` can connect to `to`.
 fn reaches(from: &Host, to: &Host) -> bool {
     let there = SocketAddr::new(to.address(), GOSSIP_PORT);
     let dialled = run_in(&from.namespace, || TcpStream::connect_timeout(&there, PATIENCE / 10));
@@ -175,14 +175,14 @@ fn ip(host: &Host, arguments: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_member_has_on_its_link_no_new_network_takes_and_a_forced_one_does_no_harm() {
+async fn a_subnet_that_overlaps_a_members_link_needs_force_and_keeps_the_link_working() {
     let testbed = Testbed::cluster(2).await;
     let [one, two] = &testbed.hosts[..] else { panic!("two hosts") };
     let create = ["network", "create", "wide", "--subnet", "198.18.0.0/16"];
     let refused = one.weft(&create);
     refused.fails(1, "overlaps `198.18.7.0/24`");
     let forced = one.weft(&[&create[..], &["--force"]].concat());
-    assert!(forced.stderr.contains("a route to 198.18.7.0/24 of its own"), "{}", forced.stderr);
+    assert!(forced.stderr.contains("has a route to 198.18.7.0/24,"), "{}", forced.stderr);
     forced.line();
     knows(&two.client, "wide").await;
     let (near, _) = testbed.attach(0, "wide", "near").await;
@@ -194,7 +194,7 @@ async fn what_a_member_has_on_its_link_no_new_network_takes_and_a_forced_one_doe
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn routes_that_come_and_go_while_agents_run_count() {
+async fn the_overlap_check_follows_route_changes() {
     let testbed = Testbed::cluster(2).await;
     let [one, two] = &testbed.hosts[..] else { panic!("two hosts") };
     let create = ["network", "create", "blue", "--subnet", "10.70.0.0/16"];
@@ -214,11 +214,11 @@ async fn routes_that_come_and_go_while_agents_run_count() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wide_route_leaves_a_cluster_its_default_networks_and_their_way() {
+async fn a_wide_route_does_not_break_networks_from_the_default_pool() {
     let testbed = Testbed::cluster(2).await;
     let [one, two] = &testbed.hosts[..] else { panic!("two hosts") };
     ip(two, &format!("route add 10.0.0.0/8 via {}", one.address()));
-    eventually("the route is told", async || {
+    eventually("the route is replicated", async || {
         let ran = one.weft(&["network", "create", "told", "--subnet", "10.71.0.0/24"]);
         one.weft(&["network", "rm", "told"]);
         ran.stderr.contains("10.0.0.0/8").then_some(())

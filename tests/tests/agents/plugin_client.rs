@@ -1,4 +1,4 @@
-//! What the agent says to third parties' plugins, and makes of what they answer.
+//! The agent's requests to third-party plugins, and its handling of their responses.
 
 #![expect(clippy::unwrap_used, reason = "what fails here is a failure of the test")]
 
@@ -21,20 +21,20 @@ use weft_api::ipam::{Ipam, IpamError, PLUGIN_ENDPOINT_TYPE, PoolRequest};
 use weft_api::{EndpointId, Kind, NetworkId};
 use weft_tests::third_party::{Manner, ThirdParty};
 
-/// Short enough for tests of what never comes.
-const PATIENCE: PluginTimeouts = PluginTimeouts {
+/// Short timeouts, for tests in which the plugin never responds.
+const TIMEOUTS: PluginTimeouts = PluginTimeouts {
     answer: Duration::from_secs(1),
     reach: Duration::from_secs(2),
     pause: Duration::from_millis(10),
 };
 
-/// A plugin behind a socket, and where it is found.
-struct Bed {
+/// A plugin that listens on a socket, and its discovery directory.
+struct Fixture {
     directory: TempDir,
     plugin: ThirdParty,
 }
 
-impl Bed {
+impl Fixture {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mut plugin = ThirdParty::new("local", None);
@@ -72,7 +72,7 @@ impl Bed {
 fn plugins(root: &Path) -> Plugins {
     let directories =
         Directories { sockets: root.join("run"), files: vec![root.join("etc"), root.join("lib")] };
-    Plugins::new(directories, Vec::new(), PATIENCE)
+    Plugins::new(directories, Vec::new(), TIMEOUTS)
 }
 
 fn ids() -> (NetworkId, EndpointId) {
@@ -81,17 +81,17 @@ fn ids() -> (NetworkId, EndpointId) {
 
 #[tokio::test]
 async fn a_plugin_is_found_by_socket_spec_and_json() {
-    let mut bed = Bed::new();
-    let root = bed.directory.path().to_owned();
+    let mut fixture = Fixture::new();
+    let root = fixture.directory.path().to_owned();
     for folder in ["etc", "lib"] {
         std::fs::create_dir(root.join(folder)).unwrap();
     }
-    let port = bed.plugin.listen_tcp().await;
+    let port = fixture.plugin.listen_tcp().await;
     std::fs::write(root.join("etc/by-spec.spec"), format!("tcp://127.0.0.1:{port}\n")).unwrap();
     let addr = format!("unix://{}", root.join("run/third.sock").display());
     let file = json!({"Name": "by-json", "Addr": addr, "TLSConfig": null});
     std::fs::write(root.join("lib/by-json.json"), file.to_string()).unwrap();
-    let plugins = bed.plugins();
+    let plugins = fixture.plugins();
     let seen = Arc::new(Mutex::new(Vec::new()));
     let noted = seen.clone();
     plugins.handle(
@@ -104,21 +104,21 @@ async fn a_plugin_is_found_by_socket_spec_and_json() {
     let all = plugins.all(NETWORK_PLUGIN_ENDPOINT_TYPE).await.unwrap();
     let names: Vec<_> = all.iter().map(|plugin| plugin.name()).collect();
     assert_eq!(names, ["by-json", "by-spec", "third"]);
-    assert_eq!(*seen.lock().unwrap(), ["third", "by-spec", "by-json"], "each is told of once");
+    assert_eq!(*seen.lock().unwrap(), ["third", "by-spec", "by-json"], "one callback for each");
     let error = plugins.get("third", "VolumeDriver").await.err().unwrap();
     assert_eq!(error.kind, Kind::NotFound);
 }
 
 #[tokio::test]
 async fn the_registry_finds_a_plugin_that_appears_later() {
-    let mut bed = Bed::new();
-    bed.plugin.die().await;
-    let registry = Registry::with_plugins(bed.plugins());
+    let mut fixture = Fixture::new();
+    fixture.plugin.die().await;
+    let registry = Registry::with_plugins(fixture.plugins());
     let error = registry.network("third").await.unwrap_err();
     assert_eq!(error.kind, Kind::NotFound);
     assert!(error.text.contains("`third` is not on this node"), "{error}");
     assert_eq!(registry.ipam("third").await.err().unwrap().kind, Kind::NotFound);
-    bed.plugin.revive();
+    fixture.plugin.revive();
     let found = registry.network("third").await.unwrap();
     assert_eq!(found.driver.network_type(), "third");
     assert!(!found.driver.is_built_in());
@@ -131,11 +131,11 @@ async fn the_registry_finds_a_plugin_that_appears_later() {
 
 #[tokio::test]
 async fn scopes_are_read_and_one_that_is_missing_or_unknown_is_refused() {
-    let bed = Bed::new();
+    let fixture = Fixture::new();
     let path = "/NetworkDriver.GetCapabilities";
     let read = async |answer: Value| {
-        bed.canned(path, answer);
-        RemoteDriver::connect(bed.get().await).await.map(|(_, capability)| capability)
+        fixture.canned(path, answer);
+        RemoteDriver::connect(fixture.get().await).await.map(|(_, capability)| capability)
     };
     let local = Capability::of(Scope::Local);
     let mixed = Capability { connectivity_scope: Scope::Global, ..local };
@@ -157,10 +157,10 @@ async fn scopes_are_read_and_one_that_is_missing_or_unknown_is_refused() {
 }
 
 #[tokio::test]
-async fn every_call_of_a_network_driver_makes_the_round() {
-    let bed = Bed::new();
-    bed.canned("/NetworkDriver.GetCapabilities", json!({"Scope": "global"}));
-    let driver = bed.driver().await;
+async fn every_network_driver_call_round_trips() {
+    let fixture = Fixture::new();
+    fixture.canned("/NetworkDriver.GetCapabilities", json!({"Scope": "global"}));
+    let driver = fixture.driver().await;
     let (nid, eid) = ids();
     let data = IpamData {
         address_space: "s".to_owned(),
@@ -183,18 +183,18 @@ async fn every_call_of_a_network_driver_makes_the_round() {
         ],
         "IPv6Data": [],
     });
-    assert_eq!(bed.body("/NetworkDriver.CreateNetwork"), created);
+    assert_eq!(fixture.body("/NetworkDriver.CreateNetwork"), created);
     let settled = json!({"Interface": {"MacAddress": "02:42:0a:09:00:02"}});
-    bed.canned("/NetworkDriver.CreateEndpoint", settled);
+    fixture.canned("/NetworkDriver.CreateEndpoint", settled);
     let address = Some("10.9.0.2/24".parse().unwrap());
     let mut interface = Interface { address, ..Interface::default() };
     driver.create_endpoint(nid, eid, &mut interface, &Options::new()).await.unwrap();
     assert_eq!(interface.mac, Some("02:42:0a:09:00:02".parse().unwrap()));
-    let asked = bed.body("/NetworkDriver.CreateEndpoint");
+    let asked = fixture.body("/NetworkDriver.CreateEndpoint");
     assert_eq!(asked["Interface"], json!({"Address": "10.9.0.2/24"}));
-    let told = driver.endpoint_oper_info(nid, eid).await.unwrap();
-    assert_eq!(told, Options::from([("made".to_owned(), json!("by hand"))]));
-    bed.canned(
+    let oper_info = driver.endpoint_oper_info(nid, eid).await.unwrap();
+    assert_eq!(oper_info, Options::from([("made".to_owned(), json!("by hand"))]));
+    fixture.canned(
         "/NetworkDriver.Join",
         json!({
             "InterfaceName": {"SrcName": "veth1", "DstName": "ignored", "DstPrefix": "eth"},
@@ -209,7 +209,7 @@ async fn every_call_of_a_network_driver_makes_the_round() {
     );
     let mut join = JoinResult::default();
     driver.join(nid, eid, "/run/netns/x", &mut join, &Options::new()).await.unwrap();
-    assert_eq!(bed.body("/NetworkDriver.Join")["SandboxKey"], "/run/netns/x");
+    assert_eq!(fixture.body("/NetworkDriver.Join")["SandboxKey"], "/run/netns/x");
     let route = |destination: &str, route_type, next_hop: Option<&str>| StaticRoute {
         destination: destination.parse().unwrap(),
         route_type,
@@ -228,7 +228,7 @@ async fn every_call_of_a_network_driver_makes_the_round() {
         table_entries: Vec::new(),
     };
     assert_eq!(join, wanted);
-    // What the protocol lets a driver lack.
+    // These calls are optional in the protocol.
     let lacking = driver.program_external_connectivity(nid, eid, &Options::new()).await;
     assert_eq!(lacking, Err(DriverError::NotImplemented));
     let lacking = driver.revoke_external_connectivity(nid, eid).await;
@@ -238,38 +238,38 @@ async fn every_call_of_a_network_driver_makes_the_round() {
     driver.delete_network(nid).await.unwrap();
     let node = NodeDiscoveryData { address: "192.0.2.1".to_owned(), ..Default::default() };
     driver.discover_new(&Discovery::Node(node)).await.unwrap();
-    let body = bed.body("/NetworkDriver.DiscoverNew");
+    let body = fixture.body("/NetworkDriver.DiscoverNew");
     assert_eq!(
         (&body["DiscoveryType"], &body["DiscoveryData"]["Address"]),
         (&json!(1), &json!("192.0.2.1"))
     );
     let keys = Discovery::EncryptionKeysConfig(EncryptionKeys::default());
     driver.discover_new(&keys).await.unwrap();
-    assert_eq!(bed.plugin.called("/NetworkDriver.DiscoverNew"), 1, "keys are not told");
+    assert_eq!(fixture.plugin.called("/NetworkDriver.DiscoverNew"), 1, "keys are not sent");
 }
 
 #[tokio::test]
-async fn a_plugins_own_error_is_told_and_not_repeated() {
-    let bed = Bed::new();
-    let (driver, ipam) = (bed.driver().await, bed.ipam().await);
+async fn a_plugin_error_is_returned_without_a_retry() {
+    let fixture = Fixture::new();
+    let (driver, ipam) = (fixture.driver().await, fixture.ipam().await);
     let (nid, _) = ids();
-    bed.canned("/NetworkDriver.DeleteNetwork", json!({"Err": "it is in use"}));
+    fixture.canned("/NetworkDriver.DeleteNetwork", json!({"Err": "it is in use"}));
     let error = driver.delete_network(nid).await.unwrap_err();
     assert_eq!(error.to_string(), "plugin `third`: it is in use");
-    bed.canned("/IpamDriver.ReleasePool", json!({"Error": "it is in use"}));
+    fixture.canned("/IpamDriver.ReleasePool", json!({"Error": "it is in use"}));
     let error = ipam.release_pool("p").await.unwrap_err();
     assert_eq!(error.to_string(), "plugin `third`: it is in use");
-    assert_eq!(bed.plugin.called("/NetworkDriver.DeleteNetwork"), 1);
-    assert_eq!(bed.plugin.called("/IpamDriver.ReleasePool"), 1);
+    assert_eq!(fixture.plugin.called("/NetworkDriver.DeleteNetwork"), 1);
+    assert_eq!(fixture.plugin.called("/IpamDriver.ReleasePool"), 1);
 }
 
 #[tokio::test]
 async fn values_that_are_missing_are_empty() {
-    let bed = Bed::new();
-    let driver = bed.driver().await;
+    let fixture = Fixture::new();
+    let driver = fixture.driver().await;
     let (nid, eid) = ids();
     for path in ["CreateEndpoint", "Join", "EndpointOperInfo"] {
-        bed.canned(&format!("/NetworkDriver.{path}"), json!({}));
+        fixture.canned(&format!("/NetworkDriver.{path}"), json!({}));
     }
     let mut interface = Interface::default();
     driver.create_endpoint(nid, eid, &mut interface, &Options::new()).await.unwrap();
@@ -281,9 +281,9 @@ async fn values_that_are_missing_are_empty() {
 }
 
 #[tokio::test]
-async fn an_interface_that_does_not_fit_is_rolled_back() {
-    let bed = Bed::new();
-    let driver = bed.driver().await;
+async fn an_invalid_interface_is_rolled_back() {
+    let fixture = Fixture::new();
+    let driver = fixture.driver().await;
     let (nid, eid) = ids();
     let address = Some("10.9.0.2/24".parse().unwrap());
     for (count, answer) in [
@@ -297,11 +297,11 @@ async fn an_interface_that_does_not_fit_is_rolled_back() {
     .into_iter()
     .enumerate()
     {
-        bed.canned("/NetworkDriver.CreateEndpoint", json!({"Interface": answer}));
+        fixture.canned("/NetworkDriver.CreateEndpoint", json!({"Interface": answer}));
         let mut interface = Interface { address, ..Interface::default() };
         let made = driver.create_endpoint(nid, eid, &mut interface, &Options::new()).await;
         assert!(made.is_err(), "{answer}");
-        assert_eq!(bed.plugin.called("/NetworkDriver.DeleteEndpoint"), count + 1, "{answer}");
+        assert_eq!(fixture.plugin.called("/NetworkDriver.DeleteEndpoint"), count + 1, "{answer}");
     }
     for (count, answer) in [
         json!({"InterfaceName": {"SrcName": "a/b"}}),
@@ -315,19 +315,19 @@ async fn an_interface_that_does_not_fit_is_rolled_back() {
     .into_iter()
     .enumerate()
     {
-        bed.canned("/NetworkDriver.Join", answer.clone());
+        fixture.canned("/NetworkDriver.Join", answer.clone());
         let mut join = JoinResult::default();
         assert!(driver.join(nid, eid, "/k", &mut join, &Options::new()).await.is_err(), "{answer}");
-        assert_eq!(bed.plugin.called("/NetworkDriver.Leave"), count + 1, "{answer}");
+        assert_eq!(fixture.plugin.called("/NetworkDriver.Leave"), count + 1, "{answer}");
     }
 }
 
 #[tokio::test]
-async fn every_call_of_an_ipam_driver_makes_the_round() {
-    let bed = Bed::new();
+async fn every_ipam_driver_call_round_trips() {
+    let fixture = Fixture::new();
     let required = json!({"RequiresMACAddress": true, "RequiresRequestReplay": true});
-    bed.canned("/IpamDriver.GetCapabilities", required);
-    let (ipam, capability) = RemoteIpam::connect(bed.get().await).await;
+    fixture.canned("/IpamDriver.GetCapabilities", required);
+    let (ipam, capability) = RemoteIpam::connect(fixture.get().await).await;
     assert!(capability.requires_mac_address && capability.requires_request_replay);
     let spaces = ipam.get_default_address_spaces().await.unwrap();
     assert_eq!(spaces, ("third-local".to_owned(), "third-global".to_owned()));
@@ -338,7 +338,7 @@ async fn every_call_of_an_ipam_driver_makes_the_round() {
     let body = json!(
         {"AddressSpace": "s", "Pool": "", "SubPool": "", "Options": {"a": "b"}, "V6": false}
     );
-    assert_eq!(bed.body("/IpamDriver.RequestPool"), body);
+    assert_eq!(fixture.body("/IpamDriver.RequestPool"), body);
     let (address, _) = ipam.request_address(&pool.pool_id, None, &options).await.unwrap();
     assert_eq!(address.prefix(), pool.pool.prefix());
     let wanted = address.ip();
@@ -346,74 +346,74 @@ async fn every_call_of_an_ipam_driver_makes_the_round() {
     assert_eq!(again.to_string(), "plugin `third`: address is taken");
     ipam.release_address(&pool.pool_id, wanted).await.unwrap();
     ipam.release_pool(&pool.pool_id).await.unwrap();
-    assert!(bed.plugin.state().pools.is_empty());
+    assert!(fixture.plugin.state().pools.is_empty());
 }
 
 #[tokio::test]
-async fn an_ipam_driver_of_before_capabilities_requires_nothing() {
-    let bed = Bed::new();
-    bed.plugin.state().unknown.insert("/IpamDriver.GetCapabilities".to_owned());
-    let (ipam, capability) = RemoteIpam::connect(bed.get().await).await;
+async fn an_ipam_driver_without_get_capabilities_requires_nothing() {
+    let fixture = Fixture::new();
+    fixture.plugin.state().unknown.insert("/IpamDriver.GetCapabilities".to_owned());
+    let (ipam, capability) = RemoteIpam::connect(fixture.get().await).await;
     assert_eq!(capability, weft_api::ipam::Capability::default());
     assert!(ipam.get_default_address_spaces().await.is_ok());
 }
 
 #[tokio::test]
-async fn pools_and_addresses_that_were_not_asked_for_are_given_back() {
-    let bed = Bed::new();
-    let ipam = bed.ipam().await;
+async fn unrequested_pools_and_addresses_are_released() {
+    let fixture = Fixture::new();
+    let ipam = fixture.ipam().await;
     let asked = || PoolRequest::parse("s", "10.9.0.0/24", "").unwrap();
     for (count, pool) in ["10.8.0.0/24", "nonsense", "10.9.0.1/24"].into_iter().enumerate() {
-        bed.canned("/IpamDriver.RequestPool", json!({"PoolID": "p", "Pool": pool}));
+        fixture.canned("/IpamDriver.RequestPool", json!({"PoolID": "p", "Pool": pool}));
         assert!(ipam.request_pool(asked()).await.is_err(), "{pool}");
-        assert_eq!(bed.plugin.called("/IpamDriver.ReleasePool"), count + 1, "{pool}");
+        assert_eq!(fixture.plugin.called("/IpamDriver.ReleasePool"), count + 1, "{pool}");
     }
-    bed.canned("/IpamDriver.RequestPool", json!({"Pool": "10.9.0.0/24"}));
+    fixture.canned("/IpamDriver.RequestPool", json!({"Pool": "10.9.0.0/24"}));
     assert!(ipam.request_pool(asked()).await.is_err(), "a pool without an id");
-    bed.canned("/IpamDriver.RequestAddress", json!({"Address": ""}));
+    fixture.canned("/IpamDriver.RequestAddress", json!({"Address": ""}));
     let none = ipam.request_address("p", None, &BTreeMap::new()).await;
     assert_eq!(none, Err(IpamError::NoIpReturned));
-    bed.canned("/IpamDriver.RequestAddress", json!({"Address": "10.9.0.7/24"}));
+    fixture.canned("/IpamDriver.RequestAddress", json!({"Address": "10.9.0.7/24"}));
     let other = Some("10.9.0.8".parse().unwrap());
     assert!(ipam.request_address("p", other, &BTreeMap::new()).await.is_err());
-    assert_eq!(bed.body("/IpamDriver.ReleaseAddress")["Address"], "10.9.0.7");
+    assert_eq!(fixture.body("/IpamDriver.ReleaseAddress")["Address"], "10.9.0.7");
 }
 
 #[tokio::test]
 async fn a_plugin_that_misbehaves_is_a_clear_error_in_bounded_time() {
-    let bed = Bed::new();
-    let ipam = bed.ipam().await;
+    let fixture = Fixture::new();
+    let ipam = fixture.ipam().await;
     for (manner, words, kind) in [
-        (Manner::Garbage, "no HTTP", Kind::Unavailable),
-        (Manner::NoJson, "no JSON", Kind::Unavailable),
+        (Manner::Garbage, "invalid HTTP", Kind::Unavailable),
+        (Manner::NoJson, "invalid JSON", Kind::Unavailable),
         (Manner::TooMuch, "more than 1048576 bytes", Kind::Unavailable),
         (Manner::Slowly, "did not answer", Kind::Unavailable),
         (Manner::Status500, "500 Internal Server Error: it broke", Kind::Forbidden),
         (Manner::HalfAnAnswer, "cannot be reached", Kind::Unavailable),
     ] {
-        bed.plugin.state().manner = manner;
+        fixture.plugin.state().manner = manner;
         let error = ipam.get_default_address_spaces().await.unwrap_err();
         assert_eq!(error.kind(), kind, "{manner:?}: {error}");
         assert!(error.to_string().contains(words), "{manner:?}: {error}");
         assert!(error.to_string().contains("plugin `third`"), "{manner:?}: {error}");
     }
-    let tries = bed.plugin.called("/IpamDriver.GetDefaultAddressSpaces");
-    assert!(tries > 1, "an answer that broke off is asked for again");
-    bed.plugin.state().manner = Manner::Well;
+    let tries = fixture.plugin.called("/IpamDriver.GetDefaultAddressSpaces");
+    assert!(tries > 1, "a truncated response is retried");
+    fixture.plugin.state().manner = Manner::Well;
     assert!(ipam.get_default_address_spaces().await.is_ok());
 }
 
 #[tokio::test]
-async fn a_plugin_that_comes_back_in_time_is_not_missed() {
-    let mut bed = Bed::new();
-    let ipam = bed.ipam().await;
-    bed.plugin.die().await;
+async fn a_call_succeeds_if_the_plugin_restarts_in_time() {
+    let mut fixture = Fixture::new();
+    let ipam = fixture.ipam().await;
+    fixture.plugin.die().await;
     let asked = tokio::spawn(async move { ipam.get_default_address_spaces().await });
     tokio::time::sleep(Duration::from_millis(100)).await;
-    bed.plugin.revive();
+    fixture.plugin.revive();
     assert!(asked.await.unwrap().is_ok());
-    let ipam = bed.ipam().await;
-    bed.plugin.die().await;
+    let ipam = fixture.ipam().await;
+    fixture.plugin.die().await;
     let error = ipam.get_default_address_spaces().await.unwrap_err();
     assert!(error.to_string().contains("no plugin `third`"), "{error}");
 }

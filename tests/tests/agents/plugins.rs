@@ -1,5 +1,5 @@
-//! Real agents with third parties' plugins: addresses of another IPAM driver across hosts, a
-//! foreign network driver on one, and plugins that die, come back and misbehave.
+//! Real agents with third-party plugins: an IPAM driver across hosts, a network driver on one host,
+//! and plugins that crash, restart and misbehave.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -11,7 +11,7 @@ use weft_overlay::netlink::{Connection, route};
 use weft_tests::testbed::{Testbed, Underlay, addresses, eventually, knows};
 use weft_tests::third_party::{Manner, ThirdParty};
 
-/// Hosts in one cluster, each with plugin directories of its own.
+/// Starts a cluster in which each host has its own plugin directories.
 async fn cluster(hosts: usize) -> Testbed {
     let mut testbed = Testbed::new(Underlay::V4).await;
     for _ in 0..hosts {
@@ -53,7 +53,7 @@ fn ips(texts: &[&str]) -> Vec<IpAddr> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_network_takes_its_addresses_from_a_plugin_on_every_host() {
     let testbed = cluster(2).await;
-    // One plugin, reached on both hosts: by a socket here, by a spec file there.
+    // Both hosts use one plugin: the first finds its socket, the second a spec file.
     let mut plugin = ThirdParty::new("local", None);
     plugin.listen(&socket(&testbed, 0, "tidy"));
     let files = testbed.path("p2").join("etc");
@@ -76,7 +76,7 @@ async fn a_network_takes_its_addresses_from_a_plugin_on_every_host() {
             (&"third-global".into(), &"north".into())
         );
     }
-    // Asked for in the same way it is the same network, from the other host as well.
+    // The same request on the other host returns the same network.
     knows(&testbed.hosts[1].client, "blue").await;
     let same = testbed.hosts[1].client.create_network(&request).await.expect("blue");
     assert_eq!((same.id, plugin.called("/IpamDriver.RequestPool")), (network.id, 2));
@@ -90,7 +90,7 @@ async fn a_network_takes_its_addresses_from_a_plugin_on_every_host() {
     for (host, name) in [(0, "one"), (1, "two")] {
         testbed.hosts[host].detach(name).await;
     }
-    // The gateways are left.
+    // Only the gateway addresses remain allocated.
     assert_eq!(plugin.state().addresses(), ips(&["198.18.1.1", "fd77:2::1"]).into_iter().collect());
     testbed.hosts[1].client.delete_network("blue", HeldByEngine::Refuse).await.expect("delete");
     assert!(plugin.state().pools.is_empty(), "{:?}", plugin.state().pools);
@@ -98,7 +98,7 @@ async fn a_network_takes_its_addresses_from_a_plugin_on_every_host() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_foreign_driver_serves_a_network() {
+async fn a_third_party_driver_serves_a_network() {
     let mut testbed = cluster(1).await;
     let host = testbed.hosts[0].namespace.try_clone().expect("a descriptor");
     let mut plugin = ThirdParty::new("local", Some(host));
@@ -125,13 +125,13 @@ async fn a_foreign_driver_serves_a_network() {
     assert_eq!(inside.gateway, Some(ips(&["198.18.1.1"])[0]));
     here.reaches(&addresses(&two)).await;
     there.reaches(&addresses(&one)).await;
-    // The gateway is the plugin's bridge in the host.
+    // The gateway is the plugin's bridge on the host.
     here.reaches(&ips(&["198.18.1.1"])).await;
     let mut connection = Connection::open(here.namespace()).await.expect("netlink");
     let routes = route::list(&mut connection).await.expect("routes");
     let to = |text: &str| routes.iter().any(|entry| entry.route.to.to_string() == text);
     assert!(to("0.0.0.0/0") && to("192.0.2.0/24"), "{routes:?}");
-    // The agent's restart is no news to the plugin, and to the packets.
+    // An agent restart causes no driver calls and no packet loss.
     let calls = plugin.state().calls.len();
     let ping = here.stream_to(addresses(&two)[0]);
     testbed.hosts[0].kill();
@@ -140,10 +140,10 @@ async fn a_foreign_driver_serves_a_network() {
     ping.lost_nothing().await;
     {
         let state = plugin.state();
-        let who = ["/Plugin.Activate", "/IpamDriver.GetCapabilities"];
-        let told = |(path, _): &&(String, Value)| !who.contains(&path.as_str());
-        let news: Vec<_> = state.calls[calls..].iter().filter(told).collect();
-        assert!(news.is_empty(), "{news:?}");
+        let handshake = ["/Plugin.Activate", "/IpamDriver.GetCapabilities"];
+        let is_driver_call = |(path, _): &&(String, Value)| !handshake.contains(&path.as_str());
+        let driver_calls: Vec<_> = state.calls[calls..].iter().filter(is_driver_call).collect();
+        assert!(driver_calls.is_empty(), "{driver_calls:?}");
     }
     let found = testbed.hosts[0].client.endpoint(None, "one").await.expect("endpoint");
     assert_eq!(found.state, EndpointState::Joined);
@@ -159,7 +159,7 @@ async fn a_foreign_driver_serves_a_network() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_dead_plugin_is_owed_it_gets_when_it_comes_back() {
+async fn pending_cleanup_reaches_a_plugin_after_it_restarts() {
     let mut testbed = cluster(1).await;
     let host = testbed.hosts[0].namespace.try_clone().expect("a descriptor");
     let mut plugin = ThirdParty::new("local", Some(host));
@@ -172,7 +172,7 @@ async fn what_a_dead_plugin_is_owed_it_gets_when_it_comes_back() {
     refused.fails(1, "plugin `third`");
     testbed.hosts[0].detach("one").await;
     assert!(here.links().await.iter().all(|link| !link.up || link.name == "lo"));
-    // Not even a death of the agent makes it forget.
+    // The pending cleanup survives a crash of the agent.
     testbed.hosts[0].kill();
     start(&mut testbed, 0).await;
     plugin.revive();
@@ -190,7 +190,7 @@ async fn what_a_dead_plugin_is_owed_it_gets_when_it_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_plugin_that_requires_it_is_asked_again_for_what_it_forgot() {
+async fn requests_are_replayed_to_a_plugin_that_requires_it() {
     let mut testbed = cluster(1).await;
     let mut plugin = ThirdParty::new("local", None);
     plugin.listen(&socket(&testbed, 0, "tidy"));
@@ -200,12 +200,12 @@ async fn a_plugin_that_requires_it_is_asked_again_for_what_it_forgot() {
     client.create_network(&from("tidy", "blue")).await.expect("blue");
     let (_one, one) = testbed.attach(0, "blue", "one").await;
     assert_eq!(addresses(&one), ips(&["198.18.1.2"]));
-    assert_eq!(plugin.called("/IpamDriver.RequestPool"), 1, "nothing is repeated to who knows it");
+    assert_eq!(plugin.called("/IpamDriver.RequestPool"), 1, "no replay before a restart");
     testbed.hosts[0].kill();
     plugin.die().await;
     plugin.state().forget_pools();
     start(&mut testbed, 0).await;
-    // It comes back after the agent, and hears it all before it is asked for more.
+    // The plugin restarts after the agent. Earlier requests are replayed before any new one.
     plugin.revive();
     let (_two, two) = testbed.attach(0, "blue", "two").await;
     assert_eq!(addresses(&two), ips(&["198.18.1.3"]));
@@ -225,7 +225,7 @@ async fn a_plugin_that_requires_it_is_asked_again_for_what_it_forgot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_misbehaving_plugin_is_a_clear_error_and_harms_nobody() {
+async fn a_misbehaving_plugin_gives_a_clear_error_and_affects_no_other_network() {
     let testbed = cluster(1).await;
     let host = &testbed.hosts[0];
     let unknown = host.weft(&["network", "create", "blue", "--ipam-driver", "nobody"]);
@@ -238,8 +238,8 @@ async fn a_misbehaving_plugin_is_a_clear_error_and_harms_nobody() {
     plugin.listen(&socket(&testbed, 0, "third"));
     let create = ["network", "create", "blue", "--driver", "third", "--ipam-driver", "third"];
     for (manner, words) in [
-        (Manner::Garbage, "answered no HTTP"),
-        (Manner::NoJson, "answered no JSON"),
+        (Manner::Garbage, "returned invalid HTTP"),
+        (Manner::NoJson, "returned invalid JSON"),
         (Manner::TooMuch, "more than"),
         (Manner::Status500, "it broke"),
     ] {
@@ -250,7 +250,7 @@ async fn a_misbehaving_plugin_is_a_clear_error_and_harms_nobody() {
     host.weft(&create).line();
     plugin.state().manner = Manner::Status500;
     host.weft(&["endpoint", "create", "blue", "--name", "one"]).fails(1, "it broke");
-    // The agent serves others meanwhile.
+    // Other networks keep working meanwhile.
     host.weft(&["network", "create", "green"]).line();
     let (sandbox, _) = testbed.attach(0, "green", "other").await;
     assert!(sandbox.link("eth0").await.up);
@@ -260,9 +260,9 @@ async fn a_misbehaving_plugin_is_a_clear_error_and_harms_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_address_that_two_hosts_plugins_give_is_refused() {
+async fn an_address_allocated_by_plugins_on_two_hosts_is_refused() {
     let testbed = cluster(2).await;
-    // A plugin a host, of which neither knows the other; pool ids are the same by chance.
+    // Each host has an independent plugin, and their pool ids happen to be equal.
     let mut plugins = [ThirdParty::new("local", None), ThirdParty::new("local", None)];
     for (host, plugin) in plugins.iter_mut().enumerate() {
         plugin.listen(&socket(&testbed, host, "lone"));
@@ -274,9 +274,9 @@ async fn an_address_that_two_hosts_plugins_give_is_refused() {
     knows(&testbed.hosts[1].client, "blue").await;
     eventually("the first is known on the second host and its address refused", async || {
         let refused = testbed.hosts[1].weft(&["endpoint", "create", "blue", "--name", "two"]);
-        let said = format!("gave address `{}`", addresses(&one)[0]);
+        let said = format!("allocated address `{}`", addresses(&one)[0]);
         if refused.code == 0 {
-            // Earlier than the news of the first.
+            // The first endpoint's entry has not arrived yet.
             testbed.hosts[1].detach("two").await;
         }
         refused.stderr.contains(&said).then_some(())

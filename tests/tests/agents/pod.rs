@@ -1,7 +1,7 @@
-//! `weft pod` with the reference plugins of CNI, as Debian packages them.
+//! `weft pod` with the CNI reference plugins, as Debian packages them.
 //!
-//! The host is a network namespace of the test's own, which the plugins take for the machine's:
-//! their bridges and rules are made there and go with it.
+//! The plugins run in a network namespace that acts as the host, so their bridges and rules are
+//! deleted with it.
 
 use std::fs::Permissions;
 use std::io::Read;
@@ -20,12 +20,12 @@ use weft_tests::testbed::{PATIENCE, Ran, Sandbox, Testbed, Underlay, eventually,
 /// Variables that `weft pod` reads.
 const VARIABLES: [&str; 5] = ["NETCONFPATH", "CNI_PATH", "CNI_IFNAME", "CNI_ARGS", "CAP_ARGS"];
 
-struct Ground {
+struct Fixture {
     testbed: Testbed,
     host: Sandbox,
 }
 
-impl Ground {
+impl Fixture {
     async fn new() -> Self {
         let testbed = Testbed::new(Underlay::V4).await;
         let host = testbed.sandbox("host");
@@ -39,7 +39,7 @@ impl Ground {
         self.testbed.path(name).to_str().expect("a path of ours").to_owned()
     }
 
-    /// Configures a network: a bridge with addresses of a subnet, and more plugins after it.
+    /// Configures a network: the bridge plugin with addresses from `subnet`, followed by `more`.
     fn configure(&self, name: &str, subnet: &str, more: &[Value]) {
         let bridge = json!({
             "type": "bridge", "bridge": format!("{name}0"), "isGateway": true,
@@ -90,13 +90,13 @@ impl Ground {
         address(&result["ips"][0]["address"])
     }
 
-    /// The attachments that are listed.
+    /// Returns the attachments that `weft pod ls` lists.
     fn listed(&self) -> Vec<Value> {
         self.pod("ls --json").json()
     }
 
-    /// The addresses that are handed out on a network.
-    fn handed_out(&self, network: &str) -> usize {
+    /// Counts the allocated addresses of a network.
+    fn allocated(&self, network: &str) -> usize {
         let entries = std::fs::read_dir(Path::new(&self.path("addresses")).join(network));
         let names = entries.into_iter().flatten().flatten().map(|entry| entry.file_name());
         names.filter(|name| name.to_string_lossy().parse::<IpAddr>().is_ok()).count()
@@ -114,14 +114,14 @@ async fn has_interface(pod: &Sandbox) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pods_reach_each_other_and_are_listed_checked_and_deleted() {
-    let ground = Ground::new().await;
-    ground.configure("pods", "10.96.0.0/24", &[]);
-    let (web, db) = (ground.testbed.sandbox("web"), ground.testbed.sandbox("db"));
-    let told = ground.pod(&format!("add pods --netns {}", web.text()));
-    told.done();
-    assert!(told.stdout.contains("address    10.96.0.2/24 on eth0 gateway 10.96.0.1"), "{told:?}");
-    assert!(told.stdout.lines().any(|line| line == "route      0.0.0.0/0"), "{told:?}");
-    let result: Value = ground.pod(&format!("add pods --netns {} --json", db.text())).json();
+    let fixture = Fixture::new().await;
+    fixture.configure("pods", "10.96.0.0/24", &[]);
+    let (web, db) = (fixture.testbed.sandbox("web"), fixture.testbed.sandbox("db"));
+    let printed = fixture.pod(&format!("add pods --netns {}", web.text()));
+    printed.done();
+    assert!(printed.stdout.contains("address    10.96.0.2/24 on eth0 gateway 10.96.0.1"), "{printed:?}");
+    assert!(printed.stdout.lines().any(|line| line == "route      0.0.0.0/0"), "{printed:?}");
+    let result: Value = fixture.pod(&format!("add pods --netns {} --json", db.text())).json();
     assert_eq!(result["cniVersion"], "1.0.0");
     let of_pod = result["interfaces"].as_array().expect("interfaces").last().expect("the pod's");
     assert_eq!((&of_pod["name"], &of_pod["sandbox"]), (&json!("eth0"), &json!(db.text())));
@@ -129,113 +129,113 @@ async fn pods_reach_each_other_and_are_listed_checked_and_deleted() {
     web.reaches(&addresses[1..]).await;
     db.reaches(&addresses[..1]).await;
 
-    // A second ADD would fail, and undoing it would take the first away.
-    ground.pod(&format!("add pods --netns {}", web.text())).fails(1, "attached already");
-    ground.configure("other", "10.97.0.0/24", &[]);
-    ground.pod(&format!("add other --netns {}", web.text())).fails(1, "an interface `eth0` is in");
+    // A second ADD would fail, and its rollback would delete the first attachment.
+    fixture.pod(&format!("add pods --netns {}", web.text())).fails(1, "attached already");
+    fixture.configure("other", "10.97.0.0/24", &[]);
+    fixture.pod(&format!("add other --netns {}", web.text())).fails(1, "`eth0` already exists in");
     web.reaches(&addresses[1..]).await;
 
-    let listed = ground.listed();
+    let listed = fixture.listed();
     assert_eq!(listed.len(), 2);
     let of_db = listed.iter().find(|one| one["netns"] == db.text()).expect("db");
     assert_eq!(of_db["addresses"], json!([format!("{}/24", addresses[1])]));
     assert_eq!((&of_db["namespace"], &of_db["configured"]), (&json!("there"), &json!(true)));
 
-    ground.pod(&format!("check pods --netns {}", db.text())).done();
-    ground.pod(&format!("check pods --netns {}", web.text())).done();
+    fixture.pod(&format!("check pods --netns {}", db.text())).done();
+    fixture.pod(&format!("check pods --netns {}", web.text())).done();
     let mut inside = Connection::open(web.namespace()).await.expect("netlink");
     link::remove(&mut inside, "eth0").await.expect("eth0 goes");
-    let answer = ground.pod(&format!("check pods --netns {} --json", web.text()));
+    let answer = fixture.pod(&format!("check pods --netns {} --json", web.text()));
     assert_eq!(answer.code, 1, "{answer:?}");
     let verdict: Value = serde_json::from_str(&answer.stdout).expect("JSON");
     assert_eq!(verdict["ok"], false);
     assert!(verdict["error"]["code"].is_u64() && verdict["error"]["msg"].is_string(), "{verdict}");
     assert!(answer.stderr.contains("(code "), "{answer:?}");
 
-    ground.pod(&format!("del pods --netns {}", web.text())).done();
-    ground.pod(&format!("del pods --netns {}", db.text())).done();
+    fixture.pod(&format!("del pods --netns {}", web.text())).done();
+    fixture.pod(&format!("del pods --netns {}", db.text())).done();
     assert!(!has_interface(&db).await);
-    assert!(ground.listed().is_empty());
-    assert_eq!(ground.handed_out("pods"), 0);
+    assert!(fixture.listed().is_empty());
+    assert_eq!(fixture.allocated("pods"), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_namespace_left_is_collected_and_the_others_stay() {
-    let ground = Ground::new().await;
-    ground.configure("pods", "10.98.0.0/24", &[]);
-    let (web, db) = (ground.testbed.sandbox("web"), ground.testbed.sandbox("db"));
-    ground.add("pods", &web);
-    let stays = ground.add("pods", &db);
+async fn gc_removes_only_attachments_of_deleted_namespaces() {
+    let fixture = Fixture::new().await;
+    fixture.configure("pods", "10.98.0.0/24", &[]);
+    let (web, db) = (fixture.testbed.sandbox("web"), fixture.testbed.sandbox("db"));
+    fixture.add("pods", &web);
+    let stays = fixture.add("pods", &db);
     let gone = web.text().to_owned();
     web.vanish();
-    assert_eq!(ground.handed_out("pods"), 2);
+    assert_eq!(fixture.allocated("pods"), 2);
 
-    let would: Value = ground.pod("gc pods --dry-run --json").json();
+    let would: Value = fixture.pod("gc pods --dry-run --json").json();
     assert_eq!(would["removed"][0]["netns"], gone);
     assert_eq!(would["removed"][0]["namespace"], "gone");
     assert_eq!(would["kept"][0]["netns"], db.text());
-    assert_eq!(ground.handed_out("pods"), 2);
+    assert_eq!(fixture.allocated("pods"), 2);
 
-    let done = ground.pod("gc pods");
+    let done = fixture.pod("gc pods");
     done.done();
     assert!(done.stderr.contains("`pods`: 1 removed, 1 in use"), "{done:?}");
-    assert_eq!(ground.handed_out("pods"), 1);
-    let listed = ground.listed();
+    assert_eq!(fixture.allocated("pods"), 1);
+    let listed = fixture.listed();
     assert_eq!((listed.len(), &listed[0]["netns"]), (1, &json!(db.text())));
-    ground.pod(&format!("check pods --netns {}", db.text())).done();
-    let cache = ground.testbed.sandbox("cache");
-    ground.add("pods", &cache);
+    fixture.pod(&format!("check pods --netns {}", db.text())).done();
+    let cache = fixture.testbed.sandbox("cache");
+    fixture.add("pods", &cache);
     cache.reaches(&[stays]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failure_names_the_plugin_its_message_and_its_code_and_leaves_nothing() {
-    let ground = Ground::new().await;
-    // Of four addresses one is for a pod.
-    ground.configure("tiny", "10.99.0.0/30", &[]);
-    let (web, db) = (ground.testbed.sandbox("web"), ground.testbed.sandbox("db"));
-    ground.add("tiny", &web);
-    let refused = ground.pod(&format!("add tiny --netns {} --json", db.text()));
+    let fixture = Fixture::new().await;
+    // A /30 has one address for a pod.
+    fixture.configure("tiny", "10.99.0.0/30", &[]);
+    let (web, db) = (fixture.testbed.sandbox("web"), fixture.testbed.sandbox("db"));
+    fixture.add("tiny", &web);
+    let refused = fixture.pod(&format!("add tiny --netns {} --json", db.text()));
     refused.fails(1, "network `tiny`: plugin type=\"bridge\" failed (add): ");
     refused.refuses(&["no IP addresses available", "(code "]);
     assert!(!has_interface(&db).await);
-    assert_eq!((ground.listed().len(), ground.handed_out("tiny")), (1, 1));
-    ground.pod(&format!("check tiny --netns {}", web.text())).done();
+    assert_eq!((fixture.listed().len(), fixture.allocated("tiny")), (1, 1));
+    fixture.pod(&format!("check tiny --netns {}", web.text())).done();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mapped_port_leads_to_the_pod_until_it_is_deleted_without_its_configuration() {
-    let ground = Ground::new().await;
+async fn a_mapped_port_works_and_is_deleted_even_without_its_configuration() {
+    let fixture = Fixture::new().await;
     let portmap = json!({"type": "portmap", "capabilities": {"portMappings": true}});
-    ground.configure("mapped", "10.100.0.0/24", &[portmap]);
-    let web = ground.testbed.sandbox("web");
+    fixture.configure("mapped", "10.100.0.0/24", &[portmap]);
+    let web = fixture.testbed.sandbox("web");
     let cap = r#"portMappings=[{"hostPort":8098,"containerPort":80,"protocol":"tcp"}]"#;
     let netns = web.text();
-    ground.pod(&format!("add mapped --netns {netns} --container-id web-1 --cap {cap}")).done();
+    fixture.pod(&format!("add mapped --netns {netns} --container-id web-1 --cap {cap}")).done();
     let serve = || TcpListener::bind("0.0.0.0:80");
     let listener = run_in(web.namespace(), serve).expect("a namespace").expect("a free port");
-    // It ends with the process; nothing waits for it.
+    // The thread is never joined; it ends with the process.
     std::thread::spawn(move || listener.incoming().flatten().for_each(drop));
     let to = SocketAddr::from(([10, 100, 0, 1], 8098));
     let connect = || TcpStream::connect_timeout(&to, PATIENCE);
-    let mut answer = run_in(ground.host.namespace(), connect).expect("a namespace").expect("open");
+    let mut answer = run_in(fixture.host.namespace(), connect).expect("a namespace").expect("open");
     assert_eq!(answer.read(&mut [0]).expect("the end"), 0);
 
-    std::fs::remove_file(ground.testbed.path("net.d/mapped.conflist")).expect("a file of ours");
-    assert_eq!(ground.listed()[0]["configured"], false);
-    ground.pod("del mapped --container-id web-1").done();
+    std::fs::remove_file(fixture.testbed.path("net.d/mapped.conflist")).expect("a file of ours");
+    assert_eq!(fixture.listed()[0]["configured"], false);
+    fixture.pod("del mapped --container-id web-1").done();
     assert!(!has_interface(&web).await);
-    let refused = run_in(ground.host.namespace(), connect).expect("a namespace");
+    let refused = run_in(fixture.host.namespace(), connect).expect("a namespace");
     assert_eq!(refused.expect_err("closed").kind(), std::io::ErrorKind::ConnectionRefused);
-    assert!(ground.listed().is_empty());
+    assert!(fixture.listed().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_add_that_is_interrupted_tells_that_it_waits_and_is_undone() {
-    let ground = Ground::new().await;
-    let (bin, log) = (ground.testbed.path("bin"), ground.testbed.path("log"));
+async fn a_slow_add_shows_progress_and_is_rolled_back_on_interrupt() {
+    let fixture = Fixture::new().await;
+    let (bin, log) = (fixture.testbed.path("bin"), fixture.testbed.path("log"));
     std::fs::create_dir(&bin).expect("a directory");
-    // It never answers to ADD; what it started ends with it.
+    // This plugin hangs in ADD. Its child process must be killed with it.
     let script = format!(
         "#!/bin/sh\necho $CNI_COMMAND >>{}\nif [ $CNI_COMMAND = ADD ]; then sleep 3600; fi\n",
         log.display()
@@ -243,24 +243,24 @@ async fn an_add_that_is_interrupted_tells_that_it_waits_and_is_undone() {
     let plugin = bin.join("slow");
     std::fs::write(&plugin, script).expect("a plugin");
     std::fs::set_permissions(&plugin, Permissions::from_mode(0o755)).expect("it can be run");
-    ground.configure("slow", "10.101.0.0/24", &[json!({"type": "slow"})]);
-    let web = ground.testbed.sandbox("web");
+    fixture.configure("slow", "10.101.0.0/24", &[json!({"type": "slow"})]);
+    let web = fixture.testbed.sandbox("web");
     let bins = format!("{}:/opt/cni/bin:/usr/lib/cni", bin.display());
-    let mut child = ground.start(&format!("add slow --netns {} --bin-dir {bins}", web.text()));
-    let mut told = [0; 256];
-    let length = child.stderr.as_mut().expect("a pipe").read(&mut told).expect("a word");
-    let told = String::from_utf8_lossy(&told[..length]).into_owned();
-    assert!(told.starts_with("waiting for the plugins of `slow` ..."), "{told}");
+    let mut child = fixture.start(&format!("add slow --netns {} --bin-dir {bins}", web.text()));
+    let mut printed = [0; 256];
+    let length = child.stderr.as_mut().expect("a pipe").read(&mut printed).expect("a word");
+    let printed = String::from_utf8_lossy(&printed[..length]).into_owned();
+    assert!(printed.starts_with("waiting for the plugins of `slow` ..."), "{printed}");
     let called = async || std::fs::read_to_string(&log).ok().filter(|text| text == "ADD\n");
     eventually("the plugin is called", called).await;
     assert!(has_interface(&web).await);
 
     kill(Pid::from_raw(child.id().try_into().expect("a process id")), Signal::SIGINT)
         .expect("our own child");
-    let ran = Ground::end(child);
+    let ran = Fixture::end(child);
     assert_eq!(ran.code, 1, "{ran:?}");
-    assert!(ran.stderr.contains("stopped by Ctrl-C, and what was done is undone"), "{ran:?}");
+    assert!(ran.stderr.contains("stopped by Ctrl-C; all changes were rolled back"), "{ran:?}");
     assert_eq!(std::fs::read_to_string(&log).expect("calls"), "ADD\nDEL\n");
     assert!(!has_interface(&web).await);
-    assert_eq!((ground.listed().len(), ground.handed_out("slow")), (0, 0));
+    assert_eq!((fixture.listed().len(), fixture.allocated("slow")), (0, 0));
 }

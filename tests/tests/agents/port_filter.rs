@@ -1,4 +1,4 @@
-//! What the port filter must not break: routers, floating addresses and hosts without eBPF.
+//! The port filter must not break routers, floating addresses or hosts without eBPF.
 
 use std::net::IpAddr;
 use std::process::Command;
@@ -6,7 +6,7 @@ use std::process::Command;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::{Sandbox, Testbed, addresses, knows, released_binary, weft_binary};
 
-/// Taken by a container without being allocated to it.
+/// An address that a container uses although it is not allocated to that container.
 const FLOATING: &str = "10.71.0.200";
 /// Behind the router, outside the network's subnet.
 const ROUTED: &str = "192.0.2.50";

@@ -1,4 +1,4 @@
-//! Agents that die, stop and come back, under traffic.
+//! Agents that are killed, stopped and restarted under traffic.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -14,17 +14,17 @@ use weft_tests::testbed::{
     Host, Kernel, Sandbox, Testbed, addresses, eventually, eventually_within, knows,
 };
 
-/// Time in which traffic runs undisturbed beside what a test does.
-const A_WHILE: Duration = Duration::from_millis(500);
+/// How long a test pauses to let background traffic run.
+const TRAFFIC_TIME: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy)]
-enum End {
+enum Termination {
     Kill,
     Stop,
 }
 
-/// Ends one agent and starts it again while both directions are pinged; the other one too.
-async fn traffic_outlives(end: End) {
+/// Restarts each of two agents in turn, while pings run in both directions.
+async fn traffic_outlives(end: Termination) {
     let mut testbed = Testbed::cluster(2).await;
     let network = NetworkCreate { ipv6: true, ..NetworkCreate::named("blue") };
     testbed.hosts[0].client.create_network(&network).await.expect("blue");
@@ -38,20 +38,20 @@ async fn traffic_outlives(end: End) {
         let eth0 = [here.link("eth0").await.index, there.link("eth0").await.index];
         let pings = [here.stream_to(two[0]), there.stream_to(one[1])];
         match end {
-            End::Kill => testbed.hosts[host].kill(),
-            End::Stop => testbed.hosts[host].stop(),
+            Termination::Kill => testbed.hosts[host].kill(),
+            Termination::Stop => testbed.hosts[host].stop(),
         }
-        tokio::time::sleep(A_WHILE).await;
+        tokio::time::sleep(TRAFFIC_TIME).await;
         assert_eq!(testbed.hosts[host].kernel().await, before, "the kernel is left as it is");
         testbed.hosts[host].finds("agent", "no agent runs here").await;
         testbed.hosts[host].start(&[]);
         testbed.hosts[host].answers().await;
         testbed.settled().await;
-        tokio::time::sleep(A_WHILE).await;
+        tokio::time::sleep(TRAFFIC_TIME).await;
         for ping in pings {
             ping.lost_nothing().await;
         }
-        assert_eq!(testbed.hosts[host].kernel().await, before, "all is adopted, none made anew");
+        assert_eq!(testbed.hosts[host].kernel().await, before, "all is adopted, not recreated");
         assert_eq!([here.link("eth0").await.index, there.link("eth0").await.index], eth0);
         let name = if host == 0 { "one" } else { "two" };
         let found = testbed.hosts[host].client.endpoint(None, name).await.expect("endpoint");
@@ -60,16 +60,16 @@ async fn traffic_outlives(end: End) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn kill_9_and_restart_lose_no_packet_and_make_nothing_anew() {
-    traffic_outlives(End::Kill).await;
+async fn kill_9_and_restart_lose_no_packet_and_recreate_nothing() {
+    traffic_outlives(Termination::Kill).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_graceful_stop_and_start_lose_no_packet_and_make_nothing_anew() {
-    traffic_outlives(End::Stop).await;
+async fn a_graceful_restart_loses_no_packet_and_recreates_nothing() {
+    traffic_outlives(Termination::Stop).await;
 }
 
-/// Waits until a host's kernel is as wanted.
+/// Waits until a host's kernel state satisfies `as_wanted`.
 async fn kernel_becomes(
     testbed: &Testbed,
     host: usize,
@@ -80,7 +80,7 @@ async fn kernel_becomes(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_comes_back_to_a_changed_world() {
+async fn a_restarted_agent_catches_up_with_changes() {
     let mut testbed = Testbed::cluster(3).await;
     for name in ["blue", "gone"] {
         testbed.hosts[0].client.create_network(&NetworkCreate::named(name)).await.expect(name);
@@ -93,7 +93,8 @@ async fn an_agent_comes_back_to_a_changed_world() {
     knows(&testbed.hosts[2].client, "gone").await;
     let (vanishing, _) = testbed.attach(2, "blue", "vanishing").await;
     testbed.hosts[2].kill();
-    // While it is down: a peer goes, a sandbox of its own goes, one comes, a network goes.
+    // While the agent is down, a peer endpoint is removed, a local sandbox is deleted, an endpoint
+    // is added and a network is deleted.
     testbed.hosts[0].detach("peer").await;
     vanishing.vanish();
     let (_late, late) = testbed.attach(0, "blue", "late").await;
@@ -126,8 +127,8 @@ async fn an_agent_comes_back_to_a_changed_world() {
     testbed.hosts[2].detach("vanishing").await;
 }
 
-/// What a sandbox remembers of an address, for people.
-fn remembered(sandbox: &Sandbox, address: IpAddr) -> String {
+/// Returns a sandbox's neighbour entry for an address, as `ip neighbour` prints it.
+fn neighbour_entry(sandbox: &Sandbox, address: IpAddr) -> String {
     let address = address.to_string();
     let show = || Command::new("ip").args(["neighbour", "show", &address]).output();
     let shown = run_in(sandbox.namespace(), show).expect("the namespace").expect("ip");
@@ -135,8 +136,8 @@ fn remembered(sandbox: &Sandbox, address: IpAddr) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mac_that_changed_while_the_agent_was_away_is_announced_when_it_is_back() {
-    // An address rests before another endpoint gets it, a minute by default.
+async fn a_mac_that_changed_while_the_agent_was_down_is_announced_after_the_restart() {
+    // Shorten the reuse delay of addresses, which is one minute by default.
     let mut testbed = Testbed::configured(2, "rest_seconds = 1\n").await;
     let network = NetworkCreate { ipv6: true, ..NetworkCreate::named("blue") };
     testbed.hosts[0].client.create_network(&network).await.expect("blue");
@@ -163,16 +164,16 @@ async fn a_mac_that_changed_while_the_agent_was_away_is_announced_when_it_is_bac
     testbed.hosts[0].start(&[]);
     testbed.hosts[0].answers().await;
     for address in addresses(&peer) {
-        assert!(!remembered(&near, address).is_empty(), "or nothing is shown");
+        assert!(!neighbour_entry(&near, address).is_empty(), "the test needs a neighbour entry");
         eventually(&format!("{address} is announced with its new MAC"), async || {
-            remembered(&near, address).contains(mac).then_some(())
+            neighbour_entry(&near, address).contains(mac).then_some(())
         })
         .await;
     }
     near.reaches(&addresses(&peer)).await;
 }
 
-/// What a crash between two commits leaves: the inventory has the endpoint no more, the tables do.
+/// Simulates a crash between two commits: deletes the endpoint's record but keeps its entries.
 fn lose_endpoint(data_dir: &Path, id: EndpointId) {
     let store = Store::open(&data_dir.join("weft.redb")).expect("the state file");
     let records = store.load(Space::Controller).expect("records");
@@ -184,7 +185,7 @@ fn lose_endpoint(data_dir: &Path, id: EndpointId) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_crash_left_of_an_endpoint_goes_and_its_name_is_free_at_once() {
+async fn orphaned_entries_are_deleted_and_their_name_is_free_at_once() {
     let mut testbed = Testbed::cluster(2).await;
     testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
     let (near, _) = testbed.attach(0, "blue", "near").await;
@@ -205,8 +206,8 @@ async fn what_a_crash_left_of_an_endpoint_goes_and_its_name_is_free_at_once() {
         let entries = client.entries("blue", weft_overlay::PEER_TABLE).await.ok()?;
         Some(entries.into_iter().map(|entry| entry.key).collect::<Vec<String>>())
     };
-    // Not before the tables are in step with the other's.
-    eventually_within(Duration::from_secs(40), "what was left is gone everywhere", async || {
+    // Orphaned entries are deleted only after the tables have been synchronised with the peer.
+    eventually_within(Duration::from_secs(40), "the orphaned entry is deleted", async || {
         (!peers().await?.contains(&left.id.to_string())).then_some(())
     })
     .await;
@@ -218,8 +219,8 @@ async fn what_a_crash_left_of_an_endpoint_goes_and_its_name_is_free_at_once() {
     testbed.ends_clean().await;
 }
 
-/// Where a node is not who its disk says: it joins as another one, and says why.
-async fn is_another_than(host: &Host, old: NodeId) {
+/// Waits until a host has rejoined with a new node id and reports a rollback or clone.
+async fn rejoins_with_new_id(host: &Host, old: NodeId) {
     eventually_within(Duration::from_secs(60), "it joins as another node", async || {
         let status = host.client.status().await.ok()?;
         (status.node? != old && status.members.alive > 1).then_some(())
@@ -233,7 +234,7 @@ async fn node_of(host: &Host) -> Option<NodeId> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_on_an_older_disk_is_told_and_joins_as_another() {
+async fn a_node_with_a_rolled_back_disk_rejoins_with_a_new_id() {
     let mut testbed = Testbed::cluster(2).await;
     testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
     let (near, _) = testbed.attach(0, "blue", "near").await;
@@ -251,14 +252,14 @@ async fn a_node_on_an_older_disk_is_told_and_joins_as_another() {
     std::fs::write(&file, older).expect("a file");
     testbed.hosts[1].start(&[]);
     testbed.hosts[1].answers().await;
-    is_another_than(&testbed.hosts[1], old).await;
+    rejoins_with_new_id(&testbed.hosts[1], old).await;
     let (_anew, anew) = testbed.attach(1, "blue", "anew").await;
     near.reaches(&addresses(&anew)).await;
     testbed.hosts[1].detach("anew").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_a_disk_and_its_copy_one_joins_as_another_node() {
+async fn one_of_two_cloned_nodes_rejoins_with_a_new_id() {
     let mut testbed = Testbed::cluster(2).await;
     let copy = testbed.add_host().await;
     let old = node_of(&testbed.hosts[1]).await.expect("a node");
@@ -270,12 +271,12 @@ async fn of_a_disk_and_its_copy_one_joins_as_another_node() {
         testbed.hosts[host].start(&[]);
         testbed.hosts[host].answers().await;
     }
-    let changed = eventually_within(Duration::from_secs(60), "they are two", async || {
+    let changed = eventually_within(Duration::from_secs(60), "the node ids differ", async || {
         let nodes = [node_of(&testbed.hosts[1]).await?, node_of(&testbed.hosts[copy]).await?];
         (nodes[0] != nodes[1]).then_some(if nodes[0] == old { copy } else { 1 })
     })
     .await;
-    is_another_than(&testbed.hosts[changed], old).await;
+    rejoins_with_new_id(&testbed.hosts[changed], old).await;
     eventually("all three are alive", async || {
         let status = testbed.hosts[0].client.status().await.ok()?;
         (status.members.alive == 3).then_some(())

@@ -1,5 +1,5 @@
-//! Somebody on the underlay who has no key: what it records is unreadable and worth nothing later,
-//! and what it sends changes nothing.
+//! An unauthenticated host on the underlay: it cannot read or replay captured traffic, and its
+//! packets change no state.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
@@ -11,10 +11,10 @@ use weft_tests::junk::{Junk, Kind};
 use weft_tests::testbed::tap::{Carrier, Tap, streams};
 use weft_tests::testbed::{GOSSIP_PORT, Host, Testbed, addresses, eventually, knows};
 
-/// A name that is found if it is anywhere in clear.
+/// A network name to search for in captured packets.
 const NAME: &str = "a-name-in-clear";
 
-/// What a host knows, as text.
+/// Returns a host's networks, endpoints and members as text.
 async fn state(host: &Host) -> String {
     let networks = host.client.networks(&ListFilter::default()).await.expect("networks");
     let endpoints = host.client.endpoints(None, &ListFilter::default()).await.expect("endpoints");
@@ -32,18 +32,18 @@ fn gossip(host: &Host) -> SocketAddr {
     SocketAddr::new(host.address(), GOSSIP_PORT)
 }
 
-/// A socket of the stranger.
+/// Opens a UDP socket on the unauthenticated host.
 fn socket(host: &Host) -> UdpSocket {
     let bind = || UdpSocket::bind((IpAddr::from([0, 0, 0, 0]), 0));
     run_in(&host.namespace, bind).expect("the namespace").expect("a socket")
 }
 
-/// Says again what was recorded of a stream; returns when the other end has closed.
-fn repeat(host: &Host, to: SocketAddr, recorded: &[u8]) {
+/// Replays a captured TCP stream, and returns when the agent has closed the connection.
+fn replay(host: &Host, to: SocketAddr, recorded: &[u8]) {
     let dial = || TcpStream::connect(to);
     let mut stream = run_in(&host.namespace, dial).expect("the namespace").expect("a stream");
     stream.set_read_timeout(Some(weft_tests::testbed::PATIENCE)).expect("an option");
-    // It may close before it has all of it.
+    // The agent may close the connection before it has read everything.
     let _ = stream.write_all(recorded);
     let mut answer = Vec::new();
     match stream.read_to_end(&mut answer) {
@@ -53,7 +53,7 @@ fn repeat(host: &Host, to: SocketAddr, recorded: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_recorded_is_unreadable_and_worth_nothing_later() {
+async fn captured_gossip_is_encrypted_and_cannot_be_replayed() {
     let mut testbed = Testbed::cluster(2).await;
     let tap = Tap::on(&testbed.hosts[0].namespace);
     let joiner = testbed.add_host().await;
@@ -69,17 +69,17 @@ async fn what_is_recorded_is_unreadable_and_worth_nothing_later() {
     let (there, two) = testbed.attach(joiner, NAME, "two").await;
     here.reaches(&addresses(&two)).await;
     there.reaches(&addresses(&one)).await;
-    let overheard = tap.end();
+    let captured = tap.end();
 
     let target = gossip(&testbed.hosts[0]);
     let is_gossip = |address: SocketAddr| address.port() == GOSSIP_PORT;
     let gossip: Vec<_> =
-        overheard.iter().filter(|packet| is_gossip(packet.from) || is_gossip(packet.to)).collect();
+        captured.iter().filter(|packet| is_gossip(packet.from) || is_gossip(packet.to)).collect();
     let datagrams: Vec<_> = gossip
         .iter()
         .filter(|packet| packet.carrier == Carrier::Udp && packet.to == target)
         .collect();
-    let streams = streams(&overheard, target);
+    let streams = streams(&captured, target);
     assert!(datagrams.len() > 5, "{} datagrams", datagrams.len());
     let lengths: Vec<usize> = streams.iter().map(Vec::len).collect();
     assert!(lengths.iter().any(|length| *length > 100), "the joiner's, at least: {lengths:?}");
@@ -88,16 +88,16 @@ async fn what_is_recorded_is_unreadable_and_worth_nothing_later() {
         assert!(!packet.payload.windows(NAME.len()).any(is_name), "{packet:?}");
     }
 
-    let stranger = testbed.add_host().await;
+    let outsider = testbed.add_host().await;
     let victim = &testbed.hosts[0];
     let before = state(victim).await;
     let replayed = counter(victim, "gossip_replayed").await;
-    let socket = socket(&testbed.hosts[stranger]);
+    let socket = socket(&testbed.hosts[outsider]);
     for packet in &datagrams {
         socket.send_to(&packet.payload, target).expect("it leaves");
     }
     for stream in &streams {
-        tokio::task::block_in_place(|| repeat(&testbed.hosts[stranger], target, stream));
+        tokio::task::block_in_place(|| replay(&testbed.hosts[outsider], target, stream));
     }
     eventually("repeats are counted", async || {
         (counter(victim, "gossip_replayed").await > replayed).then_some(())
@@ -105,7 +105,7 @@ async fn what_is_recorded_is_unreadable_and_worth_nothing_later() {
     .await;
     testbed.settled().await;
     assert_eq!(state(victim).await, before);
-    // A start later they are worth as little.
+    // Replays are also rejected after a restart.
     testbed.hosts[0].stop();
     testbed.hosts[0].start(&[]);
     testbed.hosts[0].answers().await;
@@ -114,7 +114,7 @@ async fn what_is_recorded_is_unreadable_and_worth_nothing_later() {
         socket.send_to(&packet.payload, target).expect("it leaves");
     }
     for stream in &streams {
-        tokio::task::block_in_place(|| repeat(&testbed.hosts[stranger], target, stream));
+        tokio::task::block_in_place(|| replay(&testbed.hosts[outsider], target, stream));
     }
     testbed.settled().await;
     assert_eq!(state(&testbed.hosts[0]).await, before);
@@ -122,15 +122,15 @@ async fn what_is_recorded_is_unreadable_and_worth_nothing_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_of_a_stranger_that_say_nothing_keep_no_member_out() {
+async fn idle_unauthenticated_connections_do_not_block_a_join() {
     const SILENT: usize = 200;
     let mut testbed = Testbed::cluster(1).await;
-    let stranger = testbed.add_host().await;
+    let outsider = testbed.add_host().await;
     let to = gossip(&testbed.hosts[0]);
     let dial = || -> Vec<TcpStream> {
         (0..SILENT).map(|_| TcpStream::connect(to).expect("it listens")).collect()
     };
-    let namespace = &testbed.hosts[stranger].namespace;
+    let namespace = &testbed.hosts[outsider].namespace;
     let silent = tokio::task::block_in_place(|| run_in(namespace, dial)).expect("the namespace");
     let joiner = testbed.add_host().await;
     testbed.hosts[joiner].start(&[]);
@@ -142,19 +142,19 @@ async fn connections_of_a_stranger_that_say_nothing_keep_no_member_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flood_changes_nothing_and_holds_up_no_call() {
+async fn a_flood_changes_no_state_and_blocks_no_api_call() {
     const FLOOD: Duration = Duration::from_secs(2);
     let mut testbed = Testbed::cluster(2).await;
     testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
     let (here, one) = testbed.attach(0, "blue", "one").await;
     let (there, two) = testbed.attach(1, "blue", "two").await;
     here.reaches(&addresses(&two)).await;
-    let stranger = testbed.add_host().await;
+    let outsider = testbed.add_host().await;
     let victim = &testbed.hosts[0];
     let before = state(victim).await;
     let cluster = victim.client.status().await.expect("status").cluster.expect("a cluster");
     for kind in [Kind::Noise, Kind::Forged(cluster)] {
-        let (socket, to) = (socket(&testbed.hosts[stranger]), gossip(victim));
+        let (socket, to) = (socket(&testbed.hosts[outsider]), gossip(victim));
         let flood = tokio::task::spawn_blocking(move || Junk::new(kind).flood(&socket, to, FLOOD));
         while !flood.is_finished() {
             victim.client.status().await.expect("it answers");
@@ -165,7 +165,7 @@ async fn a_flood_changes_nothing_and_holds_up_no_call() {
     for name in ["gossip_other_version", "gossip_bad_auth", "datagrams_held"] {
         assert!(counter(victim, name).await > 0, "{name}");
     }
-    // Who was not heard in all that noise is heard again.
+    // A node that was suspected during the flood recovers.
     eventually("all are alive", async || {
         let mut all = Vec::new();
         for host in &testbed.hosts[..2] {

@@ -1,5 +1,5 @@
-//! `weft trace` on real agents: what is well is called so, and each fault is named with its host,
-//! from both ends.
+//! `weft trace` on real agents: a healthy path has no fault, and each fault is reported with its
+//! host, from both ends.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -18,10 +18,10 @@ use weft_tests::testbed::{
     Cut, Host, PATIENCE, Sandbox, Testbed, Underlay, addresses, eventually, knows, with_subnets,
 };
 
-/// How hosts reach each other, and how their agents are configured.
+/// The combinations of underlay and agent configuration to test.
 const KINDS: [(Underlay, &str); 3] =
     [(Underlay::V4, ""), (Underlay::V4, "shortcut = false\n"), (Underlay::V6, "")];
-/// A MAC that nobody has, for an entry of `ip neigh`.
+/// Arguments of `ip neigh` for an entry with an unused MAC address.
 const WRONG: &str = "lladdr 02:00:00:00:00:99 nud permanent";
 
 fn dual_stack(name: &str) -> NetworkCreate {
@@ -34,8 +34,8 @@ fn trace(host: &Host, from: &str, to: &str) -> (i32, TraceReport) {
     (ran.code, report.unwrap_or_else(|error| panic!("{error}: {ran:?}")))
 }
 
-/// Checks that nothing is found on the way, from wherever it is asked.
-async fn all_is_well(testbed: &Testbed, pairs: &[(&str, &str)]) {
+/// Checks that a trace of each pair finds no fault, from every running host.
+async fn assert_no_faults(testbed: &Testbed, pairs: &[(&str, &str)]) {
     for host in testbed.hosts.iter().filter(|host| host.runs()) {
         for (from, to) in pairs {
             eventually(&format!("{} knows {from} and {to}", host.name), async || {
@@ -45,8 +45,8 @@ async fn all_is_well(testbed: &Testbed, pairs: &[(&str, &str)]) {
             })
             .await;
             let (code, report) = trace(host, from, to);
-            let amiss: Vec<_> = report.hops.iter().filter(|h| h.state != HopState::Ok).collect();
-            assert!(amiss.is_empty(), "{} {from} {to}: {amiss:#?}", host.name);
+            let faulty: Vec<_> = report.hops.iter().filter(|h| h.state != HopState::Ok).collect();
+            assert!(faulty.is_empty(), "{} {from} {to}: {faulty:#?}", host.name);
             assert_eq!((code, report.passes, &report.fault), (0, Some(true), &None), "{report:#?}");
         }
     }
@@ -65,13 +65,14 @@ fn inside_words(namespace: &Namespace, words: &[&str]) {
 }
 
 /// Two hosts, with `near` and `beside` on the first and `far` on the second, all in `blue`.
-struct Ground {
+struct Fixture {
     testbed: Testbed,
     far: Sandbox,
     far_addresses: Vec<IpNetwork>,
     near: Sandbox,
     _beside: Sandbox,
-    /// The network's namespace on each host, and there the bridge, the tunnel and far's port.
+    /// The network's namespace on each host. The next fields name its bridge, its VXLAN device and
+    /// the port of `far`.
     networks: Vec<Namespace>,
     bridge: String,
     tunnel: String,
@@ -79,8 +80,8 @@ struct Ground {
     near_mac: String,
 }
 
-impl Ground {
-    async fn lay(testbed: Testbed) -> Self {
+impl Fixture {
+    async fn new(testbed: Testbed) -> Self {
         let network = testbed.hosts[0].client.create_network(&dual_stack("blue")).await;
         let network = network.expect("blue");
         knows(&testbed.hosts[1].client, "blue").await;
@@ -108,19 +109,18 @@ impl Ground {
         }
     }
 
-    /// Waits until nothing is found any more.
-    async fn is_mended(&self) {
-        eventually("nothing is found on the way", async || {
+    /// Waits until a trace finds no fault.
+    async fn wait_until_healthy(&self) {
+        eventually("the trace finds no fault", async || {
             let (code, _) = trace(&self.testbed.hosts[0], "near", "far");
             (code == 0).then_some(())
         })
         .await;
     }
 
-    /// Plants a fault, and checks that it is named from both ends, and with it a host that it
-    /// may be on.
-    async fn names(&self, hosts: &[&str], hop: &str, plant: impl Fn()) {
-        self.is_mended().await;
+    /// Injects a fault, and checks that traces from both ends report it at `hop` on one of `hosts`.
+    async fn reports(&self, hosts: &[&str], hop: &str, plant: impl Fn()) {
+        self.wait_until_healthy().await;
         for (asked, from, to) in [(0, "near", "far"), (1, "far", "near")] {
             let mut said = Vec::new();
             // The agent may repair the fault before the trace sees it.
@@ -141,7 +141,7 @@ impl Ground {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pairs_without_a_fault_have_none_on_one_host_and_across_in_all_kinds_of_networks() {
+async fn healthy_local_and_remote_pairs_have_no_fault_in_any_network_type() {
     let own = Namespace::current().expect("a namespace");
     let can_encrypt = wireguard::try_out(&own, 51820).await.is_ok();
     for (underlay, config) in KINDS {
@@ -161,13 +161,13 @@ async fn pairs_without_a_fault_have_none_on_one_host_and_across_in_all_kinds_of_
                 sandboxes.push(testbed.attach(host, &network.name, &name(end)).await);
             }
             let [near, beside, far] = ["near", "beside", "far"].map(name);
-            all_is_well(&testbed, &[(&near, &far), (&far, &near), (&near, &beside)]).await;
+            assert_no_faults(&testbed, &[(&near, &far), (&far, &near), (&near, &beside)]).await;
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn endpoints_with_limits_and_of_two_subnets_have_no_fault_either() {
+async fn bandwidth_limits_and_multiple_subnets_are_not_faults() {
     let testbed = Testbed::cluster(2).await;
     let wide = with_subnets("wide", &["10.61.0.0/24", "10.62.0.0/24"]);
     testbed.hosts[0].client.create_network(&wide).await.expect("wide");
@@ -205,146 +205,146 @@ async fn endpoints_with_limits_and_of_two_subnets_have_no_fault_either() {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_fault_is_named_from_both_ends() {
     for config in ["", "shortcut = false\n"] {
-        let ground = Ground::lay(Testbed::configured(2, config).await).await;
-        faults_of_the_host(&ground).await;
-        faults_of_containers(&ground).await;
+        let fixture = Fixture::new(Testbed::configured(2, config).await).await;
+        faults_of_the_host(&fixture).await;
+        faults_of_containers(&fixture).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_fault_of_a_host_is_named_where_hosts_speak_ipv6() {
-    let ground = Ground::lay(Testbed::cluster_on(Underlay::V6, 2).await).await;
-    faults_of_the_host(&ground).await;
+async fn each_host_fault_is_reported_on_an_ipv6_underlay() {
+    let fixture = Fixture::new(Testbed::cluster_on(Underlay::V6, 2).await).await;
+    faults_of_the_host(&fixture).await;
 }
 
-/// What Weft keeps as it should be.
-async fn faults_of_the_host(ground: &Ground) {
-    let Ground { testbed, networks, bridge, tunnel, port, near_mac, .. } = ground;
+/// Injects faults into kernel objects that the agent repairs.
+async fn faults_of_the_host(fixture: &Fixture) {
+    let Fixture { testbed, networks, bridge, tunnel, port, near_mac, .. } = fixture;
     let there = |line: String| inside(&networks[1], &line);
-    ground.names(&["h2"], "port", || there(format!("ip link set {port} nomaster"))).await;
-    ground.names(&["h2"], "bridge", || there(format!("ip link set {bridge} down"))).await;
-    ground.names(&["h2"], "tunnel", || there(format!("ip link set {tunnel} down"))).await;
+    fixture.reports(&["h2"], "port", || there(format!("ip link set {port} nomaster"))).await;
+    fixture.reports(&["h2"], "bridge", || there(format!("ip link set {bridge} down"))).await;
+    fixture.reports(&["h2"], "tunnel", || there(format!("ip link set {tunnel} down"))).await;
     let host = testbed.hosts[0].address();
     let entry = format!("{near_mac} dev {tunnel} dst {host} self");
     let plant = || {
-        // What is gone already cannot be removed.
+        // Recreate the entry first, because deleting a missing entry fails.
         there(format!("bridge fdb replace {entry} permanent"));
         there(format!("bridge fdb del {entry}"));
     };
-    ground.names(&["h2"], "tunnel fdb", plant).await;
+    fixture.reports(&["h2"], "tunnel fdb", plant).await;
     let plant = || there(format!("ip neigh flush dev {tunnel} nud permanent"));
-    ground.names(&["h2"], "tunnel neighbour", plant).await;
-    let wrong = format!("{} {WRONG} dev {tunnel}", ground.far_addresses[0].ip());
+    fixture.reports(&["h2"], "tunnel neighbour", plant).await;
+    let wrong = format!("{} {WRONG} dev {tunnel}", fixture.far_addresses[0].ip());
     let plant = || inside(&networks[0], &format!("ip neigh replace {wrong}"));
-    ground.names(&["h1"], "tunnel neighbour", plant).await;
+    fixture.reports(&["h1"], "tunnel neighbour", plant).await;
 }
 
-/// What is a container's own, and nobody mends.
-async fn faults_of_containers(ground: &Ground) {
-    let (near, far) = (ground.near.namespace(), ground.far.namespace());
-    let address = ground.far_addresses[0];
+/// Injects faults inside containers, which the agent does not repair.
+async fn faults_of_containers(fixture: &Fixture) {
+    let (near, far) = (fixture.near.namespace(), fixture.far.namespace());
+    let address = fixture.far_addresses[0];
     let wrong = format!("ip neigh replace {} {WRONG} dev eth0", address.ip());
-    ground.names(&["h1"], "neighbour", || inside(near, &wrong)).await;
+    fixture.reports(&["h1"], "neighbour", || inside(near, &wrong)).await;
     inside(near, &format!("ip neigh del {} dev eth0", address.ip()));
-    ground.names(&["h1"], "route", || inside(near, "ip -4 route flush dev eth0")).await;
+    fixture.reports(&["h1"], "route", || inside(near, "ip -4 route flush dev eth0")).await;
     let subnet = format!("{}/{}", address.network(), address.prefix());
     inside(near, &format!("ip route add {subnet} dev eth0"));
-    ground.names(&["h2"], "address", || inside(far, "ip -4 addr flush dev eth0")).await;
+    fixture.reports(&["h2"], "address", || inside(far, "ip -4 addr flush dev eth0")).await;
     inside(far, &format!("ip addr add {address} dev eth0"));
     let wall = "table inet wall { chain in { type filter hook input priority 0; drop; }; }";
-    ground.names(&["h2"], "firewall", || inside_words(far, &["nft", "add", wall])).await;
+    fixture.reports(&["h2"], "firewall", || inside_words(far, &["nft", "add", wall])).await;
     inside(far, "nft delete table inet wall");
-    ground.names(&["h2"], "interface", || inside(far, "ip link set eth0 down")).await;
+    fixture.reports(&["h2"], "interface", || inside(far, "ip link set eth0 down")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_between_hosts_is_named_from_both_ends() {
-    let mut ground = Ground::lay(Testbed::cluster(2).await).await;
+async fn underlay_faults_are_reported_from_both_ends() {
+    let mut fixture = Fixture::new(Testbed::cluster(2).await).await;
     let either = ["h1", "h2"];
-    let nft = |rules: &str| ground.testbed.hosts[1].run("nft", &[rules]);
+    let nft = |rules: &str| fixture.testbed.hosts[1].run("nft", &[rules]);
     let wall = "add table inet wall { chain in { type filter hook input priority 0; udp dport 4789 \
                 drop; }; }";
-    ground.names(&either, "underlay", || nft(wall)).await;
+    fixture.reports(&either, "underlay", || nft(wall)).await;
     nft("delete table inet wall");
-    ground.names(&either, "underlay", || ground.testbed.cut(&[Cut::Longer(1, 1400)])).await;
-    ground.testbed.cut(&[]);
-    ground.is_mended().await;
+    fixture.reports(&either, "underlay", || fixture.testbed.cut(&[Cut::Longer(1, 1400)])).await;
+    fixture.testbed.cut(&[]);
+    fixture.wait_until_healthy().await;
 
-    ground.testbed.hosts[1].kill();
-    let (code, report) = trace(&ground.testbed.hosts[0], "near", "far");
-    let fault = report.fault.as_ref().expect("an agent that is away");
+    fixture.testbed.hosts[1].kill();
+    let (code, report) = trace(&fixture.testbed.hosts[0], "near", "far");
+    let fault = report.fault.as_ref().expect("an unreachable agent");
     assert_eq!((code, &*fault.host, &*fault.hop), (1, "h2", "agent"), "{report:#?}");
     assert_eq!(report.passes, Some(true), "{report:#?}");
-    // With a fault behind it: it cannot be seen, but where to look is said.
-    inside(ground.far.namespace(), "ip link set eth0 down");
-    let (_, report) = trace(&ground.testbed.hosts[0], "near", "far");
-    let fault = report.fault.as_ref().expect("an agent that is away");
+    // A fault on a host without an agent cannot be identified, but the trace names the host.
+    inside(fixture.far.namespace(), "ip link set eth0 down");
+    let (_, report) = trace(&fixture.testbed.hosts[0], "near", "far");
+    let fault = report.fault.as_ref().expect("an unreachable agent");
     assert_eq!((&*fault.host, report.passes), ("h2", Some(false)), "{report:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_way_that_loses_and_a_host_that_is_cut_off_unheard_or_stands_still_are_named() {
-    let mut ground = Ground::lay(Testbed::cluster(2).await).await;
+async fn packet_loss_partitions_and_stalled_agents_are_reported() {
+    let mut fixture = Fixture::new(Testbed::cluster(2).await).await;
     for (cut, hop, words) in [
         (Cut::Loss(30), "underlay", "the hosts lose their own"),
         (Cut::Mute(1), "agent", "it runs, and"),
         (Cut::From(1), "underlay", "nothing comes back"),
         (Cut::Both(1), "underlay", "nothing comes back"),
     ] {
-        ground.names(&["h1", "h2"], hop, || ground.testbed.cut(&[cut])).await;
-        let says = async || trace(&ground.testbed.hosts[0], "near", "far").1.verdict.find(words);
+        fixture.reports(&["h1", "h2"], hop, || fixture.testbed.cut(&[cut])).await;
+        let says = async || trace(&fixture.testbed.hosts[0], "near", "far").1.verdict.find(words);
         eventually(words, says).await;
-        ground.testbed.cut(&[]);
+        fixture.testbed.cut(&[]);
     }
-    ground.is_mended().await;
-    ground.testbed.hosts[1].freeze();
-    for host in &ground.testbed.hosts {
+    fixture.wait_until_healthy().await;
+    fixture.testbed.hosts[1].freeze();
+    for host in &fixture.testbed.hosts {
         let (_, report) = trace(host, "far", "near");
-        let fault = report.fault.as_ref().expect("an agent that stands still");
+        let fault = report.fault.as_ref().expect("a stalled agent");
         assert_eq!((&*fault.host, &*fault.hop, report.passes), ("h2", "agent", Some(true)));
     }
-    ground.testbed.hosts[1].thaw();
+    fixture.testbed.hosts[1].thaw();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_without_its_agent_tells_its_own_part() {
-    let mut ground = Ground::lay(Testbed::cluster(2).await).await;
-    let _next = ground.testbed.attach(1, "blue", "next").await;
-    all_is_well(&ground.testbed, &[("far", "near")]).await;
-    ground.testbed.hosts[0].weft(&["service", "create", "beside", "--network", "blue"]).line();
+async fn a_host_without_an_agent_traces_its_local_hops() {
+    let mut fixture = Fixture::new(Testbed::cluster(2).await).await;
+    let _next = fixture.testbed.attach(1, "blue", "next").await;
+    assert_no_faults(&fixture.testbed, &[("far", "near")]).await;
+    fixture.testbed.hosts[0].weft(&["service", "create", "beside", "--network", "blue"]).line();
     eventually("the service is known", async || {
-        let all = ground.testbed.hosts[1].client.containers(&Default::default()).await.ok()?;
+        let all = fixture.testbed.hosts[1].client.containers(&Default::default()).await.ok()?;
         all.iter().any(|one| !one.serves.is_empty()).then_some(())
     })
     .await;
-    ground.is_mended().await;
-    ground.testbed.hosts[1].kill();
-    let Ground { testbed, networks, bridge, tunnel, port, near_mac, far, .. } = &ground;
+    fixture.wait_until_healthy().await;
+    fixture.testbed.hosts[1].kill();
+    let Fixture { testbed, networks, bridge, tunnel, port, near_mac, far, .. } = &fixture;
     let (host, other) = (&testbed.hosts[1], testbed.hosts[0].address().to_string());
     let state = || std::fs::read(host.data_dir().join("weft.redb")).expect("its state");
     let before = state();
     for (from, to) in [("far", "near"), ("near", "far"), ("far", "next"), ("far", &other)] {
         let (code, report) = trace(host, from, to);
-        let amiss = report.hops.iter().filter(|hop| hop.host == "h2" && hop.state != HopState::Ok);
-        assert!(amiss.map(|hop| &hop.hop).eq(["agent"]), "{report:#?}");
+        let faulty = report.hops.iter().filter(|hop| hop.host == "h2" && hop.state != HopState::Ok);
+        assert!(faulty.map(|hop| &hop.hop).eq(["agent"]), "{report:#?}");
         assert_eq!((code, report.passes), (1, Some(true)), "{report:#?}");
     }
     for name in ["near", "beside"] {
         assert_eq!(trace(host, "far", name).1.to.host.as_deref(), Some("h1"), "{name}");
     }
-    host.weft(&["trace", "far", "near"]).fails(1, "another network namespace");
-    host.weft_there(&["trace", "far", "nobody"]).fails(1, "`nobody` is not found");
+    host.weft(&["trace", "far", "near"]).fails(1, "different network namespace");
+    host.weft_there(&["trace", "far", "nobody"]).fails(1, "cannot resolve `nobody`");
     host.weft_there(&["trace", "near", "beside"]).fails(1, "neither");
-    let names = |hop: &str| {
+    let reports = |hop: &str| {
         let (_, report) = trace(host, "far", "near");
         let fault = report.fault.as_ref().expect("a fault");
         assert_eq!((&*fault.host, &*fault.hop), ("h2", hop), "{report:#?}");
     };
     testbed.cut(&[Cut::Port(4789)]);
-    names("packets");
+    reports("packets");
     testbed.cut(&[Cut::Both(0)]);
-    names("underlay");
-    // Nobody mends them, so each is nearer to the container than the last.
+    reports("underlay");
+    // No agent repairs these faults, so each must be closer to the container than the previous one.
     for (hop, namespace, line) in [
         ("tunnel fdb", &networks[1], format!("bridge fdb del {near_mac} dev {tunnel} self")),
         ("tunnel neighbour", &networks[1], format!("ip neigh flush dev {tunnel} nud permanent")),
@@ -355,13 +355,13 @@ async fn a_host_without_its_agent_tells_its_own_part() {
         ("interface", far.namespace(), "ip link set eth0 down".to_owned()),
     ] {
         inside(namespace, &line);
-        names(hop);
+        reports(hop);
     }
     assert!(state() == before, "the state file is only read");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_way_out_is_followed_and_a_firewall_in_it_is_named() {
+async fn egress_is_traced_and_a_blocking_firewall_is_reported() {
     let mut testbed = Testbed::cluster(1).await;
     let outside = testbed.add_host().await;
     let outside = testbed.hosts[outside].addresses().map(|ip| ip.to_string());
@@ -388,7 +388,7 @@ async fn the_way_out_is_followed_and_a_firewall_in_it_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_not_there_or_in_another_network_is_said() {
+async fn invalid_targets_and_separate_networks_are_reported() {
     let testbed = Testbed::cluster_on(Underlay::V6, 1).await;
     let host = &testbed.hosts[0];
     for network in ["blue", "green"] {
@@ -396,8 +396,8 @@ async fn who_is_not_there_or_in_another_network_is_said() {
     }
     let (_web, _) = testbed.attach(0, "blue", "web").await;
     let (_db, _) = testbed.attach(0, "green", "db").await;
-    host.weft(&["trace", "web", "nobody"]).fails(1, "nothing is called `nobody`");
-    host.weft(&["trace", "web", "web"]).fails(1, "one container");
+    host.weft(&["trace", "web", "nobody"]).fails(1, "no container named `nobody`");
+    host.weft(&["trace", "web", "web"]).fails(1, "the same container");
     host.weft(&["trace", "192.0.2.1", "192.0.2.2"]).fails(1, "neither");
     let address = host.weft(&["service", "create", "cache", "--network", "blue"]).line();
     let unserved = "no container takes the connections of `cache`";
@@ -410,36 +410,36 @@ async fn who_is_not_there_or_in_another_network_is_said() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_that_nobody_has_is_not_taken_for_the_beginning_of_an_id() {
+async fn an_unknown_name_does_not_match_a_short_id_prefix() {
     let testbed = Testbed::cluster(1).await;
     let host = &testbed.hosts[0];
     host.client.create_network(&dual_stack("blue")).await.expect("blue");
     let (_web, _) = testbed.attach(0, "blue", "web").await;
     let (_other, other) = testbed.attach(0, "blue", "other").await;
     let id = other.id.short();
-    host.weft(&["trace", "web", &id[..2]]).fails(1, "nothing is called");
+    host.weft(&["trace", "web", &id[..2]]).fails(1, "no container named");
     assert_eq!(trace(host, "web", &id).1.to.name, "other");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_internal_network_is_named_as_what_keeps_packets_in() {
+async fn an_internal_network_is_reported_as_blocking_egress() {
     let testbed = Testbed::cluster(1).await;
     let host = &testbed.hosts[0];
     let internal = NetworkCreate { internal: true, ..dual_stack("inner") };
     host.client.create_network(&internal).await.expect("inner");
     let (_web, _) = testbed.attach(0, "inner", "web").await;
     let (_, report) = trace(host, "web", &host.address().to_string());
-    assert_eq!(report.fault.expect("no way out").hop, "way out");
+    assert_eq!(report.fault.expect("no egress").hop, "way out");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_firewall_that_lets_in_answers_alone_ends_one_direction() {
-    let ground = Ground::lay(Testbed::cluster(2).await).await;
-    ground.is_mended().await;
+async fn a_stateful_firewall_blocks_only_one_direction() {
+    let fixture = Fixture::new(Testbed::cluster(2).await).await;
+    fixture.wait_until_healthy().await;
     let wall = "table ip wall { chain in { type filter hook input priority 0; policy drop; \
                 iif lo accept; ct state established accept; }; }";
-    inside_words(ground.far.namespace(), &["nft", "add", wall]);
-    for host in &ground.testbed.hosts {
+    inside_words(fixture.far.namespace(), &["nft", "add", wall]);
+    for host in &fixture.testbed.hosts {
         let (_, report) = trace(host, "near", "far");
         let fault = report.fault.as_ref().expect("a firewall");
         let found = (&*fault.host, &*fault.hop, report.passes);
@@ -449,17 +449,17 @@ async fn a_firewall_that_lets_in_answers_alone_ends_one_direction() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_that_is_not_answered_and_a_container_that_is_gone_are_named() {
-    let ground = Ground::lay(Testbed::cluster(2).await).await;
-    ground.is_mended().await;
+async fn dns_failures_and_deleted_containers_are_reported() {
+    let fixture = Fixture::new(Testbed::cluster(2).await).await;
+    fixture.wait_until_healthy().await;
     let wall = "table ip wall { chain in { type filter hook input priority 0; iif lo drop; }; }";
-    inside_words(ground.near.namespace(), &["nft", "add", wall]);
-    for host in &ground.testbed.hosts {
+    inside_words(fixture.near.namespace(), &["nft", "add", wall]);
+    for host in &fixture.testbed.hosts {
         let (_, report) = trace(host, "near", "far");
         let fault = report.fault.as_ref().expect("no lookup");
         assert_eq!((&*fault.host, &*fault.hop, report.passes), ("h1", "name", Some(true)));
     }
-    ground.far.vanish();
-    let (_, report) = trace(&ground.testbed.hosts[1], "far", "near");
+    fixture.far.vanish();
+    let (_, report) = trace(&fixture.testbed.hosts[1], "far", "near");
     assert_eq!(report.fault.expect("no namespace").hop, "container");
 }

@@ -1,10 +1,10 @@
-//! What stops the packets of containers between hosts is found by `weft doctor` and `weft ping`,
-//! also where there is no container and no network: the probes go the same way.
+//! `weft doctor` and `weft ping` detect faults that block container traffic between hosts. Their
+//! probes take the same path, so they need no container or network.
 
 use weft_api::control::{CheckStatus, NetworkCreate};
 use weft_tests::testbed::{Cut, Host, Testbed, Underlay, addresses, eventually, with_subnets};
 
-/// Waits until a doctor has reached all members with full packets, and has nothing to add.
+/// Waits until doctor reaches all members with full-size packets and reports no tunnel fault.
 async fn all_tunnels_carry(host: &Host, members: usize) {
     let all = format!("reach {members} of {members} members and come back");
     eventually(&format!("{} reaches all with full packets", host.name), async || {
@@ -17,12 +17,12 @@ async fn all_tunnels_carry(host: &Host, members: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_closed_port_of_the_tunnels_is_named_with_its_host_where_no_network_is() {
+async fn a_blocked_vxlan_port_is_reported_even_without_a_network() {
     let mut testbed = Testbed::cluster(3).await;
     for host in &testbed.hosts {
         all_tunnels_carry(host, 2).await;
     }
-    // The agents go on hearing each other.
+    // Gossip is not blocked.
     let nft = |rules: &str| testbed.hosts[1].run("nft", &[rules]);
     nft("add table inet wall");
     nft("add chain inet wall in { type filter hook input priority 0; }");
@@ -36,7 +36,7 @@ async fn a_closed_port_of_the_tunnels_is_named_with_its_host_where_no_network_is
     let ping = testbed.hosts[0].weft(&["ping", "h2", "--count", "1"]);
     assert_eq!(ping.code, 1, "{ping:?}");
     ping.refuses(&["no packet passes", "hint: ", "4789/udp"]);
-    // One that says no instead of nothing.
+    // A firewall that rejects instead of dropping.
     nft("flush chain inet wall in");
     nft("add rule inet wall in udp dport 4789 reject with icmpx type admin-prohibited");
     testbed.hosts[0].finds("tunnel h2", "a firewall rejects").await;
@@ -44,7 +44,7 @@ async fn a_closed_port_of_the_tunnels_is_named_with_its_host_where_no_network_is
     for host in &testbed.hosts {
         all_tunnels_carry(host, 2).await;
     }
-    // What answers ends with its agent, and is there again with the next one.
+    // The probe responder stops with its agent, and works again after a restart.
     testbed.hosts[1].kill();
     testbed.hosts[1].start(&[]);
     testbed.hosts[1].answers().await;
@@ -54,7 +54,7 @@ async fn a_closed_port_of_the_tunnels_is_named_with_its_host_where_no_network_is
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_path_that_carries_less_than_the_mtu_is_named_with_what_passes() {
+async fn a_small_path_mtu_is_reported_with_its_size() {
     for (underlay, around) in [(Underlay::V4, 50), (Underlay::V6, 70)] {
         let testbed = Testbed::cluster_on(underlay, 2).await;
         all_tunnels_carry(&testbed.hosts[0], 1).await;
@@ -69,7 +69,7 @@ async fn a_path_that_carries_less_than_the_mtu_is_named_with_what_passes() {
         ping.refuses(&["larger ones are lost", "ip link set dev eth0 mtu"]);
         let small = testbed.hosts[0].weft(&["ping", "h2", "--size", "1300", "--count", "2"]);
         assert!(small.line().contains("1300 bytes to h2"), "{small:?}");
-        // Networks whose containers send less are well.
+        // The path is sufficient for a network with a smaller MTU.
         let mtu = Some(1280);
         let modest = NetworkCreate { mtu, ..NetworkCreate::named("modest") };
         testbed.hosts[0].client.create_network(&modest).await.expect("a network");
@@ -80,7 +80,7 @@ async fn a_path_that_carries_less_than_the_mtu_is_named_with_what_passes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hosts_with_different_ports_of_tunnels_are_told_so() {
+async fn mismatched_vxlan_ports_are_reported() {
     let mut testbed = Testbed::new(Underlay::V4).await;
     for _ in 0..2 {
         testbed.add_host().await;
@@ -104,7 +104,7 @@ async fn hosts_with_different_ports_of_tunnels_are_told_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ping_tells_times_and_refuses_who_is_not_there() {
+async fn ping_reports_round_trip_times_and_refuses_invalid_targets() {
     let testbed = Testbed::cluster(2).await;
     all_tunnels_carry(&testbed.hosts[0], 1).await;
     let ping = testbed.hosts[0].weft(&["ping", "h2", "--count", "3", "--json"]);
@@ -123,13 +123,13 @@ async fn a_ping_tells_times_and_refuses_who_is_not_there() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_behind_a_translated_address_takes_part_as_all_others() {
+async fn a_host_behind_nat_works_like_any_other() {
     let mut testbed = Testbed::cluster(2).await;
     let behind = testbed.add_host().await;
     let own = testbed.translate(behind).await;
     testbed.hosts[behind]
         .run_agent(&mut testbed.hosts[behind].agent_command(&[]))
-        .refuses(&["is on no interface", "local_address"]);
+        .refuses(&["is not assigned to any interface", "local_address"]);
     let config = testbed.path("translated.toml");
     std::fs::write(&config, format!("local_address = \"{own}\"\n")).expect("a file");
     testbed.hosts[behind].start(&["--config", config.to_str().expect("a path")]);

@@ -73,7 +73,7 @@ pub(super) fn udp(namespace: &Namespace, ip: &str, port: u16) -> UdpSocket {
     socket
 }
 
-/// Sends one datagram to each address, and returns the sources of all that `receiver` has got.
+/// Sends one datagram to each address. Returns the source of each datagram that `receiver` got.
 pub(super) async fn exchange(
     sender: &UdpSocket,
     to: &[IpAddr],

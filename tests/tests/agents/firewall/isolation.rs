@@ -49,7 +49,7 @@ async fn a_forged_source_does_not_leave_its_network() {
     }
 }
 
-/// A container on a bridge of the host, connected as an engine does it.
+/// Creates a container on a host bridge, connected the way Docker connects it.
 fn on_bridge(fixture: &Fixture, bridge: &str, number: u8) -> Sandbox {
     let sandbox = fixture.testbed.sandbox(bridge);
     let (path, net) = (sandbox.text(), format!("172.30.{number}"));

@@ -50,7 +50,7 @@ async fn an_uplink_outage_does_not_move_the_agent_to_a_backup_link() {
     ip(host, "address add 198.18.99.2/24 dev lte");
     ip(host, "route add default dev lte metric 700");
     ip(host, "-4 address flush dev eth0");
-    // Several checks of the address.
+    // Long enough for the agent to check its address several times.
     tokio::time::sleep(Duration::from_secs(3)).await;
     renumber(host, "198.18.7.2");
     ip(host, "route replace default dev eth0");
