@@ -1,4 +1,4 @@
-//! Many containers that come and go at once on three engines.
+//! Many containers start and are removed concurrently on three engines.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,27 +9,27 @@ use weft_agent::control::Detail;
 use weft_api::control::ListFilter;
 use weft_tests::testbed::{Container, Docker, Engine, Host, eventually};
 
-/// Containers in all, unless `WEFT_CHURN` says how many.
+/// The total number of containers, unless `WEFT_CHURN` overrides it.
 const CONTAINERS: usize = 100;
-/// Those who start and remove them, on each engine.
+/// Threads per engine that start and remove containers.
 const WORKERS: usize = 4;
-/// How many each of them has running at a time.
+/// Containers that each worker keeps running.
 const HELD: usize = 2;
 const NETWORK: &str = "churn";
 
-/// Who has an address at the moment.
+/// The container that currently holds each address.
 type Holders = Mutex<BTreeMap<IpAddr, String>>;
 
 fn containers() -> usize {
-    let told = std::env::var("WEFT_CHURN").ok();
-    told.map_or(CONTAINERS, |told| told.parse().expect("WEFT_CHURN is a number"))
+    let text = std::env::var("WEFT_CHURN").ok();
+    text.map_or(CONTAINERS, |text| text.parse().expect("WEFT_CHURN is a number"))
 }
 
 fn start(docker: &Docker, engine: usize, holders: &Holders) -> Container {
     let container = docker.engines[engine].run(&["--network", NETWORK]);
     for address in container.addresses(NETWORK) {
         let before = holders.lock().expect("a lock").insert(address, container.id.clone());
-        assert_eq!(before, None, "{address} was given twice: to {} too", container.id);
+        assert_eq!(before, None, "{address} was allocated twice: also to {}", container.id);
     }
     container
 }
@@ -39,7 +39,8 @@ fn remove(container: &Container, holders: &Holders) {
     container.remove();
 }
 
-/// Starts and removes containers from all workers at once; returns those that still run, by engine.
+/// Starts and removes containers from all workers concurrently. Returns the containers that still
+/// run, each with its engine's index.
 fn churn(docker: &Docker, holders: &Holders) -> Vec<(usize, Container)> {
     let workers = docker.engines.len() * WORKERS;
     thread::scope(|scope| {
@@ -61,11 +62,11 @@ fn churn(docker: &Docker, holders: &Holders) -> Vec<(usize, Container)> {
     })
 }
 
-/// Waits until the kernel and the agent of each host hold what runs and nothing else.
-async fn holds_what_runs(docker: &Docker, held: &[(usize, Container)]) {
+/// Waits until each host's kernel and agent have state for exactly the running containers.
+async fn wait_for_matching_state(docker: &Docker, held: &[(usize, Container)]) {
     for (number, host) in docker.testbed.hosts.iter().enumerate() {
         let own = held.iter().filter(|(engine, _)| *engine == number).count();
-        let what = format!("{} holds {own} of its own, and all of the others", host.name);
+        let what = format!("{} has {own} local endpoints and all remote FDB entries", host.name);
         let others = if own == 0 { 0 } else { held.len() - own };
         eventually(&what, async || {
             let kernel = host.kernel().await;
@@ -80,7 +81,8 @@ async fn holds_what_runs(docker: &Docker, held: &[(usize, Container)]) {
     }
 }
 
-/// The addresses of the network in use as a host sees it, those at rest left out; by pool.
+/// The number of used addresses in each pool of the network, as seen by one host. Excludes
+/// addresses in their reuse delay.
 async fn used(docker: &Docker, host: usize) -> Vec<(String, u64)> {
     let pools = docker.testbed.hosts[host].client.ipam().await.expect("pools");
     let of_network = pools.iter().filter(|pool| pool.network_name.as_deref() == Some(NETWORK));
@@ -90,7 +92,7 @@ async fn used(docker: &Docker, host: usize) -> Vec<(String, u64)> {
 /// Removes the network from an engine that has no endpoints in it.
 ///
 /// Older engines keep an endpoint counter that loses concurrent updates, with any driver. They then
-/// refuse without calling Weft, and only count again when they start.
+/// refuse the removal without calling Weft, and recount only at startup.
 async fn remove_network(engine: &mut Engine) {
     let endpoints = ["network", "inspect", "--format", "{{json .Containers}}", NETWORK];
     assert_eq!(engine.docker(&endpoints).line(), "{}", "endpoints of {}", engine.name);
@@ -108,7 +110,7 @@ async fn remove_network(engine: &mut Engine) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hundred_containers_come_and_go_on_three_engines_and_leave_nothing() {
+async fn container_churn_on_three_engines_leaks_nothing() {
     let mut docker = Docker::cluster(3).await;
     for engine in &docker.engines {
         engine.create_network(NETWORK, &["--ipv6"]);
@@ -123,7 +125,7 @@ async fn a_hundred_containers_come_and_go_on_three_engines_and_leave_nothing() {
     let holders = Holders::default();
     let held = tokio::task::block_in_place(|| churn(&docker, &holders));
     assert!(held.len() > docker.engines.len() * WORKERS, "{} run", held.len());
-    holds_what_runs(&docker, &held).await;
+    wait_for_matching_state(&docker, &held).await;
     let all: Vec<IpAddr> = holders.lock().expect("a lock").keys().copied().collect();
     for number in 0..docker.engines.len() {
         let (_, one) = held.iter().find(|(engine, _)| *engine == number).expect("one that runs");
@@ -136,12 +138,12 @@ async fn a_hundred_containers_come_and_go_on_three_engines_and_leave_nothing() {
             }
         });
     });
-    holds_what_runs(&docker, &[]).await;
+    wait_for_matching_state(&docker, &[]).await;
     for (host, before) in before.iter().enumerate() {
         let now = used(&docker, host).await;
         assert_eq!(now, *before, "addresses in use as h{} sees them", host + 1);
     }
-    eventually("resolvers have no more open than before", async || {
+    eventually("resolvers have no more open files than before", async || {
         files().iter().zip(&resolvers).all(|(now, before)| now <= before).then_some(())
     })
     .await;

@@ -56,7 +56,7 @@ async fn cluster(networks: &[&str]) -> Docker {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_engines_first_network_answers_from_the_first_instruction_on() {
+async fn dns_follows_the_engines_network_order_from_container_start() {
     let mut docker = cluster(&["backend", "proxy"]).await;
     let (near, far) = (&docker.engines[0], &docker.engines[1]);
     near.docker(&["network", "create", "own"]).line();
@@ -82,7 +82,7 @@ async fn the_engines_first_network_answers_from_the_first_instruction_on() {
     wait_for(&app, "db.proxy", &[service]).await;
     assert_eq!(lookup(&app, "db"), backend);
 
-    // An engine that boots starts containers before it responds on its API socket.
+    // A booting engine starts containers before it responds on its API socket.
     let socket = engine_socket(&docker.testbed.hosts[0]);
     docker.testbed.hosts[0].kill();
     std::fs::rename(&socket, socket.with_extension("real")).unwrap();

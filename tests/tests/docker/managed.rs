@@ -1,4 +1,4 @@
-//! Engines in no Swarm, each with Weft as its managed plugin.
+//! Standalone engines (no Swarm), each with Weft as a managed plugin.
 
 use weft_api::control::CheckStatus;
 use weft_tests::testbed::lookup::{Client, SERVER};
@@ -7,10 +7,10 @@ use weft_tests::testbed::{Docker, PATIENCE, eventually};
 const NETWORK: &str = "blue";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn containers_of_engines_alone_reach_each_other_by_the_managed_plugin() {
+async fn managed_plugin_connects_containers_of_standalone_engines() {
     let docker = Docker::managed(2).await;
     for engine in &docker.engines {
-        // An engine knows a managed plugin by its whole name.
+        // The engine needs a managed plugin's full name, including the tag.
         let create = ["network", "create", "--driver", "weft:latest"];
         let ipam = ["--ipam-driver", "weft:latest", "--ipam-opt", "network=blue", "--ipv6"];
         engine.docker(&[&create[..], &ipam, &[NETWORK]].concat()).line();
@@ -25,7 +25,7 @@ async fn containers_of_engines_alone_reach_each_other_by_the_managed_plugin() {
     far.sandbox().reaches(&near.addresses(NETWORK)).await;
     let client = Client::inside(near.sandbox().namespace(), SERVER, None).expect("a socket");
     let finds = async || {
-        eventually("it finds the other by name", async || {
+        eventually("`far` resolves to the remote container", async || {
             let answer = client.ask("far", PATIENCE).expect("a query")?;
             far.addresses(NETWORK).starts_with(&answer.addresses).then_some(())?;
             (!answer.addresses.is_empty()).then_some(())
@@ -33,7 +33,7 @@ async fn containers_of_engines_alone_reach_each_other_by_the_managed_plugin() {
         .await;
     };
     finds().await;
-    // A plugin that is killed is started again, and containers do not notice.
+    // The engine restarts a killed plugin, and containers are not affected.
     let ping = near.sandbox().stream_to(far.addresses(NETWORK)[0]);
     docker.engines[0].kill_plugin();
     docker.agents_know(2).await;

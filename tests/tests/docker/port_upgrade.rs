@@ -1,6 +1,7 @@
 //! Connections through the host survive an upgrade and a rollback of the agent.
 //!
-//! `WEFT_BEFORE` names the program of the other release. Without it, the agent is only restarted.
+//! `WEFT_BEFORE` is the path of the other release's binary. Without it, the agent is only
+//! restarted.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};

@@ -1,4 +1,4 @@
-//! Services of a Swarm with the virtual address that they have by default.
+//! Swarm services with a virtual IP (VIP), the default endpoint mode.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,14 +18,14 @@ fn create(docker: &Docker, more: &[&str]) {
     docker.engines[0].docker(&[&service[..], more, &tasks].concat()).done();
 }
 
-/// The address that the service has, as its containers look it up.
+/// Resolves the service's VIP from inside a container.
 fn virtual_address(client: &Container) -> IpAddr {
     let found = client.exec(&["nslookup", "-type=a", SERVICE]);
     let last = found.lines().rev().find_map(|line| line.strip_prefix("Address: "));
     last.and_then(|address| address.trim().parse().ok()).unwrap_or_else(|| panic!("{found}"))
 }
 
-/// What its server says that it is called.
+/// The name that the container's test server returns: its short id.
 fn name(container: &Container) -> String {
     container.id.chars().take(12).collect()
 }
@@ -35,7 +35,7 @@ fn own_address(container: &Container) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_virtual_address_leads_to_all_tasks_and_scaling_loses_no_connection() {
+async fn vip_reaches_all_tasks_and_scaling_loses_no_connection() {
     let docker = Docker::swarm(2).await;
     create(&docker, &[]);
     let guests: Vec<Container> =
@@ -47,7 +47,7 @@ async fn a_virtual_address_leads_to_all_tasks_and_scaling_loses_no_connection() 
         tasks.iter().map(|(_, task)| name(task)).collect::<BTreeSet<String>>()
     };
     assert!(tasks.iter().all(|(_, task)| !task.addresses(NETWORK).contains(&address)));
-    // Each task reaches all, itself as well.
+    // Each task reaches every task, including itself.
     let clients = guests.iter().chain(tasks.iter().map(|(_, task)| task));
     for client in clients {
         let (caller, own) = (Caller::inside(client.sandbox().namespace()), own_address(client));
@@ -77,7 +77,7 @@ async fn a_virtual_address_leads_to_all_tasks_and_scaling_loses_no_connection() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_virtual_address_goes_on_without_an_agent_and_leads_to_no_dead_host() {
+async fn vip_works_without_the_agent_and_skips_failed_hosts() {
     let docker = Docker::swarm(2).await;
     create(&docker, &[]);
     let guest = docker.engines[0].run(&["--network", NETWORK]);
@@ -96,13 +96,13 @@ async fn a_virtual_address_goes_on_without_an_agent_and_leads_to_no_dead_host() 
     let calls = caller().goes_on(address);
     docker.engines[0].kill_plugin();
     answers(&[0, 1]).await;
-    // The engine starts it again.
+    // The engine restarts the plugin.
     docker.agents_know(2).await;
     answers(&[0, 1]).await;
     calls.all_succeeded();
 
     docker.testbed.cut(&[Cut::Both(1)]);
-    eventually("the host is held for dead", async || {
+    eventually("the host is marked as failed", async || {
         let members = docker.testbed.hosts[0].client.members().await.ok()?;
         members.iter().any(|member| member.state == MemberState::Failed).then_some(())
     })
@@ -117,15 +117,15 @@ async fn a_virtual_address_goes_on_without_an_agent_and_leads_to_no_dead_host() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_that_gets_a_virtual_address_later_is_reached_at_all_its_tasks() {
+async fn vip_added_to_an_existing_service_reaches_all_tasks() {
     let docker = Docker::swarm(2).await;
     create(&docker, &["--endpoint-mode", "dnsrr"]);
     let update = ["service", "update", "--quiet", "--endpoint-mode", "vip", "--force", SERVICE];
     docker.engines[0].docker(&update).done();
     let guest = docker.engines[0].run(&["--network", NETWORK]);
     let format = "{{(index .Endpoint.VirtualIPs 0).Addr}}";
-    let told = docker.engines[0].docker(&["service", "inspect", "--format", format, SERVICE]);
-    let address = told.line().parse::<ipnetwork::IpNetwork>().expect("an address").ip();
+    let inspected = docker.engines[0].docker(&["service", "inspect", "--format", format, SERVICE]);
+    let address = inspected.line().parse::<ipnetwork::IpNetwork>().expect("an address").ip();
     let caller = Caller::inside(guest.sandbox().namespace());
     let all_answer = async || (caller.calls(address, 40).ok()?.0.len() == 4).then_some(());
     eventually("all tasks answer", all_answer).await;

@@ -1,4 +1,4 @@
-//! Real engines that are in no Swarm, each beside an agent.
+//! Real standalone engines (no Swarm), each with an agent on its host.
 
 mod another_ipam;
 mod compose;

@@ -12,11 +12,11 @@ use weft_tests::testbed::{
 
 const NETWORK: &str = "blue";
 const SERVICE: &str = "web";
-/// A Swarm elects a new leader after ten seconds and more, which then gives a node that it has not
-/// heard of half a minute.
+/// A Swarm takes ten seconds or more to elect a new leader, which then waits 30 seconds for an
+/// unresponsive node.
 const FAILOVER: Duration = Duration::from_secs(150);
 
-/// A Swarm knows a managed plugin by its whole name alone.
+/// A Swarm needs a managed plugin's full name, including the tag.
 fn create_network(docker: &Docker, leader: usize) {
     let create = ["network", "create", "--driver", "weft:latest", "--ipam-driver", "weft:latest"];
     let rest = ["--ipam-opt", "network=blue", "--attachable", NETWORK];
@@ -32,9 +32,9 @@ fn addresses(tasks: &[(usize, Container)]) -> Vec<IpAddr> {
     tasks.iter().flat_map(|(_, task)| task.addresses(NETWORK)).collect()
 }
 
-/// Waits until so many tasks run, checks that all have addresses of their own, and that each
-/// reaches all others; returns them.
-async fn are_well(docker: &Docker, replicas: usize) -> Vec<(usize, Container)> {
+/// Waits until `replicas` tasks run, checks that they have distinct addresses and reach each other,
+/// and returns them.
+async fn connected_tasks(docker: &Docker, replicas: usize) -> Vec<(usize, Container)> {
     let tasks = eventually_within(FAILOVER, &format!("{replicas} tasks run"), async || {
         let tasks = docker.tasks(SERVICE);
         (tasks.len() == replicas).then_some(tasks)
@@ -49,8 +49,8 @@ async fn are_well(docker: &Docker, replicas: usize) -> Vec<(usize, Container)> {
     tasks
 }
 
-/// Lets a host that is in the cluster and in no Swarm look the service up.
-async fn a_host_outside_finds(docker: &mut Docker, tasks: &[IpAddr]) {
+/// Resolves the service from a host that is in the Weft cluster but not in the Swarm.
+async fn resolve_outside_swarm(docker: &mut Docker, tasks: &[IpAddr]) {
     let outside = docker.testbed.add_host().await;
     docker.testbed.hosts[outside].start(&[]);
     docker.testbed.hosts[outside].answers().await;
@@ -71,29 +71,29 @@ async fn a_service_is_scaled_updated_drained_and_removed_and_leaves_nothing() {
     let mut docker = Docker::swarm(3).await;
     create_network(&docker, 0);
     docker.engines[0].create_service(&["--name", SERVICE, "--network", NETWORK, "--replicas", "3"]);
-    let tasks = are_well(&docker, 3).await;
+    let tasks = connected_tasks(&docker, 3).await;
     let engines: BTreeSet<_> = tasks.iter().map(|(engine, _)| *engine).collect();
     assert_eq!(engines.len(), 3, "one on each engine");
-    // A container of any engine takes part, as the network is attachable.
+    // The network is attachable, so a standalone container on any engine can join it.
     let guest = docker.engines[2].run(&["--network", NETWORK]);
     guest.sandbox().reaches(&addresses(&tasks)).await;
-    a_host_outside_finds(&mut docker, &addresses(&tasks)).await;
+    resolve_outside_swarm(&mut docker, &addresses(&tasks)).await;
     docker.engines[0].docker(&["service", "scale", "--detach=false", "web=7"]).done();
-    let before = are_well(&docker, 7).await;
+    let before = connected_tasks(&docker, 7).await;
     let kept = addresses(&tasks);
-    assert!(kept.iter().all(|one| addresses(&before).contains(one)), "who runs keeps his address");
+    assert!(kept.iter().all(|one| addresses(&before).contains(one)), "tasks keep their addresses");
     docker.engines[0].docker(&["service", "scale", "--detach=false", "web=3"]).done();
-    are_well(&docker, 3).await;
+    connected_tasks(&docker, 3).await;
     let rolling = ["--force", "--update-parallelism", "1", "--update-monitor", "500ms"];
     update(&docker, 0, &rolling);
-    let updated = are_well(&docker, 3).await;
+    let updated = connected_tasks(&docker, 3).await;
     assert!(updated.iter().all(|(_, task)| before.iter().all(|(_, old)| old.id != task.id)));
     docker.engines[0].docker(&["node", "update", "--availability", "drain", "h2"]).done();
     eventually("the tasks of the drained node are elsewhere", async || {
         docker.engines[1].tasks(SERVICE).is_empty().then_some(())
     })
     .await;
-    guest.sandbox().reaches(&addresses(&are_well(&docker, 3).await)).await;
+    guest.sandbox().reaches(&addresses(&connected_tasks(&docker, 3).await)).await;
     eventually("nothing of the network is on the drained node", async || {
         docker.testbed.hosts[1].kernel().await.pins.is_empty().then_some(())
     })
@@ -111,35 +111,35 @@ async fn a_service_is_scaled_updated_drained_and_removed_and_leaves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tasks_keep_addresses_and_traffic_when_the_leader_is_killed_and_new_ones_get_free_ones() {
+async fn leader_failover_keeps_addresses_and_traffic_and_allocates_no_duplicates() {
     let mut docker = Docker::swarm(3).await;
     create_network(&docker, 0);
     docker.engines[0].create_service(&["--name", SERVICE, "--network", NETWORK, "--replicas", "6"]);
-    let tasks = are_well(&docker, 6).await;
+    let tasks = connected_tasks(&docker, 6).await;
     let (of_leader, of_others): (Vec<_>, Vec<_>) =
         tasks.into_iter().partition(|(engine, _)| *engine == 0);
     let kept = addresses(&of_others);
     let ping = of_others[0].1.sandbox().stream_to(*kept.last().expect("an address"));
     docker.engines[0].kill();
     docker.engines[0].kill_plugin();
-    // A node that is gone loses its tasks to the others. Its containers run on, and with them
-    // their addresses stay in use.
-    let tasks = are_well(&docker, 6).await;
+    // The Swarm reschedules the failed node's tasks. Its containers keep running, so their
+    // addresses stay in use.
+    let tasks = connected_tasks(&docker, 6).await;
     let now = addresses(&tasks);
     assert!(kept.iter().all(|one| now.contains(one)), "{kept:?} are among {now:?}");
     docker.engines[1].docker(&["service", "scale", "--detach=false", "web=9"]).done();
-    are_well(&docker, 9).await;
+    connected_tasks(&docker, 9).await;
     ping.lost_nothing().await;
     docker.engines[0].start(&[]);
     docker.engines[0].answers().await;
     docker.agents_know(3).await;
-    eventually("the engine that is back ends what it ran", async || {
+    eventually("the restarted engine stops its old tasks", async || {
         let left = of_leader.iter().filter(|(_, task)| task.runs()).count();
         (left == 0).then_some(())
     })
     .await;
     docker.engines[1].docker(&["service", "scale", "--detach=false", "web=12"]).done();
-    are_well(&docker, 12).await;
+    connected_tasks(&docker, 12).await;
     let network = docker.testbed.hosts[0].client.network(NETWORK, Detail::Plain).await;
     docker.engines[1].docker(&["service", "rm", SERVICE]).done();
     eventually("the network is removed", async || {
@@ -151,7 +151,7 @@ async fn tasks_keep_addresses_and_traffic_when_the_leader_is_killed_and_new_ones
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn traffic_goes_on_when_the_managed_plugin_is_killed_and_when_it_is_disabled_and_enabled() {
+async fn traffic_continues_when_the_managed_plugin_is_killed_or_disabled() {
     let docker = Docker::swarm(2).await;
     create_network(&docker, 0);
     let near = docker.engines[0].run(&["--network", NETWORK]);
@@ -160,7 +160,7 @@ async fn traffic_goes_on_when_the_managed_plugin_is_killed_and_when_it_is_disabl
     let ping = near.sandbox().stream_to(far.addresses(NETWORK)[0]);
     let before = docker.testbed.hosts[0].kernel().await;
     docker.engines[0].kill_plugin();
-    // The engine starts it again.
+    // The engine restarts the plugin.
     docker.agents_know(2).await;
     let fresh = docker.engines[0].run(&["--network", NETWORK]);
     far.sandbox().reaches(&fresh.addresses(NETWORK)).await;
@@ -177,7 +177,7 @@ async fn traffic_goes_on_when_the_managed_plugin_is_killed_and_when_it_is_disabl
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_fixed_address_is_one_containers_in_the_whole_swarm_until_it_ends() {
+async fn a_fixed_address_is_exclusive_in_the_swarm_until_released() {
     let docker = Docker::swarm(2).await;
     let create = ["network", "create", "--driver", "weft:latest", "--ipam-driver", "weft:latest"];
     let rest = ["--subnet", "10.78.0.0/24", "--attachable", NETWORK];
@@ -186,16 +186,17 @@ async fn one_fixed_address_is_one_containers_in_the_whole_swarm_until_it_ends() 
     let holder = docker.engines[0].run(&fixed);
     let address: IpAddr = "10.78.0.9".parse().expect("an address");
     assert_eq!(holder.addresses(NETWORK), [address]);
-    // One that is restarted comes back for it while the Swarm still ends what it had it for.
+    // A restarted container requests its address while the Swarm is still releasing the previous
+    // attachment.
     docker.engines[0].docker(&["restart", "--time", "0", &holder.id]).done();
     assert_eq!(holder.addresses(NETWORK), [address]);
-    // The leader does not allocate it, and the engine gives up waiting.
+    // The leader does not allocate the address, and the engine times out.
     for engine in [1, 0] {
         let run = ["run", "--pull", "never", "--detach"];
         let refused = docker.engines[engine].docker(&[&run[..], &fixed, &[IMAGE]].concat());
         refused.refuses(&["attaching to network failed"]);
     }
-    // Nor did the end of those free it.
+    // Cleaning up the failed attachments did not release the address.
     let guests: Vec<_> = (0..3).map(|_| docker.engines[1].run(&["--network", NETWORK])).collect();
     for guest in &guests {
         assert_ne!(guest.addresses(NETWORK), [address]);
@@ -216,30 +217,31 @@ async fn one_fixed_address_is_one_containers_in_the_whole_swarm_until_it_ends() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_network_and_its_service_are_made_again_at_once_under_their_names() {
+async fn network_and_service_can_be_recreated_immediately() {
     let docker = Docker::swarm(2).await;
     let service = ["--name", SERVICE, "--network", NETWORK, "--replicas", "4"];
     create_network(&docker, 0);
     docker.engines[0].create_service(&service);
-    are_well(&docker, 4).await;
+    connected_tasks(&docker, 4).await;
     let of_cluster = async || docker.testbed.hosts[0].client.network(NETWORK, Detail::Plain).await;
     let before = of_cluster().await.expect("the network").id;
     docker.engines[0].docker(&["service", "rm", SERVICE]).done();
-    // As `docker stack deploy` does, with what `docker stack rm` does not wait for.
+    // Like `docker stack deploy` right after `docker stack rm`, which does not wait for the
+    // removal.
     eventually("the network is removed", async || {
         let removed = docker.engines[0].docker(&["network", "rm", NETWORK]);
         (removed.code == 0).then_some(())
     })
     .await;
-    // The engine itself has the old one until its own tasks have stopped.
+    // The engine keeps the old network until its local tasks have stopped.
     let create = ["network", "create", "--driver", "weft:latest", "--ipam-driver", "weft:latest"];
     let create = [&create[..], &["--ipam-opt", "network=blue", NETWORK]].concat();
-    eventually("the engine has room for the name", async || {
+    eventually("the network name is free on the engine", async || {
         (docker.engines[0].docker(&create).code == 0).then_some(())
     })
     .await;
     docker.engines[0].create_service(&service);
-    are_well(&docker, 4).await;
+    connected_tasks(&docker, 4).await;
     assert_ne!(of_cluster().await.expect("the network").id, before);
 }
 
@@ -249,14 +251,14 @@ async fn a_swarm_whose_engines_are_upgraded_one_by_one_keeps_its_network() {
     let mut docker = Docker::swarm_of(3, &steps.remove(0)).await;
     create_network(&docker, 0);
     docker.engines[0].create_service(&["--name", SERVICE, "--network", NETWORK, "--replicas", "3"]);
-    are_well(&docker, 3).await;
+    connected_tasks(&docker, 3).await;
     let of_cluster = async || docker.testbed.hosts[0].client.network(NETWORK, Detail::Plain).await;
     let before = of_cluster().await.expect("the network");
-    // Its engine starts it again, and not the Swarm.
+    // The engine restarts this container, not the Swarm.
     let guest = docker.engines[2].run(&["--network", NETWORK, "--restart", "always"]);
     for (step, host) in steps.iter().flat_map(|step| [2, 1, 0].map(|host| (step, host))) {
-        // One that ends in good order gives its networks back. One that does not asks for them
-        // again in the words of its new version.
+        // An engine that shuts down cleanly releases its networks. A killed engine requests them
+        // again, with the calls of its new version.
         if host == 2 {
             docker.engines[host].kill()
         } else {
@@ -264,15 +266,15 @@ async fn a_swarm_whose_engines_are_upgraded_one_by_one_keeps_its_network() {
         }
         docker.upgrade(host, step).await;
         docker.agents_know(3).await;
-        let tasks = are_well(&docker, 3).await;
+        let tasks = connected_tasks(&docker, 3).await;
         eventually("the guest runs", async || guest.runs().then_some(())).await;
         guest.sandbox().reaches(&addresses(&tasks)).await;
     }
     let of_cluster = async || docker.testbed.hosts[0].client.network(NETWORK, Detail::Plain).await;
     assert_eq!(of_cluster().await.expect("the network").id, before.id);
-    // A task on each engine, also where one has moved away from.
+    // Puts a task on every engine, including those whose tasks were rescheduled.
     update(&docker, 0, &["--force", "--replicas", "6"]);
-    let tasks = are_well(&docker, 6).await;
+    let tasks = connected_tasks(&docker, 6).await;
     guest.sandbox().reaches(&addresses(&tasks)).await;
     guest.remove();
     docker.engines[0].docker(&["service", "rm", SERVICE]).done();

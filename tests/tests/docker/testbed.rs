@@ -1,5 +1,5 @@
-//! The testbed with real engines, tried with the engine's own networks: a suite on it that fails
-//! fails because of Weft.
+//! Tests the Docker testbed with the engine's own networks, so that failures in other suites can be
+//! attributed to Weft.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -35,7 +35,8 @@ async fn engines_run_side_by_side_and_containers_outlive_a_killed_one_with_live_
     }
 }
 
-/// An empty cgroup that no testbed made: as an engine has one before its first process is there.
+/// An empty cgroup that does not belong to the testbed, like an engine's cgroup before its first
+/// process starts.
 struct Bystander(PathBuf);
 
 impl Bystander {
@@ -51,14 +52,14 @@ impl Bystander {
 
 impl Drop for Bystander {
     fn drop(&mut self) {
-        // A drop has nobody to tell.
+        // `drop` cannot return an error.
         let _ = fs::remove_dir(&self.0);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_ends_leaves_the_cgroups_of_others() {
+async fn host_teardown_keeps_unrelated_cgroups() {
     let bystander = Bystander::make();
     drop(Docker::hosts(1).await);
-    assert!(bystander.0.exists(), "a host without plugins has taken all empty cgroups along");
+    assert!(bystander.0.exists(), "the host's teardown removed an unrelated cgroup");
 }

@@ -1,9 +1,9 @@
-//! A real containerd, and the plugin where `weft cni install` put it: `ctr run --cni`.
+//! A real containerd runs `ctr run --cni` with the plugin that `weft cni install` installed.
 
 use weft_api::control::EndpointResource;
 use weft_tests::testbed::{Containerds, Sandbox, eventually};
 
-/// Two hosts on which an operator installed the plugin, for a network that nobody made yet.
+/// Two hosts with the plugin installed, configured for a network that does not exist yet.
 async fn installed() -> Containerds {
     let containerds = Containerds::cluster(2).await;
     for runtime in containerds.iter() {
@@ -12,7 +12,7 @@ async fn installed() -> Containerds {
     containerds
 }
 
-/// The endpoint of a host's container, which has its addresses inside.
+/// Returns a container's endpoint, which includes its addresses.
 async fn endpoint_of(containerds: &Containerds, host: usize, name: &str) -> EndpointResource {
     let id = containerds[host].container_id(name);
     let attached = containerds.testbed.hosts[host].client.attachments(Some("blue")).await;
@@ -40,14 +40,14 @@ async fn containers_of_two_runtimes_reach_each_other_and_leave_nothing() {
     near.reaches(&there).await;
     far.reaches(&here).await;
 
-    // One that ends by itself is taken off by the runtime.
+    // The runtime detaches a container that exits on its own.
     let address = here[0].to_string();
     let ran = containerds.run_to_end(1, "brief", &["/bin/ping", "-c", "1", "-w", "10", &address]);
     ran.done();
     let left = containerds.testbed.hosts[1].client.attachments(None).await.expect("a list");
     assert_eq!(left.len(), 1, "{left:?}");
 
-    // `ctr` ends no attachment of a container that it did not wait for: an operator does.
+    // `ctr` does not detach a container that it did not wait for, so the operator has to.
     drop((near, far));
     containerds[0].remove("near").await;
     containerds[1].remove("far").await;

@@ -1,5 +1,5 @@
-//! Metrics of real agents: what a scrape says is true, `promtool` has nothing to add, and nobody
-//! may ask where it was not configured.
+//! Metrics of real agents: scraped values are accurate, `promtool` accepts them, and they are
+//! served only where configured.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -14,10 +14,10 @@ use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::{Host, Testbed, Underlay, addresses, eventually, with_subnets};
 
 const AT: &str = "127.0.0.1:9464";
-/// Bytes of a packet that fills an endpoint's MTU.
+/// The size in bytes of a packet that fills an endpoint's MTU.
 const FULL: u32 = 1450;
 
-/// Asks over a stream, and returns status and body.
+/// Sends an HTTP request over a stream, and returns the status and body.
 fn ask(mut stream: impl Read + Write, request: &str) -> (u16, String) {
     let request = format!("{request} HTTP/1.1\r\nHost: weft\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).expect("a request");
@@ -25,12 +25,12 @@ fn ask(mut stream: impl Read + Write, request: &str) -> (u16, String) {
     stream.read_to_string(&mut answer).expect("an answer");
     let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
-    // It fits into one piece, or comes with the length of each.
+    // This parser does not decode chunked responses.
     assert!(!head.to_lowercase().contains("chunked"), "{head}");
     (status.expect("a status"), body.to_owned())
 }
 
-/// Asks at the address of the host's own loopback interface.
+/// Sends a request to the metrics address on the host's loopback interface.
 fn ask_address(host: &Host, request: &str) -> (u16, String) {
     let ask = || ask(TcpStream::connect(AT).expect("somebody listens"), request);
     run_in(&host.namespace, ask).expect("the namespace")
@@ -42,14 +42,14 @@ fn scrape(host: &Host) -> String {
     page
 }
 
-/// Returns the value of a metric, by its name and labels as they stand on the page.
+/// Returns a sample's value. `metric` is the name and labels exactly as the scrape prints them.
 fn value(page: &str, metric: &str) -> f64 {
     let found = page.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '));
     let found = found.unwrap_or_else(|| panic!("no `{metric}` in {page}"));
     found.parse().expect("a number")
 }
 
-/// Runs `promtool`, which has to find nothing wrong.
+/// Runs `promtool`, and asserts that it reports no problem.
 fn promtool(arguments: &[&str], directory: &Path, input: &str) {
     let mut child = Command::new("promtool")
         .args(arguments)
@@ -67,13 +67,13 @@ fn promtool(arguments: &[&str], directory: &Path, input: &str) {
     assert!(output.status.success() && said.is_empty(), "{arguments:?}: {output:?}");
 }
 
-/// The names that a page has, each with its kind.
+/// The name and type of each metric in a scrape.
 fn names(page: &str) -> BTreeSet<(String, String)> {
     let types = page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
     types.map(|(name, kind)| (name.to_owned(), kind.to_owned())).collect()
 }
 
-/// The labels that a metric has on a page.
+/// The label names of a metric in a scrape.
 fn labels_of(page: &str, name: &str) -> BTreeSet<String> {
     let parts = ["", "_bucket", "_sum", "_count"].map(|part| format!("{name}{part}"));
     let samples = page.lines().filter_map(|line| line.split_once('{'));
@@ -105,7 +105,7 @@ fn same_pool(pool: &IpamPool) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scrape_tells_what_is_true_and_promtool_has_nothing_to_add() {
+async fn scraped_metrics_are_accurate_and_pass_promtool() {
     let mut testbed = Testbed::new(Underlay::V4).await;
     for _ in 0..3 {
         testbed.add_host().await;
@@ -119,7 +119,7 @@ async fn a_scrape_tells_what_is_true_and_promtool_has_nothing_to_add() {
         host.answers().await;
     }
     let one = &testbed.hosts[0];
-    // In no cluster there is little to say, and it is said.
+    // A node that is not in a cluster serves metrics too.
     let page = scrape(one);
     assert_eq!(value(&page, r#"weft_node_state{state="none"}"#), 1.0);
     promtool(&["check", "metrics"], Path::new("/"), &page);
@@ -143,7 +143,7 @@ async fn a_scrape_tells_what_is_true_and_promtool_has_nothing_to_add() {
         web.reaches_in_full(&addresses(&db), FULL).await;
     }
     let page = scrape(one);
-    // Packets take one path or the other.
+    // Packets take either the eBPF fast path or the bridge path, so sum both.
     let by_both = |page: &str, metric: &str| {
         let of_blue = page.lines().filter(|line| {
             line.starts_with(&format!("{metric}{{")) && line.contains(r#"network="blue""#)
@@ -152,13 +152,13 @@ async fn a_scrape_tells_what_is_true_and_promtool_has_nothing_to_add() {
         values.sum::<f64>()
     };
     let grown = |metric: &str| by_both(&page, metric) - by_both(&before, metric);
-    for way in ["sent", "received"] {
-        let bytes = grown(&format!("weft_tunnel_{way}_bytes_total"));
-        let packets = grown(&format!("weft_tunnel_{way}_packets_total"));
-        assert!(packets >= 20.0, "{packets} {way}");
-        // A frame is 14 bytes larger than its packet. Small ones are between them.
+    for direction in ["sent", "received"] {
+        let bytes = grown(&format!("weft_tunnel_{direction}_bytes_total"));
+        let packets = grown(&format!("weft_tunnel_{direction}_packets_total"));
+        assert!(packets >= 20.0, "{packets} {direction}");
+        // A frame is 14 bytes larger than its packet. The margin allows for other small packets.
         let frames = 20.0 * f64::from(FULL + 14);
-        assert!((frames..frames * 1.2).contains(&bytes), "{bytes} bytes {way}, and not {frames}");
+        assert!((frames..frames * 1.2).contains(&bytes), "{bytes} bytes {direction}, and not {frames}");
     }
     assert_eq!(value(&page, r#"weft_members{state="alive"}"#), 3.0);
     assert_eq!(value(&page, r#"weft_node_state{state="ready"}"#), 1.0);
@@ -173,12 +173,12 @@ async fn a_scrape_tells_what_is_true_and_promtool_has_nothing_to_add() {
     assert_eq!(pool.used, 2, "the gateway and one endpoint: {pool:?}");
     for (state, count) in [("used", pool.used), ("free", pool.free), ("resting", pool.resting)] {
         let labels = format!(r#"network="blue",pool="10.71.0.0/24",state="{state}""#);
-        let told = value(&page, &format!("weft_pool_addresses{{{labels}}}"));
-        assert_eq!(told, f64::from(u32::try_from(count).expect("a small pool")), "{state}");
+        let reported = value(&page, &format!("weft_pool_addresses{{{labels}}}"));
+        assert_eq!(reported, f64::from(u32::try_from(count).expect("a small pool")), "{state}");
     }
     promtool(&["check", "metrics"], Path::new("/"), &page);
 
-    // All metrics that are documented are there, but for those of networks that are not.
+    // The scrape has every documented metric, except those of encrypted networks.
     let kind = |kind| match kind {
         Kind::Counter => "counter",
         Kind::Gauge => "gauge",
@@ -196,8 +196,8 @@ async fn a_scrape_tells_what_is_true_and_promtool_has_nothing_to_add() {
         assert!(!is_there || *labels == labels_of(&page, family.name), "{}", family.name);
     }
 
-    // Members are probed, and what was written is confirmed, a moment later.
-    eventually("round trips and the spread of writes are told", async || {
+    // Probes and write acknowledgements take a moment.
+    eventually("round-trip and write propagation times are reported", async || {
         let page = scrape(one);
         let trips = value(&page, "weft_probe_round_trip_seconds_count");
         let writes = value(&page, "weft_write_spread_seconds_count");
@@ -205,7 +205,7 @@ async fn a_scrape_tells_what_is_true_and_promtool_has_nothing_to_add() {
     })
     .await;
 
-    // The socket says the same of its host, and nobody is told anything else there.
+    // The Unix socket serves its own host's metrics. Neither listener serves anything else.
     let ask_socket = |request| ask(UnixStream::connect(&socket).expect("it listens"), request);
     let (status, page) = ask_socket("GET /metrics");
     assert_eq!(status, 200);
@@ -215,28 +215,28 @@ async fn a_scrape_tells_what_is_true_and_promtool_has_nothing_to_add() {
     assert_eq!(ask_address(one, "GET /cluster/token").0, 404);
     assert_eq!(ask_address(one, "POST /metrics").0, 405);
 
-    // Who was told nothing of metrics listens for gossip alone.
+    // An agent without `--metrics` listens only on the gossip port.
     assert_eq!(listening(two), listening(three), "a socket is no port");
     assert_eq!(listening(three).len(), 1);
     assert_eq!(listening(one).len(), 2);
     testbed.ends_clean().await;
 }
 
-/// What a host has counted of `h2`.
+/// Returns one of the host's counters for peer `h2`.
 fn of_peer(host: &Host, what: &str) -> f64 {
     value(&scrape(host), &format!(r#"weft_peer_{what}_total{{peer="h2"}}"#))
 }
 
-fn dropped(host: &Host, way: &str) -> f64 {
-    let metric = format!(r#"weft_peer_dropped_packets_total{{peer="h2",direction="{way}"}}"#);
+fn dropped(host: &Host, direction: &str) -> f64 {
+    let metric = format!(r#"weft_peer_dropped_packets_total{{peer="h2",direction="{direction}"}}"#);
     value(&scrape(host), &metric)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_packet_is_counted_once_for_its_peer_by_either_way() {
+async fn each_packet_is_counted_once_per_peer_on_both_paths() {
     for underlay in [Underlay::V4, Underlay::V6] {
-        for shortcut in [true, false] {
-            let config = format!("metrics = \"{AT}\"\nshortcut = {shortcut}\n");
+        for fast_path in [true, false] {
+            let config = format!("metrics = \"{AT}\"\nshortcut = {fast_path}\n");
             let testbed = Testbed::configured_on(underlay, 2, &config).await;
             let one = &testbed.hosts[0];
             one.client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
@@ -244,8 +244,8 @@ async fn each_packet_is_counted_once_for_its_peer_by_either_way() {
             let (_db, db) = testbed.attach(1, "blue", "db").await;
             web.reaches(&addresses(&db)).await;
             let all = ["sent_packets", "sent_bytes", "received_packets", "received_bytes"];
-            // Pings that were under way are counted as well; probes are not.
-            eventually(&format!("ten are ten: {underlay:?}, {config}"), async || {
+            // Retry, because earlier pings still in flight are counted too. Probes are not counted.
+            eventually(&format!("ten pings are counted: {underlay:?}, {config}"), async || {
                 let before = all.map(|what| of_peer(one, what));
                 for _ in 0..10 {
                     web.reaches_in_full(&addresses(&db), 1000).await;
@@ -262,7 +262,7 @@ async fn each_packet_is_counted_once_for_its_peer_by_either_way() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_firewall_drops_is_counted_for_its_peer_and_outlasts_a_flush() {
+async fn firewall_drops_are_counted_per_peer_and_survive_a_flush() {
     let config = format!("metrics = \"{AT}\"\nshortcut = false\n");
     let mut testbed = Testbed::configured(2, &config).await;
     let one = &testbed.hosts[0];
@@ -270,30 +270,30 @@ async fn what_a_firewall_drops_is_counted_for_its_peer_and_outlasts_a_flush() {
     let (web, _) = testbed.attach(0, "blue", "web").await;
     let (_db, db) = testbed.attach(1, "blue", "db").await;
     web.reaches(&addresses(&db)).await;
-    assert!(!one.kernel().await.tables.contains("weft-peers"), "nobody has asked");
+    assert!(!one.kernel().await.tables.contains("weft-peers"), "no scrape yet");
     let _pings = web.stream_to(addresses(&db)[0]);
-    for (hook, way) in [("input", "received"), ("output", "sent")] {
-        assert_eq!(dropped(one, way), 0.0);
+    for (hook, direction) in [("input", "received"), ("output", "sent")] {
+        assert_eq!(dropped(one, direction), 0.0);
         let chain = format!("type filter hook {hook} priority 0; udp dport 4789 drop;");
         one.run("nft", &[&format!("add table inet wall {{ chain shut {{ {chain} }}; }}")]);
-        eventually("drops are counted", async || (dropped(one, way) >= 5.0).then_some(())).await;
-        // People save their rules and load them again.
+        eventually("drops are counted", async || (dropped(one, direction) >= 5.0).then_some(())).await;
+        // Operators save and reload their rulesets, so the listing must be valid input.
         one.run("bash", &["-c", "nft list table inet weft-peers | nft --check --file -"]);
         one.run("nft", &["flush ruleset"]);
-        assert!(dropped(one, way) >= 5.0);
+        assert!(dropped(one, direction) >= 5.0);
     }
     let one = &mut testbed.hosts[0];
     let counts = async |host: &Host| host.kernel().await.tables.contains("weft-peers");
     one.kill();
     assert!(counts(one).await);
     one.start(&["--metrics", AT]);
-    eventually("what it left is taken away", async || (!counts(one).await).then_some(())).await;
+    eventually("the leftover table is removed", async || (!counts(one).await).then_some(())).await;
     scrape(one);
     one.stop();
     assert!(!counts(one).await);
 }
 
-/// The TCP ports that are open in a host's namespace (proc_net(5): state 0A).
+/// The listening TCP ports in a host's namespace (proc_net(5): state 0A).
 fn listening(host: &Host) -> BTreeSet<String> {
     let table = |family| {
         let path = format!("/proc/{}/net/{family}", host.process_id());
@@ -306,7 +306,7 @@ fn listening(host: &Host) -> BTreeSet<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_place_that_is_taken_is_named() {
+async fn metrics_address_in_use_is_reported() {
     let mut testbed = Testbed::new(Underlay::V4).await;
     let host = testbed.add_host().await;
     let _taken = run_in(&testbed.hosts[host].namespace, || std::net::TcpListener::bind(AT));
@@ -321,14 +321,14 @@ async fn a_place_that_is_taken_is_named() {
     assert_eq!(std::fs::read_to_string(&file).expect("the file"), "mine");
 }
 
-/// Every word that begins like a metric.
+/// Returns every word that starts with `weft_`.
 fn named(text: &str) -> BTreeSet<&str> {
     let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
     text.split(|c| !is_part(c)).filter(|word| word.starts_with("weft_")).collect()
 }
 
 #[test]
-fn rules_and_dashboard_ask_for_metrics_that_there_are() {
+fn alert_rules_and_dashboard_use_only_existing_metrics() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../dist/prometheus");
     let metrics: BTreeSet<String> = ALL
         .iter()
@@ -353,18 +353,18 @@ fn rules_and_dashboard_ask_for_metrics_that_there_are() {
     promtool(&["test", "rules", "alerts-test.yml"], &directory, "");
 }
 
-/// A Prometheus on a host, while it runs.
+/// A Prometheus process, killed on drop.
 struct Prometheus(Child);
 
 impl Drop for Prometheus {
     fn drop(&mut self) {
-        // A drop has nobody to tell.
+        // `drop` cannot return an error.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// What the Prometheus of a host answers; nothing where it refuses.
+/// Queries the host's Prometheus. Returns `None` if the query fails.
 fn query(host: &Host, expression: &str) -> Option<String> {
     let mut command = Command::new("promtool");
     command.args(["query", "instant", "http://127.0.0.1:9090", expression]);

@@ -1,5 +1,4 @@
-//! Programs that find each other by multicast, as people run them: keepalived, Avahi, and a cluster
-//! of Java programs.
+//! Real programs that use multicast for discovery: keepalived, Avahi and a JGroups cluster.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -13,18 +12,18 @@ use tempfile::TempDir;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::{Sandbox, Testbed, addresses, eventually_within};
 
-/// VRRP and Java take seconds to agree.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// VRRP and JGroups take seconds to converge.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A program in a container: in its network, with files of its own below `/run`.
+/// A program that runs in a container's network namespace, with a private `/run`.
 struct Program {
     child: Child,
     files: TempDir,
 }
 
 impl Program {
-    /// Starts a command of a shell, which finds `configuration` in `$CONFIG`, and whose
-    /// `/run/own` is the directory that is returned.
+    /// Starts a shell command. `$CONFIG` is the path of a file with `configuration`, and `/run/own`
+    /// is a bind mount of the directory that `path` returns.
     fn start(at: &Sandbox, configuration: &str, command: &str) -> Self {
         let files = tempfile::tempdir().expect("a directory");
         let config = files.path().join("config");
@@ -48,7 +47,7 @@ impl Program {
         self.files.path()
     }
 
-    /// What it has printed.
+    /// The program's stdout and stderr so far.
     fn printed(&self) -> String {
         ["out", "err"]
             .map(|file| fs::read_to_string(self.path().join(file)).unwrap_or_default())
@@ -61,13 +60,14 @@ impl Drop for Program {
         if std::thread::panicking() {
             eprintln!("{}", self.printed());
         }
-        // A drop has nobody to tell.
+        // `drop` cannot return an error.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Two containers on two hosts in a multicast network, and what they are called and reached by.
+/// Creates a multicast network with one container on each of two hosts. Returns their sandboxes and
+/// addresses.
 async fn pair(testbed: &Testbed) -> [(Sandbox, IpAddr); 2] {
     let of = "--subnet=10.7.0.0/24 --ip-range=10.7.0.0/25 --multicast";
     let create: Vec<&str> =
@@ -92,28 +92,28 @@ async fn keepalived_moves_an_address_between_hosts() {
         let command = "exec keepalived --dont-fork --log-console --vrrp --use-file $CONFIG";
         Program::start(at, &configuration, command)
     };
-    // Only an own address can be bound to.
+    // Binding succeeds only for a local address.
     let has_it = |at: &Sandbox| {
         run_in(at.namespace(), || UdpSocket::bind((moving, 0)).is_ok()).expect("a namespace")
     };
     let first = keepalived(&near, 200);
     let second = keepalived(&far, 100);
     let taken = async || has_it(&near).then_some(());
-    eventually_within(PATIENCE, "an address at the first", taken).await;
+    eventually_within(TIMEOUT, "an address at the first", taken).await;
     client.reaches(&[moving]).await;
-    // Two who do not hear each other both take it.
+    // Without multicast between them, both instances would take the address.
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert!(has_it(&near) && !has_it(&far), "{}", second.printed());
     drop(first);
     let taken = async || has_it(&far).then_some(());
-    eventually_within(PATIENCE, "an address at the second", taken).await;
-    // The first was killed, and takes nothing back; its container goes.
+    eventually_within(TIMEOUT, "an address at the second", taken).await;
+    // The first instance was killed and did not remove the address, so delete its container.
     near.vanish();
     client.reaches(&[moving]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn avahi_finds_names_of_other_hosts() {
+async fn avahi_resolves_names_on_other_hosts() {
     let testbed = Testbed::cluster(2).await;
     let [(near, _), (far, there)] = pair(&testbed).await;
     let avahi = |at, name: &str| {
@@ -132,11 +132,11 @@ async fn avahi_finds_names_of_other_hosts() {
         BufReader::new(socket).read_line(&mut answer).ok()?;
         answer.contains(&there.to_string()).then_some(())
     };
-    eventually_within(PATIENCE, "an answer from the other host", look).await;
+    eventually_within(TIMEOUT, "an answer from the other host", look).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn java_programs_make_a_cluster() {
+async fn jgroups_members_form_a_cluster() {
     let testbed = Testbed::cluster(2).await;
     let members = pair(&testbed).await;
     let start = |(at, address): &(Sandbox, IpAddr)| {
@@ -151,7 +151,7 @@ async fn java_programs_make_a_cluster() {
     let sees = async |program: &Program, members: &str| {
         let view = format!("view ({members}[");
         let look = async || program.printed().contains(&view).then_some(());
-        eventually_within(PATIENCE, &format!("a view of {members}"), look).await;
+        eventually_within(TIMEOUT, &format!("a view of {members}"), look).await;
     };
     let first = start(&members[0]);
     sees(&first, "1").await;

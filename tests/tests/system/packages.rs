@@ -1,8 +1,8 @@
-//! What people install: the packages and the tarball that `scripts/dist` builds.
+//! The packages and the tarball that `scripts/dist` builds.
 //!
-//! The packages are Debian's; with `WEFT_TEST_RPM` set they are those of RPM (`scripts/packaged`).
-//! `WEFT_BEFORE` names the program that hosts had before, with its unit beside it
-//! (`scripts/versions`); without it that is today's.
+//! The tests use the Debian packages, or the RPM packages if `WEFT_TEST_RPM` is set
+//! (`scripts/packaged`). `WEFT_BEFORE` is the path of the previously installed binary, with its
+//! unit file next to it (`scripts/versions`). It defaults to the current build.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,14 +15,14 @@ use weft_tests::testbed::{
     Runtime, Sandbox, SteadyPing, Systemd, Testbed, Underlay, addresses, built, pod, weft_binary,
 };
 
-/// Where program and unit are that were installed by hand.
+/// The paths of a manually installed binary and unit file.
 const BY_HAND: [&str; 2] = ["/usr/local/bin/weft", "/etc/systemd/system/weft.service"];
-/// RPM on a machine of Debian knows of no other package, and keeps its records at home.
+/// On Debian, RPM knows no installed dependencies, and its database defaults to the home directory.
 const RPM: [&str; 4] = ["rpm", "--nodeps", "--dbpath", "/var/lib/rpm"];
-/// The machine's architecture in Debian's words.
+/// Debian's name for the machine's architecture.
 const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 
-/// Returns the one file of `scripts/dist` whose name is like this.
+/// Returns the only file built by `scripts/dist` whose name has this prefix and suffix.
 fn package(start: &str, end: &str) -> PathBuf {
     let directory = built("dist", "WEFT_PROFILE=dev scripts/dist deb tar");
     let files = std::fs::read_dir(&directory).expect("a directory").flatten();
@@ -34,7 +34,7 @@ fn package(start: &str, end: &str) -> PathBuf {
         })
         .collect();
     let one = found.pop().unwrap_or_else(|| panic!("no `{start}*{end}`: run scripts/dist"));
-    assert!(found.is_empty(), "{one:?} and {found:?}: remove what is of another version");
+    assert!(found.is_empty(), "{one:?} and {found:?}: remove the files of other versions");
     one
 }
 
@@ -52,21 +52,21 @@ fn is_rpm() -> bool {
     std::env::var_os("WEFT_TEST_RPM").is_some()
 }
 
-/// Attaches, checks and detaches a container again and again as a CNI runtime does, while `going`
-/// has a sender. No call may fail. Returns how many containers it had.
+/// Calls CNI ADD, CHECK and DEL in a loop until the sender of `going` is dropped. No call may fail.
+/// Returns the number of iterations.
 fn keep_calling(runtime: &Runtime, pod: &RuntimeConf, going: &Receiver<()>) -> usize {
     let list = runtime.list("called", "1.1.0", json!({"network": "blue"}), &[]);
     let mut containers = 0;
     while going.try_recv() == Err(TryRecvError::Empty) {
         runtime.added(&list, pod);
-        runtime.check(&list, pod).expect("it is as it was made");
+        runtime.check(&list, pod).expect("CHECK succeeds");
         runtime.del(&list, pod);
         containers += 1;
     }
     containers
 }
 
-/// A host of its own with a systemd, on which packages are installed.
+/// A host with its own systemd, on which packages are installed.
 struct Machine {
     systemd: Systemd,
 }
@@ -99,7 +99,7 @@ impl Machine {
         self.systemd.systemctl(&["restart", "weft"]).done();
     }
 
-    /// The file that the agent's process runs.
+    /// The path of the running agent's executable.
     fn program(&self) -> String {
         let process = format!("/proc/{}/exe", self.systemd.property("MainPID"));
         self.systemd.run(&["readlink", &process]).line()
@@ -109,7 +109,7 @@ impl Machine {
         self.systemd.systemctl(&[word, "weft.service"]).stdout.trim().to_owned()
     }
 
-    /// Files that a package or an agent may have left.
+    /// Lists the files that a package or an agent may have left behind.
     fn files(&self) -> String {
         let places = ["/etc", "/opt", "/run/weft", "/usr", "/var/lib", "/var/cache", "/var/log"];
         let find = [&["find"], &places[..], &["-name", "*weft*"]].concat();
@@ -117,14 +117,14 @@ impl Machine {
     }
 }
 
-/// Two such hosts.
+/// Two hosts with systemd.
 struct Cluster {
     machines: Vec<Machine>,
     sandboxes: [Sandbox; 3],
     testbed: Testbed,
 }
 
-/// Calls of a runtime, until this is ended or dropped.
+/// A loop of CNI calls that runs until it is stopped or dropped.
 struct Calls(Sender<()>, JoinHandle<usize>);
 
 impl Calls {
@@ -140,14 +140,14 @@ impl Cluster {
         for _ in 0..2 {
             testbed.add_host().await;
         }
-        // What is there when a host boots is what it sees.
+        // A host sees only the sandboxes that exist when it boots.
         let sandboxes = ["near", "far", "called"].map(|name| testbed.sandbox(name));
         let boot = |host| Machine { systemd: Systemd::boot_for_packages(host) };
         Self { machines: testbed.hosts.iter().map(boot).collect(), sandboxes, testbed }
     }
 
-    /// Joins the agents, and lets containers ping each other and a runtime call.
-    async fn get_busy(&self) -> ([SteadyPing; 2], Calls) {
+    /// Forms the cluster, and starts continuous pings and CNI calls.
+    async fn start_workload(&self) -> ([SteadyPing; 2], Calls) {
         let Self { testbed, sandboxes: [near, far, called], .. } = self;
         testbed.hosts[0].client.init(&Default::default()).await.expect("a cluster");
         testbed.join(1).await;
@@ -163,8 +163,8 @@ impl Cluster {
         (pings, Calls(go, calls))
     }
 
-    /// Changes host by host: each agent is a new process of this program then, a member as before,
-    /// and starts with its host.
+    /// Applies `how` to one host at a time. Checks that each agent then runs `program` in a new
+    /// process, is still a member, and is enabled at boot.
     async fn change(&self, program: &str, how: impl Fn(&Machine)) {
         for (machine, host) in self.machines.iter().zip(&self.testbed.hosts) {
             let before = machine.systemd.property("MainPID");
@@ -178,22 +178,22 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_was_installed_by_hand_takes_packages_host_by_host_and_goes_back() {
+async fn cluster_installed_by_hand_migrates_to_packages_and_back() {
     let cluster = Cluster::boot().await;
     cluster.machines.iter().for_each(Machine::install_by_hand);
-    let (pings, calls) = cluster.get_busy().await;
+    let (pings, calls) = cluster.start_workload().await;
     let far = cluster.testbed.hosts[1].weft(&["endpoint", "inspect", "far", "--json"]).json();
     let far = addresses(&far)[0].to_string();
     let upgrade = |machine: &Machine| {
         machine.systemd.run(&[&["rm"], &BY_HAND[..]].concat()).done();
         machine.install(1);
-        // A member of the release before is no fault. News may be on their way.
+        // A peer on the previous release is not a fault. Retry while updates propagate.
         let trace = || cluster.testbed.hosts[0].weft(&["trace", "near", &far]);
-        let is_well = (0..20).any(|_| {
+        let trace_passes = (0..20).any(|_| {
             std::thread::sleep(std::time::Duration::from_millis(200));
             trace().code == 0
         });
-        assert!(is_well, "{:?}", trace());
+        assert!(trace_passes, "{:?}", trace());
     };
     cluster.change("/usr/bin/weft", upgrade).await;
     cluster.change(BY_HAND[0], Machine::install_by_hand).await;
@@ -204,22 +204,22 @@ async fn a_cluster_that_was_installed_by_hand_takes_packages_host_by_host_and_go
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_changes_its_packages_host_by_host_and_back_and_a_purge_leaves_no_trace() {
+async fn packages_upgrade_and_downgrade_host_by_host_and_purge_cleanly() {
     let cluster = Cluster::boot().await;
     let (last, host) = (&cluster.machines[1], &cluster.testbed.hosts[1]);
     let before = last.files();
     for machine in &cluster.machines {
-        // Who had the program before there were packages wrote this.
+        // A configuration file from a manual installation that predates the package.
         let write = "mkdir -p /etc/weft; echo '# ours' >/etc/weft/weft.toml";
         machine.systemd.run(&["sh", "-c", write]).done();
         machine.install(1);
         assert_eq!(machine.state("is-active"), "active");
         assert_eq!(machine.state("is-enabled"), "enabled");
-        // What an operator wrote stays.
+        // The operator's edits are preserved.
         let configure = "echo 'log = \"debug\"' >>/etc/weft/weft.toml";
         machine.systemd.run(&["sh", "-c", configure]).done();
     }
-    let (pings, calls) = cluster.get_busy().await;
+    let (pings, calls) = cluster.start_workload().await;
     for revision in [2, 1] {
         cluster.change("/usr/bin/weft", |machine| machine.install(revision)).await;
     }
@@ -236,12 +236,13 @@ async fn a_cluster_changes_its_packages_host_by_host_and_back_and_a_purge_leaves
     for ping in pings {
         ping.lost_nothing().await;
     }
-    // It has no purge.
+    // RPM has no purge.
     if is_rpm() {
         return;
     }
 
-    // A managed plugin of Docker has its socket there, and its networks in the same place.
+    // Docker's managed plugin has its socket at this path and shares the data directory, so purge
+    // must keep the data.
     let plugin = "import socket, time; s = socket.socket(1); s.bind('/host/run/weft/weft.sock')";
     let purge = format!(
         "mkdir -p /host/run/weft; python3 -c \"{plugin}; time.sleep(60)\" & sleep 1; \
@@ -277,7 +278,7 @@ async fn installation_respects_the_hosts_service_policy() {
 }
 
 #[test]
-fn the_tarball_runs_where_it_is_unpacked_and_has_no_folder_of_the_hosts() {
+fn tarball_runs_in_place_and_has_no_directory_entries() {
     let tarball = package("weft-", &format!("-linux-{ARCHITECTURE}.tar.gz"));
     let list = output("tar", &["--list", "--file", text(&tarball)]);
     assert!(list.lines().all(|name| !name.ends_with('/')), "{list}");
@@ -287,7 +288,7 @@ fn the_tarball_runs_where_it_is_unpacked_and_has_no_folder_of_the_hosts() {
     let configuration = root.path().join("etc/weft/weft.toml");
     let check = ["agent", "--check", "--advertise", "192.0.2.1", "--config", text(&configuration)];
     assert!(output(text(&weft), &check).contains("192.0.2.1:7950"));
-    // By this name runtimes know it.
+    // Runtimes find the plugin under this name.
     let plugin = root.path().join("opt/cni/bin/weft-cni");
     let versions = Command::new(plugin).env("CNI_COMMAND", "VERSION").output().expect("it starts");
     assert!(

@@ -1,4 +1,4 @@
-//! The agent as a unit of systemd: stopped, killed and restarted beside traffic that goes on.
+//! The agent as a systemd unit: stopped, killed and restarted under continuous traffic.
 
 use weft_tests::testbed::{Systemd, Testbed, addresses, eventually};
 
@@ -11,8 +11,8 @@ async fn a_unit_that_is_restarted_killed_or_stopped_loses_no_packet() {
     let systemd = Systemd::boot(host);
     let is_active = ["is-active", "--quiet", "weft.service"];
     let active = || (systemd.systemctl(&is_active).code == 0).then_some(());
-    eventually("systemd takes the agent for ready", async || active()).await;
-    assert!(host.client.status().await.is_ok(), "an agent that says it is ready answers");
+    eventually("systemd reports the unit as active", async || active()).await;
+    assert!(host.client.status().await.is_ok(), "a ready agent responds");
     testbed.join(number).await;
     host.is_one_of(2).await;
     testbed.hosts[0].weft(&["network", "create", "blue"]).done();
@@ -44,7 +44,7 @@ async fn a_unit_that_is_restarted_killed_or_stopped_loses_no_packet() {
     for ping in pings {
         ping.lost_nothing().await;
     }
-    // All that the unit allows the agent is enough for new endpoints, too.
+    // The unit's restrictions also allow the agent to create new endpoints.
     let late = host.attach("blue", "fresh", &fresh).await;
     near.reaches(&addresses(&late)).await;
 }

@@ -1,4 +1,4 @@
-//! The page of `weft ui`, in a real browser.
+//! The web UI (`weft ui`) in a real browser.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use weft_api::control::{
 };
 use weft_tests::testbed::{Browser, Page, Sandbox, Testbed, addresses};
 
-/// A container in `blue` whose name others may have as well.
+/// Attaches a container to `blue` under a name that other containers may share.
 async fn pod(testbed: &Testbed, host: usize, name: &str) -> Sandbox {
     let container_id = format!("pod-{host}");
     let sandbox = testbed.sandbox(&container_id);
@@ -27,7 +27,7 @@ async fn pod(testbed: &Testbed, host: usize, name: &str) -> Sandbox {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_browser_shows_the_cluster_and_names_stay_text() {
+async fn web_ui_shows_the_cluster_and_escapes_names() {
     let testbed = Testbed::cluster(2).await;
     testbed.hosts[0].weft(&["network", "create", "blue"]).line();
     let (web, _) = testbed.attach(0, "blue", "web").await;
@@ -60,7 +60,7 @@ async fn a_browser_shows_the_cluster_and_names_stay_text() {
         "2 hosts, 1 network, 2 containers",
         "h1 → h2",
         "db joined at 10.",
-        "nothing is called <u>db,",
+        "no container named <u>db on this or any other host",
         "<u>job</u> left",
     ] {
         browser.shows(words);
@@ -70,7 +70,7 @@ async fn a_browser_shows_the_cluster_and_names_stay_text() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_keyboard_alone_follows_a_packet_between_replicas_on_a_small_dark_screen() {
+async fn trace_between_replicas_works_by_keyboard_on_a_small_dark_screen() {
     let testbed = Testbed::cluster(2).await;
     testbed.hosts[0].weft(&["network", "create", "blue"]).line();
     let _pods = [pod(&testbed, 0, "web").await, pod(&testbed, 1, "web").await];
@@ -90,12 +90,12 @@ async fn a_keyboard_alone_follows_a_packet_between_replicas_on_a_small_dark_scre
             browser.types("\t");
             browser.value(&is_there) == true
         });
-        assert!(is_reached, "the key Tab does not lead to {selector}");
+        assert!(is_reached, "the Tab key does not reach {selector}");
     };
     tab_to(&mut browser, "#filter");
     browser.types("web");
     tab_to(&mut browser, "#containers li:first-child button");
-    // The page is drawn anew under the finger.
+    // Keyboard focus must survive a redraw.
     let _third = testbed.attach(1, "blue", "third").await;
     browser.shows("3 containers");
     browser.types("\r");
@@ -107,7 +107,7 @@ async fn a_keyboard_alone_follows_a_packet_between_replicas_on_a_small_dark_scre
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_tells_what_happens_and_what_is_wrong_also_with_its_own_agent() {
+async fn web_ui_shows_events_and_failures_including_its_own_agents() {
     let mut testbed = Testbed::cluster(2).await;
     testbed.hosts[0].weft(&["network", "create", "blue"]).line();
     let page = Page::of(&testbed.hosts[0]);

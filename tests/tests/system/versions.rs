@@ -1,5 +1,5 @@
-//! What is promised to those who have an earlier version: their state and their messages are
-//! read, and both versions work together in one cluster.
+//! Compatibility with earlier releases: their state and messages can be read, and different
+//! versions work in one cluster.
 
 mod messages;
 mod state;

@@ -94,7 +94,8 @@ impl Cluster {
         let commands = [
             "address add 198.18.7.254/24 dev eth0",
             "address add 192.168.77.254/24 dev eth0",
-            // The routes to endpoints are for its own datagrams. Forwarded ones would loop.
+            // The routes to endpoints are only for the LAN machine's own datagrams. Forwarded
+            // datagrams would loop.
             "rule add iif eth0 to 10.80.0.0/16 blackhole",
         ];
         ip(lan, &commands);

@@ -1,4 +1,4 @@
-//! Carries out each step, including what the manual asks of the operator.
+//! Applies each step, including the operator actions that the manual requires.
 
 use std::net::IpAddr;
 

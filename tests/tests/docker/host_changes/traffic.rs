@@ -71,13 +71,14 @@ pub(super) struct Flow {
 }
 
 impl Flow {
-    /// The reference: a network reaches itself and, unless it is internal, the LAN.
+    /// The expected policy: a network reaches itself and, unless it is internal, the LAN.
     fn is_allowed(&self) -> bool {
         let from = self.from.network();
         from == self.to.network() || (self.to == Party::Lan && from != Some(INTERNAL))
     }
 
-    /// Egress through `docker_gwbridge` needs the engine's rules, which a flush removes for good.
+    /// Egress through `docker_gwbridge` needs the engine's rules, which are not restored after a
+    /// flush.
     fn belongs_to_docker(&self) -> bool {
         self.to == Party::Lan
             && matches!(self.from, Party::Endpoint { network: RED, frontend: Frontend::Docker, .. })

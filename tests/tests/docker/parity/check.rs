@@ -1,4 +1,4 @@
-//! What is observed after each step, in terms that do not depend on addresses.
+//! The checks that run after each step, expressed without concrete addresses.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ pub(super) enum Client {
     Container(usize),
     /// A program on the first engine's host.
     Host,
-    /// Another machine beside the hosts.
+    /// Another machine on the hosts' LAN.
     Lan,
 }
 

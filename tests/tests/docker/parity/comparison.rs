@@ -18,7 +18,7 @@ const FIRST_TIMEOUT: Duration = Duration::from_millis(300);
 const RETRY_TIMEOUT: Duration = Duration::from_millis(1200);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// What all seeds have come to.
+/// The accumulated results of all seeds.
 #[derive(Default)]
 pub(super) struct Summary {
     pub(super) checks: usize,

@@ -1,4 +1,4 @@
-//! Carries a scenario out, on one engine with bridge networks or on two with Weft.
+//! Runs a scenario on one engine with bridge networks, or on two engines with Weft.
 //!
 //! Each engine gets one command at a time: the endpoint counter of older engines loses concurrent
 //! updates.
@@ -15,7 +15,7 @@ use super::upstream;
 
 /// More addresses than fit into a DNS response of 512 bytes.
 pub(super) const REPLICAS: usize = 32;
-/// It has no files, so that a container costs no copy. The programs are mounted.
+/// An empty image, so that creating a container copies no files. The programs are bind-mounted.
 const IMAGE: &str = "weft-empty:1";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

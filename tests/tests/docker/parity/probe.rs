@@ -47,7 +47,7 @@ impl Drop for HostProbe {
     }
 }
 
-/// A control connection. The flow that it has opened lasts as long as it does.
+/// A control connection. Its flow stays open until the connection closes.
 pub(super) struct Control(BufReader<UnixStream>);
 
 impl Control {

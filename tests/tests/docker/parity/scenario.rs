@@ -9,7 +9,8 @@ use rand_chacha::ChaCha8Rng;
 
 /// Aliases that containers share, within a network and across networks.
 pub(super) const ALIASES: [&str; 2] = ["db", "web"];
-/// The index of the network with many replicas. It outlives a scenario, being slow to fill.
+/// The index of the network with many replicas. It is reused across scenarios, because starting the
+/// replicas is slow.
 pub(super) const REPLICA_NETWORK: usize = 3;
 const CONTAINERS: usize = 4;
 const STEPS: usize = 5;
@@ -36,7 +37,7 @@ pub(super) struct Container {
     pub(super) resolver: Resolver,
     /// The container's alias in each of its networks.
     pub(super) networks: BTreeMap<usize, &'static str>,
-    /// The one given to `docker create`, which no step disconnects.
+    /// The network passed to `docker create`. No step disconnects it.
     pub(super) primary_network: usize,
     pub(super) published_port: Option<u16>,
     pub(super) is_paused: bool,
@@ -45,7 +46,7 @@ pub(super) struct Container {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     Restart,
-    /// Removes the container and creates an equal one.
+    /// Removes the container and creates an identical one.
     Replace,
     Pause,
     Unpause,

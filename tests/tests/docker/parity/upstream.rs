@@ -7,7 +7,7 @@ use simple_dns::{CLASS, Packet, PacketFlag, RCODE, ResourceRecord, TYPE};
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 
-/// The only name that it knows: its own.
+/// The server's own name, and the only name that it resolves.
 pub(super) const EXTERNAL_NAME: &str = "lan.example.test";
 
 /// Serves until the test program exits.

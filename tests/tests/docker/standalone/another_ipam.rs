@@ -1,4 +1,4 @@
-//! A Weft network whose addresses an engine takes from another IPAM plugin.
+//! A Weft network whose addresses come from a third-party IPAM plugin.
 
 use std::net::IpAddr;
 
@@ -7,8 +7,8 @@ use weft_tests::third_party::ThirdParty;
 
 const SUBNET: &str = "10.79.0.0/24";
 
-/// A plugin of its own beside each of the first two engines: the two know nothing of each other,
-/// and each gives the lowest address that is free as far as it knows.
+/// Starts a separate plugin for each of the first two engines. The plugins share no state, and each
+/// allocates its lowest free address.
 fn plugins(docker: &Docker, name: &str) -> [ThirdParty; 2] {
     [0, 1].map(|host| {
         let mut plugin = ThirdParty::new("local", None);
@@ -19,7 +19,7 @@ fn plugins(docker: &Docker, name: &str) -> [ThirdParty; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn addresses_of_another_plugin_are_claimed_in_the_whole_cluster() {
+async fn third_party_ipam_addresses_are_claimed_cluster_wide() {
     let docker = Shared::docker().await;
     let _plugins = plugins(&docker, "lowest");
     let [here, there] = [&docker.engines[0], &docker.engines[1]];
@@ -30,14 +30,14 @@ async fn addresses_of_another_plugin_are_claimed_in_the_whole_cluster() {
     }
     let near = here.run(&["--network", "lent"]);
     let [first] = near.addresses("lent")[..] else { panic!("one address") };
-    // There the plugin gives the same one, which the cluster knows to be taken.
+    // The second plugin allocates the same address, which is already claimed in the cluster.
     let run = ["run", "--rm", "--pull", "never", "--network", "lent", "weft-test:1"];
     there.docker(&run).refuses(&[&first.to_string(), "already"]);
     let far = there.run(&["--network", "lent", "--ip", "10.79.0.9"]);
     assert_eq!(far.addresses("lent"), ["10.79.0.9".parse::<IpAddr>().expect("an address")]);
     near.sandbox().reaches(&far.addresses("lent")).await;
     far.sandbox().reaches(&near.addresses("lent")).await;
-    // The plugin gives again what it got back.
+    // The plugin reuses a released address.
     near.remove();
     let next = here.run(&["--network", "lent"]);
     assert_eq!(next.addresses("lent"), [first]);

@@ -1,4 +1,4 @@
-//! Compose on engines with Weft, in the version that came with the engine: 1.29 or 2.
+//! Docker Compose with Weft, using the version that ships with the engine: 1.29 or 2.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use weft_tests::testbed::caller::{self, Caller};
 use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::{Container, Docker, IMAGE, PATIENCE, Shared, eventually};
 
-/// Writes a project; its directory's name is the project's.
+/// Writes a Compose project. The directory's name is the project name.
 fn project(docker: &Docker, engine: usize, name: &str, text: &str) -> PathBuf {
     let directory = docker.testbed.path(&format!("h{}/{name}", engine + 1));
     fs::create_dir_all(&directory).expect("a directory");
@@ -23,14 +23,14 @@ fn down(docker: &Docker, engine: usize, directory: &Path) {
     docker.engines[engine].cli.compose(directory, &["down", "--timeout", "1"]).done();
 }
 
-/// The container of a service: the first version of Compose has other names for it than the second.
+/// Looks up a service's container by id, because Compose 1 and 2 name containers differently.
 fn container(docker: &Docker, engine: usize, directory: &Path, service: &str) -> Container {
     let id = docker.engines[engine].cli.compose(directory, &["ps", "--quiet", service]).line();
     docker.engines[engine].container(&id)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_is_all_its_containers_on_all_engines() {
+async fn compose_service_resolves_to_its_containers_on_all_engines() {
     let docker = Shared::docker().await;
     let text = format!(
         "version: '3.7'\n\
@@ -48,19 +48,19 @@ async fn a_service_is_all_its_containers_on_all_engines() {
         scale(engine, &directory, 2);
         directory
     });
-    let asks = docker.engines[1].run(&["--network=wide"]);
-    let client = Client::inside(asks.sandbox().namespace(), SERVER, None).expect("a socket");
-    let means = async |count: usize| {
+    let app = docker.engines[1].run(&["--network=wide"]);
+    let client = Client::inside(app.sandbox().namespace(), SERVER, None).expect("a socket");
+    let resolves_to = async |count: usize| {
         eventually(&format!("the service has {count} containers"), async || {
             let answer = client.ask("scaled", PATIENCE).expect("a query")?;
             (answer.addresses.len() == count).then_some(())
         })
         .await;
     };
-    means(4).await;
+    resolves_to(4).await;
     scale(0, &projects[0], 1);
-    means(3).await;
-    asks.remove();
+    resolves_to(3).await;
+    app.remove();
     for (engine, directory) in projects.iter().enumerate() {
         down(&docker, engine, directory);
         docker.engines[engine].remove_network("wide");
@@ -68,7 +68,7 @@ async fn a_service_is_all_its_containers_on_all_engines() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn compose_uses_a_network_that_is_there_already() {
+async fn compose_uses_an_existing_network() {
     let docker = Shared::docker().await;
     let text = format!(
         "version: '3.7'\n\
@@ -92,7 +92,7 @@ async fn compose_uses_a_network_that_is_there_already() {
     }
 }
 
-/// What the documentation shows a user, on another of the cluster's networks.
+/// The example application from the documentation, changed to use a different cluster network.
 fn application() -> String {
     let text = include_str!("../../../../compose/app.yml");
     let text = text.replace("weft-busybox:latest", IMAGE);
@@ -100,7 +100,7 @@ fn application() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_documented_application_runs_on_two_engines_with_addresses_as_asked() {
+async fn documented_application_runs_on_two_engines_with_static_addresses() {
     let docker = Shared::docker().await;
     let projects = [(0, "server"), (1, "client")].map(|(number, service)| {
         let directory = project(&docker, number, "app", &application());
@@ -112,7 +112,7 @@ async fn the_documented_application_runs_on_two_engines_with_addresses_as_asked(
     assert_eq!(server.addresses("app_blue")[0].to_string(), "10.7.0.80");
     assert_eq!(client.addresses("app_blue")[0].to_string(), "10.7.0.81");
     client.sandbox().reaches(&server.addresses("app_blue")).await;
-    // By its service, and with the network as Compose names it.
+    // The service name resolves, with and without Compose's network name as a suffix.
     for name in ["server", "server.app_blue"] {
         let page = client.exec(&["wget", "-q", "-O", "-", &format!("http://{name}/hostname")]);
         assert!(server.inspect()["Config"]["Hostname"] == page.trim(), "{name}: {page}");
@@ -127,7 +127,7 @@ async fn the_documented_application_runs_on_two_engines_with_addresses_as_asked(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_label_makes_a_service_which_goes_with_its_network() {
+async fn label_creates_a_service_that_is_deleted_with_its_network() {
     let docker = Shared::docker().await;
     let labelled = |label: &str| {
         let command = ["sh", "-c", &caller::SERVER.replace('$', "$$")];
@@ -146,17 +146,17 @@ async fn a_label_makes_a_service_which_goes_with_its_network() {
         directory
     });
     let host = &docker.testbed.hosts[0];
-    let asks = container(&docker, 0, &projects[0], "odd");
-    let client = Client::inside(asks.sandbox().namespace(), SERVER, None).expect("a socket");
-    let caller = Caller::inside(asks.sandbox().namespace());
-    eventually("one address leads to both", async || {
+    let app = container(&docker, 0, &projects[0], "odd");
+    let client = Client::inside(app.sandbox().namespace(), SERVER, None).expect("a socket");
+    let caller = Caller::inside(app.sandbox().namespace());
+    eventually("the VIP reaches both backends", async || {
         let answer = client.ask("shop", PATIENCE).expect("a query")?;
         (caller.calls(*answer.addresses.first()?, 40).ok()?.0.len() == 2).then_some(())
     })
     .await;
-    let told = host.weft(&["events", "--network", "labelled"]).stdout;
-    assert!(told.contains("gets no service `odd:http`: write `NAME` or `NAME:PORT`"), "{told}");
-    assert!(told.contains("labelled got the service `shop`"), "{told}");
+    let events = host.weft(&["events", "--network", "labelled"]).stdout;
+    assert!(events.contains("gets no service `odd:http`: write `NAME` or `NAME:PORT`"), "{events}");
+    assert!(events.contains("labelled got the service `shop`"), "{events}");
     drop((client, caller));
     for (engine, directory) in projects.iter().enumerate() {
         down(&docker, engine, directory);

@@ -1,4 +1,4 @@
-//! Containers that are connected to networks and disconnected, and what they see of it.
+//! `docker network connect` and `disconnect`, and their effect inside the container.
 
 use std::net::IpAddr;
 use std::process::Command;
@@ -7,7 +7,7 @@ use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::{Container, Docker, Engine, Shared, eventually};
 
-/// The interfaces of a container that have an address, with it.
+/// The name and IPv4 address of each container interface that has one, except `lo`.
 fn interfaces(container: &Container) -> Vec<(String, String)> {
     let shown = container.exec(&["ip", "-4", "-o", "addr"]);
     let found = shown.lines().filter_map(|line| {
@@ -18,13 +18,13 @@ fn interfaces(container: &Container) -> Vec<(String, String)> {
 }
 
 /// The interface of a container's default route.
-fn way_out(container: &Container) -> Option<String> {
+fn default_interface(container: &Container) -> Option<String> {
     let routes = container.exec(&["ip", "route"]);
     let route = routes.lines().find(|line| line.starts_with("default"))?;
     Some(route.split(" dev ").nth(1)?.split(' ').next()?.to_owned())
 }
 
-fn has(container: &Container, network: &str) -> (String, String) {
+fn interface_on(container: &Container, network: &str) -> (String, String) {
     let address = container.addresses(network)[0].to_string();
     let found = interfaces(container).into_iter().find(|(_, there)| *there == address);
     found.unwrap_or_else(|| panic!("no {address} in {}", container.exec(&["ip", "addr"])))
@@ -36,26 +36,26 @@ async fn reach_each_other(one: &Container, other: &Container, network: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_container_is_connected_and_disconnected_again_and_again() {
+async fn container_can_be_connected_and_disconnected_repeatedly() {
     let docker = Shared::docker().await;
     let [here, there] = [&docker.engines[0], &docker.engines[1]];
     for engine in [here, there] {
         engine.create_network("on-off", &[]);
     }
     let far = there.run(&["--network", "on-off"]);
-    // The engine's own bridge is where a container is that says nothing.
+    // Without `--network`, a container is on the engine's default bridge.
     let near = here.run(&[]);
-    assert_eq!(way_out(&near).as_deref(), Some("eth0"));
+    assert_eq!(default_interface(&near).as_deref(), Some("eth0"));
     for round in 0..4 {
         here.docker(&["network", "connect", "on-off", &near.id]).done();
-        // An engine counts on, as it does with its own networks.
+        // The engine increments the interface number, as it does for its own networks.
         let name = format!("eth{}", round + 1);
-        assert_eq!(has(&near, "on-off").0, name, "round {round}");
-        assert_eq!(way_out(&near).as_deref(), Some("eth0"), "round {round}");
+        assert_eq!(interface_on(&near, "on-off").0, name, "round {round}");
+        assert_eq!(default_interface(&near).as_deref(), Some("eth0"), "round {round}");
         reach_each_other(&near, &far, "on-off").await;
         here.docker(&["network", "disconnect", "on-off", &near.id]).done();
         assert_eq!(interfaces(&near).len(), 1, "round {round}");
-        assert_eq!(way_out(&near).as_deref(), Some("eth0"), "round {round}");
+        assert_eq!(default_interface(&near).as_deref(), Some("eth0"), "round {round}");
     }
     near.remove();
     far.remove();
@@ -65,16 +65,16 @@ async fn a_container_is_connected_and_disconnected_again_and_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_way_out_moves_to_the_engines_bridge_when_only_weft_is_left() {
+async fn default_route_moves_to_docker_gwbridge_when_only_weft_is_left() {
     let docker = Shared::docker().await;
     let engine = &docker.engines[0];
     engine.create_network("alone", &[]);
     let container = engine.run(&[]);
     engine.docker(&["network", "connect", "alone", &container.id]).done();
     engine.docker(&["network", "disconnect", "bridge", &container.id]).done();
-    let weft = has(&container, "alone").0;
-    let out = way_out(&container).expect("a way out");
-    assert_ne!(out, weft, "docker_gwbridge leads out");
+    let weft = interface_on(&container, "alone").0;
+    let out = default_interface(&container).expect("a default route");
+    assert_ne!(out, weft, "the default route uses docker_gwbridge");
     container.sandbox().reaches(&[docker.testbed.hosts[1].address()]).await;
     container.remove();
     engine.remove_network("alone");
@@ -96,9 +96,9 @@ async fn a_container_on_two_weft_networks_reaches_the_peers_of_both() {
     for (peer, network) in peers.iter().zip(networks) {
         reach_each_other(&middle, peer, network).await;
     }
-    let names = networks.map(|network| has(&middle, network).0);
+    let names = networks.map(|network| interface_on(&middle, network).0);
     assert_ne!(names[0], names[1]);
-    // Networks are apart but for those who are on both.
+    // The networks stay isolated from each other; only a container on both reaches both.
     peers[0].sandbox().reaches_none_of(&peers[1].addresses(networks[1])).await;
     here.docker(&["restart", &middle.id]).done();
     for (peer, network) in peers.iter().zip(networks) {
@@ -116,39 +116,40 @@ async fn a_container_on_two_weft_networks_reaches_the_peers_of_both() {
     }
 }
 
-/// The word behind another one.
-fn behind(text: &str, word: &str) -> Option<String> {
+/// Returns the word that follows `word` in `text`.
+fn word_after(text: &str, word: &str) -> Option<String> {
     text.split_whitespace().skip_while(|there| *there != word).nth(1).map(str::to_owned)
 }
 
-/// The MAC that a container has on a network.
+/// The container's MAC address on a network.
 fn mac(container: &Container, network: &str) -> String {
-    let shown = container.exec(&["ip", "link", "show", &has(container, network).0]);
-    behind(&shown, "link/ether").unwrap_or_else(|| panic!("no MAC in {shown}"))
+    let shown = container.exec(&["ip", "link", "show", &interface_on(container, network).0]);
+    word_after(&shown, "link/ether").unwrap_or_else(|| panic!("no MAC in {shown}"))
 }
 
-/// The MAC that a container remembers of an address.
-fn remembers(container: &Container, address: IpAddr) -> Option<String> {
+/// The MAC address that the container's neighbour table has for `address`.
+fn cached_mac(container: &Container, address: IpAddr) -> Option<String> {
     let address = address.to_string();
     let show = || Command::new("ip").args(["neighbour", "show", &address]).output();
     let namespace = Namespace::open(container.sandbox().path()).expect("its namespace");
     let shown = run_in(&namespace, show).expect("the namespace").expect("ip");
-    behind(&String::from_utf8_lossy(&shown.stdout), "lladdr")
+    word_after(&String::from_utf8_lossy(&shown.stdout), "lladdr")
 }
 
-/// Peers that spoke to a container learn its new MAC before anybody speaks again.
-async fn hear_of(mac: &str, container: &Container, peers: &[&Container]) {
+/// Waits until recent peers of the container have learned its new MAC address, without any new
+/// traffic.
+async fn wait_for_mac(mac: &str, container: &Container, peers: &[&Container]) {
     for address in container.addresses("again") {
         for peer in peers {
-            let what = format!("`{}` hears of {mac} at {address}", peer.id);
-            let heard = async || remembers(peer, address).filter(|there| there == mac);
-            eventually(&what, heard).await;
+            let what = format!("`{}` learns {mac} for {address}", peer.id);
+            let learned = async || cached_mac(peer, address).filter(|there| there == mac);
+            eventually(&what, learned).await;
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restarted_container_is_reached_again_and_keeps_the_address_it_asked_for() {
+async fn restarted_container_is_reachable_and_keeps_its_static_address() {
     let docker = Shared::docker().await;
     let [here, there] = [&docker.engines[0], &docker.engines[2]];
     for engine in [here, there] {
@@ -164,13 +165,13 @@ async fn a_restarted_container_is_reached_again_and_keeps_the_address_it_asked_f
             reach_each_other(container, peer, "again").await;
         }
         for _ in 0..2 {
-            // The engine gives it another MAC, of which those hear who spoke to it lately.
+            // The engine assigns a new MAC address, which recent peers must learn.
             let before = mac(container, "again");
             here.docker(&["restart", &container.id]).done();
             if container.id == fixed.id {
                 let now = mac(container, "again");
-                assert_ne!(before, now, "or nothing is shown");
-                hear_of(&now, container, &[&near, &far]).await;
+                assert_ne!(before, now, "the test needs the MAC address to change");
+                wait_for_mac(&now, container, &[&near, &far]).await;
             }
             for peer in [&near, &far] {
                 reach_each_other(peer, container, "again").await;
@@ -193,8 +194,8 @@ fn has_network(engine: &Engine, name: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn prune_takes_unused_networks_and_leaves_those_in_use() {
-    // Not the shared engines: prune asks nobody whose a network is.
+async fn prune_removes_only_unused_networks() {
+    // Not the shared engines: prune would delete the networks of other tests.
     let own = Docker::cluster(2).await;
     for engine in &own.engines {
         engine.create_network("used", &[]);

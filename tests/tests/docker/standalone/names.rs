@@ -1,4 +1,4 @@
-//! What containers are called: the engine of one host tells, and all hosts know.
+//! Container names: each agent reads them from its engine, and they resolve on all hosts.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpStream, UdpSocket};
@@ -16,8 +16,8 @@ async fn resolved(host: &Host, name: &str) -> Vec<ContainerResource> {
     host.client.containers(&query).await.expect("containers")
 }
 
-/// Waits until a name means so many containers on each host.
-async fn means(docker: &Docker, name: &str, count: usize) {
+/// Waits until `name` resolves to `count` containers on every host.
+async fn wait_for_matches(docker: &Docker, name: &str, count: usize) {
     for host in &docker.testbed.hosts {
         eventually(&format!("{} finds {count} of `{name}`", host.name), async || {
             (resolved(host, name).await.len() == count).then_some(())
@@ -27,7 +27,7 @@ async fn means(docker: &Docker, name: &str, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn containers_are_found_by_name_on_all_hosts_as_long_as_they_run() {
+async fn running_containers_resolve_by_name_on_all_hosts() {
     let mut docker = Docker::cluster_with(2, &["--live-restore"]).await;
     for engine in &docker.engines {
         engine.create_network("blue", &[]);
@@ -43,41 +43,41 @@ async fn containers_are_found_by_name_on_all_hosts_as_long_as_they_run() {
         (&docker.testbed.hosts[0].name, web.addresses("blue"))
     );
     for name in ["WEB", "web.blue", "shop", "shop.blue", &web.id[..12]] {
-        means(&docker, name, 1).await;
+        wait_for_matches(&docker, name, 1).await;
     }
-    means(&docker, "web.red", 0).await;
+    wait_for_matches(&docker, "web.red", 0).await;
     let line = there.weft(&["resolve", "shop"]).line();
     assert_eq!(line, web.addresses("blue")[0].to_string());
-    there.weft(&["resolve", "nobody"]).fails(1, "nothing is called `nobody`");
+    there.weft(&["resolve", "nobody"]).fails(1, "no container has the name `nobody`");
 
-    // A second one of that alias, in another network too, and under another name.
+    // A second container shares the alias, joins another network, and is renamed.
     let more = docker.engines[1].run(&["--name=more", "--network=blue", "--network-alias=shop"]);
-    means(&docker, "shop", 2).await;
+    wait_for_matches(&docker, "shop", 2).await;
     docker.engines[1].docker(&["network", "connect", "--alias=api", "red", &more.id]).done();
-    means(&docker, "api.red", 1).await;
-    means(&docker, "api.blue", 0).await;
+    wait_for_matches(&docker, "api.red", 1).await;
+    wait_for_matches(&docker, "api.blue", 0).await;
     docker.engines[1].docker(&["rename", &more.id, "other"]).done();
-    means(&docker, "other.blue", 1).await;
-    means(&docker, "more", 0).await;
+    wait_for_matches(&docker, "other.blue", 1).await;
+    wait_for_matches(&docker, "more", 0).await;
     docker.engines[1].docker(&["network", "disconnect", "red", &more.id]).done();
-    means(&docker, "api", 0).await;
+    wait_for_matches(&docker, "api", 0).await;
 
-    // What happens while no agent runs is known when it is back.
+    // The agent picks up changes that happened while it was down.
     docker.testbed.hosts[1].kill();
     docker.engines[1].docker(&["rename", &more.id, "late"]).done();
     docker.start_agent(1).await;
-    means(&docker, "late", 1).await;
-    means(&docker, "other", 0).await;
+    wait_for_matches(&docker, "late", 1).await;
+    wait_for_matches(&docker, "other", 0).await;
     docker.testbed.hosts[1].finds_well("docker names").await;
 
-    // The same for an engine that is killed, beside containers that go on.
+    // The agent also catches up after the engine is killed while its containers keep running.
     docker.engines[1].kill();
     docker.testbed.hosts[1].finds("docker names", "known by their ids alone").await;
-    means(&docker, "late", 1).await;
+    wait_for_matches(&docker, "late", 1).await;
     docker.engines[1].start(&["--live-restore"]);
     docker.engines[1].answers().await;
     docker.engines[1].docker(&["rename", &more.id, "last"]).done();
-    means(&docker, "last", 1).await;
+    wait_for_matches(&docker, "last", 1).await;
 
     let table = docker.testbed.hosts[0].weft(&["ps", "blue"]);
     let hosts = docker.testbed.hosts.iter().map(|host| host.name.as_str());
@@ -86,7 +86,7 @@ async fn containers_are_found_by_name_on_all_hosts_as_long_as_they_run() {
     }
     web.remove();
     more.remove();
-    means(&docker, "shop", 0).await;
+    wait_for_matches(&docker, "shop", 0).await;
     for engine in &docker.engines {
         engine.remove_network("blue");
         engine.remove_network("red");
@@ -94,8 +94,8 @@ async fn containers_are_found_by_name_on_all_hosts_as_long_as_they_run() {
     docker.nothing_is_left().await;
 }
 
-/// The addresses that `nslookup` printed, without that of the server.
-fn printed(output: &str) -> Vec<IpAddr> {
+/// Parses the addresses in `nslookup` output, excluding the server's.
+fn parse_nslookup(output: &str) -> Vec<IpAddr> {
     let answers = output.split_once("Name:").map_or("", |(_, answers)| answers);
     let words = answers.split_whitespace();
     let mut found: Vec<IpAddr> = words.filter_map(|word| word.parse().ok()).collect();
@@ -104,10 +104,10 @@ fn printed(output: &str) -> Vec<IpAddr> {
 }
 
 fn looked_up(container: &Container, name: &str) -> Vec<IpAddr> {
-    printed(&container.exec(&["sh", "-c", &format!("nslookup {name} 2>&1; true")]))
+    parse_nslookup(&container.exec(&["sh", "-c", &format!("nslookup {name} 2>&1; true")]))
 }
 
-/// Asks for an IPv4 address by TCP, and returns how many answers come.
+/// Sends an A query over TCP, and returns the number of answer records.
 fn answers_by_tcp(container: &Container, name: &str) -> u16 {
     let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
@@ -128,7 +128,7 @@ fn answers_by_tcp(container: &Container, name: &str) -> u16 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn containers_look_each_other_up_across_hosts() {
+async fn containers_resolve_each_other_across_hosts() {
     let mut docker = Docker::cluster_with(2, &["--live-restore"]).await;
     for engine in &docker.engines {
         engine.create_network("blue", &["--ipv6"]);
@@ -137,7 +137,7 @@ async fn containers_look_each_other_up_across_hosts() {
         let name = ["--name=near", "--name=far"][host];
         docker.engines[host].run(&[name, "--network=blue", "--network-alias=both"])
     });
-    means(&docker, "both", 2).await;
+    wait_for_matches(&docker, "both", 2).await;
     let sorted = |container: &Container| {
         let mut addresses = container.addresses("blue");
         addresses.sort();
@@ -148,23 +148,23 @@ async fn containers_look_each_other_up_across_hosts() {
     }
     assert_eq!(looked_up(&far, "both").len(), 4, "of each host, in both families");
     assert_eq!(answers_by_tcp(&far, "both"), 2);
-    // A container's first instruction finds the others.
+    // Names resolve from a container's first instruction.
     for _ in 0..5 {
         let run = ["run", "--rm", "--network=blue", IMAGE, "nslookup", "near"];
-        assert_eq!(printed(&docker.engines[1].docker(&run).stdout), sorted(&near));
+        assert_eq!(parse_nslookup(&docker.engines[1].docker(&run).stdout), sorted(&near));
     }
 
-    // Where nobody else can be asked, an unknown name is none at once.
-    engine_knows_nobody(&docker);
+    // Without an upstream server, a query for an unknown name fails immediately.
+    unknown_name_fails_on_internal_network(&docker);
 
-    // What is not Weft's the engine knows, also when it has begun anew.
+    // The engine resolves names outside Weft's networks, even after it restarts.
     let engine = &docker.engines[1];
     engine.docker(&["network", "create", "own"]).line();
     let inner = engine.run(&["--name=inner", "--network=own"]);
     engine.docker(&["network", "connect", "own", &far.id]).done();
     assert_eq!(looked_up(&far, "inner"), inner.addresses("own"));
     assert_eq!(answers_by_tcp(&far, "inner"), 1);
-    // A container that is attached by hand has both.
+    // A container attached with `weft attach` resolves both Weft's and the engine's names.
     let by_hand = AttachRequest {
         network: "blue".to_owned(),
         name: Some("by-hand".to_owned()),
@@ -181,9 +181,9 @@ async fn containers_look_each_other_up_across_hosts() {
     assert_eq!(looked_up(&inner, "near"), sorted(&near));
     assert_eq!(looked_up(&inner, "inner"), inner.addresses("own"));
     docker.testbed.hosts[1].detach("by-hand").await;
-    // A name of that network stays its, whoever has it in the cluster's.
+    // A name on the engine's network takes precedence over the same name on a Weft network.
     let outer = docker.engines[0].run(&["--name=inner", "--network=blue"]);
-    eventually("it is found where it means nobody else", async || {
+    eventually("the name resolves where it is not shadowed", async || {
         (looked_up(&near, "inner") == sorted(&outer)).then_some(())
     })
     .await;
@@ -196,14 +196,14 @@ async fn containers_look_each_other_up_across_hosts() {
     assert_eq!(looked_up(&far, "inner"), inner.addresses("own"));
     assert_eq!(looked_up(&far, "near"), sorted(&near));
 
-    // An agent that is killed takes nobody's name with it. Without a resolver the engine answers by
-    // itself; the agent starts another one.
+    // Names still resolve after the agent is killed. If the resolver dies too, the engine answers
+    // on its own until the agent starts a new resolver.
     docker.testbed.hosts[1].kill();
     assert_eq!(looked_up(&far, "near"), sorted(&near));
     assert_eq!(looked_up(&far, "inner"), inner.addresses("own"));
     docker.testbed.hosts[1].kill_resolver();
     assert_eq!(looked_up(&far, "inner"), inner.addresses("own"));
-    // Of its own container it knows all addresses or some, by its version.
+    // Depending on its version, the engine returns all or some of a local container's addresses.
     let own = [far.addresses("blue"), far.addresses("own")].concat();
     let said = looked_up(&far, "far");
     assert!(!said.is_empty() && said.iter().all(|one| own.contains(one)), "{said:?} of {own:?}");
@@ -223,13 +223,13 @@ async fn containers_look_each_other_up_across_hosts() {
     docker.nothing_is_left().await;
 }
 
-/// The address that a program takes for a name, by the C library with its search domains.
-fn taken_for(container: &Container, name: &str) -> Option<IpAddr> {
+/// Resolves a name as a program would: through the C library, with its search domains.
+fn resolve_with_libc(container: &Container, name: &str) -> Option<IpAddr> {
     let said = container.exec(&["sh", "-c", &format!("ping -c 1 -W 1 {name} 2>&1; true")]);
     said.split(['(', ')']).nth(1)?.parse().ok()
 }
 
-/// Serves one name from within a container, on port 53, until the returned socket is dropped.
+/// Runs a DNS server for one name on port 53 in a container, until the returned socket is dropped.
 fn serve(container: &Container, known: &'static str, address: Ipv4Addr) -> Arc<UdpSocket> {
     let bind = || UdpSocket::bind("0.0.0.0:53");
     let socket = run_in(container.sandbox().namespace(), bind);
@@ -259,7 +259,7 @@ fn serve(container: &Container, known: &'static str, address: Ipv4Addr) -> Arc<U
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn name_servers_search_domains_and_links_of_a_container_are_its_engines() {
+async fn engines_dns_servers_search_domains_and_links_still_apply() {
     let docker = Docker::cluster(2).await;
     for engine in &docker.engines {
         engine.create_network("blue", &[]);
@@ -272,12 +272,12 @@ async fn name_servers_search_domains_and_links_of_a_container_are_its_engines() 
     let more = ["--dns", &address, "--dns-search=example", "--link=friend:buddy"];
     let asks = docker.engines[1].run(&[&["--network=blue"], &more[..]].concat());
     eventually("the other host's containers are known", async || {
-        (taken_for(&asks, "server")? == server.addresses("blue")[0]).then_some(())
+        (resolve_with_libc(&asks, "server")? == server.addresses("blue")[0]).then_some(())
     })
     .await;
-    assert_eq!(taken_for(&asks, "buddy"), Some(friend.addresses("blue")[0]));
+    assert_eq!(resolve_with_libc(&asks, "buddy"), Some(friend.addresses("blue")[0]));
     for name in ["inside.example", "inside"] {
-        assert_eq!(taken_for(&asks, name), Some(known.into()), "{name}");
+        assert_eq!(resolve_with_libc(&asks, name), Some(known.into()), "{name}");
     }
     drop(serving);
     for container in [server, friend, asks] {
@@ -289,8 +289,8 @@ async fn name_servers_search_domains_and_links_of_a_container_are_its_engines() 
     docker.nothing_is_left().await;
 }
 
-/// Looks an unknown name up in a container that has no way out.
-fn engine_knows_nobody(docker: &Docker) {
+/// Looks up an unknown name in a container on an internal network.
+fn unknown_name_fails_on_internal_network(docker: &Docker) {
     let engine = &docker.engines[0];
     engine.create_network("shut", &["--internal"]);
     let inside = engine.run(&["--name=inside", "--network=shut"]);

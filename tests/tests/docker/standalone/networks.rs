@@ -1,4 +1,4 @@
-//! Networks that engines share, and containers on them.
+//! Networks shared between engines, and containers on them.
 
 use weft_agent::control::Detail;
 use weft_tests::testbed::{Docker, Shared};
@@ -23,7 +23,7 @@ async fn containers_of_two_engines_ping_each_other_by_address_in_both_families()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_cluster_network_goes_with_the_last_engines_and_nothing_is_left() {
+async fn cluster_network_is_deleted_when_the_last_engine_removes_it() {
     let docker = Docker::cluster(2).await;
     for engine in &docker.engines {
         engine.create_network("blue", &["--ipv6"]);
@@ -37,7 +37,7 @@ async fn the_cluster_network_goes_with_the_last_engines_and_nothing_is_left() {
     }
     docker.engines[0].remove_network("blue");
     let there = docker.testbed.hosts[1].client.network("blue", Detail::Plain).await.expect("blue");
-    assert_eq!(there.id, blue.id, "the other engine has it yet");
+    assert_eq!(there.id, blue.id, "the other engine still uses the network");
     docker.engines[1].remove_network("blue");
     docker.nothing_is_left_of(&blue).await;
     for engine in &docker.engines {

@@ -1,4 +1,4 @@
-//! What `docker network create` and `docker run` take, and what they are refused.
+//! Accepted and rejected options of `docker network create` and `docker run`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,11 +10,11 @@ fn address(text: &str) -> IpAddr {
     text.parse().expect("an address")
 }
 
-/// The engine's network with its cluster network, up to the name.
+/// The arguments that create a Weft network, without its options and name.
 const CREATE: [&str; 6] = ["network", "create", "--driver", "weft", "--ipam-driver", "weft"];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn addresses_and_mac_asked_for_are_given_and_a_taken_one_is_refused_on_every_host() {
+async fn requested_addresses_are_assigned_and_duplicates_refused_on_every_host() {
     let docker = Shared::docker().await;
     let [here, there] = [&docker.engines[0], &docker.engines[1]];
     let subnets = ["--ipv6", "--subnet", "10.72.0.0/24", "--subnet", "fd72::/64"];
@@ -46,7 +46,7 @@ async fn addresses_and_mac_asked_for_are_given_and_a_taken_one_is_refused_on_eve
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_gateway_asked_for_first_is_that_of_all_engines() {
+async fn first_requested_gateway_applies_to_all_engines() {
     let docker = Shared::docker().await;
     let [here, there] = [&docker.engines[0], &docker.engines[1]];
     let gateway = ["--subnet", "10.86.0.0/24", "--gateway", "10.86.0.254"];
@@ -67,7 +67,7 @@ async fn the_gateway_asked_for_first_is_that_of_all_engines() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_range_bounds_what_is_handed_out_and_auxiliary_addresses_are_not() {
+async fn allocation_stays_in_the_ip_range_and_skips_auxiliary_addresses() {
     let docker = Shared::docker().await;
     let [here, there] = [&docker.engines[0], &docker.engines[1]];
     let options = [
@@ -96,7 +96,7 @@ async fn a_range_bounds_what_is_handed_out_and_auxiliary_addresses_are_not() {
         let asked = ["--ip", "10.74.0.65", "weft-test:1"];
         engine.docker(&[&run[..], &asked].concat()).refuses(&["10.74.0.65"]);
     }
-    // Outside of the range, inside of the subnet: who asks for it has it.
+    // An address outside the range but inside the subnet can be requested explicitly.
     let asked = here.run(&["--network", "ranged", "--ip", "10.74.0.9"]);
     containers[1].sandbox().reaches(&asked.addresses("ranged")).await;
     for container in containers.iter().chain([&asked]) {
@@ -108,7 +108,7 @@ async fn a_range_bounds_what_is_handed_out_and_auxiliary_addresses_are_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_internal_network_has_no_way_out() {
+async fn internal_network_has_no_egress() {
     let docker = Shared::docker().await;
     let [here, there] = [&docker.engines[1], &docker.engines[2]];
     for engine in [here, there] {
@@ -129,7 +129,7 @@ async fn an_internal_network_has_no_way_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_mtu_asked_for_is_the_interfaces_and_full_packets_pass() {
+async fn requested_mtu_is_applied_and_full_size_packets_pass() {
     let docker = Shared::docker().await;
     let [here, there] = [&docker.engines[0], &docker.engines[2]];
     for engine in [here, there] {
@@ -147,12 +147,12 @@ async fn the_mtu_asked_for_is_the_interfaces_and_full_packets_pass() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_vnis_asked_for_are_the_clusters_and_one_is_given_once() {
+async fn requested_vni_is_cluster_wide_and_unique() {
     let docker = Shared::docker().await;
     let [here, there] = [&docker.engines[0], &docker.engines[1]];
     let list = |vni: &str| format!("com.docker.network.driver.overlay.vxlanid_list={vni}");
     here.create_network("numbered", &["--opt", &list("9000001")]);
-    // Who takes part need not say it, and must not say another.
+    // Other engines may omit the VNI, but must not specify a different one.
     let other = ["--ipam-opt", "network=numbered", "--opt", &list("9000002"), "numbered"];
     there.docker(&[&CREATE[..], &other].concat()).refuses(&["numbered", "9000002"]);
     there.create_network("numbered", &[]);
@@ -175,7 +175,7 @@ async fn the_vnis_asked_for_are_the_clusters_and_one_is_given_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_wefts_ipam_driver_the_right_command_is_told() {
+async fn missing_ipam_driver_error_shows_the_right_command() {
     let docker = Shared::docker().await;
     let engine = &docker.engines[0];
     let right = "docker network create -d weft --ipam-driver weft";
@@ -188,7 +188,7 @@ async fn without_wefts_ipam_driver_the_right_command_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_contradicts_the_clusters_network_is_refused_and_named() {
+async fn options_that_conflict_with_the_cluster_network_are_refused() {
     let docker = Shared::docker().await;
     let [here, there] = [&docker.engines[0], &docker.engines[1]];
     here.create_network("firm", &["--subnet", "10.76.0.0/24"]);
@@ -206,7 +206,8 @@ async fn what_contradicts_the_clusters_network_is_refused_and_named() {
     create(&["--subnet", "10.76.0.0/24"]).refuses(&["10.76.0.0/24", "firm"]);
     let late = ["--opt", "network=firm"];
     create(&late).refuses(&["--ipam-opt network=firm"]);
-    // What comes late fits where the subnet is the network's.
+    // `--opt network=` arrives after the pool is allocated, so it works only with the network's own
+    // subnet.
     create(&[&late[..], &["--subnet", "10.76.0.0/24"]].concat()).line();
     let near = here.run(&["--network", "firm"]);
     let far = there.run(&["--network", "firm"]);
@@ -219,7 +220,7 @@ async fn what_contradicts_the_clusters_network_is_refused_and_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn networks_that_name_none_of_the_clusters_are_each_engines_own() {
+async fn networks_without_a_cluster_name_are_local_to_each_engine() {
     let docker = Shared::docker().await;
     let [here, there] = [&docker.engines[0], &docker.engines[1]];
     let mut subnets = BTreeSet::new();
@@ -239,7 +240,7 @@ async fn networks_that_name_none_of_the_clusters_are_each_engines_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_the_option_multicast_a_container_on_another_host_hears_who_calls_all() {
+async fn multicast_option_delivers_broadcasts_to_other_hosts() {
     let docker = Shared::docker().await;
     let answers = ["--network", "wire", "--sysctl", "net.ipv4.icmp_echo_ignore_broadcasts=0"];
     let [near, far] = [0, 1].map(|engine| {

@@ -1,4 +1,4 @@
-//! Published ports, through the engine's own bridge and through Weft's way out.
+//! Published ports, through the engine's `docker_gwbridge` and through Weft's NAT gateway.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -11,8 +11,8 @@ use weft_tests::testbed::{Container, PATIENCE, Shared};
 
 const WAIT: Duration = Duration::from_millis(500);
 
-/// Answers on a port of a container with the port's number, for as long as the test runs. (The
-/// image has no server for UDP. What counts is whose namespace the socket is in.)
+/// Replies with the port number on a container's TCP and UDP port, until the test exits. The image
+/// has no UDP server, so the test opens the sockets in the container's namespace.
 fn serve(container: &Container, port: u16) {
     let sandbox = container.sandbox();
     let bound = run_in(sandbox.namespace(), || {
@@ -22,7 +22,7 @@ fn serve(container: &Container, port: u16) {
     let (tcp, udp) = bound.expect("the namespace");
     thread::spawn(move || {
         for stream in tcp.incoming() {
-            // Who connected to see whether anybody listens is gone by now.
+            // A client that only probed the port may have disconnected already.
             let _ = stream.and_then(|mut stream| stream.write_all(port.to_string().as_bytes()));
         }
     });
@@ -54,7 +54,7 @@ fn ask_udp(to: SocketAddr) -> std::io::Result<String> {
 
 type Ask = fn(SocketAddr) -> std::io::Result<String>;
 
-/// Asks from a host until the port of the container answers that is meant.
+/// Sends requests from a host until the expected container port replies.
 fn answers(from: &Namespace, ask: Ask, to: (IpAddr, u16), port: u16) {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -71,8 +71,8 @@ fn is_silent(from: &Namespace, ask: Ask, to: (IpAddr, u16)) {
     assert!(!matches!(&answer, Ok(text) if !text.is_empty()), "{to:?} answers: {answer:?}");
 }
 
-/// Publishes ports in each way and asks for them from another host; `first` is the first of the
-/// host's ports.
+/// Publishes ports in each form and connects to them from another host. `first` is the lowest host
+/// port to use.
 async fn ports_are_published(network: &str, more: &[&str], first: u16) {
     let docker = Shared::docker().await;
     let engine = &docker.engines[0];
@@ -98,7 +98,7 @@ async fn ports_are_published(network: &str, more: &[&str], first: u16) {
     answers(&host.namespace, ask_tcp, (address, first + 3), 81);
     is_silent(from, ask_tcp, (address, first + 4));
     is_silent(from, ask_udp, (address, first + 1));
-    // A way out is there too.
+    // Egress works too.
     container.sandbox().reaches(&[docker.testbed.hosts[2].address()]).await;
     container.remove();
     is_silent(from, ask_tcp, (address, first));
@@ -116,12 +116,12 @@ async fn ports_are_published_through_the_engines_own_bridge() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ports_are_published_through_wefts_way_out() {
+async fn ports_are_published_through_wefts_gateway() {
     ports_are_published("by-weft", &["--opt", "gateway=weft"], 18_100).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wefts_way_out_publishes_in_both_families_and_on_an_address_of_either() {
+async fn wefts_gateway_publishes_on_both_families_or_one_address() {
     let docker = Shared::docker().await;
     let (engine, host) = (&docker.engines[0], &docker.testbed.hosts[0]);
     let from = &docker.testbed.hosts[1].namespace;
@@ -146,7 +146,8 @@ async fn wefts_way_out_publishes_in_both_families_and_on_an_address_of_either() 
     engine.remove_network("both");
 }
 
-/// An engine does not read what a remote driver tells of ports: it shows none of `gateway=weft`.
+/// The engine ignores the port mappings that a remote driver reports, so `docker port` shows none
+/// with `gateway=weft`.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_engine_shows_the_ports_it_publishes_itself() {
     let docker = Shared::docker().await;
@@ -160,7 +161,7 @@ async fn the_engine_shows_the_ports_it_publishes_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_wefts_way_out_a_container_has_no_leg_on_the_engines_bridge() {
+async fn wefts_gateway_needs_no_interface_on_docker_gwbridge() {
     let docker = Shared::docker().await;
     let engine = &docker.engines[0];
     engine.create_network("one-leg", &["--opt", "gateway=weft"]);

@@ -1,4 +1,4 @@
-//! Engines and agents that stop, die and come back, beside containers that go on.
+//! Engines and agents stop, crash and restart while containers keep running.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use weft_tests::testbed::{Container, Distribution, Docker, SteadyPing, eventuall
 const LIVE: [&str; 1] = ["--live-restore"];
 
 #[derive(Clone, Copy, Debug)]
-enum End {
+enum Shutdown {
     Kill,
     Stop,
 }
 
-/// Two engines that leave containers running when they end, and a container on each.
+/// Starts two engines with `--live-restore`, and one container on each.
 async fn live_pair() -> (Docker, [Container; 2]) {
     let docker = Docker::cluster_with(2, &LIVE).await;
     for engine in &docker.engines {
@@ -27,21 +27,21 @@ async fn live_pair() -> (Docker, [Container; 2]) {
     (docker, containers)
 }
 
-/// Pings of both directions, one in each family.
+/// Starts continuous pings: IPv4 in one direction, IPv6 in the other.
 fn pings(near: &Container, far: &Container) -> [SteadyPing; 2] {
     let (here, there) = (near.addresses("blue"), far.addresses("blue"));
     [near.sandbox().stream_to(there[0]), far.sandbox().stream_to(here[1])]
 }
 
-/// A new container of the first engine reaches one of the second, and goes.
-async fn new_ones_work(docker: &Docker, far: &Container) {
+/// Checks that a new container on the first engine and `far` reach each other, then removes it.
+async fn new_containers_work(docker: &Docker, far: &Container) {
     let fresh = docker.engines[0].run(&["--network", "blue"]);
     fresh.sandbox().reaches(&far.addresses("blue")).await;
     far.sandbox().reaches(&fresh.addresses("blue")).await;
     fresh.remove();
 }
 
-async fn all_goes(docker: &Docker, containers: [Container; 2]) {
+async fn remove_all(docker: &Docker, containers: [Container; 2]) {
     for (engine, container) in docker.engines.iter().zip(containers) {
         container.remove();
         engine.remove_network("blue");
@@ -49,71 +49,71 @@ async fn all_goes(docker: &Docker, containers: [Container; 2]) {
     docker.nothing_is_left().await;
 }
 
-async fn containers_outlive_an_engine(end: End) {
+async fn containers_outlive_an_engine(end: Shutdown) {
     let (mut docker, containers) = live_pair().await;
     let [near, far] = &containers;
     let pings = pings(near, far);
     let before = docker.testbed.hosts[0].kernel().await;
     match end {
-        End::Kill => docker.engines[0].kill(),
-        End::Stop => docker.engines[0].stop(),
+        Shutdown::Kill => docker.engines[0].kill(),
+        Shutdown::Stop => docker.engines[0].stop(),
     }
     docker.engines[0].start(&LIVE);
     docker.engines[0].answers().await;
-    new_ones_work(&docker, far).await;
+    new_containers_work(&docker, far).await;
     for ping in pings {
         ping.lost_nothing().await;
     }
     assert_eq!(docker.testbed.hosts[0].kernel().await.observed, before.observed);
-    // The engine knows its container again: it restarts it and takes it off and on its network.
+    // The engine has restored the container: it can restart, disconnect and reconnect it.
     let engine = &docker.engines[0];
     engine.docker(&["restart", &near.id]).done();
     near.sandbox().reaches(&far.addresses("blue")).await;
     engine.docker(&["network", "disconnect", "blue", &near.id]).done();
     engine.docker(&["network", "connect", "blue", &near.id]).done();
     far.sandbox().reaches(&near.addresses("blue")).await;
-    all_goes(&docker, containers).await;
+    remove_all(&docker, containers).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn containers_lose_nothing_when_their_engine_is_killed_and_restores_them_live() {
-    containers_outlive_an_engine(End::Kill).await;
+    containers_outlive_an_engine(Shutdown::Kill).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn containers_lose_nothing_when_their_engine_stops_and_restores_them_live() {
-    containers_outlive_an_engine(End::Stop).await;
+    containers_outlive_an_engine(Shutdown::Stop).await;
 }
 
-async fn containers_outlive_an_agent(end: End) {
+async fn containers_outlive_an_agent(end: Shutdown) {
     let (mut docker, containers) = live_pair().await;
     let [near, far] = &containers;
     for host in 0..2 {
         let pings = pings(near, far);
         let before = docker.testbed.hosts[host].kernel().await;
         match end {
-            End::Kill => docker.testbed.hosts[host].kill(),
-            End::Stop => docker.testbed.hosts[host].stop(),
+            Shutdown::Kill => docker.testbed.hosts[host].kill(),
+            Shutdown::Stop => docker.testbed.hosts[host].stop(),
         }
         docker.start_agent(host).await;
         docker.testbed.settled().await;
-        new_ones_work(&docker, far).await;
+        new_containers_work(&docker, far).await;
         for ping in pings {
             ping.lost_nothing().await;
         }
-        assert_eq!(docker.testbed.hosts[host].kernel().await, before, "{end:?}: all is as it was");
+        assert_eq!(docker.testbed.hosts[host].kernel().await, before, "{end:?}: kernel changed");
     }
-    all_goes(&docker, containers).await;
+    remove_all(&docker, containers).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn containers_lose_nothing_when_an_agent_is_killed_and_started_again() {
-    containers_outlive_an_agent(End::Kill).await;
+    containers_outlive_an_agent(Shutdown::Kill).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn containers_lose_nothing_when_an_agent_stops_and_starts_again() {
-    containers_outlive_an_agent(End::Stop).await;
+    containers_outlive_an_agent(Shutdown::Stop).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -144,7 +144,7 @@ async fn a_crashed_engine_comes_back_without_stale_endpoints() {
         (all.len() == 1 && joined).then_some(())
     })
     .await;
-    // What did not come back can be started again.
+    // A container without a restart policy can be started manually.
     docker.engines[0].docker(&["start", &gone.id]).done();
     far.sandbox().reaches(&gone.addresses("blue")).await;
     for container in [back, gone, far] {
@@ -157,7 +157,7 @@ async fn a_crashed_engine_comes_back_without_stale_endpoints() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_engine_that_stopped_in_order_starts_its_containers_again() {
+async fn engine_restarts_its_containers_after_a_clean_shutdown() {
     let mut docker = Docker::cluster(2).await;
     for engine in &docker.engines {
         engine.create_network("blue", &["--ipv6"]);
@@ -166,7 +166,7 @@ async fn an_engine_that_stopped_in_order_starts_its_containers_again() {
     let back = docker.engines[0].run(&["--network", "blue", "--restart", "always"]);
     far.sandbox().reaches(&back.addresses("blue")).await;
     docker.engines[0].stop();
-    // The engine and its plugin start at once, as a host that boots starts them.
+    // The engine and its plugin start concurrently, as they do at boot.
     docker.testbed.hosts[0].stop();
     docker.engines[0].start(&[]);
     docker.start_agent(0).await;
@@ -187,7 +187,7 @@ async fn an_engine_that_stopped_in_order_starts_its_containers_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_lost_its_power_comes_back_with_its_containers_and_nothing_stale() {
+async fn host_recovers_from_power_loss_without_stale_endpoints() {
     let mut docker = Docker::cluster(2).await;
     for engine in &docker.engines {
         engine.create_network("blue", &["--subnet", "10.80.0.0/24", "--ipv6"]);
@@ -209,11 +209,11 @@ async fn a_host_that_lost_its_power_comes_back_with_its_containers_and_nothing_s
         back.sandbox().reaches(&far.addresses("blue")).await;
     }
     assert_eq!(named.addresses("blue")[0].to_string(), "10.80.0.9");
-    // Names are those of the containers that run.
+    // Only the names of running containers resolve.
     let client = Client::inside(far.sandbox().namespace(), SERVER, None).expect("a socket");
     for (container, expected) in [(&named, 1), (&any, 1), (&stays_down, 0)] {
         eventually("a name is found as long as its container runs", async || {
-            // Of an unknown one the engine may ask others, who are not there.
+            // The engine may forward an unknown name to upstream servers, which are unreachable.
             let answer = client.ask(&container.id[..12], Duration::from_secs(1));
             let found = answer.expect("a query").map_or(0, |answer| answer.addresses.len());
             (found == expected).then_some(())
@@ -241,23 +241,23 @@ async fn a_host_that_lost_its_power_comes_back_with_its_containers_and_nothing_s
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_an_engine_removes_without_its_agent_is_gone_when_the_agent_is_back() {
+async fn container_removed_while_the_agent_is_down_is_cleaned_up() {
     let mut docker = Docker::cluster(1).await;
     docker.engines[0].create_network("kept", &["--subnet", "10.83.0.0/24"]);
     let fixed = ["--network", "kept", "--ip", "10.83.0.9"];
     let removed = docker.engines[0].run(&fixed);
     docker.testbed.hosts[0].kill();
-    // The engine waits for its plugin, gives up, and forgets.
+    // The engine times out waiting for the plugin, and drops the endpoint anyway.
     removed.remove();
     docker.start_agent(0).await;
     let client = &docker.testbed.hosts[0].client;
-    eventually("its endpoint is seen to be in no container", async || {
+    eventually("the endpoint is marked as stale", async || {
         let all = client.endpoints(None, &ListFilter::default()).await.ok()?;
         let stale = all.iter().all(|endpoint| endpoint.state == EndpointState::Stale);
         (all.len() == 1 && stale).then_some(())
     })
     .await;
-    // Who names the address again has it.
+    // An explicit request for the address succeeds.
     let again = docker.engines[0].run(&fixed);
     again.remove();
     docker.engines[0].remove_network("kept");
@@ -275,7 +275,7 @@ async fn a_container_with_a_fixed_address_comes_back_after_a_pause_and_on_anothe
     let db = docker.engines[0].run(&fixed);
     far.sandbox().reaches(&db.addresses("fixed")).await;
     docker.engines[0].docker(&["stop", "--time", "0", &db.id]).done();
-    // Longer than anything is kept for whoever comes again, and shorter than an address rests.
+    // Longer than an address is held for a restarting container, and shorter than the reuse delay.
     tokio::time::sleep(std::time::Duration::from_secs(32)).await;
     docker.engines[0].docker(&["start", &db.id]).done();
     far.sandbox().reaches(&db.addresses("fixed")).await;
@@ -311,7 +311,7 @@ async fn engines_that_are_upgraded_keep_their_networks_and_containers() {
         .await;
         near.sandbox().reaches(&far.addresses("blue")).await;
         far.sandbox().reaches(&near.addresses("blue")).await;
-        new_ones_work(&docker, &containers[1]).await;
+        new_containers_work(&docker, &containers[1]).await;
     }
-    all_goes(&docker, containers).await;
+    remove_all(&docker, containers).await;
 }

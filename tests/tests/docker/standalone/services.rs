@@ -1,4 +1,4 @@
-//! `weft service`: one address for all containers of an alias, on engines that are in no Swarm.
+//! `weft service` on standalone engines: one virtual IP for all containers that share an alias.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ fn id(container: &Container) -> String {
     container.id.chars().take(12).collect()
 }
 
-/// Waits until exactly these containers answer calls to an address.
+/// Waits until exactly these containers respond to connections to `to`.
 async fn answered_by(caller: &Caller, to: IpAddr, expected: &[&Container]) {
     let expected: BTreeSet<String> = expected.iter().map(|one| id(one)).collect();
     eventually(&format!("{expected:?} answer"), async || {
@@ -24,12 +24,12 @@ async fn answered_by(caller: &Caller, to: IpAddr, expected: &[&Container]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_is_one_address_for_all_containers_of_an_alias_that_are_well() {
+async fn service_vip_reaches_all_healthy_containers_of_an_alias() {
     let mut docker = Docker::cluster(2).await;
     for engine in &docker.engines {
         engine.create_network(NETWORK, &[]);
     }
-    // The server runs beside the first process, so it can end without the container.
+    // The server is not the container's main process, so it can exit while the container runs.
     let sleeps = ["--network", NETWORK, "--network-alias", SERVICE];
     let servers: Vec<Container> = docker.engines.iter().map(|engine| engine.run(&sleeps)).collect();
     let serve = |one: &Container| drop(one.exec(&["sh", "-c", &format!("({SERVER}) & sleep 0")]));
@@ -39,13 +39,13 @@ async fn a_service_is_one_address_for_all_containers_of_an_alias_that_are_well()
 
     let create = ["service", "create", SERVICE, "--network", NETWORK, "--port", "80"];
     let address = docker.testbed.hosts[0].weft(&create).line();
-    assert_eq!(docker.testbed.hosts[1].weft(&create).line(), address, "it is there just so");
+    assert_eq!(docker.testbed.hosts[1].weft(&create).line(), address, "create is idempotent");
     let other = ["service", "create", SERVICE, "--network", NETWORK];
     docker.testbed.hosts[1].weft(&other).fails(1, "with port 80");
     let address: IpAddr = address.parse().expect("an address");
     let both = [&servers[0], &servers[1]];
     answered_by(&caller, address, &both).await;
-    eventually("its name means it, and behind `tasks.` its containers", async || {
+    eventually("`web` resolves to the VIP and `tasks.web` to the backends", async || {
         let found = client.exec(&["sh", "-c", "nslookup web; nslookup tasks.web; true"]);
         let found: Vec<&str> = found.lines().filter(|line| line.starts_with("Address: ")).collect();
         let is_virtual = |line: &&&str| line.ends_with(&format!(" {address}"));
@@ -59,13 +59,13 @@ async fn a_service_is_one_address_for_all_containers_of_an_alias_that_are_well()
     let table = docker.testbed.hosts[1].weft(&["service", "ls", NETWORK]).stdout;
     assert!(table.contains(SERVICE) && table.contains("h1, h2"), "{table}");
 
-    // Whoever takes no connections gets none.
+    // A backend that fails its health check gets no connections.
     servers[1].exec(&["killall", "httpd"]);
     answered_by(&caller, address, &both[..1]).await;
     serve(&servers[1]);
     answered_by(&caller, address, &both).await;
 
-    // Without an agent all goes on.
+    // Load balancing continues without the agent.
     let calls = Caller::inside(client.sandbox().namespace()).goes_on(address);
     docker.testbed.hosts[0].kill();
     answered_by(&caller, address, &both).await;
@@ -74,7 +74,7 @@ async fn a_service_is_one_address_for_all_containers_of_an_alias_that_are_well()
     calls.all_succeeded();
 
     docker.testbed.hosts[1].weft(&["service", "rm", SERVICE, "--network", NETWORK]).done();
-    eventually("its name means its containers again", async || {
+    eventually("`web` resolves to the containers again", async || {
         let found = client.exec(&["sh", "-c", "nslookup web; true"]);
         let found = found.lines().filter(|line| line.starts_with("Address: "));
         (found.count() == 2).then_some(())

@@ -1,10 +1,10 @@
-//! Where packets between containers of engines end.
+//! `weft trace` between Docker containers.
 
 use weft_api::control::{TraceReport, TraceRequest};
 use weft_tests::testbed::{Docker, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_way_between_containers_is_followed_by_their_names() {
+async fn trace_follows_the_path_between_named_containers() {
     let mut docker = Docker::cluster(2).await;
     for engine in &docker.engines {
         engine.create_network("blue", &[]);

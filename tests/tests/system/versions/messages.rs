@@ -1,9 +1,9 @@
-//! The golden bytes that the first version had.
+//! The first version's golden message encodings.
 
 use std::fs;
 use std::path::Path;
 
-/// Where each file was, and is.
+/// The golden files. Their paths are the same as in the first version.
 const FILES: [&str; 4] = [
     "networkdb/tests/golden/datagram-1.hex",
     "networkdb/tests/golden/membership-1.hex",
@@ -11,10 +11,10 @@ const FILES: [&str; 4] = [
     "ipam/tests/golden/messages-1.hex",
 ];
 
-/// Each crate checks that it writes its golden bytes and reads them back. Here is what keeps these
-/// files from being written anew.
+/// Each crate checks that it encodes and decodes its golden bytes. This test prevents those files
+/// from being regenerated.
 #[test]
-fn golden_bytes_of_messages_are_added_to_and_never_changed() {
+fn golden_message_files_are_append_only() {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
     for file in FILES {
         let name = file.replace("/tests/golden/", "-");

@@ -1,4 +1,4 @@
-//! State on disk: that of the first version, recorded, is opened by today's agents.
+//! Current agents load on-disk state that was recorded from the first version.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use weft_tests::callers::{engine_id, plugins, socket, start};
 use weft_tests::testbed::{Host, Runtime, Testbed, Underlay, addresses, eventually, knows};
 use weft_tests::transcript::Caller;
 
-/// Hosts of a recorded cluster.
+/// The number of hosts in a recorded cluster.
 const HOSTS: usize = 2;
 const SCOPE: &str = "local";
 const SPECIFICATION: &str = "1.0.0";
@@ -19,20 +19,20 @@ const SPECIFICATION: &str = "1.0.0";
 const UNUSED: &str = "unmade";
 const MACS: [&str; 2] = ["02:42:00:00:00:01", "02:42:00:00:00:02"];
 
-/// What the recorded agents said before they were stopped.
+/// The state that the recorded agents reported before they were stopped.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-struct Said {
-    /// On each host alike.
+struct Snapshot {
+    /// The same on every host.
     networks: Value,
-    /// On each host.
+    /// One list per host.
     endpoints: Vec<Value>,
-    /// What an engine on the first host calls the pool of its network.
+    /// The pool id of the Docker network on the first host.
     engine_pool: Value,
-    /// The address of that engine's container.
+    /// The address of the container on that Docker network.
     engine_address: Value,
 }
 
-/// What is promised of a network.
+/// The fields of each network that must survive an upgrade.
 fn networks(host: &Host) -> Value {
     let networks: Vec<Value> = host.weft(&["network", "ls", "--json"]).json();
     let subnets = |network: &Value| -> Vec<Value> {
@@ -45,7 +45,7 @@ fn networks(host: &Host) -> Value {
     networks.iter().map(promised).collect()
 }
 
-/// What is promised of an endpoint.
+/// The fields of each endpoint that must survive an upgrade.
 fn endpoints(host: &Host) -> Value {
     let endpoints: Vec<Value> = host.weft(&["endpoint", "ls", "--json"]).json();
     let promised = |one: &Value| {
@@ -62,18 +62,19 @@ fn copy(from: &Path, to: &Path) {
 fn tar(arguments: &[&str], archive: &Path, directory: &Path) {
     let mut tar = Command::new("tar");
     tar.args(arguments).arg("--file").arg(archive).arg("--directory").arg(directory);
-    // The archive's own members come last.
+    // The files to archive come last.
     tar.args(arguments.contains(&"--create").then_some("."));
     assert!(tar.status().expect("tar").success(), "{}", archive.display());
 }
 
-/// The CNI container on the first host, and the configuration it was attached by.
+/// The network configuration and runtime arguments of the CNI container on the first host.
 fn container(runtime: &Runtime, sandbox: &str) -> (cni::libcni::NetworkConfigList, RuntimeConf) {
     let list = runtime.list("pods", SPECIFICATION, json!({"network": "blue"}), &[]);
     (list, RuntimeConf::new("pod", sandbox, "eth0"))
 }
 
-/// Lets a cluster live until its agents have something of each kind on disk, and keeps that.
+/// Runs a cluster until its agents have stored every kind of state, and copies that state to
+/// `directory`.
 async fn record(directory: &Path) {
     let (mut testbed, callers) = plugins(HOSTS, SCOPE, "").await;
     let first = &testbed.hosts[0];
@@ -98,7 +99,7 @@ async fn record(directory: &Path) {
     let join = json!({"NetworkID": engine_id(1), "EndpointID": engine_id(2),
         "SandboxKey": "/var/run/docker/netns/0123456789ab"});
     callers[0].call("NetworkDriver.Join", join);
-    // Of a network that the engine is yet to make.
+    // A pool for a network that the engine has not created yet.
     callers[0].pool(UNUSED, "10.73.0.0/24");
 
     let leaver = testbed.add_host().await;
@@ -112,7 +113,7 @@ async fn record(directory: &Path) {
     testbed.hosts[0].weft(&["key", "rotate"]).done();
 
     let hosts = &testbed.hosts[..HOSTS];
-    let said = Said {
+    let said = Snapshot {
         networks: networks(&hosts[0]),
         endpoints: hosts.iter().map(endpoints).collect(),
         engine_pool,
@@ -126,11 +127,11 @@ async fn record(directory: &Path) {
     copy(&runtime.cache, &directory.join("cache"));
 }
 
-/// Starts today's agents on what was recorded, as on hosts that were rebooted meanwhile: the
-/// cluster is the same, and its containers' remains can be removed and made anew.
-async fn goes_on(recording: &Path) {
-    let said = fs::read(recording.join("said.json")).expect("what was said");
-    let said: Said = serde_json::from_slice(&said).expect("what was said");
+/// Starts current agents on a recording, as after a reboot. The cluster must be unchanged, and its
+/// stale endpoints can be removed and recreated.
+async fn check_restore(recording: &Path) {
+    let said = fs::read(recording.join("said.json")).expect("the snapshot");
+    let said: Snapshot = serde_json::from_slice(&said).expect("the snapshot");
     let mut testbed = Testbed::new(Underlay::V4).await;
     for host in 0..HOSTS {
         testbed.add_host().await;
@@ -142,12 +143,13 @@ async fn goes_on(recording: &Path) {
         host.answers().await;
     }
     testbed.settled().await;
-    // What an engine reserved and did not use in five minutes goes back; the recording is older.
+    // A reserved pool that is unused for five minutes is released, and the recording is older than
+    // that.
     let lasting = |networks: &Value| -> Vec<Value> {
         let networks = networks.as_array().expect("networks").iter();
         networks.filter(|network| network[0] != UNUSED).cloned().collect()
     };
-    // A CNI container of an earlier boot has ended with it: its runtime asks for another one.
+    // A CNI endpoint does not survive a reboot: the runtime creates a new one.
     let by_hand = |endpoints: &Value| -> Vec<Value> {
         let endpoints = endpoints.as_array().expect("endpoints").iter();
         endpoints.filter(|endpoint| endpoint[0] != "pod-eth0").cloned().collect()
@@ -172,7 +174,7 @@ async fn goes_on(recording: &Path) {
     let left = fs::read_dir(runtime.cache.join("results")).expect("a cache").count();
     assert_eq!((cached, left), (1, 0));
 
-    engine_goes_on(&testbed, &said).await;
+    check_engine_restore(&testbed, &said).await;
     let mut names: Vec<String> = Vec::new();
     for host in &testbed.hosts {
         let endpoints = host.client.endpoints(None, &Default::default()).await.expect("endpoints");
@@ -181,8 +183,9 @@ async fn goes_on(recording: &Path) {
     assert_eq!(names, ["web", "db"]);
 }
 
-/// An engine ends the container that it had before the reboot, starts another, and removes all.
-async fn engine_goes_on(testbed: &Testbed, said: &Said) {
+/// Simulates an engine that deletes its endpoint from before the reboot, creates another, and then
+/// removes everything.
+async fn check_engine_restore(testbed: &Testbed, said: &Snapshot) {
     let caller = Caller::new(socket(testbed, 0));
     let ended = json!({"NetworkID": engine_id(1), "EndpointID": engine_id(2)});
     caller.call("NetworkDriver.DeleteEndpoint", ended);
@@ -215,20 +218,20 @@ fn recorded() -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_of_the_first_version_goes_on() {
+async fn state_of_the_first_version_is_restored() {
     let directory = tempfile::tempdir().expect("a directory");
     let archive = recorded().join("ce63d3c/state.tar.gz");
     tar(&["--extract", "--gzip"], &archive, directory.path());
-    goes_on(directory.path()).await;
+    check_restore(directory.path()).await;
 }
 
-/// This is also how the recording above was made; `tests/recorded/README.md` says how to make one.
+/// This test also produced the recording above. See `tests/recorded/README.md` for instructions.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_whose_hosts_were_rebooted_goes_on() {
+async fn state_of_rebooted_hosts_is_restored() {
     let directory = tempfile::tempdir().expect("a directory");
     record(directory.path()).await;
     if let Some(archive) = std::env::var_os("WEFT_RECORD") {
         tar(&["--create", "--gzip", "--sparse"], Path::new(&archive), directory.path());
     }
-    goes_on(directory.path()).await;
+    check_restore(directory.path()).await;
 }

@@ -1,7 +1,7 @@
-//! Two versions in one cluster: it is upgraded host by host under traffic, and taken back.
+//! Two versions in one cluster: a rolling upgrade under traffic, and a rollback.
 //!
-//! `WEFT_BEFORE` names the program of a released version, as CI builds it. Without it both
-//! are today's: that is a rolling restart, and keeps this test itself right.
+//! `WEFT_BEFORE` is the path of a released binary, which CI builds. Without it, both versions are
+//! the current build: the test is then a rolling restart, which validates the test itself.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -13,11 +13,12 @@ use weft_overlay::op::Origin;
 use weft_tests::testbed::{Host, Sandbox, Testbed, Underlay, eventually, weft_binary};
 
 const HOSTS: usize = 3;
-/// The host whose agent is killed where the others are stopped, and the pings that this may cost.
+/// The host whose agent is killed instead of stopped, and the number of pings that this may lose.
 const KILLED: usize = 1;
 const LOST_MAX: u64 = 10;
 
-/// All is asked by the command line of the version that runs there: its socket is its own affair.
+/// Queries a host through its own version's CLI, because the control socket's protocol may differ
+/// between versions.
 fn ask(host: &Host, arguments: &[&str]) -> Value {
     host.weft(&[arguments, &["--json"]].concat()).json()
 }
@@ -29,7 +30,7 @@ async fn answers(host: &Host) {
     .await;
 }
 
-/// Waits until each agent is ready and holds all others alive.
+/// Waits until every agent is ready and sees all members as alive.
 async fn settled(testbed: &Testbed) {
     for host in &testbed.hosts {
         eventually(&format!("{} knows {HOSTS} members", host.name), async || {
@@ -51,7 +52,7 @@ async fn knows(host: &Host, network: &str) {
     eventually(&what, async || lists(host, network).then_some(())).await;
 }
 
-/// Attaches a new sandbox; its addresses, IPv4 first.
+/// Attaches a new sandbox, and returns it with its addresses, IPv4 first.
 fn attach(testbed: &Testbed, host: usize, network: &str, name: &str) -> (Sandbox, Vec<IpAddr>) {
     let sandbox = testbed.sandbox(&format!("{network}-{name}"));
     let host = &testbed.hosts[host];
@@ -66,9 +67,9 @@ fn attach(testbed: &Testbed, host: usize, network: &str, name: &str) -> (Sandbox
     (sandbox, vec![address("address"), address("address_ipv6")])
 }
 
-/// Does what a cluster is for: a member makes a network, all use it, and another one removes it.
-/// Both the host whose agent was replaced and the next do.
-async fn works(testbed: &Testbed, replaced: usize, round: &str) {
+/// Exercises the cluster: one node creates a network, all nodes use it, and another node removes
+/// it. The creator is first the host whose agent was replaced, then the next host.
+async fn exercise(testbed: &Testbed, replaced: usize, round: &str) {
     for maker in [replaced, (replaced + 1) % HOSTS] {
         let network = format!("{round}-{maker}");
         testbed.hosts[maker].weft(&["network", "create", &network, "--ipv6"]).done();
@@ -97,15 +98,15 @@ async fn works(testbed: &Testbed, replaced: usize, round: &str) {
     testbed.hosts[replaced].weft(&["key", "rotate"]).done();
 }
 
-/// Replaces the agents one after the other while pings flow, and lets the cluster work in between.
+/// Replaces the agents one at a time under continuous pings, and exercises the cluster after each.
 async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandbox, Vec<IpAddr>)]) {
     for host in 0..HOSTS {
-        // Each pings the next, by IPv4 and IPv6 in turns.
+        // Each endpoint pings the next, alternating between IPv4 and IPv6.
         let ping = |from: usize| ends[from].0.stream_to(ends[(from + 1) % HOSTS].1[from % 2]);
         let pings: Vec<_> = (0..ends.len()).map(ping).collect();
-        let mut passages = testbed.hosts[host].kernel().await.links;
-        passages.retain(|(_, name)| name.starts_with("ws"));
-        // An agent that crashed is a common reason to take another version.
+        let mut transit_veths = testbed.hosts[host].kernel().await.links;
+        transit_veths.retain(|(_, name)| name.starts_with("ws"));
+        // A crash is a common reason to switch versions.
         if host == KILLED {
             testbed.hosts[host].kill();
         } else {
@@ -118,16 +119,16 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
         let is_back_after_kill =
             host == KILLED && testbed.hosts[host].weft(&["--version"]).line().contains(" 0.1.0");
         if is_back_after_kill {
-            let has_looked = async || {
+            let are_deleted = async || {
                 let links = testbed.hosts[host].kernel().await.links;
-                links.is_disjoint(&passages).then_some(())
+                links.is_disjoint(&transit_veths).then_some(())
             };
-            eventually("what the killed agent left of the shortcut is gone", has_looked).await;
+            eventually("the killed agent's transit veths are deleted", are_deleted).await;
         }
-        works(testbed, host, &format!("{round}-{host}")).await;
+        exercise(testbed, host, &format!("{round}-{host}")).await;
         for ping in pings {
             if is_back_after_kill {
-                // 0.1.0 deletes the shortcut's passage under the packets.
+                // 0.1.0 deletes the fast path's transit veth while packets still use it.
                 let seen = ping.end().await;
                 assert!(seen.sent - seen.answered <= LOST_MAX, "{seen:?}");
             } else {
@@ -138,7 +139,7 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hosts_are_upgraded_one_by_one_and_taken_back_and_no_packet_is_lost() {
+async fn rolling_upgrade_and_rollback_lose_no_packets() {
     let today = weft_binary();
     let before = std::env::var_os("WEFT_BEFORE").map_or_else(|| today.clone(), PathBuf::from);
     let mut testbed = Testbed::new(Underlay::V4).await;
@@ -167,7 +168,7 @@ async fn hosts_are_upgraded_one_by_one_and_taken_back_and_no_packet_is_lost() {
         sandbox.reaches(&all).await;
     }
     replace(&mut testbed, &today, "up", &ends).await;
-    // Only containers of today's agents take the shortcut.
+    // Only containers attached by current agents use the fast path.
     for host in 0..HOSTS {
         let late = attach(&testbed, host, "lasting", &format!("late-{host}"));
         late.0.reaches(&all).await;
@@ -213,7 +214,7 @@ async fn a_release_that_cannot_encrypt_never_builds_an_encrypted_network() {
         attached.refuses(&["this kernel has no WireGuard"]);
     }
     assert_eq!(unencrypted_tunnels(&testbed.hosts[old]).await, 0);
-    // What it made with an option that it did not know is plain, and stays what it is.
+    // Release 0.1.0 ignores the unknown option, so the network is unencrypted and stays so.
     let plain = ["network", "create", "plain"];
     let option = ["--opt", "encrypted=true"];
     let options = if is_first_release { &option[..] } else { &[] };
@@ -233,7 +234,7 @@ async fn a_release_that_cannot_encrypt_never_builds_an_encrypted_network() {
                 .weft(&["network", "create", "wire", option])
                 .refuses(&["`h2` runs 0.1.0"]);
         }
-        let told = testbed.hosts[0].weft(&["events"]).stdout;
-        assert!(told.contains("h2 did not tell its events"), "{told}");
+        let events = testbed.hosts[0].weft(&["events"]).stdout;
+        assert!(events.contains("h2 did not tell its events"), "{events}");
     }
 }
