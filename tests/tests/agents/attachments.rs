@@ -1,4 +1,4 @@
-//! Attachments of CNI containers, through the agents' sockets.
+//! CNI attachments, tested through the agent's control socket.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -54,7 +54,7 @@ fn given(address: &str, add: AttachmentAdd) -> AttachmentAdd {
     AttachmentAdd { addresses: AttachmentAddresses::Given { addresses }, ..add }
 }
 
-/// An attachment to `blue`, of whatever configuration.
+/// Refers to an attachment to `blue` under any CNI configuration.
 fn of_blue(container: &str) -> AttachmentRef {
     let (network, configuration) = ("blue".to_owned(), String::new());
     AttachmentRef { network, configuration, key: key(container) }
@@ -93,7 +93,7 @@ fn gc(configuration: &str, valid: &[&str]) -> AttachmentGc {
     }
 }
 
-/// Addresses of the pool that this host has bound.
+/// The number of addresses of the pool that this host has allocated.
 async fn used(client: &Client) -> u64 {
     let pools: Vec<IpamPool> = client.ipam().await.expect("pools");
     pools.into_iter().filter(|pool| pool.pool == POOL).map(|pool| pool.used).sum()
@@ -130,7 +130,7 @@ async fn containers_of_two_hosts_reach_each_other_and_del_leaves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_absent_can_be_deleted_again_and_again() {
+async fn del_of_a_missing_attachment_is_idempotent() {
     let mut testbed = Testbed::new(weft_tests::testbed::Underlay::V4).await;
     testbed.add_host().await;
     testbed.hosts[0].start(&[]);
@@ -139,7 +139,7 @@ async fn what_is_absent_can_be_deleted_again_and_again() {
     let sandbox = testbed.sandbox("web");
     gone(host, "web").await;
     let status = host.client.attachment_status(None).await.expect("a status");
-    assert!(!status.ready && status.reason.contains("no cluster"), "{status:?}");
+    assert!(!status.ready && status.reason.contains("not in a cluster"), "{status:?}");
     let refused = refusal(host.client.add_attachment(&add("web", &sandbox)).await);
     assert_eq!(refused.kind, ErrorKind::Unavailable);
     host.client.init(&Default::default()).await.expect("init");
@@ -159,7 +159,7 @@ async fn what_is_absent_can_be_deleted_again_and_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_attachment_is_made_anew_only_when_its_namespace_or_interface_is_gone() {
+async fn an_attachment_is_recreated_only_when_its_namespace_or_interface_is_gone() {
     let testbed = Testbed::cluster(1).await;
     let host = &testbed.hosts[0];
     let (first, second) = (testbed.sandbox("first"), testbed.sandbox("second"));
@@ -190,7 +190,7 @@ async fn an_attachment_is_made_anew_only_when_its_namespace_or_interface_is_gone
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_namespace_is_one_sandbox_by_whatever_path_and_only_while_it_is_there() {
+async fn a_sandbox_is_identified_by_its_namespace_not_its_path() {
     let testbed = Testbed::cluster(1).await;
     let host = &testbed.hosts[0];
     let sandbox = testbed.sandbox("web");
@@ -208,7 +208,7 @@ async fn a_namespace_is_one_sandbox_by_whatever_path_and_only_while_it_is_there(
     assert_eq!((&second.id, &second.key), (&first.id, &first.key));
     assert!(first.gateway.is_some() && second.gateway.is_none(), "one default route");
 
-    // What is renamed is there all the same, also when a third one comes.
+    // A renamed interface still counts as present, even when a third attachment is requested.
     for change in ["down", "name net0", "up"] {
         let name = if change == "up" { "net0" } else { "eth0" };
         let words = format!("link set {name} {change}");
@@ -224,12 +224,12 @@ async fn a_namespace_is_one_sandbox_by_whatever_path_and_only_while_it_is_there(
     sandbox.vanish();
     let again = Sandbox::make(path);
     let anew = added(host, &add("other", &again)).await.endpoint.sandbox.expect("joined");
-    assert_eq!(anew.gateway, first.gateway, "what vanished has no default route any more");
+    assert_eq!(anew.gateway, first.gateway, "the new namespace gets a default route");
     assert_ne!(anew.id, first.id);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_attachment_is_found_by_its_configuration_whatever_network_that_has_now() {
+async fn an_attachment_is_found_after_its_configuration_changes_network() {
     let testbed = Testbed::cluster(1).await;
     let host = &testbed.hosts[0];
     let sandbox = testbed.sandbox("web");
@@ -256,7 +256,7 @@ async fn an_attachment_is_found_by_its_configuration_whatever_network_that_has_n
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn gc_ends_what_its_runtime_does_not_name_and_nothing_else() {
+async fn gc_deletes_only_attachments_that_the_runtime_does_not_list() {
     let testbed = Testbed::cluster(2).await;
     let [host, other] = [&testbed.hosts[0], &testbed.hosts[1]];
     let boxes = ["a", "b", "c", "d", "e"].map(|name| testbed.sandbox(name));
@@ -269,7 +269,7 @@ async fn gc_ends_what_its_runtime_does_not_name_and_nothing_else() {
     let unknown = AttachmentGc { network: "green".to_owned(), ..gc("", &[]) };
     assert_eq!(host.client.collect_attachments(&unknown).await.expect("gc").removed, []);
 
-    // The configuration may have another network by now.
+    // The configuration may refer to a different network by now.
     let elsewhere = AttachmentGc { network: "green".to_owned(), ..gc(LIST, &["a", "x"]) };
     let collected = host.client.collect_attachments(&elsewhere).await.expect("gc");
 
@@ -283,7 +283,7 @@ async fn gc_ends_what_its_runtime_does_not_name_and_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn addresses_are_those_asked_for_or_the_attachment_is_refused() {
+async fn requested_addresses_are_assigned_or_the_attachment_is_refused() {
     let testbed = Testbed::cluster(2).await;
     let [host, other] = [&testbed.hosts[0], &testbed.hosts[1]];
     let boxes = ["a", "b", "c"].map(|name| testbed.sandbox(name));
@@ -313,7 +313,7 @@ async fn addresses_are_those_asked_for_or_the_attachment_is_refused() {
     let range: ipnetwork::IpNetwork = "10.64.0.200/30".parse().expect("a range");
     assert!(range.contains(within), "{within}");
 
-    // A container that comes back has its address at once, on whichever host.
+    // A recreated container gets its address immediately, on any host.
     for (before, next) in [(other, other), (other, host), (host, other)] {
         gone(before, "b").await;
         added(next, &given("10.64.0.99/24", add("b", &boxes[1]))).await;
@@ -328,7 +328,7 @@ async fn addresses_are_those_asked_for_or_the_attachment_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_container_gets_the_address_of_one_that_is_gone_and_was_not_deleted() {
+async fn a_container_can_reuse_the_address_of_a_stale_attachment() {
     let testbed = Testbed::cluster(1).await;
     let host = &testbed.hosts[0];
     let [before, after] = ["before", "after"].map(|name| testbed.sandbox(name));
@@ -341,13 +341,13 @@ async fn a_container_gets_the_address_of_one_that_is_gone_and_was_not_deleted() 
         host.client.add_attachment(&fixed("after", &after)).await.ok()
     })
     .await;
-    // The runtime is late.
+    // The runtime's DEL arrives late.
     gone(host, "before").await;
     assert_eq!(containers(&host.client.attachments(None).await.expect("a list")), set(&["after"]));
 }
 
-/// Adds and deletes one container again and again; returns how long each ADD and each DEL took.
-async fn in_turn(host: &Host, sandbox: &Sandbox) -> [Vec<Duration>; 2] {
+/// Adds and deletes one container repeatedly; returns the durations of the ADDs and the DELs.
+async fn add_and_delete_repeatedly(host: &Host, sandbox: &Sandbox) -> [Vec<Duration>; 2] {
     let request = add("web", sandbox);
     let (mut adds, mut dels) = (Vec::new(), Vec::new());
     for _ in 0..40 {
@@ -366,14 +366,14 @@ async fn a_network_outlives_its_last_container_for_a_moment() {
     let testbed = Testbed::cluster(1).await;
     let host = &testbed.hosts[0];
     let sandbox = testbed.sandbox("web");
-    for (what, mut took) in ["ADD", "DEL"].iter().zip(in_turn(host, &sandbox).await) {
+    for (what, mut took) in ["ADD", "DEL"].iter().zip(add_and_delete_repeatedly(host, &sandbox).await) {
         took.sort_unstable();
         eprintln!("{what} of one after the other: median {:?}, last {:?}", took[20], took[39]);
     }
     let before = host.kernel().await;
-    assert_eq!(before.pins.len(), 1, "the network stands");
+    assert_eq!(before.pins.len(), 1, "the network still exists");
     added(host, &add("web", &sandbox)).await;
-    assert_eq!(host.kernel().await.links, before.links, "its way out is the one there was");
+    assert_eq!(host.kernel().await.links, before.links, "the transit veth is reused");
     gone(host, "web").await;
     eventually("the host's kernel is clean", async || host.kernel().await.is_clean().then_some(()))
         .await;
@@ -386,18 +386,18 @@ async fn a_network_outlives_its_last_container_for_a_moment() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_del_that_comes_during_the_add_ends_it_after() {
+async fn a_del_during_an_add_removes_the_attachment() {
     let testbed = Testbed::cluster(1).await;
     let host = &testbed.hosts[0];
     let sandbox = testbed.sandbox("web");
-    // One that goes away before its answer leaves the attachment to DEL.
+    // If the caller disconnects before the response, DEL must remove the attachment.
     for round in 0..20_u64 {
         let (client, request) = (host.client.clone(), add("web", &sandbox));
         let adding = tokio::spawn(async move { client.add_attachment(&request).await });
         tokio::time::sleep(Duration::from_micros(round * 500)).await;
         if round % 2 == 0 {
             adding.abort();
-            // Its connection is closed when the task is gone.
+            // The connection is closed once the task has exited.
             assert!(adding.await.is_err() || round > 0);
         }
         gone(host, "web").await;
@@ -424,7 +424,7 @@ async fn attachments_outlive_the_agent_and_those_of_gone_containers_can_be_delet
     let stream = stays.stream_to(addresses(&there.endpoint)[0]);
     testbed.hosts[0].kill();
     goes.vanish();
-    // Long enough for pings that no agent sees.
+    // Long enough for some pings to pass while the agent is down.
     tokio::time::sleep(Duration::from_millis(300)).await;
     testbed.hosts[0].start(&[]);
     testbed.hosts[0].answers().await;
@@ -434,7 +434,7 @@ async fn attachments_outlive_the_agent_and_those_of_gone_containers_can_be_delet
     let whole = host.client.attachment(&of_blue("stays")).await.expect("stays");
     assert_eq!(whole.faults, Vec::<String>::new());
     let lost = host.client.attachment(&of_blue("goes")).await.expect("goes");
-    assert_eq!(lost.faults, ["its namespace is gone"]);
+    assert_eq!(lost.faults, ["its namespace no longer exists"]);
     let repeated = refusal(host.client.add_attachment(&add("stays", &stays)).await);
     assert_eq!(repeated.kind, ErrorKind::Conflict);
     stream.lost_nothing().await;
@@ -445,8 +445,7 @@ async fn attachments_outlive_the_agent_and_those_of_gone_containers_can_be_delet
         .await;
 }
 
-/// Sends for a second from one sandbox to an address of another; returns the bits a second that
-/// arrived.
+/// Sends from one sandbox to another for one second; returns the received bits per second.
 async fn throughput(from: &Sandbox, to: &Sandbox, address: IpAddr) -> f64 {
     let (listener, stream) = (
         run_in(to.namespace(), || TcpListener::bind((address, PORT))).expect("the namespace"),
@@ -472,7 +471,7 @@ async fn throughput(from: &Sandbox, to: &Sandbox, address: IpAddr) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn traffic_passes_at_the_rate_that_was_asked_for_and_others_are_not_slower() {
+async fn bandwidth_limits_apply_only_to_the_limited_container() {
     const RATE: u64 = 20_000_000;
     let testbed = Testbed::cluster(2).await;
     let [host, other] = [&testbed.hosts[0], &testbed.hosts[1]];
@@ -496,7 +495,7 @@ async fn traffic_passes_at_the_rate_that_was_asked_for_and_others_are_not_slower
     let between = throughput(free, far, of(&far_end)).await;
     assert!(between > 5.0 * wanted, "the others: {between}");
 
-    // What somebody removes by hand comes back.
+    // A manually deleted shaper is restored.
     let kernel = host.kernel().await;
     let shapers = |kernel: &Kernel| -> Vec<String> {
         kernel.observed.namespaces.values().flat_map(|there| there.shapers.clone()).collect()
@@ -521,17 +520,17 @@ async fn traffic_passes_at_the_rate_that_was_asked_for_and_others_are_not_slower
     let filter = ["filter", "del", "dev", port, "ingress"];
     let removed = run_in(&network, || Command::new("tc").args(filter).status());
     assert!(removed.expect("the namespace").expect("tc runs").success());
-    eventually("what leads to the limit is repaired", async || {
+    eventually("the redirect filter is repaired", async || {
         let status = host.client.status().await.ok()?;
         status.counters.get("repaired_limits_missing").filter(|count| **count == 2).map(drop)
     })
     .await;
-    near_it("from the limited one, led again", throughput(slow, free, of(&unlimited)).await);
+    near_it("from the limited one, redirect repaired", throughput(slow, free, of(&unlimited)).await);
     gone(host, "slow").await;
     assert!(shapers(&host.kernel().await).is_empty());
 }
 
-/// Adds containers at once and returns how long each took.
+/// Adds containers concurrently; returns the duration of each ADD in microseconds.
 async fn add_all(host: &Host, boxes: &[Sandbox]) -> Vec<u128> {
     let mut tasks = JoinSet::new();
     for (number, sandbox) in boxes.iter().enumerate() {
@@ -546,7 +545,7 @@ async fn add_all(host: &Host, boxes: &[Sandbox]) -> Vec<u128> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_hundred_at_once_have_an_address_each_and_leave_none_behind() {
+async fn two_hundred_concurrent_adds_get_distinct_addresses_and_leak_none() {
     let testbed = Testbed::cluster(1).await;
     let host = &testbed.hosts[0];
     let boxes: Vec<Sandbox> =

@@ -1,4 +1,4 @@
-//! Bad input, one row a case: the exit code, a sentence, a hint; and nothing is half-made.
+//! Bad input, one case per row: each gets an exit code, an error and a hint, and changes nothing.
 
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
@@ -7,7 +7,7 @@ use std::process::Command;
 use weft_api::control::{EndpointResource, IpamPool, NetworkResource};
 use weft_tests::testbed::{Host, Kernel, Testbed, Underlay, with_subnets};
 
-/// Somebody without rights.
+/// The uid and gid of an unprivileged user.
 const NOBODY: u32 = 65534;
 
 /// A command line that must fail.
@@ -17,7 +17,7 @@ struct Row {
     words: &'static str,
 }
 
-/// Reads the rows: exit code, command line with blanks between, words of the sentence.
+/// Parses rows of exit code, space-separated command line and expected error text.
 fn rows(table: &[(i32, &str, &'static str)], sandbox: &str) -> Vec<Row> {
     let row = |(code, line, words): &(i32, &str, &'static str)| Row {
         arguments: line.split(' ').map(|word| word.replace("NETNS", sandbox)).collect(),
@@ -27,7 +27,7 @@ fn rows(table: &[(i32, &str, &'static str)], sandbox: &str) -> Vec<Row> {
     table.iter().map(row).collect()
 }
 
-/// What must be the same after a command that failed.
+/// State that a failed command must not change.
 #[derive(Debug, PartialEq)]
 struct State {
     endpoints: Vec<EndpointResource>,
@@ -51,7 +51,7 @@ async fn state(host: &Host) -> State {
 const ATTACH: &str = "attach blue --netns NETNS";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_bad_command_line_gets_a_sentence_and_a_hint_and_changes_nothing() {
+async fn each_bad_command_line_gets_an_error_and_a_hint_and_changes_nothing() {
     let testbed = Testbed::cluster(2).await;
     let host = &testbed.hosts[0];
     let client = &host.client;
@@ -63,12 +63,12 @@ async fn each_bad_command_line_gets_a_sentence_and_a_hint_and_changes_nothing() 
     let id = web.id.to_string();
     let long = "n".repeat(129);
     let long_name = format!("network create {long}");
-    // One that is too long for a host's name.
+    // A token that is too long to be a host name.
     let token = format!("weft1-{}", "a".repeat(85));
     let with_token = format!("join {token} 198.18.7.1");
     let wrong_vni = "network create red -o com.docker.network.driver.overlay.vxlanid_list=x";
     let table: &[(i32, &str, &'static str)] = &[
-        // what is no command line
+        // Usage errors.
         (2, "frobnicate", "frobnicate"),
         (2, "network create red --colour blue", "--colour"),
         (2, "network create", "<NAME>"),
@@ -76,7 +76,7 @@ async fn each_bad_command_line_gets_a_sentence_and_a_hint_and_changes_nothing() 
         (2, "network create red --subnet 10.72.0.1/24", "host bits"),
         (2, "network create red --subnet 10.72.0.0/33", "10.72.0.0/33"),
         (2, "network create red --subnet ten/24", "ten/24"),
-        (2, "network create red --gateway 10.72.0.1", "lies in no subnet"),
+        (2, "network create red --gateway 10.72.0.1", "is not in any given subnet"),
         (2, "network create red --mtu 10", "10"),
         (2, "network create red -o novalue", "KEY=VALUE"),
         (2, "attach blue", "--netns"),
@@ -89,7 +89,7 @@ async fn each_bad_command_line_gets_a_sentence_and_a_hint_and_changes_nothing() 
         (2, "join", "ADDR"),
         (2, "join 198.18.7.1:99999", "198.18.7.1:99999"),
         (2, &with_token, "a join token is a secret"),
-        // what is no network
+        // Invalid networks.
         (1, "network create -", "network name `-`"),
         (1, "network create a/b", "network name `a/b`"),
         (1, &long_name, "129 bytes"),
@@ -99,7 +99,7 @@ async fn each_bad_command_line_gets_a_sentence_and_a_hint_and_changes_nothing() 
         (1, "network create red --subnet 10.72.0.0/24 --subnet 10.72.0.0/25", "overlap"),
         (1, "network create red --subnet 10.70.0.0/16", "overlaps `10.70.0.0/24`"),
         (1, "network create red --subnet 10.72.0.0/24 --gateway 10.72.0.0", "10.72.0.0"),
-        (1, "network create blue --subnet 10.73.0.0/24", "another shape: 10.70.0.0/24"),
+        (1, "network create blue --subnet 10.73.0.0/24", "different settings: 10.70.0.0/24"),
         (1, "network create red --mtu 9000", "MTU `9000`"),
         (1, "network create red --driver absent", "driver `absent`"),
         (1, "network create red --ipam-driver absent", "driver `absent`"),
@@ -107,7 +107,7 @@ async fn each_bad_command_line_gets_a_sentence_and_a_hint_and_changes_nothing() 
         (1, "network rm absent", "`absent`"),
         (1, "network rm blue", "endpoint(s)"),
         (1, "network inspect absent", "`absent`"),
-        // what is no endpoint
+        // Invalid endpoints.
         (1, "attach absent --netns NETNS", "`absent`"),
         (1, "attach blue --netns /nonexistent/ns", "/nonexistent/ns"),
         (1, "attach blue --netns /proc/version", "/proc/version"),
@@ -125,19 +125,19 @@ async fn each_bad_command_line_gets_a_sentence_and_a_hint_and_changes_nothing() 
         (1, "attach blue --netns NETNS --mac ff:ff:ff:ff:ff:ff", "ff:ff:ff:ff:ff:ff"),
         (1, "attach tiny --netns NETNS", "no available"),
         (1, "endpoint create tiny", "no available"),
-        (1, "endpoint join web --netns NETNS", "is joined"),
+        (1, "endpoint join web --netns NETNS", "is already joined"),
         (1, "endpoint join absent --netns NETNS", "`absent`"),
         (1, "endpoint rm web", "is joined"),
         (1, "endpoint rm absent", "`absent`"),
         (1, "endpoint leave absent", "`absent`"),
         (1, "detach absent", "`absent`"),
-        // what is no entry
+        // Invalid table entries.
         (1, "table get blue names absent", "`absent`"),
         (1, "table create blue overlay_peer_table k v", "belongs to"),
         (1, "table ls absent", "`absent`"),
         (1, "table create blue a/b k v", "a/b"),
-        // what is no cluster
-        (1, "init", "is in cluster"),
+        // Invalid cluster operations.
+        (1, "init", "is already in cluster"),
         (1, "join --token-file /nonexistent/token 198.18.7.1", "/nonexistent/token"),
         (1, "join --token-file /proc/version 198.18.7.1", "join token"),
         (1, "leave", "2 endpoint"),
@@ -148,11 +148,11 @@ async fn each_bad_command_line_gets_a_sentence_and_a_hint_and_changes_nothing() 
     for row in rows(table, sandbox.text()) {
         let arguments: Vec<&str> = row.arguments.iter().map(String::as_str).collect();
         let ran = host.weft(&arguments);
-        // The command line's own errors point to the help.
+        // Usage errors may refer to the help instead.
         let hinted =
             ran.stderr.contains("hint: ") || (row.code == 2 && ran.stderr.contains("--help"));
-        let tells = ran.stderr.contains(&token);
-        if ran.code != row.code || !ran.stderr.contains(row.words) || !hinted || tells {
+        let leaks_token = ran.stderr.contains(&token);
+        if ran.code != row.code || !ran.stderr.contains(row.words) || !hinted || leaks_token {
             wrong.push(format!("{arguments:?}: {ran:?}"));
         }
         let after = state(host).await;
@@ -167,25 +167,25 @@ async fn each_bad_command_line_gets_a_sentence_and_a_hint_and_changes_nothing() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_has_no_rights_is_told_so() {
+async fn an_unprivileged_user_gets_a_permission_error() {
     let mut testbed = Testbed::new(Underlay::V4).await;
     let number = testbed.add_host().await;
     let host = &mut testbed.hosts[number];
     host.start(&[]);
     host.answers().await;
-    // It is the socket that refuses, not the test's own directory.
+    // The denial must come from the socket, not from the test's directory.
     let open = |path: &std::path::Path| {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).expect("our own");
     };
     open(testbed.path("x").parent().expect("the testbed's directory"));
     let host = &testbed.hosts[number];
     let as_nobody = |command: &mut Command| host.run_agent(command.uid(NOBODY).gid(NOBODY));
-    as_nobody(&mut host.command(&["members"])).fails(1, "you may not use the control socket");
-    // A mode that somebody widened lets nobody in: the kernel is asked who calls.
+    as_nobody(&mut host.command(&["members"])).fails(1, "permission denied for the control socket");
+    // A wider socket mode grants no access: the agent checks the peer's credentials.
     let everybody = std::fs::Permissions::from_mode(0o666);
     std::fs::set_permissions(host.client.socket(), everybody).expect("our own");
     as_nobody(&mut host.command(&["members"])).fails(1, "this user may not use the control socket");
-    host.weft(&["members"]).fails(1, "this node is in no cluster");
+    host.weft(&["members"]).fails(1, "this node is not in a cluster");
     let data = testbed.path("nobody");
     let data = data.to_str().expect("a path");
     let more = ["--data-dir", data, "--run-dir", data, "--port", "7960"];
@@ -193,7 +193,7 @@ async fn whoever_has_no_rights_is_told_so() {
     assert!(!testbed.path("nobody").exists());
 }
 
-/// What a data directory holds.
+/// The names and contents of the files in the data directory.
 fn contents(host: &Host) -> Vec<(String, Vec<u8>)> {
     let Ok(entries) = std::fs::read_dir(host.data_dir()) else { return Vec::new() };
     let mut files: Vec<_> = entries
@@ -208,7 +208,7 @@ fn contents(host: &Host) -> Vec<(String, Vec<u8>)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_state_file_that_cannot_be_used_is_left_as_it_is() {
+async fn an_unusable_state_file_is_not_modified() {
     let mut testbed = Testbed::new(Underlay::V4).await;
     let number = testbed.add_host().await;
     let host = &testbed.hosts[number];
@@ -257,7 +257,7 @@ async fn an_agent_that_cannot_start_says_why_and_leaves_the_running_one_alone() 
         (1, &away, &[], "port `0.0.0.0:7950`"),
         (1, &[], &["--port", "7951"], "weft.sock"),
         (1, &[], &there, "in use by another agent"),
-        (1, &away, &["--port", "7951", "--advertise", "198.18.7.99"], "is on no interface"),
+        (1, &away, &["--port", "7951", "--advertise", "198.18.7.99"], "is not assigned to any interface"),
         (2, &away, &["--config", &config], "colour"),
         (2, &away, &["--config", "/nonexistent/weft.toml"], "/nonexistent/weft.toml"),
         (2, &away, &["--port", "4789"], "both are UDP"),

@@ -1,11 +1,11 @@
-//! What is left when all is taken down: nothing.
+//! Deleting all endpoints and networks leaves no kernel objects behind.
 
 use weft_agent::control::HeldByEngine;
 use weft_api::control::NetworkCreate;
 use weft_tests::testbed::{Testbed, addresses, eventually, knows};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_left_on_any_host_when_the_last_network_goes() {
+async fn deleting_the_last_network_leaves_nothing_on_any_host() {
     let testbed = Testbed::cluster(2).await;
     let networks = [
         NetworkCreate { ipv6: true, ..NetworkCreate::named("open") },

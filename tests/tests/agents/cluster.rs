@@ -1,4 +1,4 @@
-//! Nodes that make, join and leave clusters.
+//! Creating, joining and leaving clusters.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ fn pool(host: &Host) -> IpamPool {
 async fn a_node_that_leaves_hands_its_addresses_over_and_joins_again_as_a_new_one() {
     let testbed = Testbed::cluster(3).await;
     let [one, two, three] = &testbed.hosts[..] else { panic!("three hosts") };
-    // The maker of a network owns its addresses at first.
+    // The node that creates a network initially owns all its addresses.
     three.client.create_network(&with_subnets("blue", &[POOL])).await.expect("blue");
     knows(&one.client, "blue").await;
     let (_web, _) = testbed.attach(2, "blue", "web").await;
@@ -43,7 +43,7 @@ async fn a_node_that_leaves_hands_its_addresses_over_and_joins_again_as_a_new_on
             matches!(state, None | Some(MemberState::Left)).then_some(())
         })
         .await;
-        eventually("its addresses are in other hands", async || {
+        eventually("its addresses are handed over", async || {
             let pool = pool(host);
             let owned = pool.shares.iter().all(|share| share.node != old);
             (owned && pool.size == size).then_some(())
@@ -59,7 +59,7 @@ async fn a_node_that_leaves_hands_its_addresses_over_and_joins_again_as_a_new_on
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_joined_knows_at_once_what_the_cluster_has() {
+async fn a_node_knows_all_networks_when_join_returns() {
     let mut testbed = Testbed::cluster(1).await;
     for n in 0..20 {
         let request = with_subnets(&format!("n{n}"), &[&format!("10.{}.0.0/24", 70 + n)]);
@@ -77,7 +77,7 @@ async fn who_has_joined_knows_at_once_what_the_cluster_has() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_network_that_was_just_made_is_used_on_all_hosts_at_once() {
+async fn a_new_network_is_immediately_known_on_all_hosts() {
     let testbed = Testbed::cluster(3).await;
     let mut late = 0;
     for n in 0..20 {
@@ -89,12 +89,12 @@ async fn a_network_that_was_just_made_is_used_on_all_hosts_at_once() {
             late += usize::from(found.is_err());
         }
     }
-    // A busy machine may be slow at times.
+    // Allow a few late results on a busy host.
     assert!(late <= 4, "{late} of 40");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_cut_off_leaves_by_force_alone() {
+async fn a_partitioned_node_can_leave_only_with_force() {
     let testbed = Testbed::cluster(2).await;
     let [_, two] = &testbed.hosts[..] else { panic!("two hosts") };
     eventually("VNIs and default pools of its own", async || {
@@ -104,13 +104,13 @@ async fn a_node_that_is_cut_off_leaves_by_force_alone() {
     })
     .await;
     testbed.cut(&[Cut::Both(1)]);
-    eventually("nobody answers", async || {
+    eventually("the peer is marked failed", async || {
         let members = two.client.members().await.ok()?;
         members.iter().any(|member| member.state == MemberState::Failed).then_some(())
     })
     .await;
     two.client.create_network(&with_subnets("blue", &[POOL])).await.expect("a network of its own");
-    two.weft(&["leave"]).fails(1, "no other member answers");
+    two.weft(&["leave"]).fails(1, "no peer is reachable");
     assert_eq!(status(two).state, ClusterState::Ready);
     assert_eq!(two.weft(&["leave", "--force"]).code, 0);
     assert_eq!(status(two).state, ClusterState::None);
@@ -120,7 +120,7 @@ async fn a_node_that_is_cut_off_leaves_by_force_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_join_that_cannot_be_changes_nothing_and_can_be_tried_again() {
+async fn a_failed_join_changes_nothing_and_can_be_retried() {
     let mut testbed = Testbed::cluster(1).await;
     for _ in 0..2 {
         let host = testbed.add_host().await;
@@ -128,7 +128,7 @@ async fn a_join_that_cannot_be_changes_nothing_and_can_be_tried_again() {
         testbed.hosts[host].answers().await;
     }
     let [one, two, other] = &testbed.hosts[..] else { panic!("three hosts") };
-    one.weft(&["init"]).fails(1, "is in cluster");
+    one.weft(&["init"]).fails(1, "is already in cluster");
     other.weft(&["init"]).line();
     let foreign = testbed.path("foreign");
     let good = testbed.path("good");
@@ -149,19 +149,19 @@ async fn a_join_that_cannot_be_changes_nothing_and_can_be_tried_again() {
     assert_eq!((status(two).state, status(two).node), (ClusterState::None, None));
     assert_eq!(two.weft(&["join", "--token-file", &good, &deaf, &seed]).code, 0);
     assert_eq!(status(two).cluster, status(one).cluster);
-    two.weft(&["join", "--token-file", &good, &seed]).fails(1, "is in cluster");
-    two.weft(&["init"]).fails(1, "is in cluster");
+    two.weft(&["join", "--token-file", &good, &seed]).fails(1, "is already in cluster");
+    two.weft(&["init"]).fails(1, "is already in cluster");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_configuration_says_about_the_start_is_done_once() {
+async fn init_and_join_at_startup_run_only_once() {
     let mut testbed = Testbed::new(Underlay::V4).await;
     let (one, two) = (testbed.add_host().await, testbed.add_host().await);
     let token = testbed.path("token");
     let file = token.to_str().expect("a path").to_owned();
     let seed = testbed.hosts[one].address().to_string();
     let join = ["--join", &seed, "--token-file", &file];
-    // The second comes first: it waits for its token and for the other.
+    // The second node starts first, and waits for the token file and the first node.
     testbed.hosts[two].start(&join);
     testbed.hosts[two].answers().await;
     testbed.hosts[one].start(&["--init"]);
@@ -188,7 +188,7 @@ async fn what_the_configuration_says_about_the_start_is_done_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_of_the_same_cluster_id_with_another_key_lets_nobody_in() {
+async fn a_token_with_the_right_cluster_id_and_a_wrong_key_is_rejected() {
     use weft_agent::token::Token;
     let mut testbed = Testbed::cluster(1).await;
     let host = testbed.add_host().await;

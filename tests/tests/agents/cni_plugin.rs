@@ -1,5 +1,5 @@
 //! The CNI plugin `weft-cni` with real agents: every command, chains with the reference plugins,
-//! and what breaks.
+//! and failures.
 
 mod chain;
 mod commands;

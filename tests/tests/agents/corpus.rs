@@ -1,4 +1,4 @@
-//! Every input that a fuzzer kept, once more.
+//! Replays every input of the fuzz corpora.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ fn corpus(target: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(target)
 }
 
-/// The files of a target's corpus, by name.
+/// The files of a target's corpus, sorted by name.
 fn inputs(target: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(corpus(target)).unwrap_or_else(|e| panic!("`{target}`: {e}"));
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.expect("an entry").path()).collect();
@@ -18,7 +18,7 @@ fn inputs(target: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn what_fuzzers_kept_does_no_harm() {
+fn no_corpus_input_causes_a_panic() {
     let mut harmful = Vec::new();
     for (name, target) in TARGETS {
         let inputs = inputs(name);
@@ -34,7 +34,7 @@ fn what_fuzzers_kept_does_no_harm() {
 }
 
 #[test]
-fn every_target_has_a_program_and_no_corpus_is_of_none() {
+fn fuzz_targets_programs_and_corpora_match() {
     let programs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/fuzz_targets");
     let names = |directory: &Path| -> Vec<String> {
         let entries = fs::read_dir(directory).expect("a directory").flatten();

@@ -1,4 +1,4 @@
-//! Packets between real agents' endpoints: who is reached, and who is not.
+//! Connectivity and isolation between the endpoints of real agents.
 
 use std::net::{IpAddr, UdpSocket};
 use std::process::Command;
@@ -8,26 +8,26 @@ use weft_api::control::{AddedAddress, NetworkCreate, Reach};
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::{Sandbox, Testbed, Underlay, addresses, knows, with_subnets};
 
-struct Place {
+struct Attached {
     network: &'static str,
     sandbox: Sandbox,
     addresses: Vec<IpAddr>,
 }
 
 /// Attaches one endpoint on each host to each network.
-async fn attach_everywhere(testbed: &Testbed, networks: &[&'static str]) -> Vec<Place> {
+async fn attach_everywhere(testbed: &Testbed, networks: &[&'static str]) -> Vec<Attached> {
     let mut places = Vec::new();
     for host in 0..testbed.hosts.len() {
         for network in networks {
             let (sandbox, endpoint) = testbed.attach(host, network, &format!("e{host}")).await;
-            places.push(Place { network, sandbox, addresses: addresses(&endpoint) });
+            places.push(Attached { network, sandbox, addresses: addresses(&endpoint) });
         }
     }
     places
 }
 
-/// Checks that exactly the pairs of one network reach each other, with full packets too.
-async fn expect_pairs(places: &[Place], mtu: u32) {
+/// Checks that only endpoints of the same network reach each other, also with MTU-sized packets.
+async fn expect_pairs(places: &[Attached], mtu: u32) {
     for from in places {
         let others = |same: bool| {
             let chosen = places.iter().filter(move |to| (to.network == from.network) == same);
@@ -44,7 +44,7 @@ fn dual_stack(name: &str) -> NetworkCreate {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_dual_stack_each_pair_of_a_network_answers_and_no_other_pair() {
+async fn dual_stack_endpoints_reach_only_their_own_network() {
     let testbed = Testbed::cluster(3).await;
     testbed.hosts[0].client.create_network(&dual_stack("blue")).await.expect("blue");
     testbed.hosts[1].client.create_network(&dual_stack("green")).await.expect("green");
@@ -95,7 +95,7 @@ async fn endpoints_of_all_subnets_of_a_network_reach_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_internal_network_has_no_way_out_and_others_have() {
+async fn only_internal_networks_have_no_egress() {
     let mut testbed = Testbed::cluster(2).await;
     let outside = testbed.add_host().await;
     let outside = testbed.hosts[outside].addresses();
@@ -116,7 +116,7 @@ async fn an_internal_network_has_no_way_out_and_others_have() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_answers_on_each_host_though_it_is_cut_off() {
+async fn the_gateway_answers_on_a_partitioned_host() {
     let mut testbed = Testbed::cluster(2).await;
     testbed.hosts[0].client.create_network(&dual_stack("blue")).await.expect("blue");
     let (near, _) = testbed.attach(0, "blue", "near").await;
@@ -135,7 +135,7 @@ fn inside(sandbox: &Sandbox, arguments: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_multicast_network_is_one_wire_on_which_addresses_move() {
+async fn a_multicast_network_carries_broadcasts_and_moving_addresses() {
     let testbed = Testbed::cluster(3).await;
     let blue = ["--multicast", "--subnet", "10.63.0.0/24", "--ip-range", "10.63.0.0/25"];
     let created = [&["network", "create", "blue"], blue.as_slice()].concat();
@@ -145,20 +145,20 @@ async fn a_multicast_network_is_one_wire_on_which_addresses_move() {
     expect_pairs(&places, 1450).await;
 
     let listen = || UdpSocket::bind("0.0.0.0:5353");
-    let ears: Vec<UdpSocket> = places[1..]
+    let receivers: Vec<UdpSocket> = places[1..]
         .iter()
         .map(|place| run_in(place.sandbox.namespace(), listen).expect("inside").expect("a port"))
         .collect();
-    let mouth = || UdpSocket::bind("0.0.0.0:0");
-    let mouth = run_in(places[0].sandbox.namespace(), mouth).expect("inside").expect("a socket");
-    mouth.set_broadcast(true).expect("broadcast");
-    mouth.send_to(b"who is there?", "10.63.0.255:5353").expect("sent");
-    for ear in &ears {
-        ear.set_read_timeout(Some(Duration::from_secs(5))).expect("a time");
-        let mut heard = [0; 32];
-        let (length, from) = ear.recv_from(&mut heard).expect("the other hosts hear it");
+    let sender = || UdpSocket::bind("0.0.0.0:0");
+    let sender = run_in(places[0].sandbox.namespace(), sender).expect("inside").expect("a socket");
+    sender.set_broadcast(true).expect("broadcast");
+    sender.send_to(b"who is there?", "10.63.0.255:5353").expect("sent");
+    for receiver in &receivers {
+        receiver.set_read_timeout(Some(Duration::from_secs(5))).expect("a time");
+        let mut received = [0; 32];
+        let (length, from) = receiver.recv_from(&mut received).expect("the other hosts receive it");
         assert_eq!(
-            (&heard[..length], from.ip()),
+            (&received[..length], from.ip()),
             (b"who is there?".as_slice(), places[0].addresses[0])
         );
     }
@@ -168,14 +168,14 @@ async fn a_multicast_network_is_one_wire_on_which_addresses_move() {
         inside(&places[taker].sandbox, &["addr", "add", "10.63.0.200/24", "dev", "eth0"]);
         places[0].sandbox.reaches(&[moving]).await;
         inside(&places[taker].sandbox, &["addr", "del", "10.63.0.200/24", "dev", "eth0"]);
-        // What a container remembers of who is gone it forgets as on any wire.
+        // As on any LAN, the neighbour cache still holds the previous owner's MAC address.
         inside(&places[0].sandbox, &["neigh", "flush", "dev", "eth0"]);
     }
     assert!(testbed.hosts[1].doctor().checks.iter().all(|c| !c.detail.contains("added inside")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_address_that_a_container_takes_is_found_where_the_network_lets_it_float() {
+async fn a_floating_address_is_reachable_from_other_hosts() {
     let testbed = Testbed::cluster(2).await;
     let red = ["--floating", "--subnet", "10.64.0.0/24", "--ip-range", "10.64.0.0/25"];
     testbed.hosts[0].weft(&[&["network", "create", "red"], red.as_slice()].concat()).line();
@@ -198,7 +198,7 @@ async fn an_address_that_a_container_takes_is_found_where_the_network_lets_it_fl
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn packets_take_the_shortcut_unless_the_agent_is_told_otherwise() {
+async fn packets_take_the_fast_path_unless_it_is_disabled() {
     let testbed = Testbed::cluster(2).await;
     testbed.hosts[0].client.create_network(&dual_stack("blue")).await.expect("blue");
     let places = attach_everywhere(&testbed, &["blue"]).await;

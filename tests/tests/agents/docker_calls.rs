@@ -1,4 +1,4 @@
-//! Calls of an engine to which something came in between, and calls that nothing came of.
+//! Docker Engine calls that are interrupted, race with each other, or are never followed up.
 
 use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use weft_tests::transcript::Caller;
 const LOCAL: &str = "local";
 const MACS: [&str; 2] = ["02:42:00:00:00:01", "02:42:00:00:00:02"];
 
-/// Addresses of a network in use on a host, those at rest left out.
+/// The number of a network's addresses in use on a host, excluding those in their reuse delay.
 async fn in_use(client: &Client, network: &str) -> Option<u64> {
     let pools = client.ipam().await.ok()?;
     let pool = pools.into_iter().find(|pool| pool.network_name.as_deref() == Some(network));
@@ -41,22 +41,22 @@ fn internal(name: &str, subnet: &str) -> NetworkCreate {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_an_engine_asked_for_and_never_used_goes_back() {
+async fn unused_addresses_and_pools_are_released() {
     let (testbed, callers) = plugins(1, LOCAL, "docker_unused_seconds = 2\n").await;
     let (caller, client) = (&callers[0], &testbed.hosts[0].client);
     let pool = caller.whole_network(&engine_id(1), "used", "10.81.0.0/24");
     let [claimed, forgotten] = MACS.map(|mac| caller.address(&pool, "", mac));
     caller.endpoint(&engine_id(1), &engine_id(2), &claimed, MACS[0]);
     assert_ne!(claimed, forgotten);
-    // Of a network that is never made.
+    // A pool whose network is never created.
     caller.pool("unused", "10.82.0.0/24");
     let before = in_use(client, "used").await.expect("the pool of a network");
-    eventually("the address that no endpoint took goes back", async || {
+    eventually("the unused address is released", async || {
         (in_use(client, "used").await? == before - 1).then_some(())
     })
     .await;
     is_gone(&testbed, "unused").await;
-    // What is used stays.
+    // The address in use stays allocated.
     let endpoints = client.endpoints(None, &Default::default()).await.expect("endpoints");
     let addresses: Vec<_> = endpoints.iter().filter_map(|endpoint| endpoint.address).collect();
     assert_eq!(addresses.len(), 1);
@@ -65,17 +65,17 @@ async fn what_an_engine_asked_for_and_never_used_goes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_endpoint_whose_end_was_not_heard_gives_way_to_the_next_of_its_address() {
+async fn a_stale_endpoint_is_replaced_by_the_next_one_with_its_address() {
     let (mut testbed, callers) = plugins(1, LOCAL, "").await;
     let caller = &callers[0];
     let pool = caller.whole_network(&engine_id(1), "blue", "10.83.0.0/24");
     let address = caller.address(&pool, "10.83.0.9", MACS[0]);
     caller.endpoint(&engine_id(1), &engine_id(2), &address, MACS[0]);
-    // The one that is about to be joined keeps it.
+    // An endpoint that is about to be joined keeps its address.
     let reply = caller.ask_address(&pool, "10.83.0.9", MACS[1]);
-    assert!(reply.error().is_some_and(|told| told.contains("already")), "{reply:?}");
+    assert!(reply.error().is_some_and(|error| error.contains("already")), "{reply:?}");
     testbed.hosts[0].kill();
-    // The engine removes its container now, tells nobody, and starts it again later.
+    // The engine removes the container while the agent is down, and restarts it later.
     start_again(&mut testbed, 0, LOCAL).await;
     let again = caller.address(&pool, "10.83.0.9", MACS[1]);
     assert_eq!(again, address);
@@ -84,12 +84,12 @@ async fn an_endpoint_whose_end_was_not_heard_gives_way_to_the_next_of_its_addres
     assert_eq!(endpoints.expect("endpoints").len(), 1);
 }
 
-/// What an engine says of one of its endpoints.
+/// The request body that identifies an endpoint.
 fn endpoint_of(network: u32, endpoint: u32) -> Value {
     json!({"NetworkID": engine_id(network), "EndpointID": own_id(endpoint)})
 }
 
-/// An engine's id of one endpoint of several: its first digits tell it from the others.
+/// A Docker endpoint id that is unique in its first 12 digits.
 fn own_id(number: u32) -> String {
     format!("{number:012x}{:052x}", 0)
 }
@@ -100,9 +100,9 @@ fn join_of(network: u32, endpoint: u32) -> Value {
     join
 }
 
-/// Makes endpoints with addresses of their own and starts the agent again: whoever asks for one of
-/// these addresses is given it, as long as its endpoint is not joined.
-async fn left_before_a_restart(
+/// Creates endpoints with explicit addresses and restarts the agent. Afterwards, any request for
+/// one of these addresses succeeds unless its endpoint is joined.
+async fn create_endpoints_and_restart(
     testbed: &mut Testbed,
     caller: &Caller,
     subnet: &str,
@@ -125,7 +125,7 @@ async fn left_before_a_restart(
 #[tokio::test(flavor = "multi_thread")]
 async fn an_endpoint_that_is_being_joined_keeps_its_address() {
     let (mut testbed, callers) = plugins(1, LOCAL, "").await;
-    let left = left_before_a_restart(&mut testbed, &callers[0], "10.91.0.0/24", 10..26).await;
+    let left = create_endpoints_and_restart(&mut testbed, &callers[0], "10.91.0.0/24", 10..26).await;
     for (number, address, pool) in left {
         let together = Arc::new(Barrier::new(2));
         let (theirs, joiner) = (together.clone(), Caller::new(socket(&testbed, 0)));
@@ -145,17 +145,17 @@ async fn an_endpoint_that_is_being_joined_keeps_its_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_endpoint_whose_creation_is_repeated_keeps_its_address_until_it_is_joined() {
     let (mut testbed, callers) = plugins(1, LOCAL, "").await;
-    let left = left_before_a_restart(&mut testbed, &callers[0], "10.92.0.0/24", 10..11).await;
+    let left = create_endpoints_and_restart(&mut testbed, &callers[0], "10.92.0.0/24", 10..11).await;
     let (number, address, pool) = &left[0];
     let full = json!(format!("{address}/24"));
     callers[0].endpoint(&engine_id(1), &own_id(*number), &full, "02:42:00:00:01:10");
     let asked = callers[0].ask_address(pool, address, MACS[0]);
-    assert!(asked.error().is_some_and(|told| told.contains("already in use")), "{asked:?}");
+    assert!(asked.error().is_some_and(|error| error.contains("already in use")), "{asked:?}");
     callers[0].call("NetworkDriver.Join", join_of(1, *number));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_address_that_is_asked_for_again_and_again_is_not_given_back_meanwhile() {
+async fn a_repeatedly_requested_address_does_not_expire() {
     let (_testbed, callers) = plugins(1, LOCAL, "docker_unused_seconds = 2\n").await;
     let pool = callers[0].whole_network(&engine_id(1), "blue", "10.93.0.0/24");
     let address = callers[0].address(&pool, "", MACS[0]);
@@ -167,7 +167,7 @@ async fn an_address_that_is_asked_for_again_and_again_is_not_given_back_meanwhil
     callers[0].endpoint(&engine_id(1), &engine_id(2), &address, MACS[0]);
 }
 
-/// A network with a subnet of each family; returns their pools.
+/// Creates a dual-stack network; returns its two pools.
 fn dual(caller: &Caller, id: u32, subnets: [&str; 2]) -> [Value; 2] {
     let pools = subnets.map(|subnet| caller.pool("dual", subnet));
     let data = [0, 1].map(|family| {
@@ -214,9 +214,9 @@ async fn a_network_that_its_engine_forgot_is_removed_by_force() {
     let pool = callers[0].whole_network(&engine_id(1), "blue", "10.84.0.0/24");
     let refused = client.delete_network("blue", HeldByEngine::Refuse).await.expect_err("in use");
     assert!(refused.to_string().contains("in use on `h1`"), "{refused}");
-    let told = testbed.hosts[0].weft(&["network", "rm", "blue"]);
-    told.refuses(&["in use on `h1`", "docker network rm", "--force"]);
-    // With a container on it, it is more than a forgotten name.
+    let error = testbed.hosts[0].weft(&["network", "rm", "blue"]);
+    error.refuses(&["in use on `h1`", "docker network rm", "--force"]);
+    // A network with a container is really in use, so `--force` is refused.
     let address = callers[0].address(&pool, "", MACS[0]);
     callers[0].endpoint(&engine_id(1), &engine_id(2), &address, MACS[0]);
     let endpoint = json!({"NetworkID": engine_id(1), "EndpointID": engine_id(2)});
@@ -225,25 +225,25 @@ async fn a_network_that_its_engine_forgot_is_removed_by_force() {
     callers[0].call("NetworkDriver.Join", join);
     testbed.hosts[0].weft(&["network", "rm", "--force", "blue"]).refuses(&["1 endpoint"]);
     callers[0].call("NetworkDriver.Leave", endpoint);
-    // Where another host takes part, this host's part ends and the network stays.
+    // If another host uses the network, only this host's engine is detached from it.
     callers[1].whole_network(&engine_id(4), "blue", "10.84.0.0/24");
     let forced = testbed.hosts[0].weft(&["network", "rm", "--force", "blue"]);
-    forced.refuses(&["in use on `h2`", "is ended"]);
+    forced.refuses(&["in use on `h2`", "has been detached"]);
     callers[1].remove_network(&engine_id(4), &pool, &[]);
     is_gone(&testbed, "blue").await;
-    // An engine that remembers it after all is told what to do.
+    // An engine that still lists the network gets a hint.
     let join = json!({"NetworkID": engine_id(1), "EndpointID": engine_id(3), "SandboxKey": "/s"});
-    callers[0].refused("NetworkDriver.Join", join, &["make it anew"]);
+    callers[0].refused("NetworkDriver.Join", join, &["remove and recreate"]);
 }
 
-/// A line of `weft doctor`.
+/// The `weft doctor` check with this name.
 async fn finding(client: &Client, check: &str) -> Option<Check> {
     let report = client.doctor().await.ok()?;
     report.checks.into_iter().find(|one| one.check == check)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn doctor_tells_what_an_engine_has_and_what_it_left_without_an_interface() {
+async fn doctor_reports_docker_networks_and_orphaned_endpoints() {
     let (testbed, callers) = plugins(1, LOCAL, "").await;
     let (caller, host) = (&callers[0], &testbed.hosts[0]);
     let plugin = finding(&host.client, "docker plugin").await.expect("a line of the plugin");
@@ -260,7 +260,7 @@ async fn doctor_tells_what_an_engine_has_and_what_it_left_without_an_interface()
     let joined = caller.call("NetworkDriver.Join", join);
     let counted = finding(&host.client, "docker networks").await.expect("a line of networks");
     assert_eq!(counted.detail, "1 held, 1 endpoints in containers");
-    // The container ends, and its engine does not tell.
+    // The container exits, and the engine does not notify the plugin.
     let link = joined["InterfaceName"]["SrcName"].as_str().expect("a name").to_owned();
     let mut connection = Connection::open(&host.namespace).await.expect("netlink");
     link::remove(&mut connection, &link).await.expect("the interface goes");
@@ -270,7 +270,7 @@ async fn doctor_tells_what_an_engine_has_and_what_it_left_without_an_interface()
     .await;
     assert_eq!(orphans.status, CheckStatus::Warn, "{orphans:?}");
     assert!(orphans.hint.is_some_and(|hint| hint.contains("weft network rm --force")));
-    // Whoever looks for the plugin in vain is told as well.
+    // A missing plugin socket is reported too.
     std::fs::remove_file(socket(&testbed, 0)).expect("the socket goes");
     let plugin = finding(&host.client, "docker plugin").await.expect("a line of the plugin");
     assert_eq!(plugin.status, CheckStatus::Fail, "{plugin:?}");
@@ -323,7 +323,7 @@ async fn an_internal_network_whose_first_address_is_taken_has_one_gateway_for_al
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_engines_set_aside_goes_back_with_the_last_of_them() {
+async fn auxiliary_addresses_are_released_with_the_last_engine() {
     let (testbed, callers) = plugins(2, LOCAL, "").await;
     let client = &testbed.hosts[0].client;
     client.create_network(&NetworkCreate::named("firm")).await.expect("a network");
@@ -331,7 +331,7 @@ async fn what_engines_set_aside_goes_back_with_the_last_of_them() {
     let pool = firm.subnets[0].pool;
     let subnet = pool.to_string();
     let aside = pool.iter().nth(200).expect("a host address").to_string();
-    // As on a host: an address that is set aside is refused, one that is free is given.
+    // As on a single host, an auxiliary address is refused and a free address is allocated.
     let other = callers[1].whole_network(&engine_id(2), "firm", &subnet);
     let mut pools: Vec<Value> = Vec::new();
     for number in [1, 3] {
@@ -345,17 +345,17 @@ async fn what_engines_set_aside_goes_back_with_the_last_of_them() {
     callers[0].remove_network(&engine_id(1), &pools[0], &[&aside]);
     assert!(taken(MACS[0]).error().is_some(), "another network of that engine has it");
     callers[0].remove_network(&engine_id(3), &pools[1], &[&aside]);
-    assert!(taken(MACS[0]).error().is_some(), "who set it aside is not known: it stays");
+    assert!(taken(MACS[0]).error().is_some(), "it stays while any engine uses the network");
     let before = in_use(client, "firm").await.expect("a pool");
     callers[1].remove_network(&engine_id(2), &other, &[]);
-    eventually("it goes back", async || {
+    eventually("the auxiliary address is released", async || {
         (in_use(client, "firm").await? == before - 1).then_some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_address_that_one_engine_gives_up_as_another_sets_it_aside_stays_set_aside() {
+async fn an_auxiliary_address_survives_a_concurrent_release_by_another_engine() {
     let (testbed, callers) = plugins(2, LOCAL, "").await;
     let client = &testbed.hosts[0].client;
     client.create_network(&NetworkCreate::named("firm")).await.expect("a network");
@@ -373,9 +373,9 @@ async fn an_address_that_one_engine_gives_up_as_another_sets_it_aside_stays_set_
     let gateway = callers[0].gateway(&own, "");
     set_aside(&callers[0], &own);
     let before = in_use(client, "firm").await.expect("a pool");
-    // Before the network is made here, the other engine removes its own.
+    // The other engine removes its network before this engine creates its own.
     callers[1].remove_network(&engine_id(1), &theirs, &[&aside]);
-    eventually("nobody sets it aside", async || {
+    eventually("the auxiliary address is released", async || {
         (in_use(client, "firm").await? < before).then_some(())
     })
     .await;
@@ -388,11 +388,11 @@ async fn an_address_that_one_engine_gives_up_as_another_sets_it_aside_stays_set_
     callers[0].call("NetworkDriver.CreateNetwork", body);
     assert_eq!(in_use(client, "firm").await, Some(before));
     let asked = callers[0].ask_address(&own, &aside, MACS[0]);
-    assert!(asked.error().is_some_and(|told| told.contains("already in use")), "{asked:?}");
+    assert!(asked.error().is_some_and(|error| error.contains("already in use")), "{asked:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_does_not_answer_holds_up_no_address() {
+async fn an_unresponsive_peer_does_not_delay_address_release() {
     let (mut testbed, callers) = plugins(2, LOCAL, "docker_unused_seconds = 2\n").await;
     let pool = callers[0].whole_network(&engine_id(1), "blue", "10.95.0.0/24");
     let spare: Vec<_> = (1..6)
@@ -405,7 +405,7 @@ async fn a_member_that_does_not_answer_holds_up_no_address() {
     for pool in &spare {
         callers[0].call("IpamDriver.ReleasePool", json!({"PoolID": pool}));
     }
-    eventually("the address that no endpoint took goes back", async || {
+    eventually("the unused address is released", async || {
         (in_use(&testbed.hosts[0].client, "blue").await? == before).then_some(())
     })
     .await;
@@ -413,7 +413,7 @@ async fn a_member_that_does_not_answer_holds_up_no_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pool_that_no_network_can_have_is_refused_at_once() {
+async fn an_invalid_pool_is_refused_immediately() {
     let (_testbed, callers) = plugins(1, LOCAL, "").await;
     let pools = ["255.255.255.255/32", "10.87.0.1/24", "224.0.0.0/8", "fd00::/127"];
     for pool in pools {
@@ -437,45 +437,45 @@ async fn a_subnet_that_this_host_has_a_route_to_is_not_offered() {
     };
     let covers = entry(&pool.to_string());
     route::replace(&mut connection, &covers).await.expect("a route");
-    // The engine would refuse it and ask again without end.
+    // The engine would reject the subnet and retry forever.
     let named = json!({"AddressSpace": "weft-local", "Options": {"network": "blue"}});
     let words = [&pool.to_string(), "overlaps", "--subnet"];
     callers[0].refused("IpamDriver.RequestPool", named, &words);
-    // Its user may insist, and any other subnet is offered.
+    // The user may request the subnet explicitly. Without a request, another subnet is offered.
     callers[0].pool("blue", &pool.to_string());
     let any = json!({"AddressSpace": "weft-local"});
     let offered = callers[0].call("IpamDriver.RequestPool", any.clone())["Pool"].clone();
     assert_ne!(offered, json!(pool.to_string()));
-    // Where a route covers all that there is, that is said.
+    // If a route covers the whole default pool, the request fails with a hint.
     route::replace(&mut connection, &entry("10.88.0.0/16")).await.expect("a route");
     callers[0].refused("IpamDriver.RequestPool", any, &["--subnet"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_of_a_swarm_without_a_token_waits_and_founds_nothing() {
+async fn a_swarm_node_without_a_token_creates_no_cluster() {
     let mut testbed = Testbed::new(Underlay::V4).await;
     testbed.add_host().await;
     start(&mut testbed, 0, "global");
     testbed.hosts[0].answers().await;
     let caller = Caller::new(socket(&testbed, 0));
     let node = json!({"Address": "198.18.7.9", "Self": false});
-    let news = json!({"DiscoveryType": 1, "DiscoveryData": node});
-    caller.call("NetworkDriver.DiscoverNew", news.clone());
-    caller.call("NetworkDriver.DiscoverDelete", news);
+    let discovery = json!({"DiscoveryType": 1, "DiscoveryData": node});
+    caller.call("NetworkDriver.DiscoverNew", discovery.clone());
+    caller.call("NetworkDriver.DiscoverDelete", discovery);
     let any = json!({"AddressSpace": "weft-global"});
-    caller.refused("IpamDriver.RequestPool", any, &["no cluster"]);
+    caller.refused("IpamDriver.RequestPool", any, &["not in a cluster"]);
     let status = testbed.hosts[0].client.status().await.expect("a status");
     assert_eq!(status.state, ClusterState::None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_network_may_have_ipv6_alone() {
+async fn a_network_may_be_ipv6_only() {
     let (testbed, callers) = plugins(1, LOCAL, "").await;
     let subnet = "fd89::/64";
     let pool = callers[0].pool("six", subnet);
     let gateway = callers[0].gateway(&pool, "");
     let data = json!([{"AddressSpace": "weft-local", "Pool": subnet, "Gateway": gateway}]);
-    // As an engine of version 28 says it.
+    // The options that Docker 28 sends.
     let options = json!({"com.docker.network.enable_ipv4": false,
         "com.docker.network.enable_ipv6": true});
     let body = json!({"NetworkID": engine_id(1), "IPv4Data": [], "IPv6Data": data,

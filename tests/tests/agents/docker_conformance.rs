@@ -1,4 +1,4 @@
-//! The plugin against recorded traffic of a real engine, and against what no engine sends.
+//! The Docker plugin against calls recorded from a real engine, and against invalid requests.
 
 use serde_json::{Value, json};
 use weft_tests::callers::{self, socket};
@@ -8,12 +8,12 @@ use weft_tests::transcript::{Caller, read};
 const LOCAL: &str = "local";
 const GLOBAL: &str = "global";
 
-/// Hosts with agents that are plugins, all in one cluster.
+/// A cluster of agents with the Docker plugin enabled.
 async fn plugins(hosts: usize, scope: &str) -> (Testbed, Vec<Caller>) {
     callers::plugins(hosts, scope, "").await
 }
 
-/// Waits until no network is left anywhere, nor anything of one.
+/// Waits until no host has a network, an endpoint or a kernel object left.
 async fn nothing_is_left(testbed: &Testbed) {
     for host in &testbed.hosts {
         eventually(&format!("{} knows no network", host.name), async || {
@@ -43,7 +43,7 @@ async fn a_standalone_engines_recorded_calls_are_served() {
             }
             "NetworkDriver.Join" => {
                 assert_eq!(answer["InterfaceName"]["DstPrefix"], "eth");
-                assert_eq!(answer["Gateway"], Value::Null, "the engine leads out");
+                assert_eq!(answer["Gateway"], Value::Null, "the engine provides egress");
             }
             _ => {}
         }
@@ -52,11 +52,11 @@ async fn a_standalone_engines_recorded_calls_are_served() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_that_is_repeated_is_answered_alike() {
+async fn a_repeated_call_gets_the_same_response() {
     let (testbed, mut callers) = plugins(1, LOCAL).await;
     for call in &read("standalone-a.jsonl") {
         let first = callers[0].replay(call);
-        // An address that is taken without being named is told from another by its MAC only.
+        // Repeated requests for any free address are recognised only by their MAC address.
         let repeated = callers[0].replay(call);
         assert_eq!(first, repeated, "{}", call.path);
     }
@@ -92,7 +92,7 @@ async fn a_swarms_recorded_calls_are_served_on_all_nodes_and_by_a_new_leader() {
     for call in &read("swarm-new-leader-replay.jsonl") {
         callers[2].replay(call);
     }
-    // What tasks have is not handed out again by the new leader, wherever they run.
+    // The new leader does not reallocate the address of a task on any node.
     let next = json!({
         "PoolID": callers[2].learnt_as("weftglobal/10.77.0.0/16"), "Address": "",
         "Options": {"com.docker.network.ipam.serial": "true"},
@@ -103,9 +103,9 @@ async fn a_swarms_recorded_calls_are_served_on_all_nodes_and_by_a_new_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_about_what_is_not_there_are_refused_or_nothing() {
+async fn calls_for_unknown_objects_fail_or_do_nothing() {
     let (_testbed, mut callers) = plugins(1, GLOBAL).await;
-    // A leader whose network is gone releases what it had: that succeeds, and changes nothing.
+    // A leader releases the resources of a deleted network: the calls succeed and change nothing.
     for call in &read("swarm-service-rm-network-rm-a.jsonl") {
         let pool = json!("weft-global/0123abcd/-/10.77.0.0/16");
         let mut call = call.clone();
@@ -139,7 +139,7 @@ async fn calls_about_what_is_not_there_are_refused_or_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_no_call_gets_words_and_the_agent_goes_on() {
+async fn malformed_requests_get_an_error_and_the_agent_keeps_running() {
     let (testbed, callers) = plugins(1, LOCAL).await;
     let caller = &callers[0];
     let post = |path: &str, more: &str, body: &[u8], length: usize| {

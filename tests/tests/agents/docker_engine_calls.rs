@@ -1,4 +1,4 @@
-//! The plugin as each version of an engine calls it, and as their users misuse it.
+//! The Docker plugin with the calls of each engine version, and with user mistakes.
 
 mod engine;
 mod faults;
@@ -8,7 +8,7 @@ mod swarm;
 
 use weft_tests::testbed::{Testbed, eventually};
 
-/// Waits until no network is left anywhere, nor anything of one.
+/// Waits until no host has a network or a kernel object left.
 async fn nothing_is_left(testbed: &Testbed) {
     for host in &testbed.hosts {
         eventually(&format!("nothing is left on {}", host.name), async || {

@@ -1,4 +1,5 @@
-//! Engines in a Swarm: the leader asks its plugin for the whole Swarm, each node asks its own.
+//! Engines in a Swarm: the leader allocates for the whole Swarm, and each node calls its own
+//! plugin.
 
 use std::time::{Duration, Instant};
 
@@ -11,17 +12,17 @@ use weft_tests::transcript::Caller;
 
 const LOCAL: &str = "local";
 const GLOBAL: &str = "global";
-/// Ids as Swarms make them.
+/// Network ids in Swarm's format.
 const ONE: &str = "ur8tmux5x1o7sl8c5ckjx1a5d";
 const OTHER: &str = "s2jb55fo0kz4xk6hn49zrlnlc";
 const NAME: &str = "blue";
 const MACS: [&str; 3] = ["02:42:0a:00:00:01", "02:42:0a:00:00:02", "02:42:0a:00:00:03"];
 
-/// A network of a Swarm, as its leader was told of it.
+/// A Swarm network as allocated by the leader.
 #[derive(Debug, Clone)]
 struct Network {
     id: &'static str,
-    /// The leader's.
+    /// The leader's pool id.
     pool_id: Value,
     subnet: String,
     gateway: Value,
@@ -29,7 +30,7 @@ struct Network {
 }
 
 impl Network {
-    /// The cluster's network.
+    /// The id of the Weft network.
     fn cluster_id(&self) -> &str {
         self.options["weft.network.id"].as_str().expect("an id")
     }
@@ -42,8 +43,8 @@ fn pool(caller: &Caller, space: &str, subnet: &str, name: &str) -> (Value, Strin
     (reply["PoolID"].clone(), reply["Pool"].as_str().expect("a pool").to_owned())
 }
 
-/// The same of any subnet, as a leader asks it.
-fn pool_wanted() -> Value {
+/// The body of a leader's `RequestPool` for any subnet.
+fn pool_request() -> Value {
     json!({"AddressSpace": "weft-global", "Options": {"network": NAME}})
 }
 
@@ -52,8 +53,8 @@ fn allocation(id: &str, subnet: &str, gateway: &Value, options: &Value) -> Value
     json!({"NetworkID": id, "Options": options, "IPv4Data": data, "IPv6Data": null})
 }
 
-/// What a leader asks when its user makes a network.
-fn made(leader: &Caller, id: &'static str) -> Network {
+/// Sends the leader's calls for `docker network create`.
+fn allocate(leader: &Caller, id: &'static str) -> Network {
     let (pool_id, subnet) = pool(leader, "weft-global", "", NAME);
     let gateway = leader.gateway(&pool_id, "");
     let body = allocation(id, &subnet, &gateway, &json!({}));
@@ -61,8 +62,8 @@ fn made(leader: &Caller, id: &'static str) -> Network {
     Network { id, pool_id, subnet, gateway, options }
 }
 
-/// The same, of a name that another network of the Swarm has: nothing comes of it.
-fn is_not_made(leader: &Caller, id: &str, words: &[&str]) {
+/// Like `allocate`, but expects an error because another Swarm network has the name.
+fn allocation_fails(leader: &Caller, id: &str, words: &[&str]) {
     let (pool_id, subnet) = pool(leader, "weft-global", "", NAME);
     let gateway = leader.gateway(&pool_id, "");
     let body = allocation(id, &subnet, &gateway, &json!({}));
@@ -71,7 +72,7 @@ fn is_not_made(leader: &Caller, id: &str, words: &[&str]) {
     leader.call("IpamDriver.ReleasePool", json!({"PoolID": pool_id}));
 }
 
-/// What a new leader asks about a network there is.
+/// Sends a new leader's calls for an existing network.
 fn replayed(leader: &Caller, network: &Network) -> Network {
     let (pool_id, subnet) = pool(leader, "weft-global", &network.subnet, NAME);
     let address = network.gateway.as_str().and_then(|text| text.split('/').next());
@@ -87,7 +88,7 @@ fn wanted(pool_id: &Value, address: &str) -> Value {
     json!({"PoolID": pool_id, "Address": address, "Options": options})
 }
 
-/// What a leader asks for each task; returns the address without the prefix length.
+/// Requests a task's address as the leader; returns it without the prefix length.
 fn task(leader: &Caller, network: &Network, address: &str) -> String {
     let body = wanted(&network.pool_id, address);
     let reply = leader.call("IpamDriver.RequestAddress", body);
@@ -100,8 +101,8 @@ fn release(caller: &Caller, pool_id: &Value, address: &str) {
     caller.call("IpamDriver.ReleaseAddress", json!({"PoolID": pool_id, "Address": address}));
 }
 
-/// What a node asks when the first task comes to it; returns its own pool's id.
-fn taken_part(node: &Caller, network: &Network) -> Value {
+/// Sends a node's calls for its first task on a network; returns the node's pool id.
+fn create_on_node(node: &Caller, network: &Network) -> Value {
     let (pool_id, _) = pool(node, "weft-local", &network.subnet, NAME);
     let address = network.gateway.as_str().and_then(|text| text.split('/').next());
     node.gateway(&pool_id, address.expect("an address"));
@@ -125,7 +126,7 @@ fn endpoint(network: &str, id: &str, address: &str, prefix: &str, mac: &str) -> 
     json!({"NetworkID": network, "EndpointID": id, "Interface": interface, "Options": {}})
 }
 
-/// A container that starts: its address, its endpoint, its sandbox.
+/// Starts a container: requests its address, creates its endpoint and joins it.
 fn started(node: &Caller, network: &Network, pool_id: &Value, id: &str, address: &str, mac: &str) {
     node.address(pool_id, address, mac);
     let prefix = network.subnet.split('/').nth(1).expect("a prefix length");
@@ -137,7 +138,7 @@ fn started(node: &Caller, network: &Network, pool_id: &Value, id: &str, address:
     node.call("NetworkDriver.Join", body);
 }
 
-/// And one that ends.
+/// Stops a container: leaves and deletes its endpoint, and releases its address.
 fn ended(node: &Caller, network: &Network, pool_id: &Value, id: &str, address: &str) {
     let body = json!({"NetworkID": network.id, "EndpointID": id});
     node.call("NetworkDriver.Leave", body.clone());
@@ -152,9 +153,9 @@ async fn is_known(testbed: &Testbed, network: &Network) {
     }
 }
 
-/// Lets a node make networks that nobody takes, and waits until they are gone: what was to be
-/// deleted before them was tried.
-async fn chores_are_done(testbed: &Testbed, host: usize, caller: &Caller) {
+/// Creates unused networks on a node and waits until they are deleted. By then, garbage collection
+/// has attempted all earlier deletions.
+async fn wait_for_gc(testbed: &Testbed, host: usize, caller: &Caller) {
     for number in 0..2 {
         let name = format!("spare-{host}-{number}");
         let (pool_id, _) = pool(caller, "weft-local", "", &name);
@@ -170,54 +171,54 @@ async fn chores_are_done(testbed: &Testbed, host: usize, caller: &Caller) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_nodes_failed_creation_leaves_the_swarms_network_alone() {
     let (testbed, callers) = plugins(2, GLOBAL, "").await;
-    let network = made(&callers[0], ONE);
+    let network = allocate(&callers[0], ONE);
     for (host, caller) in callers.iter().enumerate() {
-        // The creation breaks off before CreateNetwork, or that fails.
+        // The creation is aborted before `CreateNetwork`, or that call fails.
         let (pool_id, _) = pool(caller, "weft-local", &network.subnet, NAME);
         caller.call("IpamDriver.ReleasePool", json!({"PoolID": pool_id}));
-        chores_are_done(&testbed, host, caller).await;
+        wait_for_gc(&testbed, host, caller).await;
         is_known(&testbed, &network).await;
     }
     // Another engine of the Swarm still has it.
-    let pool_id = taken_part(&callers[1], &network);
+    let pool_id = create_on_node(&callers[1], &network);
     let address = task(&callers[0], &network, "");
     started(&callers[1], &network, &pool_id, "e1", &address, MACS[0]);
     ended(&callers[1], &network, &pool_id, "e1", &address);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_network_made_again_is_not_the_one_that_is_being_deleted() {
+async fn a_recreated_network_is_distinct_from_the_one_being_deleted() {
     let (testbed, callers) = plugins(2, GLOBAL, "").await;
     let (leader, node) = (&callers[0], &callers[1]);
-    let old = made(leader, ONE);
-    // Nobody uses it yet, and it is not the other's all the same.
-    is_not_made(leader, OTHER, &[ONE, "try again"]);
-    chores_are_done(&testbed, 0, leader).await;
+    let old = allocate(leader, ONE);
+    // The network is still unused, but another Swarm network cannot take it over.
+    allocation_fails(leader, OTHER, &[ONE, "try again"]);
+    wait_for_gc(&testbed, 0, leader).await;
     is_known(&testbed, &old).await;
     let address = task(leader, &old, "");
-    let pool_id = taken_part(node, &old);
+    let pool_id = create_on_node(node, &old);
     started(node, &old, &pool_id, "e1", &address, MACS[0]);
     // The service is removed and deployed again while its tasks stop.
     leader.call("NetworkDriver.FreeNetwork", json!({"NetworkID": ONE}));
-    leader.refused("IpamDriver.RequestPool", pool_wanted(), &[ONE, "h2", "try again"]);
-    // Who leads from now on was not told.
-    is_not_made(node, OTHER, &[ONE, "try again"]);
+    leader.refused("IpamDriver.RequestPool", pool_request(), &[ONE, "h2", "try again"]);
+    // A new leader did not see the `FreeNetwork` call.
+    allocation_fails(node, OTHER, &[ONE, "try again"]);
     is_known(&testbed, &old).await;
     let again = Caller::new(socket(&testbed, 0));
-    let again = std::thread::spawn(move || made(&again, OTHER));
+    let again = std::thread::spawn(move || allocate(&again, OTHER));
     ended(node, &old, &pool_id, "e1", &address);
     node.call("NetworkDriver.DeleteNetwork", json!({"NetworkID": ONE}));
     let new = again.join().expect("it is made");
     assert_ne!(new.cluster_id(), old.cluster_id());
-    chores_are_done(&testbed, 0, leader).await;
+    wait_for_gc(&testbed, 0, leader).await;
     let known = testbed.hosts[0].client.network(NAME, Detail::Plain).await.expect("it stays");
     assert_eq!(known.id.to_string(), new.cluster_id());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_gives_an_address_that_is_named_once() {
+async fn a_leader_allocates_an_explicit_address_only_once() {
     let (mut testbed, callers) = plugins(2, GLOBAL, "").await;
-    let network = made(&callers[0], ONE);
+    let network = allocate(&callers[0], ONE);
     let twice = |leader: &Caller, network: &Network, address: &str| {
         let body = wanted(&network.pool_id, address);
         leader.refused("IpamDriver.RequestAddress", body, &[address, "already in use"]);
@@ -227,17 +228,17 @@ async fn a_leader_gives_an_address_that_is_named_once() {
     let named = any.rsplit_once('.').map(|(head, _)| format!("{head}.99")).expect("IPv4");
     assert_eq!(task(&callers[0], &network, &named), named);
     twice(&callers[0], &network, &named);
-    // Given back, it is anybody's.
+    // A released address can be requested again.
     release(&callers[0], &network.pool_id, &named);
     task(&callers[0], &network, &named);
     twice(&callers[0], &network, &named);
-    // One that is refused for another reason was not given.
+    // An address that is refused for another reason is not recorded as allocated.
     let outside = wanted(&network.pool_id, network.subnet.split('/').next().expect("a network"));
     for _ in 0..2 {
         let reply = callers[0].post("IpamDriver.RequestAddress", &outside);
         assert!(reply.error().is_some(), "{reply:?}");
     }
-    // A new leader asks for each once more, and so does the old one that leads again.
+    // A new leader requests each address once more, and so does a re-elected leader.
     for leader in [&callers[1], &callers[0]] {
         let network = replayed(leader, &network);
         for address in [&any, &named] {
@@ -245,7 +246,7 @@ async fn a_leader_gives_an_address_that_is_named_once() {
             twice(leader, &network, address);
         }
     }
-    // What it gave before its restart an agent knows after it.
+    // The agent remembers its allocations across a restart.
     release(&callers[0], &network.pool_id, &any);
     testbed.hosts[0].kill();
     start_again(&mut testbed, 0, GLOBAL).await;
@@ -254,35 +255,35 @@ async fn a_leader_gives_an_address_that_is_named_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_networks_of_a_swarm_on_one_of_the_cluster_neither_forgets_for_the_other() {
+async fn swarm_networks_sharing_a_weft_network_keep_each_others_addresses() {
     let (testbed, callers) = plugins(2, GLOBAL, "").await;
     let plain = NetworkCreate::named(NAME);
     testbed.hosts[0].client.create_network(&plain).await.expect("a network");
-    let one = made(&callers[0], ONE);
+    let one = allocate(&callers[0], ONE);
     let address = task(&callers[0], &one, "");
-    let other = made(&callers[0], OTHER);
+    let other = allocate(&callers[0], OTHER);
     assert_eq!(one.cluster_id(), other.cluster_id());
     let twice = |leader: &Caller, network: &Network, address: &str| {
         let body = wanted(&network.pool_id, address);
         leader.refused("IpamDriver.RequestAddress", body, &[address, "already in use"]);
     };
     twice(&callers[0], &other, &address);
-    // A leader takes all networks up before the first address; one of them may fail and come late.
+    // A leader restores all networks before any address, but one may fail and be restored late.
     let one = replayed(&callers[1], &one);
     assert_eq!(task(&callers[1], &one, &address), address);
     let other = replayed(&callers[1], &other);
     twice(&callers[1], &other, &address);
-    // The end of one is not that of the other.
+    // Freeing one Swarm network does not affect the other.
     callers[1].call("NetworkDriver.FreeNetwork", json!({"NetworkID": OTHER}));
     twice(&callers[1], &one, &address);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_network_that_a_dead_node_has_part_in_holds_up_no_leader() {
+async fn a_removed_network_held_by_a_dead_node_does_not_block_the_leader() {
     let (mut testbed, callers) = plugins(2, GLOBAL, "").await;
-    let network = made(&callers[0], ONE);
+    let network = allocate(&callers[0], ONE);
     let address = task(&callers[0], &network, "");
-    let pool_id = taken_part(&callers[1], &network);
+    let pool_id = create_on_node(&callers[1], &network);
     started(&callers[1], &network, &pool_id, "e1", &address, MACS[0]);
     testbed.hosts[1].kill();
     eventually("the node is dead", async || {
@@ -293,38 +294,38 @@ async fn a_removed_network_that_a_dead_node_has_part_in_holds_up_no_leader() {
     .await;
     callers[0].call("NetworkDriver.FreeNetwork", json!({"NetworkID": ONE}));
     let asked = Instant::now();
-    callers[0].refused("IpamDriver.RequestPool", pool_wanted(), &[ONE, "h2", "another name"]);
+    callers[0].refused("IpamDriver.RequestPool", pool_request(), &[ONE, "h2", "another name"]);
     assert!(asked.elapsed() < Duration::from_secs(2), "{:?}", asked.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_a_task_hears_who_has_an_address_before_it_takes_it() {
+async fn a_nodes_first_task_cannot_take_an_address_in_use_elsewhere() {
     let (_testbed, callers) = plugins(3, GLOBAL, "").await;
-    let network = made(&callers[0], ONE);
+    let network = allocate(&callers[0], ONE);
     let address = task(&callers[0], &network, "");
-    let pool_id = taken_part(&callers[1], &network);
+    let pool_id = create_on_node(&callers[1], &network);
     started(&callers[1], &network, &pool_id, "e1", &address, MACS[0]);
-    // The first container there, of the same `--ip`.
-    let pool_id = taken_part(&callers[2], &network);
+    // The first container on that node requests the same `--ip`.
+    let pool_id = create_on_node(&callers[2], &network);
     callers[2].address(&pool_id, &address, MACS[1]);
     let prefix = network.subnet.split('/').nth(1).expect("a prefix length");
     let body = endpoint(ONE, "e2", &address, prefix, MACS[1]);
     callers[2].refused("NetworkDriver.CreateEndpoint", body, &[&address, "already in use", "h2"]);
     release(&callers[2], &pool_id, &address);
-    // And one of its own is none of theirs.
+    // A different address does not conflict.
     let own = task(&callers[0], &network, "");
     started(&callers[2], &network, &pool_id, "e3", &own, MACS[2]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_newest_request_takes_over_an_address_that_no_endpoint_came_for() {
+async fn the_newest_request_takes_over_an_unused_reservation() {
     for scope in [GLOBAL, LOCAL] {
         let (_testbed, callers) = plugins(1, scope, "").await;
         let node = &callers[0];
         let (id, address, subnet, pool_id) = if scope == GLOBAL {
-            let network = made(node, ONE);
+            let network = allocate(node, ONE);
             let address = task(node, &network, "");
-            let pool_id = taken_part(node, &network);
+            let pool_id = create_on_node(node, &network);
             (ONE.to_owned(), address, network.subnet, pool_id)
         } else {
             let subnet = "10.81.0.0/24";
@@ -332,13 +333,13 @@ async fn the_newest_request_takes_over_an_address_that_no_endpoint_came_for() {
             (engine_id(1), "10.81.0.9".to_owned(), subnet.to_owned(), pool_id)
         };
         let prefix = subnet.split('/').nth(1).expect("a prefix length");
-        // The first call breaks off after this, and nobody gives the address back.
+        // The first attempt is aborted after this call, and never releases the address.
         for mac in &MACS[..2] {
             node.address(&pool_id, &address, mac);
         }
         let body = endpoint(&id, "e2", &address, prefix, MACS[1]);
         node.call("NetworkDriver.CreateEndpoint", body);
-        // Of two that were told they may have it, the first that comes has it.
+        // Of two callers that were granted the address, the first to create an endpoint gets it.
         let body = endpoint(&id, "e1", &address, prefix, MACS[0]);
         node.refused("NetworkDriver.CreateEndpoint", body, &[&address, "already in use"]);
         release(node, &pool_id, &address);
@@ -348,16 +349,16 @@ async fn the_newest_request_takes_over_an_address_that_no_endpoint_came_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_late_release_leaves_an_address_to_whoever_asked_for_it_last() {
+async fn a_late_release_keeps_the_newest_reservation() {
     let (_testbed, callers) = plugins(1, GLOBAL, "").await;
     let node = &callers[0];
-    let network = made(node, ONE);
+    let network = allocate(node, ONE);
     let address = task(node, &network, "");
-    let pool_id = taken_part(node, &network);
+    let pool_id = create_on_node(node, &network);
     for mac in &MACS[..2] {
         node.address(&pool_id, &address, mac);
     }
-    // The first call's, which broke off.
+    // The release from the first, aborted attempt.
     release(node, &pool_id, &address);
     let prefix = network.subnet.split('/').nth(1).expect("a prefix length");
     let body = endpoint(ONE, "e2", &address, prefix, MACS[1]);
@@ -365,10 +366,10 @@ async fn a_late_release_leaves_an_address_to_whoever_asked_for_it_last() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_who_come_at_once_for_one_address_get_it_once() {
+async fn only_one_of_two_concurrent_endpoints_gets_an_address() {
     let (testbed, callers) = plugins(1, GLOBAL, "").await;
-    let network = made(&callers[0], ONE);
-    let pool_id = taken_part(&callers[0], &network);
+    let network = allocate(&callers[0], ONE);
+    let pool_id = create_on_node(&callers[0], &network);
     let prefix = network.subnet.split('/').nth(1).expect("a prefix length").to_owned();
     for round in 0..8 {
         let address = task(&callers[0], &network, "");
@@ -391,19 +392,19 @@ async fn two_who_come_at_once_for_one_address_get_it_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_address_of_a_swarm_that_no_endpoint_comes_for_is_unbound_with_time() {
+async fn an_unused_reservation_of_a_swarm_address_expires() {
     let config = "docker_unused_seconds = 2\n";
     let (testbed, callers) = plugins(1, GLOBAL, config).await;
-    let network = made(&callers[0], ONE);
-    let pool_id = taken_part(&callers[0], &network);
+    let network = allocate(&callers[0], ONE);
+    let pool_id = create_on_node(&callers[0], &network);
     let address = task(&callers[0], &network, "");
     callers[0].address(&pool_id, &address, MACS[0]);
-    let words = "no endpoint took it";
+    let words = "reservation expired; address released";
     eventually("the claim is dropped", async || {
         testbed.hosts[0].log().contains(words).then_some(())
     })
     .await;
-    // It stays the leader's to give back, and a task that comes for it has it.
+    // The address stays allocated until the leader releases it, and a task can still use it.
     let body = wanted(&network.pool_id, &address);
     callers[0].refused("IpamDriver.RequestAddress", body, &["already in use"]);
     assert_ne!(task(&callers[0], &network, ""), address);
@@ -411,22 +412,22 @@ async fn an_address_of_a_swarm_that_no_endpoint_comes_for_is_unbound_with_time()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_claim_ends_with_its_network() {
+async fn a_reservation_is_released_with_its_network() {
     let (testbed, callers) = plugins(1, GLOBAL, "").await;
-    let network = made(&callers[0], ONE);
-    let pool_id = taken_part(&callers[0], &network);
+    let network = allocate(&callers[0], ONE);
+    let pool_id = create_on_node(&callers[0], &network);
     let address = task(&callers[0], &network, "");
     callers[0].address(&pool_id, &address, MACS[0]);
     callers[0].call("NetworkDriver.FreeNetwork", json!({"NetworkID": ONE}));
-    eventually("the network is gone, and what was claimed of it", async || {
-        testbed.hosts[0].log().contains("its network is gone").then_some(())
+    eventually("the network and its reservation are deleted", async || {
+        testbed.hosts[0].log().contains("network deleted; address released").then_some(())
     })
     .await;
     assert!(testbed.hosts[0].client.network(NAME, Detail::Plain).await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_wrong_scope_for_an_engines_mode_is_told_with_what_to_do() {
+async fn the_wrong_plugin_scope_is_refused_with_a_hint() {
     let data = json!([{"AddressSpace": "weft-local", "Gateway": "10.81.0.1/24",
                        "Pool": "10.81.0.0/24"}]);
     let body = |id: &str| json!({"NetworkID": id, "Options": {}, "IPv4Data": data});

@@ -1,5 +1,5 @@
-//! The CNI plugin `weft-cni` with the reference plugins, as Debian packages them: those after it
-//! in a chain, and the one it takes addresses from. They speak 1.0.0 at most.
+//! The CNI plugin `weft-cni` with Debian's reference plugins, both chained after it and as its IPAM
+//! plugin. They support CNI versions up to 1.0.0.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -23,7 +23,7 @@ fn asking(pod: RuntimeConf, capability: &str, value: Value) -> RuntimeConf {
     RuntimeConf { capability_args: [(capability.to_owned(), value)].into(), ..pod }
 }
 
-/// What a program prints in a namespace.
+/// Runs a command in a namespace and returns its standard output.
 fn print(namespace: &Namespace, line: &str) -> String {
     let words: Vec<&str> = line.split(' ').collect();
     let run = || Command::new(words[0]).args(&words[1..]).output();
@@ -32,11 +32,11 @@ fn print(namespace: &Namespace, line: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Answers every connection to port 80 with a word.
+/// Answers every connection to port 80 with `here`.
 fn serve(sandbox: &Sandbox) {
     let bind = || TcpListener::bind("[::]:80");
     let listener = run_in(sandbox.namespace(), bind).expect("the namespace").expect("a free port");
-    // It ends with the process; nothing waits for it.
+    // The thread is never joined; it exits with the process.
     std::thread::spawn(move || {
         for mut connection in listener.incoming().flatten() {
             let _gone = connection.write_all(b"here");
@@ -44,7 +44,7 @@ fn serve(sandbox: &Sandbox) {
     });
 }
 
-/// What a connection from a namespace is answered with.
+/// Connects from a namespace and returns the server's response.
 fn ask(namespace: &Namespace, to: SocketAddr) -> std::io::Result<String> {
     run_in(namespace, || {
         let mut connection = TcpStream::connect_timeout(&to, PATIENCE)?;
@@ -56,7 +56,7 @@ fn ask(namespace: &Namespace, to: SocketAddr) -> std::io::Result<String> {
     .expect("the namespace")
 }
 
-/// That list without CHECK, which `portmap` 1.1.1 fails for what it has set up.
+/// The list with CHECK disabled, because `portmap` 1.1.1 fails CHECK on its own rules.
 fn unchecked(list: &NetworkConfigList) -> NetworkConfigList {
     let mut value: Value = serde_json::from_slice(&list.bytes).expect("JSON");
     value["disableCheck"] = json!(true);
@@ -64,7 +64,7 @@ fn unchecked(list: &NetworkConfigList) -> NetworkConfigList {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mapped_port_leads_to_the_container_until_it_is_deleted() {
+async fn a_mapped_port_reaches_the_container_until_it_is_deleted() {
     let testbed = Testbed::cluster(2).await;
     let runtime = Runtime::on(&testbed, 0);
     let portmap = json!({"type": "portmap", "capabilities": {"portMappings": true}, "snat": true});
@@ -78,11 +78,11 @@ async fn a_mapped_port_leads_to_the_container_until_it_is_deleted() {
     let (host, other) = (&testbed.hosts[0], &testbed.hosts[1]);
     for address in host.addresses() {
         let to = SocketAddr::new(address, 8073);
-        assert_eq!(ask(&other.namespace, to).expect("it leads there"), "here", "{to}");
+        assert_eq!(ask(&other.namespace, to).expect("the port is forwarded"), "here", "{to}");
     }
     let local = SocketAddr::from(([127, 0, 0, 1], 8073));
     assert_eq!(ask(&host.namespace, local).expect("the host itself"), "here");
-    // The host reaches the container by its address as well, and so does another container.
+    // The host also reaches the container by its address.
     for ip in ips(&result) {
         assert_eq!(ask(&host.namespace, SocketAddr::new(ip, 80)).expect("an answer"), "here");
     }
@@ -95,7 +95,7 @@ async fn a_mapped_port_leads_to_the_container_until_it_is_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tuning_firewall_and_sbr_find_what_they_need_and_check_holds() {
+async fn tuning_firewall_and_sbr_work_in_a_chain_and_pass_check() {
     let mut testbed = Testbed::cluster(2).await;
     let runtime = Runtime::on(&testbed, 0);
     let more = [
@@ -120,7 +120,7 @@ async fn tuning_firewall_and_sbr_find_what_they_need_and_check_holds() {
     let of_db = ips(&runtime.added(&routed, &db_pod))[0];
     let rules = print(db.namespace(), "ip rule list");
     assert!(rules.contains(&format!("from {of_db}")), "{rules}");
-    // What comes in by this interface is answered by it; what begins there has to name it.
+    // With `sbr`, replies use this interface, but outgoing connections must select it explicitly.
     let there = Runtime::on(&testbed, 1);
     let far = testbed.sandbox("far");
     let plain = there.list("pods", VERSION, json!({}), &[]);
@@ -128,7 +128,7 @@ async fn tuning_firewall_and_sbr_find_what_they_need_and_check_holds() {
     web.reaches(&[of_db, of_far]).await;
     far.reaches(&[address, of_db]).await;
 
-    // What others set on an interface outlives the agent.
+    // Other plugins' interface settings survive an agent restart.
     testbed.hosts[0].kill();
     testbed.hosts[0].start(&[]);
     testbed.settled().await;
@@ -153,7 +153,7 @@ async fn the_reference_bandwidth_refuses_and_nothing_is_limited_or_left() {
         "ingressRate": 8_000_000, "ingressBurst": 8_000_000,
         "egressRate": 8_000_000, "egressBurst": 8_000_000,
     });
-    // Whatever numbers the interfaces have.
+    // Several pods, so that the result does not depend on interface indexes.
     for number in 0..6 {
         let sandbox = testbed.sandbox(&format!("pod-{number}"));
         let limited = asking(pod(&format!("pod-{number}"), &sandbox), "bandwidth", limits.clone());
@@ -168,7 +168,7 @@ async fn the_reference_bandwidth_refuses_and_nothing_is_limited_or_left() {
     assert_eq!(left, []);
 }
 
-/// Bytes of a transfer that a limit is to slow down.
+/// The size in bytes of a transfer that measures a bandwidth limit.
 const TRANSFER: usize = 1 << 20;
 
 /// How long a transfer from one container to another takes.
@@ -187,7 +187,7 @@ fn transfer(from: &Sandbox, to: &Sandbox, address: IpAddr) -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn limits_of_the_runtime_hold_both_ways_and_only_where_they_are_asked_for() {
+async fn runtime_bandwidth_limits_apply_both_ways_and_only_where_requested() {
     let testbed = Testbed::cluster(1).await;
     let runtime = Runtime::on(&testbed, 0);
     let own = json!({"capabilities": {"bandwidth": true}});
@@ -205,7 +205,7 @@ async fn limits_of_the_runtime_hold_both_ways_and_only_where_they_are_asked_for(
     other.reaches(&[of_quick]).await;
     let free = transfer(&other, &quick, of_quick);
     for limited in [transfer(&quick, &slow, of_slow), transfer(&slow, &quick, of_quick)] {
-        // 8.4 Mbit at 8 Mbit/s, less what may pass at once.
+        // 8.4 Mbit at 8 Mbit/s, minus the burst.
         assert!(limited > Duration::from_millis(700), "{limited:?}");
         assert!(free * 2 < limited, "{free:?} and {limited:?}");
     }
@@ -214,7 +214,7 @@ async fn limits_of_the_runtime_hold_both_ways_and_only_where_they_are_asked_for(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn addresses_of_host_local_are_used_claimed_and_given_back() {
+async fn host_local_addresses_are_used_claimed_and_released() {
     let testbed = Testbed::cluster(2).await;
     let (here, there) = (Runtime::on(&testbed, 0), Runtime::on(&testbed, 1));
     let own = |name: &str| {
@@ -224,7 +224,7 @@ async fn addresses_of_host_local_are_used_claimed_and_given_back() {
             "routes": [{"dst": "0.0.0.0/0"}, {"dst": "::/0"}],
         }})
     };
-    // Each host's own books: both begin with the same address.
+    // Each host has its own host-local store, so both start with the same address.
     let list = here.list("pods", VERSION, own("here"), &[]);
     let far_list = there.list("pods", VERSION, own("there"), &[]);
     let handed_out = |name: &str| {
@@ -241,8 +241,8 @@ async fn addresses_of_host_local_are_used_claimed_and_given_back() {
 
     let refused = there.add(&far_list, &pod("far", &far)).expect_err("taken in the cluster");
     assert_eq!(refused.code().map(|code| code.0), Some(101), "{refused}");
-    assert_eq!(handed_out("there"), 0, "what was refused went back");
-    // host-local goes on to the next address, as runtimes try again.
+    assert_eq!(handed_out("there"), 0, "the refused address was released");
+    // On the runtime's retry, host-local allocates the next address.
     let of_far = there.added(&far_list, &pod("far", &far));
     assert_eq!(of_far.ips[0].address.to_string(), "10.74.0.3/29");
     web.reaches(&ips(&of_far)).await;
@@ -282,11 +282,11 @@ async fn a_container_that_another_plugin_has_attached_gets_a_second_interface() 
     let result = runtime.added(&second, &eth1);
     assert_eq!(result.interfaces[0].name, "eth1");
     runtime.check(&second, &eth1).expect("it is as it was made");
-    let way_out = print(web.namespace(), "ip route show default");
-    assert!(way_out.contains("dev eth0"), "the first keeps the default route: {way_out}");
+    let default_route = print(web.namespace(), "ip route show default");
+    assert!(default_route.contains("dev eth0"), "the first keeps the default route: {default_route}");
     assert!(result.routes.is_empty(), "{result:?}");
     runtime.del(&second, &eth1);
-    assert_eq!(print(web.namespace(), "ip route show default"), way_out);
+    assert_eq!(print(web.namespace(), "ip route show default"), default_route);
     let links = web.links().await;
     assert!(links.iter().any(|link| link.name == "eth0"), "the other's stays");
     assert!(links.iter().all(|link| link.name != "eth1"));

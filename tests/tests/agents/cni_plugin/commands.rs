@@ -92,7 +92,7 @@ async fn every_version_of_the_specification_attaches_checks_and_detaches() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_asked_for_one_container_is_given_or_refused() {
+async fn per_container_requests_are_honoured_or_refused() {
     let testbed = Testbed::cluster(2).await;
     let runtimes = [Runtime::on(&testbed, 0), Runtime::on(&testbed, 1)];
     let own = json!({
@@ -113,7 +113,7 @@ async fn what_is_asked_for_one_container_is_given_or_refused() {
     assert_eq!(link.mac.map(|mac| mac.to_string()).as_deref(), Some("02:00:00:00:00:77"));
     assert_eq!(link.mtu, 1300);
 
-    // The address is taken in the whole cluster, and the refusal leaves nothing.
+    // The address is in use cluster-wide, and the refused ADD leaves nothing behind.
     let refused = runtimes[1].add(&lists[1], &asking(pod("db", &db), wanted)).expect_err("taken");
     assert_eq!(refused.code().map(|code| code.0), Some(101), "{refused}");
     assert!(!has_eth0(&db).await);
@@ -129,7 +129,7 @@ async fn what_is_asked_for_one_container_is_given_or_refused() {
     let arguments = [("K8S_POD_NAME", "shop"), ("K8S_POD_NAMESPACE", "prod"), ("IP", "10.71.0.99")];
     by_arguments.args = arguments.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
     assert_eq!(ips(&runtimes[0].added(&lists[0], &by_arguments))[0].to_string(), "10.71.0.99");
-    // Others find the pod by its name, and say in which namespace of the runtime it is.
+    // The pod resolves by its name, optionally qualified with its Kubernetes namespace.
     let client = Client::inside(db.namespace(), SERVER, None).expect("a socket");
     for name in ["shop", "shop.prod", "shop.prod.pods"] {
         eventually(&format!("`{name}` is found"), async || {
@@ -138,7 +138,7 @@ async fn what_is_asked_for_one_container_is_given_or_refused() {
         })
         .await;
     }
-    // A second ADD without a DEL between is an error, and the first stays.
+    // A second ADD without a DEL fails, and the first attachment stays.
     let again = runtimes[0].add(&lists[0], &by_arguments).expect_err("attached already");
     assert_eq!(again.code().map(|code| code.0), Some(101), "{again}");
     third.reaches(&ips(&result)).await;
@@ -149,7 +149,7 @@ async fn what_is_asked_for_one_container_is_given_or_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_network_without_a_gateway_has_no_way_out() {
+async fn a_network_without_a_gateway_has_no_egress() {
     let testbed = Testbed::cluster(1).await;
     let runtime = Runtime::on(&testbed, 0);
     let shut = runtime.list("shut", NEWEST, json!({"isGateway": false}), &[]);
@@ -165,7 +165,7 @@ async fn a_network_without_a_gateway_has_no_way_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn check_finds_what_somebody_changed() {
+async fn check_detects_a_deleted_interface() {
     let testbed = Testbed::cluster(1).await;
     let runtime = Runtime::on(&testbed, 0);
     let list = runtime.list("pods", NEWEST, json!({}), &[]);
@@ -182,14 +182,14 @@ async fn check_finds_what_somebody_changed() {
     });
     let error = error.expect("it is gone");
     assert_eq!(error.code().map(|code| code.0), Some(100), "{error}");
-    // DEL and ADD mend it.
+    // DEL and ADD repair the attachment.
     runtime.del(&list, &pod);
     runtime.added(&list, &pod);
     runtime.check(&list, &pod).expect("it is as it was made");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn gc_ends_what_is_not_in_use_on_this_node_of_this_network_and_configuration() {
+async fn gc_deletes_only_unused_attachments_of_this_node_and_configuration() {
     let testbed = Testbed::cluster(2).await;
     let (here, there) = (Runtime::on(&testbed, 0), Runtime::on(&testbed, 1));
     let blue =
@@ -205,7 +205,7 @@ async fn gc_ends_what_is_not_in_use_on_this_node_of_this_network_and_configurati
     here.added(&green, &pods[3]);
     there.added(&blue(&there, "pods"), &pods[4]);
     testbed.hosts[0].attach("blue", "by-hand", &sandboxes[5]).await;
-    // The runtime lost its cache: only the plugin knows what there is.
+    // The runtime lost its cache, so only the plugin knows the attachments.
     std::fs::remove_dir_all(&here.cache).expect("a cache");
 
     here.gc(&list, &[&pods[1]]).expect("collected");
@@ -218,7 +218,7 @@ async fn gc_ends_what_is_not_in_use_on_this_node_of_this_network_and_configurati
     }
     assert_eq!(attached(&testbed, 1).await, 1);
     assert!(has_eth0(&sandboxes[5]).await, "what was attached by hand stays");
-    // Nobody says what is in use: nothing happens.
+    // Without a list of valid attachments, GC does nothing.
     here.call(|cni| cni::libcni::blocking::Cni::gc_network_list(cni, &list, None))
         .expect("nothing");
     assert_eq!(attached(&testbed, 0).await, 3);
@@ -226,7 +226,7 @@ async fn gc_ends_what_is_not_in_use_on_this_node_of_this_network_and_configurati
     assert_eq!(attached(&testbed, 0).await, 2);
 }
 
-/// `weft pod` on a host, with what `weft cni install` put there.
+/// Runs `weft pod` on a host with the files from `weft cni install`.
 struct Installed<'a> {
     testbed: &'a Testbed,
     bin: String,
@@ -262,7 +262,7 @@ async fn weft_pod_runs_what_weft_cni_install_installed() {
     let done: Value = host.weft(&[&install[..], &["--network", "pods", "--json"]].concat()).json();
     assert_eq!(done.as_array().map(Vec::len), Some(2), "{done}");
     assert!(done.as_array().expect("files").iter().all(|file| file["done"] == "written"), "{done}");
-    // The agent of a test is not where those of hosts are.
+    // The test agent's socket is not at the default path.
     let file = testbed.path("etc/cni/net.d/10-weft.conflist");
     let mut list: Value =
         serde_json::from_str(&std::fs::read_to_string(&file).expect("a file")).expect("JSON");
@@ -281,7 +281,7 @@ async fn weft_pod_runs_what_weft_cni_install_installed() {
     assert_eq!(attached(&testbed, 0).await, 2);
     web.vanish();
     installed.pod("gc pods").done();
-    eventually("what the namespace left is collected", async || {
+    eventually("the stale attachment is collected", async || {
         (attached(&testbed, 0).await == 1).then_some(())
     })
     .await;
@@ -292,7 +292,7 @@ async fn weft_pod_runs_what_weft_cni_install_installed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_configuration_makes_a_network_with_multicast_or_floating_addresses() {
+async fn a_configuration_creates_a_network_with_multicast_or_floating_addresses() {
     let testbed = Testbed::cluster(1).await;
     let runtime = Runtime::on(&testbed, 0);
     for key in ["multicast", "floating"] {

@@ -1,5 +1,5 @@
-//! The CNI plugin `weft-cni` when things break: no agent, and -9 of the plugin, the agent and the
-//! runtime at any moment. DEL and GC leave nothing.
+//! The CNI plugin `weft-cni` under failures: no agent, and SIGKILL of the plugin, the agent or the
+//! runtime at any moment. DEL and GC must leave nothing behind.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -25,22 +25,22 @@ async fn attached(host: &Host) -> usize {
     host.client.attachments(None).await.expect("attachments").len()
 }
 
-async fn is_off(sandbox: &Sandbox) -> bool {
+async fn is_detached(sandbox: &Sandbox) -> bool {
     sandbox.links().await.iter().all(|link| link.name != "eth0")
 }
 
-fn waiting(testbed: &Testbed) -> usize {
+fn spooled_dels(testbed: &Testbed) -> usize {
     let entries = std::fs::read_dir(testbed.hosts[0].run_dir().join("cni-detached"));
     entries.into_iter().flatten().count()
 }
 
-async fn answers_again(testbed: &mut Testbed) {
+async fn restart_agent(testbed: &mut Testbed) {
     testbed.hosts[0].start(&[]);
     testbed.hosts[0].answers().await;
     testbed.settled().await;
 }
 
-/// Starts the plugin's ADD as a runtime does, and leaves it alone.
+/// Starts the plugin's ADD as a runtime does, without waiting for it.
 fn start_add(runtime: &Runtime, list: &NetworkConfigList, pod: &RuntimeConf) -> Child {
     let mut conf: Value = serde_json::from_slice(&list.plugins[0].bytes).expect("JSON");
     conf["name"] = json!(list.name);
@@ -60,7 +60,7 @@ async fn a_call_waits_for_an_agent_that_is_restarted() {
     runtime.added(&list, &pod("web", &web));
     testbed.hosts[0].stop();
     let plugin = start_add(&runtime, &list, &pod("db", &db));
-    // Longer than one that was killed is waited for.
+    // Longer than the plugin waits for an agent that was killed.
     tokio::time::sleep(Duration::from_millis(1500)).await;
     testbed.hosts[0].start(&[]);
     let output = plugin.wait_with_output().expect("our own child");
@@ -69,7 +69,7 @@ async fn a_call_waits_for_an_agent_that_is_restarted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_an_agent_del_is_kept_for_it_and_all_else_says_so() {
+async fn without_an_agent_del_is_spooled_and_other_commands_fail() {
     let mut testbed = Testbed::cluster(2).await;
     let runtime = Runtime::on(&testbed, 0);
     let list = runtime.list("pods", NEWEST, json!({}), &[]);
@@ -90,11 +90,11 @@ async fn without_an_agent_del_is_kept_for_it_and_all_else_says_so() {
     runtime.del(&list, &web_pod);
     runtime.del(&list, &web_pod);
     runtime.del(&list, &db_pod);
-    // What was never attached does no harm.
+    // A DEL of a container that was never attached is harmless.
     runtime.del(&list, &new_pod);
-    assert_eq!(waiting(&testbed), 3);
+    assert_eq!(spooled_dels(&testbed), 3);
 
-    // A container of the same name may be there before the agent has looked at what it missed.
+    // A container of the same name may be added before the agent has processed the spooled DELs.
     testbed.hosts[0].start(&[]);
     testbed.hosts[0].answers().await;
     let again = eventually("the agent attaches again", async || {
@@ -103,11 +103,11 @@ async fn without_an_agent_del_is_kept_for_it_and_all_else_says_so() {
     })
     .await;
     assert_ne!(again.to_current().expect("a result").ips, before.ips);
-    eventually("what was missed is done", async || {
-        (waiting(&testbed) == 0 && attached(&testbed.hosts[0]).await == 1).then_some(())
+    eventually("the spooled DELs are processed", async || {
+        (spooled_dels(&testbed) == 0 && attached(&testbed.hosts[0]).await == 1).then_some(())
     })
     .await;
-    assert!(is_off(&web).await);
+    assert!(is_detached(&web).await);
     runtime.status(&list).expect("an agent");
     runtime.check(&list, &db_pod).expect("it is as it was made");
     runtime.del(&list, &db_pod);
@@ -122,7 +122,7 @@ async fn an_add_waits_a_little_for_an_agent_that_starts() {
     runtime.added(&list, &pod("web", &web));
     testbed.hosts[0].stop();
     testbed.hosts[0].start(&[]);
-    // No wait for the agent: the plugin's own has to do.
+    // The test does not wait for the agent; the plugin must.
     runtime.added(&list, &pod("db", &db));
     testbed.hosts[0].answers().await;
     runtime.del(&list, &pod("db", &db));
@@ -140,7 +140,7 @@ async fn a_plugin_killed_at_any_moment_leaves_nothing_after_del_and_gc() {
     let stays_pod = pod("stays", &stays);
     let begin = Instant::now();
     runtime.added(&list, &stays_pod);
-    // Kills from the beginning of an ADD to well behind its end, however busy the machine is.
+    // Spread the kills from the start of an ADD to well past its end, however busy the host is.
     let apart = begin.elapsed() / 20;
     let mut attached_by_then = 0;
     for step in 0..40_u32 {
@@ -153,9 +153,9 @@ async fn a_plugin_killed_at_any_moment_leaves_nothing_after_del_and_gc() {
         attached_by_then += attached(host).await - 1;
         runtime.del(&list, &killed);
         eventually(&format!("nothing is left of step {step}"), async || {
-            // What the agent had not read when its caller died may begin after DEL.
+            // An ADD that the agent had not read when its caller died may start after DEL.
             runtime.gc(&list, &[&stays_pod]).expect("collected");
-            (is_off(&sandbox).await && attached(host).await == 1).then_some(())
+            (is_detached(&sandbox).await && attached(host).await == 1).then_some(())
         })
         .await;
     }
@@ -182,17 +182,17 @@ async fn an_agent_killed_during_an_add_leaves_nothing_after_del_and_gc() {
             let error: Value = serde_json::from_slice(&output.stdout).expect("an error object");
             assert_eq!(error["code"], 11, "{error}");
         }
-        // Half of the runtimes are quicker than the agent's next start.
+        // In half of the steps, DEL arrives before the agent restarts.
         if step % 2 == 0 {
             runtime.del(&list, &killed);
         }
-        answers_again(&mut testbed).await;
+        restart_agent(&mut testbed).await;
         runtime.del(&list, &killed);
         eventually(&format!("nothing is left of step {step}"), async || {
-            // What the agent had not read when its caller died may begin after DEL.
+            // An ADD that the agent had not read when its caller died may start after DEL.
             runtime.gc(&list, &[&stays_pod]).expect("collected");
-            let left = attached(&testbed.hosts[0]).await == 1 && waiting(&testbed) == 0;
-            (is_off(&sandbox).await && left).then_some(())
+            let left = attached(&testbed.hosts[0]).await == 1 && spooled_dels(&testbed) == 0;
+            (is_detached(&sandbox).await && left).then_some(())
         })
         .await;
     }
@@ -220,18 +220,18 @@ async fn a_runtime_killed_at_any_moment_leaves_nothing_after_del_and_gc() {
         std::thread::sleep(Duration::from_millis(2 * step));
         weft.kill().expect("our own child");
         weft.wait().expect("our own child");
-        // The plugin it started may be at work still.
+        // The plugin that the runtime started may still be running.
         let words = [&["pod", "del", "pods", "--netns", sandbox.text()][..], &more].concat();
         run_in(&host.namespace, || host.weft(&words)).expect("the namespace").done();
         eventually(&format!("nothing is left of step {step}"), async || {
             runtime.gc(&list, &[]).expect("collected");
-            (is_off(&sandbox).await && attached(host).await == 0).then_some(())
+            (is_detached(&sandbox).await && attached(host).await == 0).then_some(())
         })
         .await;
     }
 }
 
-/// Attaches and detaches containers until there were enough, and tells of addresses given twice.
+/// Attaches and detaches containers up to `CONTAINERS`; panics on a duplicate address.
 fn churn(
     testbed: &Testbed,
     runtimes: &[(Runtime, NetworkConfigList)],
@@ -252,16 +252,16 @@ fn churn(
             runtime.check(list, &container).expect("it is as it was made");
         }
         runtime.del(list, &container);
-        // An address that was given back rests for longer than this takes.
+        // The reuse delay of a released address is longer than this step.
         in_use.lock().expect("a lock").remove(&ip);
         sandbox.vanish();
     }
 }
 
-/// Containers attached and detached, in all.
+/// The total number of containers to attach and detach.
 const CONTAINERS: usize = 1000;
-/// At a time.
-const AT_ONCE: usize = 50;
+/// The number of concurrent containers.
+const CONCURRENCY: usize = 50;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_containers_come_and_go_in_parallel_without_a_leak() {
@@ -275,7 +275,7 @@ async fn a_thousand_containers_come_and_go_in_parallel_without_a_leak() {
         .collect();
     let (next, in_use) = (AtomicUsize::new(0), Mutex::default());
     std::thread::scope(|scope| {
-        for _ in 0..AT_ONCE {
+        for _ in 0..CONCURRENCY {
             scope.spawn(|| churn(&testbed, &runtimes, &next, &in_use));
         }
     });

@@ -1,18 +1,18 @@
-//! Docker Engines without an engine: the calls that versions 20.10.24, 26.1.5 and 28.5.2 were
-//! recorded to make, each in its form and order.
+//! A mock Docker Engine. It sends the calls recorded from versions 20.10.24, 26.1.5 and 28.5.2, in
+//! each version's format and order.
 
 use std::cell::Cell;
 
 use serde_json::{Value, json};
 use weft_tests::transcript::{Caller, Reply};
 
-/// What an engine's user asks for when a container publishes port 80 of it as 8080.
+/// The port mapping for `-p 8080:80`.
 const PORT: &str =
     r#"[{"Proto":6,"IP":"","Port":80,"HostIP":"","HostPort":8080,"HostPortEnd":8080}]"#;
 
-const LEAD_OUT: &str = "NetworkDriver.ProgramExternalConnectivity";
+const PROGRAM_EXTERNAL: &str = "NetworkDriver.ProgramExternalConnectivity";
 
-/// A version that was recorded.
+/// An engine version whose calls were recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Version {
     V20,
@@ -24,21 +24,21 @@ impl Version {
     pub(crate) const ALL: [Self; 3] = [Self::V20, Self::V26, Self::V28];
 }
 
-/// An engine that is in no Swarm, or a node of one.
+/// A mock engine, standalone or in a Swarm.
 pub(crate) struct Engine {
     pub(crate) version: Version,
     caller: Caller,
-    /// Counts what it made, for their ids.
+    /// The number of objects created so far, used to generate ids.
     made: Cell<u32>,
 }
 
-/// What its user says of a network.
+/// The options of `docker network create`.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Wanted {
-    /// `--subnet`, `--ip-range`, `--aux-address`; empty where they are left out.
+pub(crate) struct NetworkSpec {
+    /// `--subnet`, `--ip-range`, `--aux-address`; empty if omitted.
     pub(crate) subnet: &'static str,
     pub(crate) range: &'static str,
-    pub(crate) aside: &'static str,
+    pub(crate) aux_address: &'static str,
     /// `--ipv4=false`, which version 28 has.
     pub(crate) no_v4: bool,
     pub(crate) v6: bool,
@@ -47,7 +47,7 @@ pub(crate) struct Wanted {
     pub(crate) options: Value,
 }
 
-/// A pool that the engine was given.
+/// A pool allocated to the engine.
 #[derive(Debug, Clone)]
 struct Pool {
     id: Value,
@@ -55,34 +55,34 @@ struct Pool {
     gateway: Value,
 }
 
-/// A network as the engine has it.
+/// The engine's record of a network.
 #[derive(Debug, Clone)]
 pub(crate) struct Network {
     pub(crate) id: String,
     pools: Vec<Pool>,
-    wanted: Wanted,
+    wanted: NetworkSpec,
 }
 
-/// A container's interface as the engine has it.
+/// The engine's record of a container interface.
 #[derive(Debug, Clone)]
 pub(crate) struct Endpoint {
     network: Network,
     id: String,
     addresses: Vec<Value>,
     options: Value,
-    /// What `Join` was answered.
+    /// The response to `Join`.
     pub(crate) joined: Value,
 }
 
 impl Engine {
-    /// An engine of this version that starts.
+    /// Starts an engine of this version.
     pub(crate) fn start(version: Version, caller: Caller) -> Self {
         let engine = Self { version, caller, made: Cell::default() };
         engine.restart();
         engine
     }
 
-    /// Asks what an engine asks of each plugin at its start.
+    /// Sends the calls that an engine makes to each plugin at startup.
     pub(crate) fn restart(&self) {
         let plugin = self.call("Plugin.Activate", &json!({}));
         assert_eq!(plugin["Implements"], json!(["NetworkDriver", "IpamDriver"]));
@@ -93,18 +93,18 @@ impl Engine {
         }
     }
 
-    /// Sends a call and returns its answer, which must not be a refusal.
+    /// Sends a call that must succeed, and returns the response.
     pub(crate) fn call(&self, path: &str, body: &Value) -> Value {
         let reply = self.send(path, body);
-        let told = (self.version, path, body, &reply);
-        assert_eq!((reply.status, reply.error()), (200, None), "{told:?}");
+        let context = (self.version, path, body, &reply);
+        assert_eq!((reply.status, reply.error()), (200, None), "{context:?}");
         reply.body
     }
 
-    /// Sends a call that is to be refused with a word.
+    /// Sends a call that must fail with an error containing `word`.
     pub(crate) fn refused(&self, path: &str, body: &Value, word: &str) {
         let reply = self.send(path, body);
-        assert!(reply.error().is_some_and(|told| told.contains(word)), "{path}: {reply:?}");
+        assert!(reply.error().is_some_and(|error| error.contains(word)), "{path}: {reply:?}");
     }
 
     fn send(&self, path: &str, body: &Value) -> Reply {
@@ -121,7 +121,7 @@ impl Engine {
 
     fn id(&self, digits: usize) -> String {
         self.made.set(self.made.get() + 1);
-        // Engines cut ids to their first digits.
+        // Engines truncate ids, so the first digits must be unique.
         let start = format!("{:02}{:010}", self.version as u32, self.made.get());
         format!("{start:0<digits$}")
     }
@@ -132,7 +132,7 @@ impl Engine {
     }
 
     /// `network create --ipam-opt network=NAME`.
-    pub(crate) fn create(&self, name: &str, wanted: &Wanted) -> Network {
+    pub(crate) fn create(&self, name: &str, wanted: &NetworkSpec) -> Network {
         if self.version > Version::V20 {
             self.spaces();
         }
@@ -151,8 +151,8 @@ impl Engine {
             );
             let options = json!({"RequestAddressType": "com.docker.network.gateway"});
             let gateway = self.address(&pool["PoolID"], "", &options);
-            if !v6 && !wanted.aside.is_empty() {
-                self.address(&pool["PoolID"], wanted.aside, &Value::Null);
+            if !v6 && !wanted.aux_address.is_empty() {
+                self.address(&pool["PoolID"], wanted.aux_address, &Value::Null);
             }
             pools.push(Pool { id: pool["PoolID"].clone(), subnet: pool["Pool"].clone(), gateway });
         }
@@ -161,7 +161,7 @@ impl Engine {
         network
     }
 
-    /// What it says of a network when it makes it.
+    /// The body of `CreateNetwork`.
     fn creation(&self, network: &Network) -> Value {
         let wanted = &network.wanted;
         let generic = if wanted.options.is_null() { json!({}) } else { wanted.options.clone() };
@@ -178,8 +178,8 @@ impl Engine {
             let is_v6 = pool.subnet.as_str().is_some_and(|subnet| subnet.contains(':'));
             let mut one = json!({"AddressSpace": "weft-local", "Pool": pool.subnet,
                                  "Gateway": pool.gateway});
-            if !is_v6 && !wanted.aside.is_empty() {
-                one["AuxAddresses"] = json!({"r1": format!("{}/16", wanted.aside)});
+            if !is_v6 && !wanted.aux_address.is_empty() {
+                one["AuxAddresses"] = json!({"r1": format!("{}/16", wanted.aux_address)});
             }
             data[usize::from(is_v6)].push(one);
         }
@@ -192,7 +192,7 @@ impl Engine {
         self.call("IpamDriver.RequestAddress", &body)["Address"].clone()
     }
 
-    /// `run --ip ADDRESS -p 8080:80`, where no address is any, and more options of the endpoint.
+    /// `run --ip ADDRESS -p 8080:80`. An empty address means any; `more` adds endpoint options.
     pub(crate) fn run(&self, network: &Network, address: &str, more: &Value) -> Endpoint {
         let id = self.id(64);
         let vendor = match self.version {
@@ -212,13 +212,13 @@ impl Engine {
         let exposed = json!([{"Proto": 6, "Port": 80}]);
         let options = json!({"com.docker.network.endpoint.exposedports": exposed,
                              "com.docker.network.portmap": ports});
-        // Of an internal network none are told before the join.
-        let mut told = if network.wanted.internal { json!({}) } else { options.clone() };
-        if let (Some(told), Some(more)) = (told.as_object_mut(), more.as_object()) {
-            told.extend(more.clone());
+        // On an internal network, the engine sends no ports before `Join`.
+        let mut sent = if network.wanted.internal { json!({}) } else { options.clone() };
+        if let (Some(sent), Some(more)) = (sent.as_object_mut(), more.as_object()) {
+            sent.extend(more.clone());
         }
         let body = json!({"NetworkID": network.id, "EndpointID": id, "Interface": interface,
-                          "Options": told});
+                          "Options": sent});
         self.call("NetworkDriver.CreateEndpoint", &body);
         let network = network.clone();
         let mut endpoint = Endpoint { network, id, addresses, options, joined: Value::Null };
@@ -234,25 +234,25 @@ impl Engine {
         endpoint
     }
 
-    /// What `docker inspect` and, from version 28 on, each join ask.
+    /// Sends `EndpointOperInfo`, as `docker inspect` does, and each join since version 28.
     pub(crate) fn info(&self, endpoint: &Endpoint) -> Value {
         let info = self.call("NetworkDriver.EndpointOperInfo", &endpoint.body());
         assert!(info["Value"]["com.docker.network.endpoint.macaddress"].is_string(), "{info}");
         info["Value"]["com.docker.network.portmap"].clone()
     }
 
-    /// The endpoint leads its container out from now on.
-    pub(crate) fn lead_out(&self, endpoint: &Endpoint) {
-        self.call(LEAD_OUT, &self.way_out(endpoint));
+    /// Makes the endpoint its container's gateway, which publishes the port.
+    pub(crate) fn program_external(&self, endpoint: &Endpoint) {
+        self.call(PROGRAM_EXTERNAL, &self.external_body(endpoint));
         assert_eq!(self.info(endpoint)[0]["HostPort"], 8080);
     }
 
-    /// The same, where another endpoint has the port.
-    pub(crate) fn lead_out_in_vain(&self, endpoint: &Endpoint) {
-        self.refused(LEAD_OUT, &self.way_out(endpoint), "is in use");
+    /// Like `program_external`, but expects an error because another endpoint has the port.
+    pub(crate) fn program_external_fails(&self, endpoint: &Endpoint) {
+        self.refused(PROGRAM_EXTERNAL, &self.external_body(endpoint), "is in use");
     }
 
-    fn way_out(&self, endpoint: &Endpoint) -> Value {
+    fn external_body(&self, endpoint: &Endpoint) -> Value {
         let mut body = endpoint.body();
         body["Options"] = endpoint.options.clone();
         if self.version == Version::V28 {
@@ -261,7 +261,7 @@ impl Engine {
         body
     }
 
-    pub(crate) fn lead_out_no_more(&self, endpoint: &Endpoint) {
+    pub(crate) fn revoke_external(&self, endpoint: &Endpoint) {
         self.call("NetworkDriver.RevokeExternalConnectivity", &endpoint.body());
     }
 
@@ -284,8 +284,8 @@ impl Engine {
         for pool in &network.pools {
             self.release(&pool.id, &pool.gateway);
             let is_v4 = pool.subnet.as_str().is_some_and(|subnet| subnet.contains('.'));
-            if is_v4 && !network.wanted.aside.is_empty() {
-                self.release(&pool.id, &json!(network.wanted.aside));
+            if is_v4 && !network.wanted.aux_address.is_empty() {
+                self.release(&pool.id, &json!(network.wanted.aux_address));
             }
             self.call("IpamDriver.ReleasePool", &json!({"PoolID": pool.id}));
         }

@@ -1,4 +1,4 @@
-//! What people's engines came to with the plugin, and what they get now.
+//! Regression tests for failures that users had with the Docker plugin.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use weft_agent::control::Detail;
 use weft_tests::callers::{engine_id, plugins, start_again};
 use weft_tests::testbed::eventually;
 
-use super::engine::{Engine, Version, Wanted};
+use super::engine::{Engine, Version, NetworkSpec};
 
 const LOCAL: &str = "local";
 const REQUEST: &str = "IpamDriver.RequestPool";
@@ -34,28 +34,28 @@ async fn a_container_with_ten_thousand_ports_starts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_engine_that_asks_without_end_for_a_pool_it_does_not_take_is_told() {
+async fn an_engine_that_keeps_rejecting_a_pool_gets_an_error() {
     let (_testbed, callers) = plugins(1, LOCAL, "").await;
     let named = json!({"AddressSpace": "weft-local", "Options": {"network": "blue"}});
     let mut pools = Vec::new();
-    let told = loop {
+    let error = loop {
         let reply = callers[0].post(REQUEST, &named);
         match reply.error() {
-            Some(told) => break told.to_owned(),
+            Some(error) => break error.to_owned(),
             None => pools.push(reply.body["PoolID"].clone()),
         }
         assert!(pools.len() < 100, "it would ask for ever");
     };
-    assert!(told.contains("`blue`") && told.contains("--subnet"), "{told}");
+    assert!(error.contains("`blue`") && error.contains("--subnet"), "{error}");
     for pool in &pools {
         callers[0].call("IpamDriver.ReleasePool", json!({"PoolID": pool}));
     }
-    // Whoever asks next is another one.
+    // The next request counts as a new attempt.
     callers[0].call(REQUEST, named);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_network_without_ipv4_and_ipv6_is_refused_by_that() {
+async fn a_network_without_ipv4_and_ipv6_is_refused() {
     let (_testbed, callers) = plugins(1, LOCAL, "").await;
     let options = json!({"com.docker.network.enable_ipv4": false,
                          "com.docker.network.enable_ipv6": false});
@@ -66,20 +66,20 @@ async fn a_network_without_ipv4_and_ipv6_is_refused_by_that() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_port_of_a_container_that_ended_without_the_agent_is_free_at_once() {
+async fn the_port_of_a_container_removed_while_the_agent_was_down_is_free() {
     let (mut testbed, mut callers) = plugins(1, LOCAL, "").await;
     let engine = Engine::start(Version::V26, callers.remove(0));
-    let wanted = Wanted { options: json!({"gateway": "weft"}), ..Wanted::default() };
+    let wanted = NetworkSpec { options: json!({"gateway": "weft"}), ..NetworkSpec::default() };
     let network = engine.create("blue", &wanted);
     let gone = engine.run(&network, "", &Value::Null);
-    engine.lead_out(&gone);
+    engine.program_external(&gone);
     testbed.hosts[0].kill();
-    // The engine removes the container, which puts its interface back, and tells nobody.
+    // The engine removes the container while the agent is down; its interface returns to the host.
     start_again(&mut testbed, 0, LOCAL).await;
     let [next, third] = [(); 2].map(|()| engine.run(&network, "", &Value::Null));
-    engine.lead_out(&next);
-    // One that runs keeps its port.
-    engine.lead_out_in_vain(&third);
+    engine.program_external(&next);
+    // A running container keeps its port.
+    engine.program_external_fails(&third);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -97,7 +97,7 @@ async fn one_command_may_name_several_subnets() {
     }
     let known = testbed.hosts[1].client.network("t", weft_agent::control::Detail::Plain).await;
     assert_eq!(known.expect("a network").subnets.len(), 2);
-    // Now it is in use, and has no third one.
+    // The network is now in use, so a third subnet is refused.
     let body = json!({"AddressSpace": "weft-local", "Pool": "10.84.0.0/24",
                       "Options": {"network": "t"}});
     callers[0].refused(REQUEST, body, &["`t`", "10.84.0.0/24"]);
@@ -113,7 +113,7 @@ async fn a_hint_names_dockers_option() {
     let data = json!([{"AddressSpace": "weft-local", "Pool": subnet, "Gateway": gateway}]);
     let options = json!({"com.docker.network.generic": {"com.docker.network.driver.mtu": "9000"}});
     let body = json!({"NetworkID": engine_id(1), "Options": options, "IPv4Data": data});
-    let words = ["9000", "leave -o com.docker.network.driver.mtu out"];
+    let words = ["9000", "omit -o com.docker.network.driver.mtu"];
     callers[0].refused("NetworkDriver.CreateNetwork", body, &words);
 }
 
@@ -130,7 +130,7 @@ async fn a_failed_creation_does_not_block_the_next_one_of_a_network_in_use() {
     let body = json!({"AddressSpace": "weft-local", "Pool": subnet, "SubPool": "",
                       "Options": {"network": "blue"}, "V6": false});
     let pool = callers[1].call(REQUEST, body);
-    // A proposal to delete the network would now stay undecided, and bar new users meanwhile.
+    // A proposal to delete the network would now stay undecided, and block new users meanwhile.
     testbed.hosts[0].freeze();
     callers[1].call("IpamDriver.ReleasePool", json!({"PoolID": pool["PoolID"]}));
     tokio::time::sleep(Duration::from_millis(300)).await;

@@ -1,4 +1,4 @@
-//! Options as people and their tools give them: each is met, or refused with words.
+//! Options as users and their tools pass them: each is honoured, or refused with an explanation.
 
 use serde_json::{Value, json};
 use weft_agent::control::Detail;
@@ -10,7 +10,7 @@ const LOCAL: &str = "local";
 const REQUEST: &str = "IpamDriver.RequestPool";
 const CREATE: &str = "NetworkDriver.CreateNetwork";
 
-/// What Compose 2 asks for a network: `ipam.options` of the file are not passed on.
+/// Creates a network as Compose 2 does, which does not pass on the file's `ipam.options`.
 fn composed(caller: &Caller, id: u32, subnet: &str, driver_opts: &Value) -> Reply {
     let body = json!({"AddressSpace": "weft-local", "Pool": subnet, "SubPool": "",
                       "Options": null, "V6": false});
@@ -19,14 +19,14 @@ fn composed(caller: &Caller, id: u32, subnet: &str, driver_opts: &Value) -> Repl
     let data = json!([{"AddressSpace": "weft-local", "Pool": pool["Pool"], "Gateway": gateway}]);
     let options = json!({"com.docker.network.enable_ipv6": false,
                          "com.docker.network.generic": driver_opts});
-    // Engines cut ids to their first digits.
+    // Engines truncate ids, so the first digits must be unique.
     let id = format!("{id:012}{:052}", 0);
     let body = json!({"NetworkID": id, "Options": options, "IPv4Data": data, "IPv6Data": []});
     caller.post(CREATE, &body)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn compose_2_makes_one_network_of_one_file_or_says_what_to_write() {
+async fn compose_2_shares_one_network_per_file_or_gets_a_hint() {
     let (testbed, callers) = plugins(2, LOCAL, "").await;
     // The form of compose/app.yml.
     let blue = json!({"network": "blue"});
@@ -37,23 +37,23 @@ async fn compose_2_makes_one_network_of_one_file_or_says_what_to_write() {
     let client = &testbed.hosts[1].client;
     let known = client.network("blue", Detail::Verbose).await.expect("one network");
     assert_eq!(known.detail.expect("details").nodes.len(), 2);
-    // Without a subnet each engine chooses one, and only the first can be the network's.
+    // Without a subnet, each engine chooses its own, and only the first matches the network.
     let green = json!({"network": "green"});
     assert_eq!(composed(&callers[0], 3, "", &green).error(), None);
     let known = client.network("green", Detail::Plain).await.expect("a network");
     let refused = composed(&callers[1], 4, "", &green);
-    let told = refused.error().expect("a refusal");
+    let response = refused.error().expect("a refusal");
     let subnet = known.subnets[0].pool.to_string();
-    assert!(told.contains(&format!("config: [{{subnet: {subnet}}}]")), "{told}");
-    // With a subnet alone, whoever comes second is told to give both one name.
+    assert!(response.contains(&format!("config: [{{subnet: {subnet}}}]")), "{response}");
+    // With a subnet but no name, the second engine gets a hint to use the same name on both.
     assert_eq!(composed(&callers[0], 5, "10.8.0.0/24", &json!({})).error(), None);
     let refused = composed(&callers[1], 6, "10.8.0.0/24", &json!({}));
-    let told = refused.error().expect("a refusal").to_owned();
-    assert!(told.contains("driver_opts: {network: NAME}"), "{told}");
+    let response = refused.error().expect("a refusal").to_owned();
+    assert!(response.contains("driver_opts: {network: NAME}"), "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn encryption_is_given_or_refused_on_every_way_in() {
+async fn every_encryption_option_is_honoured_or_refused() {
     let (testbed, callers) = plugins(1, LOCAL, "").await;
     let host = &testbed.hosts[0];
     let driver = |name: &str| -> String {
@@ -65,10 +65,10 @@ async fn encryption_is_given_or_refused_on_every_way_in() {
     for (n, option) in (1..).zip(spellings) {
         let (key, value) = option.split_once('=').unwrap_or((option, ""));
         let (name, subnet) = (format!("x{n}"), format!("10.7.{n}.0/24"));
-        let told = composed(&callers[0], n, &subnet, &json!({"network": name, key: value}));
-        assert_eq!(told.error(), None, "{option}");
+        let response = composed(&callers[0], n, &subnet, &json!({"network": name, key: value}));
+        assert_eq!(response.error(), None, "{option}");
         let body = json!({"AddressSpace": "weft-local", "Options": {key: value}});
-        callers[0].refused(REQUEST, body, &["network driver's"]);
+        callers[0].refused(REQUEST, body, &["network driver option"]);
         let option = format!("{key}={value}");
         let by_hand = format!("y{n}");
         host.weft(&["network", "create", &by_hand, "--opt", &option]).done();
@@ -77,8 +77,8 @@ async fn encryption_is_given_or_refused_on_every_way_in() {
         }
     }
     for (key, value) in [("encrypted", "aes"), ("encypted", "true")] {
-        let told = composed(&callers[0], 9, "10.7.9.0/24", &json!({"network": "z", key: value}));
-        assert!(told.error().is_some_and(|told| told.contains("encrypted=true")), "{told:?}");
+        let response = composed(&callers[0], 9, "10.7.9.0/24", &json!({"network": "z", key: value}));
+        assert!(response.error().is_some_and(|error| error.contains("encrypted=true")), "{response:?}");
         let option = format!("{key}={value}");
         host.weft(&["network", "create", "z", "--opt", &option])
             .fails(2, &option.replace('=', "` is `"));
@@ -87,15 +87,15 @@ async fn encryption_is_given_or_refused_on_every_way_in() {
     assert_eq!(plain.error(), None);
     host.weft(&["network", "create", "plain", "--opt", "encrypted=false"]).done();
     assert_eq!(driver("plain"), "overlay");
-    // What it is, it is for ever.
-    host.weft(&["network", "create", "plain", "--encrypted"]).fails(1, "is plain, for ever");
+    // A network's encryption cannot be changed.
+    host.weft(&["network", "create", "plain", "--encrypted"]).fails(1, "is unencrypted, which cannot be changed");
     host.weft(&["network", "create", "x1", "--encrypted=false"]).fails(1, "is encrypted");
     let both = ["network", "create", "z", "--encrypted=false", "--opt", "encrypted=true"];
-    host.weft(&both).fails(2, "different things");
+    host.weft(&both).fails(2, "conflicts with an encryption option");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_option_that_there_is_not_is_told_with_the_one_that_was_meant() {
+async fn an_unknown_option_gets_a_suggestion() {
     let (testbed, callers) = plugins(1, LOCAL, "").await;
     let host = &testbed.hosts[0];
     let mtu = "com.docker.network.driver.mtu";
@@ -110,14 +110,14 @@ async fn an_option_that_there_is_not_is_told_with_the_one_that_was_meant() {
     for (key, value, word) in
         [("netwrok", "blue", "`network`"), ("mtu", "1400", mtu), ("network", "", "no network")]
     {
-        let told = composed(&callers[0], 1, "10.7.0.0/24", &json!({key: value}));
-        assert!(told.error().is_some_and(|told| told.contains(word)), "{key}: {told:?}");
+        let response = composed(&callers[0], 1, "10.7.0.0/24", &json!({key: value}));
+        assert!(response.error().is_some_and(|error| error.contains(word)), "{key}: {response:?}");
     }
     host.weft(&["network", "create", "x", "--opt", "vni=7"]).fails(1, "no option `vni`");
     let other = host.weft(&["network", "create", "x", "--opt", "color=red"]);
     other.done();
     assert!(other.stderr.contains("`color`"), "{other:?}");
-    // What only one engine has stands out.
+    // A network that is local to one engine is marked as such.
     assert_eq!(composed(&callers[0], 1, "10.7.0.0/24", &json!({})).error(), None);
     let listed = host.weft(&["network", "ls"]).stdout;
     let alone = listed.lines().find(|line| line.contains("docker-000000000001"));

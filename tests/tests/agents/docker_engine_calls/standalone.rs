@@ -1,9 +1,9 @@
-//! Engines of all versions in one cluster, none in a Swarm.
+//! Standalone engines of all versions in one cluster.
 
 use serde_json::{Value, json};
 use weft_tests::callers::{plugins, start_again};
 
-use super::engine::{Engine, Version, Wanted};
+use super::engine::{Engine, Version, NetworkSpec};
 use super::nothing_is_left;
 
 const LOCAL: &str = "local";
@@ -23,23 +23,23 @@ fn address_of(answer: &Value) -> &str {
 async fn all_versions_share_networks_of_every_kind_and_leave_nothing() {
     let (testbed, callers) = plugins(3, LOCAL, "").await;
     let engines = engines!(callers);
-    let ranged = Wanted {
+    let ranged = NetworkSpec {
         subnet: "10.77.0.0/16",
         range: "10.77.5.0/24",
-        aside: "10.77.5.9",
+        aux_address: "10.77.5.9",
         options: json!({"weft.network": "blue"}),
-        ..Wanted::default()
+        ..NetworkSpec::default()
     };
     let kinds = [
         ("blue", ranged),
-        ("six", Wanted { v6: true, ..Wanted::default() }),
-        ("int", Wanted { internal: true, ..Wanted::default() }),
+        ("six", NetworkSpec { v6: true, ..NetworkSpec::default() }),
+        ("int", NetworkSpec { internal: true, ..NetworkSpec::default() }),
     ];
     for (name, wanted) in kinds {
         let mut here = Vec::new();
         for engine in &engines {
             let network = engine.create(name, &wanted);
-            // A label of version 28 beside those that all send, and a user's own option.
+            // A user-defined option, and a label that only version 28 sends.
             let more = json!({"color": "red", "com.docker.network.endpoint.ifname": "lan0"});
             let one = engine.run(&network, "", &more);
             here.push((engine, network, one));
@@ -58,38 +58,38 @@ async fn all_versions_share_networks_of_every_kind_and_leave_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_network_of_version_28_may_have_ipv6_alone() {
+async fn a_network_of_version_28_may_be_ipv6_only() {
     let (testbed, mut callers) = plugins(1, LOCAL, "").await;
     let engine = Engine::start(Version::V28, callers.remove(0));
-    let network = engine.create("only", &Wanted { no_v4: true, v6: true, ..Wanted::default() });
+    let network = engine.create("only", &NetworkSpec { no_v4: true, v6: true, ..NetworkSpec::default() });
     let one = engine.run(&network, "", &Value::Null);
     engine.remove(&one);
     engine.remove_network(&network);
     nothing_is_left(&testbed).await;
 }
 
-/// Until version 28 the next way out is programmed when the old one has left; from then on both
-/// are there at once, and only one leads.
+/// Before version 28, the engine programs the new gateway endpoint after the old one has left.
+/// Since 28, both are joined at once, and only one is the gateway.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_way_out_and_its_port_move_as_each_version_moves_them() {
+async fn egress_and_published_ports_move_between_endpoints_in_each_version() {
     let (testbed, callers) = plugins(3, LOCAL, "").await;
     for engine in &engines!(callers) {
-        let wanted = Wanted { options: json!({"gateway": "weft"}), ..Wanted::default() };
+        let wanted = NetworkSpec { options: json!({"gateway": "weft"}), ..NetworkSpec::default() };
         let [first, second] = ["g1", "g2"].map(|name| engine.create(name, &wanted));
         let old = engine.run(&first, "", &Value::Null);
         assert!(!address_of(&old.joined["Gateway"]).is_empty());
-        engine.lead_out(&old);
+        engine.program_external(&old);
         let new = engine.run(&second, "", &Value::Null);
-        engine.lead_out_no_more(&old);
+        engine.revoke_external(&old);
         if engine.version == Version::V28 {
-            engine.lead_out(&new);
+            engine.program_external(&new);
             assert_eq!(engine.info(&old), Value::Null);
             engine.remove(&old);
         } else {
             engine.remove(&old);
-            engine.lead_out(&new);
+            engine.program_external(&new);
         }
-        engine.lead_out_no_more(&new);
+        engine.revoke_external(&new);
         engine.remove(&new);
         engine.remove_network(&first);
         engine.remove_network(&second);
@@ -98,18 +98,18 @@ async fn the_way_out_and_its_port_move_as_each_version_moves_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_engine_that_starts_again_finds_its_containers() {
+async fn a_restarted_engine_finds_its_containers() {
     let (mut testbed, callers) = plugins(3, LOCAL, "").await;
     let engines = engines!(callers);
     let mut live = Vec::new();
     for engine in &engines {
-        let network = engine.create("live", &Wanted::default());
+        let network = engine.create("live", &NetworkSpec::default());
         engine.restart();
         let one = engine.run(&network, "", &Value::Null);
         engine.restart();
         live.push((network, one));
     }
-    // The agent may start again, too.
+    // The agent may restart too.
     testbed.hosts[0].kill();
     start_again(&mut testbed, 0, LOCAL).await;
     for (engine, (network, one)) in engines.iter().zip(&live) {

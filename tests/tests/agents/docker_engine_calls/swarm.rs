@@ -1,4 +1,4 @@
-//! A Swarm whose nodes run engines of different versions, as while it is upgraded.
+//! A Swarm whose nodes run different engine versions, as during an upgrade.
 
 use serde_json::{Value, json};
 use weft_tests::callers::{plugins, start_again};
@@ -10,7 +10,7 @@ use super::nothing_is_left;
 const GLOBAL: &str = "global";
 const ID: &str = "l90db1umq2kdmpkbhk7z0gkzs";
 
-/// What the leader was answered, and told every node.
+/// The leader's allocation for a network, which Swarm sends to every node.
 struct Network {
     pool_id: Value,
     subnet: Value,
@@ -27,7 +27,7 @@ fn ask(caller: &Caller, pool_id: &Value, address: &str, options: &Value) -> Valu
     caller.call("IpamDriver.RequestAddress", body)["Address"].clone()
 }
 
-/// What a leader asks for the network: the first one, or the next one with what the first was told.
+/// Allocates the network as a leader does. A new leader passes the earlier allocation as `known`.
 fn allocated(leader: &Caller, known: Option<&Network>) -> Network {
     let text = |value: Option<&Value>| value.cloned().unwrap_or_else(|| json!(""));
     let mut ipam = json!({"io": "1"});
@@ -49,13 +49,13 @@ fn allocated(leader: &Caller, known: Option<&Network>) -> Network {
     Network { pool_id, subnet, gateway, options }
 }
 
-/// An address of a task, any or the one that it has.
+/// Requests a task's address; an empty `address` means any.
 fn task(leader: &Caller, network: &Network, address: &str) -> Value {
     let options = json!({"com.docker.network.ipam.serial": "true", "io": "1"});
     ask(leader, &network.pool_id, address, &options)
 }
 
-/// What a node says of the network at its first task, and after each start of the engine.
+/// The `CreateNetwork` body that a node sends for its first task and after each engine start.
 fn creation(version: Version, network: &Network) -> Value {
     let mut options = json!({"com.docker.network.enable_ipv6": false,
                              "com.docker.network.generic": network.options});
@@ -67,8 +67,8 @@ fn creation(version: Version, network: &Network) -> Value {
     json!({"NetworkID": ID, "Options": options, "IPv4Data": data, "IPv6Data": []})
 }
 
-/// Makes the network on a node; returns the node's pool.
-fn taken_part(node: &Caller, version: Version, network: &Network) -> Value {
+/// Creates the network on a node; returns the node's pool.
+fn create_on_node(node: &Caller, version: Version, network: &Network) -> Value {
     let options = json!({"com.docker.network.ipam.serial": "true", "io": "1"});
     let body = json!({"AddressSpace": "weft-local", "Pool": network.subnet, "SubPool": "",
                       "Options": options, "V6": false});
@@ -108,13 +108,13 @@ fn release(caller: &Caller, pool: &Value, address: &Value) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_of_all_versions_serve_one_network_and_a_new_leader_takes_it_up() {
+async fn nodes_of_all_versions_serve_one_network_and_a_new_leader_restores_it() {
     let (testbed, callers) = plugins(3, GLOBAL, "").await;
     let network = allocated(&callers[0], None);
     let mut tasks = Vec::new();
     for (number, (node, version)) in callers.iter().zip(Version::ALL).enumerate() {
         let address = task(&callers[0], &network, "");
-        let pool = taken_part(node, version, &network);
+        let pool = create_on_node(node, version, &network);
         started(node, &pool, &address, number);
         tasks.push((pool, address));
     }
@@ -141,13 +141,13 @@ async fn an_engine_that_is_upgraded_across_28_keeps_its_swarms_network() {
     let (mut testbed, callers) = plugins(1, GLOBAL, "").await;
     let node = &callers[0];
     let network = allocated(node, None);
-    let pool = taken_part(node, Version::V26, &network);
+    let pool = create_on_node(node, Version::V26, &network);
     let address = task(node, &network, "");
     started(node, &pool, &address, 1);
-    // It says each network again after its start, with a label that it had not before.
+    // After a restart the engine creates each network again, now with an additional label.
     let create = "NetworkDriver.CreateNetwork";
     node.call(create, creation(Version::V28, &network));
-    // That is what is known from now on, also by the agent's next start; and there is a way back.
+    // The new options survive an agent restart, and a downgrade works too.
     testbed.hosts[0].kill();
     start_again(&mut testbed, 0, GLOBAL).await;
     for version in [Version::V28, Version::V26] {
@@ -155,22 +155,22 @@ async fn an_engine_that_is_upgraded_across_28_keeps_its_swarms_network() {
     }
     let next = task(node, &network, "");
     started(node, &pool, &next, 2);
-    // What Weft goes by still counts.
+    // Changes to settings that Weft uses are still refused.
     let mut other = creation(Version::V28, &network);
     other["IPv4Data"][0]["Pool"] = json!("10.9.0.0/24");
-    node.refused(create, other, &["another one", "10.9.0.0/24"]);
+    node.refused(create, other, &["different settings", "10.9.0.0/24"]);
     let mut other = creation(Version::V28, &network);
     other["Options"]["com.docker.network.generic"]["gateway"] = json!("weft");
-    node.refused(create, other, &["another one", "gateway"]);
+    node.refused(create, other, &["different settings", "gateway"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ipv6_that_a_swarm_allocates_no_subnet_for_is_refused_in_words() {
+async fn ipv6_without_a_subnet_is_refused_in_a_swarm() {
     let (_testbed, callers) = plugins(1, GLOBAL, "").await;
     let network = allocated(&callers[0], None);
-    taken_part(&callers[0], Version::V26, &network);
+    create_on_node(&callers[0], Version::V26, &network);
     let options = json!({"com.docker.network.ipam.serial": "true"});
     let body = json!({"AddressSpace": "weft-local", "Pool": "", "Options": options, "V6": true});
-    let words = ["--ipv6", "two --subnet"];
+    let words = ["--ipv6", "an IPv4 and an IPv6 --subnet"];
     callers[0].refused("IpamDriver.RequestPool", body, &words);
 }
