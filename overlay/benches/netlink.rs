@@ -1,8 +1,8 @@
-//! How fast peers get into the kernel: the executor's batches beside plain sequential requests of
-//! `rtnetlink`, in the same minute, in namespaces of its own. Needs root.
-#![expect(clippy::unwrap_used, reason = "a bench stops at the first surprise")]
-#![expect(clippy::print_stdout, reason = "its figures are its output")]
-#![expect(clippy::disallowed_methods, reason = "it measures time")]
+//! Measures how fast peers are written to the kernel. Compares the executor's batches with
+//! sequential `rtnetlink` requests in the same run, in temporary namespaces. Needs root.
+#![expect(clippy::unwrap_used, reason = "a benchmark may panic on any error")]
+#![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
+#![expect(clippy::disallowed_methods, reason = "the benchmark measures real time")]
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ const DEVICE: &str = "vx0";
 fn main() {
     assert!(
         nix::unistd::geteuid().is_root(),
-        "this bench makes network namespaces: run it as root"
+        "this benchmark creates network namespaces: run it as root"
     );
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
@@ -95,7 +95,7 @@ fn replace(number: u32) -> [KernelOp; 2] {
     [fdb, KernelOp::ReplaceNeighbour { namespace, device, entry: Neighbour { ip, mac } }]
 }
 
-/// The network anew, without entries.
+/// Recreates the network without entries.
 async fn build(executor: &mut Executor) {
     let namespace = NETWORK.to_owned();
     let mtu = 1450;
@@ -124,7 +124,7 @@ async fn build(executor: &mut Executor) {
     assert!(executor.apply(ops).await.is_empty());
 }
 
-/// What most programs do: `rtnetlink`, each request awaited before the next.
+/// The baseline: `rtnetlink` with one request at a time, as most programs use it.
 async fn sequential(network: &Namespace) {
     let runtime = tokio::runtime::Handle::current();
     let (connection, handle, _) = run_in(network, || {

@@ -68,7 +68,7 @@ fn planner() -> Planner {
     planner
 }
 
-/// Key and value of a peer on the host with the last octet `host`.
+/// The key and value of a peer entry. `host` is the last octet of its VTEP address.
 fn peer(n: u32, host: u8) -> (String, Vec<u8>) {
     let mut id = [0; 16];
     id[..4].copy_from_slice(&n.to_be_bytes());
@@ -83,7 +83,7 @@ fn peer(n: u32, host: u8) -> (String, Vec<u8>) {
     (EndpointId::from_bytes(id).to_string(), record.encode())
 }
 
-fn hear(planner: &mut Planner, (key, value): &(String, Vec<u8>)) {
+fn notify(planner: &mut Planner, (key, value): &(String, Vec<u8>)) {
     planner
         .event_notify(Event::Update, NETWORK, PEER_TABLE, key, value)
         .expect("the record is sound");
@@ -102,18 +102,18 @@ fn join(planner: &mut Planner) -> Vec<KernelOp> {
 
 fn full() -> Planner {
     let mut planner = planner();
-    (0..PEERS).for_each(|n| hear(&mut planner, &peer(n, 2)));
+    (0..PEERS).for_each(|n| notify(&mut planner, &peer(n, 2)));
     planner
 }
 
 fn plan(criterion: &mut Criterion) {
     let peers: Vec<_> = (0..PEERS).map(|n| peer(n, 2)).collect();
     criterion.bench_function("hear of 10,000 peers", |bencher| {
-        let hear_all = |mut planner: Planner| {
-            peers.iter().for_each(|peer| hear(&mut planner, peer));
+        let notify_all = |mut planner: Planner| {
+            peers.iter().for_each(|peer| notify(&mut planner, peer));
             planner
         };
-        bencher.iter_batched(planner, hear_all, BatchSize::LargeInput);
+        bencher.iter_batched(planner, notify_all, BatchSize::LargeInput);
     });
     criterion.bench_function("build a network of 10,000 peers", |bencher| {
         bencher.iter_batched(full, |mut planner| join(&mut planner), BatchSize::LargeInput);
@@ -136,7 +136,7 @@ fn plan(criterion: &mut Criterion) {
     criterion.bench_function("one of 10,000 peers moves", |bencher| {
         bencher.iter(|| {
             turn ^= 1;
-            hear(&mut planner, &homes[turn]);
+            notify(&mut planner, &homes[turn]);
             black_box(planner.poll_output())
         });
     });

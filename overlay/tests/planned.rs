@@ -1,6 +1,6 @@
-//! The planner with each data plane: what it asks for is carried out, read back as asked for, and
-//! repaired when it drifts, by the fake kernel as by Linux.
-#![expect(clippy::unwrap_used, reason = "a test stops at the first surprise")]
+//! Runs the planner against both the fake kernel and Linux. Plans are applied, read back unchanged,
+//! and repaired after drift.
+#![expect(clippy::unwrap_used, reason = "a test may panic on any error")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,7 +21,7 @@ use weft_overlay::{
     PeerRecord, Planner, Repair, Sandbox, names,
 };
 
-/// One host's data plane, with a sandbox beside it.
+/// One host's data plane, with one sandbox.
 enum DataPlane {
     Fake(FakeKernel),
     Linux { executor: Box<Executor>, sandbox: Namespace, run_dir: tempfile::TempDir },
@@ -31,7 +31,7 @@ impl Drop for DataPlane {
     fn drop(&mut self) {
         match self {
             Self::Fake(_) => {}
-            // A drop has nobody to tell.
+            // `drop` cannot report an error.
             Self::Linux { run_dir, .. } => drop(release_directory(run_dir.path().join("netns"))),
         }
     }
@@ -41,7 +41,7 @@ impl DataPlane {
     fn linux() -> Self {
         assert!(
             nix::unistd::geteuid().is_root(),
-            "these tests make network namespaces: run them as root"
+            "these tests create network namespaces: run them as root"
         );
         let run_dir = tempfile::tempdir().unwrap();
         let host = make_anonymous().unwrap();
@@ -75,11 +75,12 @@ impl DataPlane {
         }
     }
 
-    /// Does as a container engine: moves a far end out of the host, names it and sets it up.
+    /// Acts as a container engine: moves a veth end from the host to the sandbox, renames it and
+    /// sets it up.
     async fn take(&mut self, host_link: &str, address: &str) {
         let path = self.sandbox();
         match self {
-            Self::Fake(kernel) => assert!(kernel.take(host_link, &path), "{host_link} waits"),
+            Self::Fake(kernel) => assert!(kernel.take(host_link, &path), "{host_link} is on the host"),
             Self::Linux { executor, sandbox, .. } => {
                 let mut outside = Connection::open(executor.host()).await.unwrap();
                 let wanted = Interface {
@@ -95,7 +96,7 @@ impl DataPlane {
         }
     }
 
-    /// Endpoint 1 has spoken to another one, and remembers its MAC.
+    /// Adds an entry to the neighbour cache of endpoint 1.
     fn remember(&mut self, other: &Neighbour) {
         match self {
             Self::Fake(kernel) => {
@@ -108,7 +109,7 @@ impl DataPlane {
         }
     }
 
-    /// The MAC that endpoint 1 remembers.
+    /// The MAC of `ip` in the neighbour cache of endpoint 1.
     fn remembers(&self, ip: IpAddr) -> Option<Mac> {
         match self {
             Self::Fake(kernel) => {
@@ -122,7 +123,7 @@ impl DataPlane {
         }
     }
 
-    /// The container ends, and what is in its sandbox with it.
+    /// Simulates the container's exit, which deletes its interface.
     async fn end_container(&mut self) {
         let path = self.sandbox();
         match self {
@@ -134,7 +135,7 @@ impl DataPlane {
         }
     }
 
-    /// Carries out what has to fail, and returns how much did.
+    /// Applies the pending operations and returns the number of failures.
     async fn failures(&mut self, planner: &mut Planner) -> usize {
         let ops: Vec<_> = std::iter::from_fn(|| planner.poll_output()).collect();
         match self {
@@ -143,7 +144,7 @@ impl DataPlane {
         }
     }
 
-    async fn carry_out(&mut self, planner: &mut Planner) {
+    async fn apply_plan(&mut self, planner: &mut Planner) {
         let ops = std::iter::from_fn(|| planner.poll_output()).collect();
         self.apply(ops).await;
     }
@@ -155,7 +156,7 @@ impl DataPlane {
     }
 }
 
-/// `ip neighbour` in a sandbox.
+/// Runs `ip neighbour` in a sandbox.
 fn ip_neighbour(sandbox: &Namespace, words: &str) -> String {
     let run = || Command::new("ip").arg("neighbour").args(words.split(' ')).output();
     let output = run_in(sandbox, run).unwrap().unwrap();
@@ -181,7 +182,7 @@ fn subnet(pool: &str, gateway: &str, vni: u32) -> Subnet {
     }
 }
 
-/// Two segments, the first of them dual stack; pools and VNIs differ by the number.
+/// A network with two segments, the first dual-stack. Pools and VNIs are derived from `n`.
 fn definition(n: u8) -> Definition {
     let vni = u32::from(n) * 10;
     Definition {
@@ -201,7 +202,7 @@ fn definition(n: u8) -> Definition {
     }
 }
 
-/// A network with an endpoint in the sandbox, a port of it published, and a peer in each segment.
+/// Creates a network with an endpoint in the sandbox, a published port, and a peer in each segment.
 fn populate(planner: &mut Planner, n: u8, path: PathBuf) {
     let (ifname, default_route) = (format!("eth{n}"), DefaultRoute::Elsewhere);
     join(planner, n, Sandbox { path, ifname, default_route, routes: Vec::new() });
@@ -216,7 +217,7 @@ fn populate(planner: &mut Planner, n: u8, path: PathBuf) {
     planner.publish(nid(n), eid(n), &ports).unwrap();
 }
 
-/// A network with an endpoint that joins as is said, and a peer in each segment.
+/// Creates a network with an endpoint that joins through `far`, and a peer in each segment.
 fn join(planner: &mut Planner, n: u8, far: impl Into<ContainerEnd>) {
     planner.create_network(&definition(n)).unwrap();
     let own = Addresses {
@@ -255,7 +256,7 @@ fn disturbances() -> Vec<KernelOp> {
     let namespace = || names::namespace(nid(1));
     let link = |name: String| KernelOp::RemoveLink { place: Place::Network(namespace()), name };
     let device = || names::vxlan(Vni::new(10).unwrap());
-    let (mac, stranger) =
+    let (mac, unknown_mac) =
         (Mac::from_bytes([2, 0, 0, 0, 1, 20]), Mac::from_bytes([2, 0, 0, 0, 1, 99]));
     let vtep = IpAddr::from([192, 0, 2, 99]);
     let fdb = |mac| KernelOp::ReplaceFdb {
@@ -266,7 +267,7 @@ fn disturbances() -> Vec<KernelOp> {
     let entry = Neighbour { ip: IpAddr::from([10, 1, 0, 99]), mac };
     vec![
         fdb(mac),
-        fdb(stranger),
+        fdb(unknown_mac),
         KernelOp::ReplaceNeighbour { namespace: namespace(), device: device(), entry },
         link(device()),
         link(names::vxlan(Vni::new(11).unwrap())),
@@ -279,51 +280,51 @@ fn disturbances() -> Vec<KernelOp> {
     ]
 }
 
-async fn a_plan_is_carried_out_adopted_repaired_and_taken_back(mut plane: DataPlane) {
+async fn plan_is_applied_adopted_repaired_and_removed(mut plane: DataPlane) {
     let mut first = planner();
     populate(&mut first, 1, plane.sandbox());
-    plane.carry_out(&mut first).await;
+    plane.apply_plan(&mut first).await;
     assert_eq!(plane.reconcile(&first).await, Repair::default());
 
     let mut restarted = planner();
     populate(&mut restarted, 1, plane.sandbox());
     while restarted.poll_output().is_some() {}
-    assert_eq!(plane.reconcile(&restarted).await, Repair::default(), "adopted as it stands");
+    assert_eq!(plane.reconcile(&restarted).await, Repair::default(), "adopted unchanged");
 
     for disturbance in disturbances() {
         plane.apply(vec![disturbance.clone()]).await;
-        assert!(!plane.reconcile(&first).await.is_clean(), "{disturbance:?} shows");
+        assert!(!plane.reconcile(&first).await.is_clean(), "{disturbance:?} is detected");
         assert_eq!(plane.reconcile(&first).await, Repair::default(), "after {disturbance:?}");
     }
 
     let mut crashed = planner();
     populate(&mut crashed, 2, plane.sandbox());
-    plane.carry_out(&mut crashed).await;
-    assert!(!plane.reconcile(&first).await.is_clean(), "leftovers show");
+    plane.apply_plan(&mut crashed).await;
+    assert!(!plane.reconcile(&first).await.is_clean(), "leftovers are detected");
     assert_eq!(plane.reconcile(&first).await, Repair::default(), "leftovers are gone");
 
     first.leave(nid(1), eid(1)).unwrap();
-    plane.carry_out(&mut first).await;
+    plane.apply_plan(&mut first).await;
     assert_eq!(plane.observe().await, Observed::default());
 }
 
-async fn a_hand_over_is_taken_adopted_and_ends_with_its_container(mut plane: DataPlane) {
+async fn handed_link_is_moved_adopted_and_deleted_with_its_container(mut plane: DataPlane) {
     let mut first = planner();
     join(&mut first, 1, HandOver::First);
-    plane.carry_out(&mut first).await;
+    plane.apply_plan(&mut first).await;
     let waits = plane.observe().await;
     assert!(waits.handed.contains(&names::handed(eid(1))));
     assert_eq!(first.vanished(&waits), []);
-    assert_eq!(plane.reconcile(&first).await, Repair::default(), "it may wait");
+    assert_eq!(plane.reconcile(&first).await, Repair::default(), "a link on the host is not drift");
     plane.take(&names::handed(eid(1)), "10.1.0.10/24").await;
     let whole = plane.observe().await;
     assert_eq!(whole.handed, BTreeSet::new());
-    assert_eq!(plane.reconcile(&first).await, Repair::default(), "it is taken");
+    assert_eq!(plane.reconcile(&first).await, Repair::default(), "a moved link is not drift");
 
     let mut restarted = planner();
     join(&mut restarted, 1, HandOver::Adopted);
-    plane.carry_out(&mut restarted).await;
-    assert_eq!(plane.observe().await, whole, "adopted as it stands");
+    plane.apply_plan(&mut restarted).await;
+    assert_eq!(plane.observe().await, whole, "adopted unchanged");
     assert_eq!(plane.reconcile(&restarted).await, Repair::default());
     let place = Place::Network(names::namespace(nid(1)));
     let name = names::bridge(Vni::new(10).unwrap());
@@ -333,31 +334,31 @@ async fn a_hand_over_is_taken_adopted_and_ends_with_its_container(mut plane: Dat
 
     plane.end_container().await;
     assert_eq!(restarted.vanished(&plane.observe().await), [(nid(1), eid(1))]);
-    assert_eq!(plane.reconcile(&restarted).await, Repair::default(), "nothing is made again");
+    assert_eq!(plane.reconcile(&restarted).await, Repair::default(), "nothing is recreated");
     let mut late = planner();
     join(&mut late, 1, HandOver::Adopted);
     assert_eq!(plane.failures(&mut late).await, 1, "nothing is there to adopt");
     late.leave(nid(1), eid(1)).unwrap();
-    plane.carry_out(&mut late).await;
+    plane.apply_plan(&mut late).await;
     assert_eq!(plane.observe().await, Observed::default(), "nothing is left behind");
 
     let mut crashed = planner();
     join(&mut crashed, 2, HandOver::First);
-    plane.carry_out(&mut crashed).await;
-    assert!(!plane.reconcile(&planner()).await.is_clean(), "what waits for nobody shows");
-    assert_eq!(plane.observe().await, Observed::default(), "and goes");
+    plane.apply_plan(&mut crashed).await;
+    assert!(!plane.reconcile(&planner()).await.is_clean(), "an orphaned link is detected");
+    assert_eq!(plane.observe().await, Observed::default(), "the orphaned link is deleted");
 }
 
-async fn who_remembers_an_address_learns_its_new_mac(mut plane: DataPlane) {
+async fn cached_neighbour_gets_the_new_mac(mut plane: DataPlane) {
     let mut planner = planner();
     populate(&mut planner, 1, plane.sandbox());
-    plane.carry_out(&mut planner).await;
+    plane.apply_plan(&mut planner).await;
     let mac = |n| Mac::from_bytes([2, 0, 0, 0, 1, n]);
     let known: [IpAddr; 2] = ["10.1.0.20".parse().unwrap(), "fd01::20".parse().unwrap()];
     for ip in known {
         plane.remember(&Neighbour { ip, mac: mac(20) });
     }
-    let mut tell = |event, endpoint: u8, v4: &str, v6: Option<&str>, mac| {
+    let mut notify = |event, endpoint: u8, v4: &str, v6: Option<&str>, mac| {
         let record = PeerRecord {
             v4: Some(v4.parse().unwrap()),
             v6: v6.map(|v6| v6.parse().unwrap()),
@@ -369,12 +370,12 @@ async fn who_remembers_an_address_learns_its_new_mac(mut plane: DataPlane) {
         let key = eid(endpoint).to_string();
         planner.event_notify(event, nid(1), PEER_TABLE, &key, &record.encode()).unwrap();
     };
-    tell(Event::Create, 102, "10.1.0.30/24", None, mac(30));
-    tell(Event::Update, 102, "10.1.0.30/24", None, mac(31));
-    tell(Event::Delete, 100, "10.1.0.20/24", None, mac(20));
-    tell(Event::Create, 103, "10.1.0.20/24", Some("fd01::20/64"), mac(21));
-    plane.carry_out(&mut planner).await;
-    // What was sent first has arrived first.
+    notify(Event::Create, 102, "10.1.0.30/24", None, mac(30));
+    notify(Event::Update, 102, "10.1.0.30/24", None, mac(31));
+    notify(Event::Delete, 100, "10.1.0.20/24", None, mac(20));
+    notify(Event::Create, 103, "10.1.0.20/24", Some("fd01::20/64"), mac(21));
+    plane.apply_plan(&mut planner).await;
+    // Announcements arrive in order, so the earlier ones have arrived too.
     let learnt = async {
         while known.iter().any(|ip| plane.remembers(*ip) != Some(mac(21))) {
             tokio::task::yield_now().await;
@@ -382,38 +383,38 @@ async fn who_remembers_an_address_learns_its_new_mac(mut plane: DataPlane) {
     };
     let learnt = tokio::time::timeout(Duration::from_secs(2), learnt).await;
     assert!(learnt.is_ok(), "{:?}", known.map(|ip| plane.remembers(ip)));
-    assert_eq!(plane.remembers("10.1.0.30".parse().unwrap()), None, "it never spoke to that one");
+    assert_eq!(plane.remembers("10.1.0.30".parse().unwrap()), None, "no new entry is created");
 }
 
 #[tokio::test]
-async fn the_fake_kernel_tells_of_a_new_mac() {
+async fn the_fake_kernel_announces_a_new_mac() {
     let plane = DataPlane::Fake(FakeKernel::new());
-    who_remembers_an_address_learns_its_new_mac(plane).await;
+    cached_neighbour_gets_the_new_mac(plane).await;
 }
 
 #[tokio::test]
-async fn linux_tells_of_a_new_mac() {
-    who_remembers_an_address_learns_its_new_mac(DataPlane::linux()).await;
+async fn linux_announces_a_new_mac() {
+    cached_neighbour_gets_the_new_mac(DataPlane::linux()).await;
 }
 
 #[tokio::test]
 async fn the_fake_kernel_hands_over() {
     let plane = DataPlane::Fake(FakeKernel::new());
-    a_hand_over_is_taken_adopted_and_ends_with_its_container(plane).await;
+    handed_link_is_moved_adopted_and_deleted_with_its_container(plane).await;
 }
 
 #[tokio::test]
 async fn linux_hands_over() {
-    a_hand_over_is_taken_adopted_and_ends_with_its_container(DataPlane::linux()).await;
+    handed_link_is_moved_adopted_and_deleted_with_its_container(DataPlane::linux()).await;
 }
 
 #[tokio::test]
-async fn the_fake_kernel_fulfils_plans() {
+async fn the_fake_kernel_applies_plans() {
     let plane = DataPlane::Fake(FakeKernel::new());
-    a_plan_is_carried_out_adopted_repaired_and_taken_back(plane).await;
+    plan_is_applied_adopted_repaired_and_removed(plane).await;
 }
 
 #[tokio::test]
-async fn linux_fulfils_plans() {
-    a_plan_is_carried_out_adopted_repaired_and_taken_back(DataPlane::linux()).await;
+async fn linux_applies_plans() {
+    plan_is_applied_adopted_repaired_and_removed(DataPlane::linux()).await;
 }

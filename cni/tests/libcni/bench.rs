@@ -1,4 +1,4 @@
-//! A directory with plugins and a cache, debug files for the plugins, and an exec that counts.
+//! Test fixture: plugin and cache directories, debug files, and an exec that records calls.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,21 +12,21 @@ use cni::libcni::{
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// Everything a test needs, in one directory that goes with it.
+/// A test's fixture, in a temporary directory that is deleted on drop.
 pub(crate) struct Bench {
     pub(crate) dir: TempDir,
     pub(crate) cni: CniConfig,
-    pub(crate) exec: Arc<Watching>,
+    pub(crate) exec: Arc<RecordingExec>,
 }
 
-/// The usual exec, remembering which plugin ran which command.
+/// Wraps the default exec and records the command of each call.
 #[derive(Default)]
-pub(crate) struct Watching {
+pub(crate) struct RecordingExec {
     inner: RawExec,
     calls: Mutex<Vec<String>>,
 }
 
-impl Exec for Watching {
+impl Exec for RecordingExec {
     fn exec_plugin<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, Result<Vec<u8>, Error>> {
         let command = call.env.iter().rfind(|(name, _)| name == "CNI_COMMAND");
         let command = command.map(|(_, command)| command.to_string_lossy().into_owned());
@@ -35,7 +35,7 @@ impl Exec for Watching {
     }
 }
 
-impl Watching {
+impl RecordingExec {
     pub(crate) fn calls(&self) -> Vec<String> {
         self.calls.lock().expect("unpoisoned").clone()
     }
@@ -51,7 +51,7 @@ impl Bench {
         for name in ["noop", "sleep", "ancient"] {
             std::os::unix::fs::symlink(PLUGIN, bin.join(name)).expect("writable");
         }
-        let exec = Arc::new(Watching::default());
+        let exec = Arc::new(RecordingExec::default());
         let shared: Arc<dyn Exec> = exec.clone();
         let cni =
             CniConfig::with_cache_dir(vec![bin.clone()], dir.path().join("cache"), Some(shared));
@@ -66,21 +66,21 @@ impl Bench {
         self.dir.path().join(name)
     }
 
-    /// Writes what a plugin is to do; gives the debug file.
+    /// Writes a debug file that sets a plugin's behaviour, and returns its path.
     pub(crate) fn debug(&self, name: &str, behaviour: &Value) -> String {
         let file = self.path(name);
         fs::write(&file, behaviour.to_string()).expect("writable");
         file.display().to_string()
     }
 
-    /// What the plugin of a debug file was called with.
+    /// The call that the plugin recorded in a debug file.
     pub(crate) fn seen(&self, name: &str) -> Value {
         let bytes = fs::read(self.path(name)).expect("a debug file");
         let debug: Value = serde_json::from_slice(&bytes).expect("JSON");
         debug["Call"].clone()
     }
 
-    /// The configuration the plugin of a debug file got.
+    /// The configuration that the plugin recorded in a debug file.
     pub(crate) fn stdin(&self, name: &str) -> Value {
         let seen = self.seen(name);
         serde_json::from_str(seen["Stdin"].as_str().expect("a call")).expect("JSON")
@@ -97,7 +97,7 @@ impl Bench {
         self.path("cache").join("results").join(name)
     }
 
-    /// Puts something into the cache behind the library's back.
+    /// Writes a cache file directly, bypassing the library.
     pub(crate) fn plant(&self, network: &str, rt: &RuntimeConf, content: impl AsRef<[u8]>) {
         let file = self.cache_file(network, rt);
         fs::create_dir_all(file.parent().expect("a directory")).expect("writable");
@@ -122,7 +122,7 @@ pub(crate) fn pod() -> RuntimeConf {
     RuntimeConf::new("some-container-id", "/some/netns/path", "eth0")
 }
 
-/// A result of a version, recognisable by its address.
+/// A result in the format of `version`, identified by its address.
 pub(crate) fn result(version: &str, address: &str) -> Value {
     match version {
         "0.1.0" | "0.2.0" => {

@@ -1,4 +1,4 @@
-//! The form without a runtime: the same code, so one pass over every call.
+//! The blocking API. It shares its code with the async API, so each call is tested only once.
 
 use std::sync::{Arc, Mutex};
 
@@ -49,7 +49,7 @@ fn every_call_works_on_processes() {
     assert_eq!(commands, expected);
 }
 
-/// An exec without processes.
+/// An exec that starts no processes.
 #[derive(Default)]
 struct Scripted {
     seen: Mutex<Vec<(String, String)>>,
@@ -72,7 +72,7 @@ impl Exec for Scripted {
 }
 
 #[test]
-fn exec_of_the_callers_own_replaces_processes() {
+fn custom_exec_replaces_processes() {
     let exec = Arc::new(Scripted::default());
     let cni = CniConfig::new(Vec::new(), Some(exec.clone()));
     assert!(cni.get_version_info("any").unwrap().lists("1.0.0"));

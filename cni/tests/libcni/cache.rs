@@ -1,4 +1,4 @@
-//! The cache: Go's form both ways, whole entries only, nothing outside its directory.
+//! The cache: compatibility with Go's format, atomic writes, and no access outside its directory.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::bench::{Bench, PLUGIN, conf, entry, list, pod, result};
 
-/// A network whose plugin answers with a literal result.
+/// A network whose plugin returns a fixed result.
 fn network(bench: &Bench) -> NetworkConfig {
     let debug =
         bench.debug("d", &json!({"ReportResult": result("1.0.0", "10.1.2.3/24").to_string()}));
@@ -22,7 +22,7 @@ fn named(container_id: &str, if_name: &str) -> RuntimeConf {
     RuntimeConf::new(container_id, "/some/netns", if_name)
 }
 
-/// An entry as Go 1.2.3 wrote it: `{"type":"noop"}` in base64, members in Go's order.
+/// An entry written by Go's libcni 1.2.3: `{"type":"noop"}` in base64, fields in Go's order.
 const BY_GO: &str = concat!(
     r#"{"kind":"cniCacheV1","containerId":"pod-1","config":"eyJ0eXBlIjoibm9vcCJ9","#,
     r#""ifName":"eth0","networkName":"cachetest","netns":"/run/netns/pod1","#,
@@ -52,12 +52,12 @@ async fn entry_is_byte_for_byte_what_go_writes() {
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let results = file.parent().unwrap();
     assert_eq!(fs::metadata(results).unwrap().permissions().mode() & 0o777, 0o700);
-    // No half-written file stays beside it.
+    // No temporary file remains.
     assert_eq!(fs::read_dir(results).unwrap().count(), 1);
 }
 
-/// What libcni 1.1.2 of Go, as packaged, wrote for the calls of the test below. It knows no
-/// `netns` yet.
+/// The entry that Go's packaged libcni 1.1.2 wrote for the calls of the test below. That version
+/// has no `netns` field.
 const RECORDED: &str = concat!(
     r#"{"kind":"cniCacheV1","containerId":"id1","config":"eyJjbmlWZXJzaW9uIjoiMS4wLjAiLCJuYW1"#,
     r#"lIjoibmV0IiwicGx1Z2lucyI6W3sidHlwZSI6Im5vb3AiLCJ4IjoiPMOpPiJ9XX0=","ifName":"eth0","#,
@@ -69,10 +69,10 @@ const RECORDED: &str = concat!(
     r#"{"address":"fd00::3/64"}],"routes":[{"dst":"0.0.0.0/0","gw":"10.1.2.1"},{"dst":"::/0"}]}}"#
 );
 
-/// Answers as the plugin did that was recorded.
-struct Answer;
+/// Returns the same result as the plugin used for `RECORDED`.
+struct RecordedPlugin;
 
-impl Exec for Answer {
+impl Exec for RecordedPlugin {
     fn exec_plugin(&self, _: Call<'_>) -> Result<Vec<u8>, Error> {
         let result = json!({
             "cniVersion": "1.0.0",
@@ -89,7 +89,7 @@ impl Exec for Answer {
 }
 
 #[test]
-fn entry_recorded_of_go_is_read_and_written_to_the_byte() {
+fn entry_recorded_from_go_round_trips_exactly() {
     use cni::libcni::blocking::{Cni, CniConfig};
 
     let bench = Bench::new();
@@ -102,7 +102,7 @@ fn entry_recorded_of_go_is_read_and_written_to_the_byte() {
     let cni = CniConfig::with_cache_dir(
         vec![bench.bin()],
         bench.path("cache"),
-        Some(std::sync::Arc::new(Answer)),
+        Some(std::sync::Arc::new(RecordedPlugin)),
     );
     let result = cni.add_network_list(&chain, &rt).unwrap();
     assert_eq!(fs::read_to_string(bench.cache_file("net", &rt)).unwrap(), RECORDED);
@@ -132,7 +132,7 @@ fn entry_by_go_is_read() {
     assert_eq!(serde_json::to_value(cached).unwrap(), result("1.0.0", "10.1.2.3/24"));
     let (config, filled) = bench.cni.get_network_cached_config(&network, &rt).unwrap().unwrap();
     assert_eq!(config, br#"{"type":"noop"}"#);
-    // A copy of what was given, with the cached arguments.
+    // A copy of the given runtime configuration, with the cached arguments.
     assert_eq!(filled.netns, "/some/netns");
     assert_eq!(filled.args, [("A".into(), "1".into()), ("B".into(), "2".into())]);
     assert_eq!(filled.capability_args["mac"], "c2:11:22:33:44:55");
@@ -160,7 +160,7 @@ fn members_in_any_case_are_read_as_go_reads_them() {
 }
 
 #[test]
-fn entry_from_before_kinds_is_a_bare_result() {
+fn legacy_entry_without_kind_is_a_bare_result() {
     let bench = Bench::new();
     bench.plant("cachetest", &pod(), result("0.4.0", "10.1.2.3/24").to_string());
     let cached = bench.cni.get_network_cached_result(&network(&bench), &pod()).unwrap().unwrap();
@@ -177,7 +177,7 @@ fn missing_entry_is_no_error() {
     assert_eq!(bench.cni.get_network_cached_result(&network, &pod()).unwrap(), None);
     assert_eq!(bench.cni.get_network_cached_config(&network, &pod()).unwrap(), None);
     assert_eq!(bench.cni.get_cached_attachments(None).unwrap(), []);
-    // Nor is an entry that has no result.
+    // An entry without a result is not an error either.
     bench.plant("cachetest", &pod(), entry("cachetest", &pod(), &json!(null)));
     assert_eq!(bench.cni.get_network_cached_result(&network, &pod()).unwrap(), None);
 }
@@ -226,7 +226,7 @@ fn all_three_names_are_needed() {
 }
 
 #[tokio::test]
-async fn names_never_lead_out_of_the_directory() {
+async fn names_cannot_escape_the_cache_directory() {
     let bench = Bench::new();
     let network = network(&bench);
     let victim = bench.path("victim-x");
@@ -257,12 +257,12 @@ fn entries_of_a_runtime_that_is_killed_while_writing_are_whole() {
     for round in 0..20 {
         let mut runtime = std::process::Command::new(&churn).arg(&cache).spawn().unwrap();
         std::thread::sleep(std::time::Duration::from_millis(5 + 3 * round));
-        assert_eq!(runtime.try_wait().unwrap(), None, "it goes on until it is killed");
+        assert_eq!(runtime.try_wait().unwrap(), None, "the process runs until it is killed");
         runtime.kill().unwrap();
         runtime.wait().unwrap();
         for number in 0..7 {
             let rt = named(&format!("id-{number}"), "eth0");
-            // A missing one is none; half of one would be an error.
+            // A missing entry returns `None`; a partial entry would return an error.
             let config = bench.cni.get_network_list_cached_config(&chain, &rt).unwrap();
             let result = bench.cni.get_network_list_cached_result(&chain, &rt).unwrap();
             assert_eq!(config.is_some(), result.is_some());
@@ -273,7 +273,7 @@ fn entries_of_a_runtime_that_is_killed_while_writing_are_whole() {
 }
 
 #[tokio::test]
-async fn attachments_of_a_container_are_told_apart() {
+async fn attachments_are_filtered_by_container() {
     let bench = Bench::new();
     let network = network(&bench);
     for (container, interface) in
@@ -322,7 +322,7 @@ async fn several_attachments_to_one_network_have_files_of_their_own() {
 }
 
 #[tokio::test]
-async fn directory_of_the_runtime_conf_counts_unless_the_config_has_its_own() {
+async fn runtime_conf_cache_dir_is_the_fallback() {
     let bench = Bench::new();
     let network = network(&bench);
     let mut rt = pod();

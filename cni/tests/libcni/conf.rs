@@ -1,4 +1,4 @@
-//! Configurations of single plugins.
+//! Single-plugin configurations.
 
 use std::fs;
 use std::path::Path;
@@ -54,7 +54,7 @@ fn malformed_file_before_the_right_one_ends_the_search() {
 }
 
 #[test]
-fn directories_below_are_not_searched() {
+fn subdirectories_are_not_searched() {
     let dir = directory(&[]);
     fs::create_dir(dir.path().join("sub.conf")).unwrap();
     fs::write(dir.path().join("sub.conf/50-whatever.conf"), SOME).unwrap();
@@ -106,7 +106,7 @@ fn injected(members: &[(&str, Value)]) -> Value {
 }
 
 #[test]
-fn injection_refuses_what_is_no_object_no_key_and_no_value() {
+fn injection_rejects_bad_json_empty_keys_and_null_values() {
     let broken = NetworkConfig { bytes: b"not json".to_vec(), ..original() };
     let error = inject_conf(&broken, [("a", json!(1))]).unwrap_err().to_string();
     assert!(error.starts_with("unmarshal existing network bytes: "), "{error}");

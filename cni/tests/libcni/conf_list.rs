@@ -1,4 +1,4 @@
-//! Configurations of chains.
+//! Configuration lists (plugin chains).
 
 use std::fs;
 use std::path::Path;
@@ -69,7 +69,7 @@ fn list_comes_before_a_single_configuration_of_the_same_name() {
 }
 
 #[test]
-fn missing_directory_and_missing_network_are_told_apart() {
+fn missing_directory_and_missing_network_are_different_errors() {
     let error = load_conf_list(Path::new("/not/a/directory"), "x").unwrap_err();
     assert!(matches!(error, Error::NoConfigsFound(_)), "{error}");
     let dir = directory(&[("50-whatever.conflist", &some_list())]);
@@ -86,7 +86,7 @@ fn malformed_list_before_the_right_one_ends_the_search() {
 }
 
 #[test]
-fn directories_below_are_not_searched() {
+fn subdirectories_are_not_searched() {
     let dir = directory(&[]);
     fs::create_dir(dir.path().join("sub")).unwrap();
     fs::write(dir.path().join("sub/50.conflist"), some_list().to_string()).unwrap();
@@ -95,7 +95,7 @@ fn directories_below_are_not_searched() {
 }
 
 #[test]
-fn switches_may_be_written_as_text() {
+fn booleans_may_be_strings() {
     for (value, expected) in
         [(json!("true"), true), (json!("True"), true), (json!("false"), false), (json!(true), true)]
     {
@@ -120,7 +120,7 @@ fn file_that_cannot_be_opened_is_named() {
 }
 
 #[test]
-fn broken_rules_are_named() {
+fn errors_name_the_invalid_field() {
     let cases = [
         (json!({"plugins": []}), "no name"),
         (json!({"name": 5}), "invalid name type number"),
@@ -139,7 +139,7 @@ fn broken_rules_are_named() {
 }
 
 #[test]
-fn newest_offered_version_this_library_speaks_is_chosen() {
+fn newest_supported_version_is_chosen() {
     let version = |members| version_of(&members).unwrap();
     assert_eq!(version(json!({"cniVersions": ["0.4.0", "1.1.0", "0.3.1"]})), "1.1.0");
     assert_eq!(version(json!({"cniVersions": ["0.4.0", "1.0.0", "2.0.0"]})), "1.0.0");
@@ -151,7 +151,7 @@ fn newest_offered_version_this_library_speaks_is_chosen() {
 }
 
 #[test]
-fn without_a_speakable_offer_the_stated_version_stands_unchecked() {
+fn cni_version_is_used_unchecked_if_no_listed_version_is_supported() {
     let version = |members| version_of(&members).unwrap();
     assert_eq!(version(json!({"cniVersion": "0.3.1"})), "0.3.1");
     assert_eq!(version(json!({"cniVersion": "nonsense"})), "nonsense");
@@ -161,7 +161,7 @@ fn without_a_speakable_offer_the_stated_version_stands_unchecked() {
 }
 
 #[test]
-fn offers_that_are_no_versions_are_refused() {
+fn invalid_cni_versions_are_rejected() {
     for offers in [json!(["foobar", "0.4.0"]), json!([1]), json!("1.0.0"), json!(["1.2.3.4"])] {
         assert!(version_of(&json!({"cniVersions": offers})).is_err());
     }
@@ -180,7 +180,7 @@ fn single_configuration_becomes_a_list_of_one() {
 }
 
 #[test]
-fn plugins_beside_the_list_count_only_when_asked_for() {
+fn plugin_directory_is_loaded_only_on_request() {
     let list = json!({"name": "net", "cniVersion": "1.0.0", "plugins": [{"type": "first"}]});
     let dir = directory(&[("10.conflist", &list)]);
     fs::create_dir(dir.path().join("net")).unwrap();
@@ -195,7 +195,7 @@ fn plugins_beside_the_list_count_only_when_asked_for() {
 }
 
 #[test]
-fn list_may_refuse_plugins_beside_it_and_must_then_have_some() {
+fn load_only_inlined_plugins_requires_inlined_plugins() {
     let both = PluginSources::InlinedAndDirectory;
     let list = json!({
         "name": "net", "loadOnlyInlinedPlugins": true, "plugins": [{"type": "first"}]

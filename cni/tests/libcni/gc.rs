@@ -23,7 +23,7 @@ fn interface(if_name: &str) -> RuntimeConf {
     rt
 }
 
-fn sparing(if_names: &[&str]) -> GcArgs {
+fn keeping(if_names: &[&str]) -> GcArgs {
     let attachment = |if_name: &&str| GcAttachment {
         container_id: "some-container-id".into(),
         if_name: (*if_name).into(),
@@ -31,7 +31,7 @@ fn sparing(if_names: &[&str]) -> GcArgs {
     GcArgs { valid_attachments: if_names.iter().map(attachment).collect() }
 }
 
-/// The commands since ADD, with their interfaces.
+/// The commands other than ADD, with their interfaces.
 fn since_add(bench: &Bench) -> Vec<(String, String)> {
     let text = |call: &Value, key: &str| call[key].as_str().unwrap_or_default().to_owned();
     let all = bench.log("log");
@@ -44,13 +44,13 @@ fn pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 #[tokio::test]
-async fn stale_attachments_are_deleted_and_plugins_told_what_is_valid() {
+async fn stale_attachments_are_deleted_and_plugins_get_the_valid_ones() {
     let bench = Bench::new();
     let list = network(&bench, "1.1.0");
     for name in ["eth0", "eth1"] {
         bench.cni.add_network_list(&list, &interface(name)).await.unwrap();
     }
-    bench.cni.gc_network_list(&list, Some(&sparing(&["eth0"]))).await.unwrap();
+    bench.cni.gc_network_list(&list, Some(&keeping(&["eth0"]))).await.unwrap();
     assert_eq!(since_add(&bench), pairs(&[("DEL", "eth1"), ("GC", "")]));
     let valid = json!([{"containerID": "some-container-id", "ifname": "eth0"}]);
     let stdin = bench.stdin("d");
@@ -75,7 +75,7 @@ async fn attachments_to_other_networks_are_left_alone() {
 }
 
 #[tokio::test]
-async fn before_1_1_0_stale_attachments_are_deleted_and_no_plugin_is_told() {
+async fn before_1_1_0_stale_attachments_are_deleted_without_gc_command() {
     let bench = Bench::new();
     let list = network(&bench, "1.0.0");
     bench.cni.add_network_list(&list, &interface("eth0")).await.unwrap();
@@ -95,7 +95,7 @@ async fn without_a_list_nothing_is_stale() {
 }
 
 #[tokio::test]
-async fn list_may_disable_it() {
+async fn list_may_disable_gc() {
     let bench = Bench::new();
     let mut list = network(&bench, "1.1.0");
     bench.cni.add_network_list(&list, &interface("eth0")).await.unwrap();
@@ -125,7 +125,7 @@ async fn failures_are_collected_and_everything_is_tried() {
 }
 
 #[tokio::test]
-async fn cache_that_cannot_be_listed_is_reported_and_plugins_are_told_all_the_same() {
+async fn unreadable_cache_is_reported_and_plugins_still_get_gc() {
     let bench = Bench::new();
     let list = network(&bench, "1.1.0");
     bench.block_cache();
@@ -135,11 +135,11 @@ async fn cache_that_cannot_be_listed_is_reported_and_plugins_are_told_all_the_sa
 }
 
 #[tokio::test]
-async fn stale_attachment_can_be_deleted_by_the_configuration_it_was_made_with() {
+async fn stale_attachment_can_be_deleted_with_its_cached_configuration() {
     let bench = Bench::new();
     let made_with = network(&bench, "1.1.0");
     bench.cni.add_network_list(&made_with, &interface("eth0")).await.unwrap();
-    // Since then the configuration has come to name a plugin that is not there.
+    // The configuration now names a missing plugin.
     let mut now = made_with.clone();
     now.plugins[0].network.plugin_type = "gone".into();
     let args = GcArgs::default();
@@ -152,7 +152,7 @@ async fn stale_attachment_can_be_deleted_by_the_configuration_it_was_made_with()
 }
 
 #[tokio::test]
-async fn files_that_killed_writers_left_are_removed_and_those_of_today_kept() {
+async fn old_temporary_files_are_removed_and_recent_ones_kept() {
     let bench = Bench::new();
     let network = network(&bench, "1.1.0");
     bench.cni.add_network_list(&network, &pod()).await.unwrap();
@@ -165,6 +165,6 @@ async fn files_that_killed_writers_left_are_removed_and_those_of_today_kept() {
         file.set_modified(yesterday).unwrap();
     }
     std::fs::write(&new, "half").unwrap();
-    bench.cni.gc_network_list(&network, Some(&sparing(&["eth0"]))).await.unwrap();
+    bench.cni.gc_network_list(&network, Some(&keeping(&["eth0"]))).await.unwrap();
     assert_eq!([exists(&old), exists(&new), exists(&entry)], [false, true, true]);
 }

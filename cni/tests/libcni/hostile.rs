@@ -1,4 +1,4 @@
-//! Bytes from elsewhere, damaged in every place and many ways: errors, never a panic.
+//! Input that is corrupted at every position causes errors, never a panic.
 
 use cni::libcni::{Cni, conf_from_bytes, conf_list_from_bytes};
 use cni::skel::{CmdArgs, Plugin, Process, Reply, dispatch};
@@ -8,15 +8,16 @@ use serde_json::json;
 
 use crate::bench::{Bench, conf, entry, pod, result};
 
-/// Every prefix of a text, and copies with bytes replaced by what parsers dislike.
+/// Every prefix of `text`, and copies with bytes replaced by characters that are special to
+/// parsers.
 fn damaged(text: &str) -> Vec<Vec<u8>> {
-    let dislikes = [0_u8, b'"', b'{', b'[', b'}', b',', b'-', b'9', b'\\', 0xff, b'/', b'='];
+    let special_bytes = [0_u8, b'"', b'{', b'[', b'}', b',', b'-', b'9', b'\\', 0xff, b'/', b'='];
     let bytes = text.as_bytes();
     let prefixes = (0..bytes.len()).map(|end| bytes[..end].to_vec());
     let replaced = (0..bytes.len()).flat_map(|at| {
-        dislikes.iter().map(move |dislike| {
+        special_bytes.iter().map(move |special| {
             let mut copy = bytes.to_vec();
-            copy[at] = *dislike;
+            copy[at] = *special;
             copy
         })
     });
@@ -61,10 +62,10 @@ fn damaged_cache_entries_are_refused_or_read_but_never_panic() {
     }
 }
 
-/// Does nothing, successfully.
-struct Nothing;
+/// A plugin whose commands all succeed without doing anything.
+struct NoopPlugin;
 
-impl Plugin for Nothing {
+impl Plugin for NoopPlugin {
     fn versions(&self) -> PluginInfo {
         PluginInfo::all()
     }
@@ -79,7 +80,7 @@ impl Plugin for Nothing {
     }
 }
 
-/// The code a call is refused with.
+/// The error code of a call, or `None` if it succeeds.
 fn refusal(command: &str, container_id: &str, if_name: &str, mut stdin: &[u8]) -> Option<Code> {
     let variable = |name: &str| {
         match name {
@@ -98,7 +99,7 @@ fn refusal(command: &str, container_id: &str, if_name: &str, mut stdin: &[u8]) -
         stdout: &mut stdout,
         stderr: &mut stderr,
     };
-    dispatch(&Nothing, process).err().map(|failure| failure.error.code)
+    dispatch(&NoopPlugin, process).err().map(|failure| failure.error.code)
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn environment(debug: &str) -> Environment {
     .as_env()
 }
 
-/// Answers what it is told to and remembers what it was called with.
+/// Returns a scripted response and records its calls.
 struct Scripted {
     answer: Box<dyn Fn() -> Result<Vec<u8>, Error> + Send + Sync>,
     seen: Mutex<Vec<(String, Vec<u8>, Environment)>>,
@@ -93,7 +93,7 @@ async fn stderr_of_a_plugin_that_succeeds_goes_to_the_sink() {
 }
 
 #[tokio::test]
-async fn failing_process_is_told_by_object_by_stderr_or_by_its_exit_code() {
+async fn failure_is_reported_from_error_object_stderr_or_exit_code() {
     let bench = Bench::new();
     let fail = async |behaviour: serde_json::Value| {
         let debug = bench.debug("d", &behaviour);
@@ -131,12 +131,12 @@ async fn input_larger_than_a_pipe_to_a_plugin_that_does_not_read_is_no_deadlock(
 }
 
 #[tokio::test]
-async fn plugin_whose_file_stays_busy_never_counts_as_one_that_succeeded_silently() {
+async fn busy_plugin_file_is_not_a_silent_success() {
     let bench = Bench::new();
     let path = bench.bin().join("busy");
     std::fs::copy(PLUGIN, &path).unwrap();
     let written = std::fs::OpenOptions::new().append(true).open(&path).unwrap();
-    // Linux 6.11 and 6.12 execute files that are being written; there it answers at once.
+    // Linux 6.11 and 6.12 execute files that are open for writing, so there the call succeeds.
     match get_version_info(&path, &RawExec::default()).await {
         Ok(info) => assert!(info.lists("1.1.0")),
         Err(Error::Execute { cause, .. }) => {
@@ -204,20 +204,20 @@ async fn version_is_asked_with_dummies_for_old_plugins() {
 }
 
 #[tokio::test]
-async fn plugin_that_does_not_know_the_question_speaks_0_1_0() {
+async fn plugin_without_version_command_supports_0_1_0() {
     let exec = Scripted::refusing("unknown CNI_COMMAND: VERSION");
     let info = get_version_info("/some/plugin".as_ref(), &exec).await.unwrap();
     assert_eq!(info.supported_versions(), ["0.1.0"]);
 }
 
 #[tokio::test]
-async fn delegation_without_a_path_says_so() {
-    // This process has no CNI_PATH; those that have one are tested as processes below.
+async fn delegation_without_a_path_fails() {
+    // This process has no `CNI_PATH`. The tests below set it for a child process.
     let error = delegate_add("ipam", CONF, &RawExec::default()).await.unwrap_err();
     assert_eq!(error.to_string(), "no paths provided");
 }
 
-/// Runs the plugin as a main plugin that delegates everything to `noop`.
+/// Runs the test plugin as a main plugin that delegates every command to the plugin `to`.
 fn delegating(bench: &Bench, command: &str, to: &str, debug: &str) -> std::process::Output {
     let delegator = bench.bin().join("delegator");
     std::os::unix::fs::symlink(PLUGIN, &delegator).or_else(keep).expect("writable");
@@ -261,7 +261,7 @@ fn delegation_runs_the_named_plugin_with_the_same_environment() {
 }
 
 #[test]
-fn delegation_to_a_plugin_that_is_not_there_or_fails_comes_back_as_an_error_object() {
+fn delegation_to_a_missing_or_failing_plugin_returns_an_error_object() {
     let bench = Bench::new();
     for command in ["ADD", "CHECK", "DEL", "GC", "STATUS"] {
         let output = delegating(&bench, command, "not-there", "");

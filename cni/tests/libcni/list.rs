@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 use crate::bench::{Bench, PLUGIN, entry, exists, list, pod, result};
 
-/// Three plugins: one with a literal result, one that adds a name server, one that passes on.
+/// Three plugins: the first returns a fixed result, the second adds a name server, and the third
+/// passes the result through.
 fn chain(bench: &Bench, version: &str) -> (NetworkConfigList, RuntimeConf) {
     let behaviours = [
         ("d0", json!(result(version, "10.1.2.3/24").to_string())),
@@ -18,10 +19,10 @@ fn chain(bench: &Bench, version: &str) -> (NetworkConfigList, RuntimeConf) {
     ];
     let plugins: Vec<Value> = behaviours
         .iter()
-        .map(|(name, told)| {
+        .map(|(name, report)| {
             json!({
                 "type": "noop",
-                "debugFile": bench.debug(name, &json!({"ReportResult": told})),
+                "debugFile": bench.debug(name, &json!({"ReportResult": report})),
                 "commandLog": bench.path("log"),
                 "capabilities": {"mac": *name == "d1", "bandwidth": true},
             })
@@ -42,8 +43,8 @@ fn commands(bench: &Bench) -> Vec<String> {
     bench.log("log").iter().map(name).collect()
 }
 
-/// Has plugins answer without a previous result.
-fn content_without_result(bench: &Bench, names: &[&str]) {
+/// Makes the named plugins succeed without a previous result.
+fn succeed_without_prev_result(bench: &Bench, names: &[&str]) {
     for name in names {
         bench.debug(name, &json!({"ReportResult": "{}"}));
     }
@@ -99,16 +100,16 @@ async fn failing_plugin_of_a_chain_is_described_and_nothing_is_cached() {
 async fn add_or_rollback_undoes_what_succeeded() {
     let bench = Bench::new();
     let (list, rt) = chain(&bench, "1.0.0");
-    content_without_result(&bench, &["d2"]);
+    succeed_without_prev_result(&bench, &["d2"]);
     fail_second(&bench);
     let error = bench.cni.add_or_rollback(&list, &rt).await.unwrap_err();
-    // The plugin that fails ADD fails DEL as well here, so both are told.
+    // The plugin that fails ADD also fails DEL here, so both errors are reported.
     assert!(matches!(error, Error::Rollback { .. }), "{error}");
     assert_eq!(commands(&bench), ["ADD", "ADD", "DEL", "DEL"]);
 
     let bench = Bench::new();
     let (list, rt) = chain(&bench, "1.0.0");
-    content_without_result(&bench, &["d1", "d2"]);
+    succeed_without_prev_result(&bench, &["d1", "d2"]);
     bench.block_cache();
     let error = bench.cni.add_or_rollback(&list, &rt).await.unwrap_err();
     assert!(matches!(error, Error::SetCachedResult { .. }), "{error}");
@@ -123,7 +124,7 @@ async fn names_that_break_the_rules_are_refused_before_any_plugin_runs() {
         let error = bench.cni.add_network_list(list, rt).await.unwrap_err();
         assert!(error.to_string().contains(msg), "{error}");
         assert!(error.plugin_error().is_some());
-        // Nothing was done, so nothing is undone: DEL checks no name.
+        // No plugin ran, so there is no rollback. DEL would not validate the names.
         let error = bench.cni.add_or_rollback(list, rt).await.unwrap_err();
         assert!(error.to_string().contains(msg), "{error}");
     };
@@ -211,7 +212,7 @@ async fn check_refuses_an_unusable_cache_entry() {
 }
 
 #[tokio::test]
-async fn del_runs_all_plugins_in_reverse_with_the_cached_result_and_forgets() {
+async fn del_runs_plugins_in_reverse_with_the_cached_result_and_removes_it() {
     let bench = Bench::new();
     let (list, rt) = chain(&bench, "1.0.0");
     bench.cni.add_network_list(&list, &rt).await.unwrap();
@@ -235,7 +236,7 @@ fn debug_file(call: &Value) -> Value {
 async fn del_before_0_4_0_passes_no_result() {
     let bench = Bench::new();
     let (list, rt) = chain(&bench, "0.3.1");
-    content_without_result(&bench, &["d1", "d2"]);
+    succeed_without_prev_result(&bench, &["d1", "d2"]);
     bench.plant("some-list", &rt, entry("some-list", &rt, &result("0.3.1", "10.1.2.3/24")));
     bench.cni.del_network_list(&list, &rt).await.unwrap();
     for name in ["d0", "d1", "d2"] {
@@ -261,7 +262,7 @@ async fn del_tolerates_an_unusable_cache_entry_and_removes_it() {
     for content in ["adfadsfasdfasfdsafaf", "", "{\"kind\":\"cniCacheV1\",\"resu"] {
         let bench = Bench::new();
         let (list, rt) = chain(&bench, "1.0.0");
-        content_without_result(&bench, &["d1", "d2"]);
+        succeed_without_prev_result(&bench, &["d1", "d2"]);
         bench.plant("some-list", &rt, content);
         bench.cni.del_network_list(&list, &rt).await.unwrap();
         assert_eq!(commands(&bench), ["DEL", "DEL", "DEL"]);
@@ -270,10 +271,10 @@ async fn del_tolerates_an_unusable_cache_entry_and_removes_it() {
 }
 
 #[tokio::test]
-async fn plugin_that_is_not_there_stops_every_chain() {
+async fn missing_plugin_stops_every_chain() {
     let bench = Bench::new();
     let (mut list, rt) = chain(&bench, "1.1.0");
-    content_without_result(&bench, &["d2"]);
+    succeed_without_prev_result(&bench, &["d2"]);
     list.plugins[1].network.plugin_type = "does-not-exist".into();
     let text = "failed to find plugin \"does-not-exist\" in path";
     for error in [
@@ -318,7 +319,7 @@ async fn validation_reports_every_plugin_that_is_wrong() {
 async fn status_asks_every_plugin_and_returns_the_first_refusal_bare() {
     let bench = Bench::new();
     let (list, _) = chain(&bench, "1.1.0");
-    content_without_result(&bench, &["d0", "d1", "d2"]);
+    succeed_without_prev_result(&bench, &["d0", "d1", "d2"]);
     bench.cni.get_status_network_list(&list).await.unwrap();
     assert_eq!(commands(&bench), ["STATUS", "STATUS", "STATUS"]);
     let seen = bench.seen("d0");
@@ -331,7 +332,7 @@ async fn status_asks_every_plugin_and_returns_the_first_refusal_bare() {
 }
 
 #[tokio::test]
-async fn status_before_1_1_0_asks_nobody() {
+async fn status_before_1_1_0_runs_no_plugin() {
     let bench = Bench::new();
     let (list, _) = chain(&bench, "1.0.0");
     bench.cni.get_status_network_list(&list).await.unwrap();

@@ -1,7 +1,7 @@
-//! The runtime's side against a real plugin process; see `test-plugin/main.rs` for the plugin.
+//! Tests the runtime side of CNI against a real plugin process, `test-plugin/main.rs`.
 //!
-//! Claims follow the list of what the tests of Go's libcni 1.2.3 check, in our own words.
-//! What compiles old Go code there is done here with a plugin that behaves as the old ones.
+//! The cases follow the tests of Go's libcni 1.2.3. Where those compile old Go code, these use a
+//! plugin that behaves like the old plugins.
 
 mod bench;
 mod blocking;

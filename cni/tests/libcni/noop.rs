@@ -1,4 +1,4 @@
-//! The test plugin itself, for the other tests rest on it; and the frame as a real process.
+//! Tests the test plugin, on which the other tests depend, and `skel` in a real process.
 
 use std::fs;
 use std::process::{Command, Output};
@@ -32,7 +32,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn reports_the_result_it_is_told_for_every_command() {
+fn reports_the_configured_result_for_every_command() {
     let bench = Bench::new();
     for command in ["ADD", "DEL", "CHECK"] {
         let debug =
@@ -76,7 +76,7 @@ fn injects_a_name_server() {
 }
 
 #[test]
-fn without_a_debug_file_it_says_so_and_a_missing_one_is_an_error() {
+fn unset_debug_file_warns_and_missing_one_fails() {
     let bench = Bench::new();
     let output = run(&bench, "ADD", "", &conf("1.0.0"));
     assert_eq!((text(&output.stdout).as_str(), output.status.code()), ("{}", Some(0)));
@@ -86,7 +86,7 @@ fn without_a_debug_file_it_says_so_and_a_missing_one_is_an_error() {
 }
 
 #[test]
-fn exits_with_the_code_or_the_error_it_is_told() {
+fn exits_with_the_configured_code_or_error() {
     let bench = Bench::new();
     let debug = bench.debug("d", &json!({"ExitWithCode": 3}));
     let output = run(&bench, "ADD", &format!("DEBUG={debug}"), &conf("1.0.0"));
@@ -99,7 +99,7 @@ fn exits_with_the_code_or_the_error_it_is_told() {
 }
 
 #[test]
-fn claims_the_versions_it_is_told() {
+fn reports_the_configured_versions() {
     let bench = Bench::new();
     let debug = bench.debug("d", &json!({"ReportVersionSupport": ["0.-42.0", "0.1.0"]}));
     let output = run(&bench, "VERSION", &format!("DEBUG={debug}"), &conf("1.0.0"));
@@ -108,7 +108,7 @@ fn claims_the_versions_it_is_told() {
 }
 
 #[test]
-fn says_what_it_is_when_run_by_hand() {
+fn prints_about_text_without_a_command() {
     let bench = Bench::new();
     let output = run(&bench, "", "", &conf("1.0.0"));
     assert_eq!((output.status.code(), output.stdout.len()), (Some(0), 0));

@@ -1,5 +1,5 @@
-//! Whatever stands in a cache file, on standard input, in the environment or in a name: an error
-//! that says so, or what was meant; never a panic, never a file elsewhere.
+//! Property tests: arbitrary cache files, standard input, environment variables and names are
+//! parsed or rejected. They never cause a panic or a write outside the cache.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,7 +24,7 @@ use tempfile::TempDir;
 
 use crate::bench::{PLUGIN, conf, list};
 
-/// Names of members that mean something, in some case, and others.
+/// Known field names, some in a different case, and arbitrary strings.
 fn key() -> impl Strategy<Value = String> {
     let known = [
         "cniVersion",
@@ -101,7 +101,7 @@ fn scalar() -> impl Strategy<Value = Value> {
     ]
 }
 
-/// JSON that looks like something of ours from afar.
+/// JSON that resembles CNI data.
 fn value() -> impl Strategy<Value = Value> {
     scalar().prop_recursive(4, 48, 6, |inner| {
         prop_oneof![
@@ -112,7 +112,7 @@ fn value() -> impl Strategy<Value = Value> {
     })
 }
 
-/// Such JSON, or no JSON at all.
+/// CNI-like JSON, truncated JSON, or arbitrary bytes.
 fn bytes() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         4 => value().prop_map(|value| value.to_string().into_bytes()),
@@ -125,9 +125,9 @@ fn bytes() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-/// Names that would like to be paths, and others.
+/// Path traversal attempts, valid names and arbitrary strings.
 fn name() -> impl Strategy<Value = String> {
-    let sly = [
+    let malicious = [
         "..",
         ".",
         "/",
@@ -145,29 +145,29 @@ fn name() -> impl Strategy<Value = String> {
         "%2e%2e",
     ];
     prop_oneof![
-        2 => prop::sample::select(sly.to_vec()).prop_map(str::to_owned),
+        2 => prop::sample::select(malicious.to_vec()).prop_map(str::to_owned),
         2 => "[a-zA-Z0-9][a-zA-Z0-9_.-]{0,12}",
         1 => any::<String>(),
         1 => "[a-z./]{200,300}",
     ]
 }
 
-/// Answers every call with the same bytes.
-struct Answer(Vec<u8>);
+/// Returns the same bytes for every call.
+struct FixedOutput(Vec<u8>);
 
-impl Exec for Answer {
+impl Exec for FixedOutput {
     fn exec_plugin(&self, _: Call<'_>) -> Result<Vec<u8>, Error> {
         Ok(self.0.clone())
     }
 }
 
-/// A directory with a cache in it, a plugin, and a file that is nobody's business.
-struct Ground {
+/// A directory with a cache, a plugin, and an unrelated file that must not change.
+struct Fixture {
     dir: TempDir,
     cni: CniConfig,
 }
 
-impl Ground {
+impl Fixture {
     fn answering(stdout: Vec<u8>) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         fs::create_dir(dir.path().join("bin")).expect("writable");
@@ -176,12 +176,12 @@ impl Ground {
         let cni = CniConfig::with_cache_dir(
             vec![dir.path().join("bin")],
             dir.path().join("deep/cache"),
-            Some(Arc::new(Answer(stdout))),
+            Some(Arc::new(FixedOutput(stdout))),
         );
         Self { dir, cni }
     }
 
-    /// All files outside the cache, with what is in them.
+    /// All files outside the cache, with their contents.
     fn outside(&self) -> BTreeMap<String, Vec<u8>> {
         let mut found = BTreeMap::new();
         collect(self.dir.path(), &mut found);
@@ -201,10 +201,10 @@ fn collect(folder: &Path, found: &mut BTreeMap<String, Vec<u8>>) {
     }
 }
 
-/// Does nothing, successfully.
-struct Nothing;
+/// A plugin whose commands all succeed without doing anything.
+struct NoopPlugin;
 
-impl Plugin for Nothing {
+impl Plugin for NoopPlugin {
     fn versions(&self) -> PluginInfo {
         PluginInfo::all()
     }
@@ -219,7 +219,7 @@ impl Plugin for Nothing {
     }
 }
 
-/// Codes of the specification a plugin may refuse a call with that did nothing yet.
+/// The specification's error codes for a call that is rejected before it has any effect.
 const REFUSALS: [Code; 6] = [
     Code::INCOMPATIBLE_VERSION,
     Code::INVALID_ENVIRONMENT,
@@ -241,7 +241,7 @@ proptest! {
     ) {
         for result in [CniResult::from_slice(&bytes), CniResult::from_plugin(version, &bytes)] {
             let Ok(result) = result else { continue };
-            // What was read can be written and read again, in every version it converts to.
+            // A parsed result round-trips in every version that it converts to.
             for other in ALL {
                 let Ok(converted) = result.to_version(other) else { continue };
                 prop_assert_eq!(converted.version(), other);
@@ -264,68 +264,68 @@ proptest! {
 
     #[test]
     fn cache_entries_of_any_shape_are_refused_or_read(bytes in bytes()) {
-        let ground = Ground::answering(b"{}".to_vec());
+        let fixture = Fixture::answering(b"{}".to_vec());
         let rt = RuntimeConf::new("some-id", "/some/netns", "eth0");
-        let results = ground.dir.path().join("deep/cache/results");
+        let results = fixture.dir.path().join("deep/cache/results");
         fs::create_dir_all(&results).expect("writable");
         fs::write(results.join("n-some-id-eth0"), &bytes).expect("writable");
         let chain = list(&json!({
             "name": "n", "cniVersion": "1.1.0", "plugins": [{"type": "noop"}]
         }));
         let single = conf(&json!({"name": "n", "cniVersion": "1.1.0", "type": "noop"}));
-        let _either = ground.cni.get_network_cached_result(&single, &rt);
-        let _either = ground.cni.get_network_cached_config(&single, &rt);
-        for attachment in ground.cni.get_cached_attachments(None).expect("a directory") {
+        let _either = fixture.cni.get_network_cached_result(&single, &rt);
+        let _either = fixture.cni.get_network_cached_config(&single, &rt);
+        for attachment in fixture.cni.get_cached_attachments(None).expect("a directory") {
             prop_assert!(!attachment.network.is_empty() && !attachment.if_name.is_empty());
         }
-        let _either = ground.cni.check_network_list(&chain, &rt);
-        let _either = ground.cni.gc_network_list(&chain, Some(&GcArgs::default()));
-        // Whatever was there, a pod can be deleted, and nothing is left.
-        ground.cni.del_network_list(&chain, &rt).expect("a bad entry is no obstacle");
+        let _either = fixture.cni.check_network_list(&chain, &rt);
+        let _either = fixture.cni.gc_network_list(&chain, Some(&GcArgs::default()));
+        // DEL succeeds and removes the entry, regardless of its content.
+        fixture.cni.del_network_list(&chain, &rt).expect("a bad entry is no obstacle");
         prop_assert!(!results.join("n-some-id-eth0").exists());
     }
 
     #[test]
-    fn no_name_leads_out_of_the_cache(network in name(), id in name(), if_name in name()) {
-        let ground = Ground::answering(br#"{"cniVersion":"1.1.0"}"#.to_vec());
-        let before = ground.outside();
+    fn no_name_escapes_the_cache(network in name(), id in name(), if_name in name()) {
+        let fixture = Fixture::answering(br#"{"cniVersion":"1.1.0"}"#.to_vec());
+        let before = fixture.outside();
         let rt = RuntimeConf::new(id.clone(), "/some/netns", if_name);
         let mut chain = list(&json!({
             "name": "n", "cniVersion": "1.1.0", "plugins": [{"type": "noop"}]
         }));
         chain.name = network;
-        let added = ground.cni.add_network_list(&chain, &rt);
-        prop_assert_eq!(&ground.outside(), &before);
-        let cached = ground.cni.get_network_list_cached_result(&chain, &rt);
+        let added = fixture.cni.add_network_list(&chain, &rt);
+        prop_assert_eq!(&fixture.outside(), &before);
+        let cached = fixture.cni.get_network_list_cached_result(&chain, &rt);
         if added.is_ok() {
             prop_assert!(matches!(cached, Ok(Some(_))), "{:?}", cached);
-            let found = ground.cni.get_cached_attachments(Some(&id)).expect("a directory");
+            let found = fixture.cni.get_cached_attachments(Some(&id)).expect("a directory");
             prop_assert_eq!(found.len(), 1);
         }
-        let _either = ground.cni.get_network_list_cached_config(&chain, &rt);
-        let _either = ground.cni.check_network_list(&chain, &rt);
-        let _either = ground.cni.gc_network_list(&chain, Some(&GcArgs::default()));
-        let _either = ground.cni.del_network_list(&chain, &rt);
-        prop_assert_eq!(ground.outside(), before);
-        prop_assert_eq!(ground.cni.get_cached_attachments(None).expect("a directory"), vec![]);
+        let _either = fixture.cni.get_network_list_cached_config(&chain, &rt);
+        let _either = fixture.cni.check_network_list(&chain, &rt);
+        let _either = fixture.cni.gc_network_list(&chain, Some(&GcArgs::default()));
+        let _either = fixture.cni.del_network_list(&chain, &rt);
+        prop_assert_eq!(fixture.outside(), before);
+        prop_assert_eq!(fixture.cni.get_cached_attachments(None).expect("a directory"), vec![]);
     }
 
     #[test]
     fn answers_of_any_shape_are_refused_or_cached(stdout in bytes()) {
-        let ground = Ground::answering(stdout);
+        let fixture = Fixture::answering(stdout);
         let rt = RuntimeConf::new("some-id", "/some/netns", "eth0");
         let chain: NetworkConfigList = list(&json!({
             "name": "n", "cniVersion": "1.1.0", "plugins": [{"type": "noop"}, {"type": "noop"}]
         }));
-        if ground.cni.add_network_list(&chain, &rt).is_ok() {
-            let cached = ground.cni.get_network_list_cached_config(&chain, &rt);
+        if fixture.cni.add_network_list(&chain, &rt).is_ok() {
+            let cached = fixture.cni.get_network_list_cached_config(&chain, &rt);
             prop_assert!(matches!(cached, Ok(Some(_))), "{:?}", cached);
         } else {
-            prop_assert_eq!(ground.cni.get_cached_attachments(None).expect("none"), vec![]);
+            prop_assert_eq!(fixture.cni.get_cached_attachments(None).expect("none"), vec![]);
         }
-        let _either = ground.cni.get_version_info("noop");
-        let _either = ground.cni.validate_network_list(&chain);
-        let _either = ground.cni.get_status_network_list(&chain);
+        let _either = fixture.cni.get_version_info("noop");
+        let _either = fixture.cni.validate_network_list(&chain);
+        let _either = fixture.cni.get_status_network_list(&chain);
     }
 
     #[test]
@@ -347,7 +347,7 @@ proptest! {
             stdout: &mut stdout,
             stderr: &mut stderr,
         };
-        if let Err(failure) = dispatch(&Nothing, process) {
+        if let Err(failure) = dispatch(&NoopPlugin, process) {
             prop_assert!(REFUSALS.contains(&failure.error.code), "{:?}", failure);
             prop_assert!(stdout.is_empty());
         }
@@ -355,7 +355,7 @@ proptest! {
 }
 
 proptest! {
-    // Each is a process.
+    // Each case starts a process.
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
@@ -367,7 +367,7 @@ proptest! {
         stdin in bytes(),
     ) {
         prop_assume!(!command.contains('\0'));
-        // As long as it is not run by hand, with its own words on what it is.
+        // Without a command, the plugin prints its about text instead.
         prop_assume!(!command.is_empty());
         let input = tempfile::NamedTempFile::new().expect("writable");
         fs::write(input.path(), &stdin).expect("writable");

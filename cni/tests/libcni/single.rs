@@ -47,7 +47,7 @@ async fn add_runs_the_plugin_with_all_arguments_and_returns_its_result() {
     let stdin = bench.stdin("d");
     assert_eq!(stdin["name"], "apitest");
     assert_eq!(stdin["some-key"], "some-value");
-    // Of the capabilities, those the plugin has and the runtime gave a value for.
+    // Only capabilities that the plugin declares and the runtime supplies are passed.
     assert_eq!(stdin["runtimeConfig"], json!({"portMappings": [{"hostPort": 8080}]}));
 }
 
@@ -61,7 +61,7 @@ async fn plugin_without_used_capabilities_gets_no_runtime_config() {
 }
 
 #[tokio::test]
-async fn plugin_that_is_not_there_is_named_by_every_call() {
+async fn missing_plugin_is_named_by_every_call() {
     let bench = Bench::new();
     let (mut conf, rt) = noop(&bench, "1.0.0");
     conf.network.plugin_type = "does-not-exist".into();
@@ -76,7 +76,7 @@ async fn plugin_that_is_not_there_is_named_by_every_call() {
 }
 
 #[tokio::test]
-async fn error_of_the_plugin_comes_back_bare() {
+async fn plugin_error_is_returned_unwrapped() {
     let bench = Bench::new();
     let (conf, mut rt) = noop(&bench, "1.0.0");
     reporting_error(&bench, &mut rt);
@@ -125,7 +125,7 @@ async fn check_is_refused_before_0_4_0_and_nothing_runs() {
 }
 
 #[tokio::test]
-async fn del_before_0_4_0_passes_no_result_and_forgets_it_all_the_same() {
+async fn del_before_0_4_0_passes_no_result_but_removes_the_entry() {
     let bench = Bench::new();
     let (conf, rt) = noop(&bench, "0.3.1");
     bench.plant("apitest", &rt, entry("apitest", &rt, &result("0.3.1", "10.9.9.9/24")));
@@ -167,7 +167,7 @@ async fn cached_result_that_cannot_be_used_is_an_error() {
 }
 
 #[tokio::test]
-async fn del_goes_on_without_an_unusable_entry_when_told_so() {
+async fn del_can_be_configured_to_ignore_an_unusable_entry() {
     let bench = Bench::new();
     let (conf, rt) = noop(&bench, "1.0.0");
     bench.plant("apitest", &rt, "");
@@ -201,7 +201,7 @@ async fn failed_del_keeps_the_entry_for_the_next_try() {
 }
 
 #[tokio::test]
-async fn versions_of_a_plugin_are_what_it_says() {
+async fn version_info_lists_the_plugins_versions() {
     let bench = Bench::new();
     let info = bench.cni.get_version_info("noop").await.unwrap();
     let expected = ["0.-42.0", "0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
@@ -221,7 +221,7 @@ async fn validation_gives_capabilities_and_refuses_versions_the_plugin_lacks() {
 }
 
 #[tokio::test]
-async fn plugin_from_before_version_works_and_speaks_0_1_0() {
+async fn legacy_plugin_works_and_supports_0_1_0() {
     let bench = Bench::new();
     let conf = conf(&json!({"name": "old-thing", "type": "ancient"}));
     let added = bench.cni.add_network(&conf, &pod()).await.unwrap();

@@ -1,4 +1,4 @@
-//! A plugin that does not end.
+//! Timeouts and cancellation of a plugin that does not exit.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -14,10 +14,10 @@ use serde_json::json;
 use crate::bench::{Bench, conf, list, pod};
 
 const LIMIT: Duration = Duration::from_millis(150);
-/// Long enough for a shell to have started another program.
-const SOON: Duration = Duration::from_secs(2);
+/// Long enough for a shell to start a child process.
+const SHELL_TIMEOUT: Duration = Duration::from_secs(2);
 
-fn hasty(bench: &Bench) -> CniConfig {
+fn with_short_timeout(bench: &Bench) -> CniConfig {
     let exec: Arc<dyn Exec> = Arc::new(RawExec { timeout: Some(LIMIT), ..RawExec::default() });
     CniConfig::with_cache_dir(vec![bench.bin()], bench.path("cache"), Some(exec))
 }
@@ -30,7 +30,7 @@ fn killed(error: &Error) {
 #[tokio::test]
 async fn every_call_ends_with_the_plugin_killed() {
     let bench = Bench::new();
-    let cni = hasty(&bench);
+    let cni = with_short_timeout(&bench);
     let single = conf(&json!({"name": "apitest", "cniVersion": "1.1.0", "type": "sleep"}));
     let chain = list(&json!({
         "name": "some-list", "cniVersion": "1.1.0", "plugins": [{"type": "sleep"}]
@@ -49,7 +49,8 @@ async fn every_call_ends_with_the_plugin_killed() {
     killed(&cni.gc_network_list(&chain, None).await.unwrap_err());
 }
 
-/// A plugin that starts another one, waits for it, and is noisy about neither.
+/// Installs a plugin that starts a child process and waits for it without output. Returns the path
+/// of the child's PID file.
 fn with_a_child(bench: &Bench) -> PathBuf {
     let (script, pid) = (bench.bin().join("parent"), bench.path("pid"));
     let text =
@@ -59,19 +60,19 @@ fn with_a_child(bench: &Bench) -> PathBuf {
     pid
 }
 
-/// Waits until a process is no more; one that nobody has waited for yet counts as none.
-fn is_ended(pid: &Path) {
-    let pid = fs::read_to_string(pid).expect("it was started");
+/// Waits until a process has exited. A zombie counts as exited.
+fn wait_for_exit(pid: &Path) {
+    let pid = fs::read_to_string(pid).expect("the child was started");
     let status = PathBuf::from(format!("/proc/{}/status", pid.trim()));
     let began = Instant::now();
     while fs::read_to_string(&status).is_ok_and(|status| !status.contains("State:\tZ")) {
-        assert!(began.elapsed() < Duration::from_secs(20), "it goes on");
+        assert!(began.elapsed() < Duration::from_secs(20), "the child is still running");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
 #[tokio::test]
-async fn what_a_plugin_started_ends_with_it() {
+async fn children_are_killed_with_the_plugin() {
     let bench = Bench::new();
     let single = conf(&json!({"name": "apitest", "cniVersion": "1.1.0", "type": "parent"}));
     let rt = pod();
@@ -83,17 +84,17 @@ async fn what_a_plugin_started_ends_with_it() {
             assert!(tokio::time::timeout(Duration::from_millis(5), &mut call).await.is_err());
         }
     }
-    is_ended(&pid);
+    wait_for_exit(&pid);
 
     fs::remove_file(&pid).unwrap();
-    let exec = cni::invoke::blocking::RawExec { timeout: Some(SOON), ..Default::default() };
+    let exec = cni::invoke::blocking::RawExec { timeout: Some(SHELL_TIMEOUT), ..Default::default() };
     let cni = blocking::CniConfig::with_cache_dir(
         vec![bench.bin()],
         bench.path("c"),
         Some(Arc::new(exec)),
     );
     killed(&blocking::Cni::add_network(&cni, &single, &rt).unwrap_err());
-    is_ended(&pid);
+    wait_for_exit(&pid);
 }
 
 #[tokio::test]

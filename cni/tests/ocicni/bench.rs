@@ -1,4 +1,4 @@
-//! Directories of configurations and plugins, an exec that answers for the plugins, and pods.
+//! Test fixture: configuration and plugin directories, a fake exec, and pods.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,12 +16,12 @@ use tokio::sync::Semaphore;
 
 use crate::sandbox::Sandbox;
 
-/// How long a change may take to be noticed: far more than it needs on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for detecting a change, with a wide margin for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A run of a plugin.
+/// A recorded plugin call.
 #[derive(Clone, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct RecordedCall {
     pub(crate) command: String,
     pub(crate) network: String,
     pub(crate) container_id: String,
@@ -31,38 +31,38 @@ pub(crate) struct Seen {
     pub(crate) stdin: Value,
 }
 
-impl Seen {
+impl RecordedCall {
     /// Command, network and interface.
     pub(crate) fn brief(&self) -> String {
         format!("{} {} {}", self.command, self.network, self.if_name).trim_end().to_owned()
     }
 }
 
-/// Answers for plugins.
+/// An exec that simulates plugins.
 #[derive(Default)]
 pub(crate) struct Fake {
-    seen: Mutex<Vec<Seen>>,
+    seen: Mutex<Vec<RecordedCall>>,
     refusals: Mutex<BTreeMap<String, PluginError>>,
     answers: Mutex<BTreeMap<String, Value>>,
-    /// Calls of these wait for a permit.
+    /// Calls with these keys wait for a permit.
     gates: Mutex<BTreeMap<String, Arc<Semaphore>>>,
 }
 
 impl Fake {
-    /// What was run, but for VERSION.
-    pub(crate) fn seen(&self) -> Vec<Seen> {
+    /// The recorded calls, except VERSION.
+    pub(crate) fn seen(&self) -> Vec<RecordedCall> {
         self.seen.lock().expect("unpoisoned").clone()
     }
 
     pub(crate) fn briefs(&self) -> Vec<String> {
-        self.seen().iter().map(Seen::brief).collect()
+        self.seen().iter().map(RecordedCall::brief).collect()
     }
 
     pub(crate) fn forget(&self) {
         self.seen.lock().expect("unpoisoned").clear();
     }
 
-    /// Has a command fail on a network.
+    /// Makes a command fail on a network. `call` has the form `ADD blue`.
     pub(crate) fn refuse(&self, call: &str, code: Code) {
         let error = PluginError::new(code, format!("no {call}"));
         self.refusals.lock().expect("unpoisoned").insert(call.to_owned(), error);
@@ -76,20 +76,20 @@ impl Fake {
         self.answers.lock().expect("unpoisoned").insert(call.to_owned(), result);
     }
 
-    /// Has a command wait for permits on a network.
+    /// Makes a command on a network wait for a permit.
     pub(crate) fn gate(&self, call: &str) -> Arc<Semaphore> {
         let gate = Arc::new(Semaphore::new(0));
         self.gates.lock().expect("unpoisoned").insert(call.to_owned(), gate.clone());
         gate
     }
 
-    fn note(&self, call: &Call<'_>) -> Seen {
+    fn note(&self, call: &Call<'_>) -> RecordedCall {
         let variable = |name: &str| {
             let found = call.env.iter().rfind(|(key, _)| key == name);
             found.map(|(_, value)| value.to_string_lossy().into_owned()).unwrap_or_default()
         };
         let stdin: Value = serde_json::from_slice(call.stdin).expect("JSON");
-        let seen = Seen {
+        let seen = RecordedCall {
             command: variable("CNI_COMMAND"),
             network: stdin["name"].as_str().unwrap_or_default().to_owned(),
             container_id: variable("CNI_CONTAINERID"),
@@ -128,14 +128,14 @@ impl Exec for Fake {
     }
 }
 
-/// Everything a test needs, in one directory that goes with it.
+/// A test's fixture, in a temporary directory that is deleted on drop.
 pub(crate) struct Bench {
     pub(crate) dir: TempDir,
     pub(crate) fake: Arc<Fake>,
 }
 
 impl Bench {
-    /// A directory of plugins with `main` and `meta` in it, and an empty one of configurations.
+    /// Creates a plugin directory with `main` and `meta`, and an empty configuration directory.
     pub(crate) fn new() -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let bench = Self { dir, fake: Arc::default() };
@@ -162,7 +162,7 @@ impl Bench {
         fs::write(self.bin_dir().join(name), "").expect("writable");
     }
 
-    /// Writes a list of `main` and `meta`.
+    /// Writes a configuration list with the plugin `main`.
     pub(crate) fn network(&self, file: &str, name: &str) {
         self.network_of(file, name, "1.1.0");
     }
@@ -193,8 +193,8 @@ impl Bench {
         self.start_with(self.options()).await
     }
 
-    /// One that does not follow the directories.
-    pub(crate) async fn start_still(&self) -> Ocicni {
+    /// Starts an instance that does not watch the directories.
+    pub(crate) async fn start_unwatched(&self) -> Ocicni {
         self.start_with(self.options().watch(Watch::Off)).await
     }
 
@@ -212,11 +212,11 @@ pub(crate) fn pod(sandbox: &Sandbox, name: &str) -> PodNetwork {
     PodNetwork::new(sandbox.path(), "ns", name, format!("id-{name}"))
 }
 
-/// Waits for something to become so.
+/// Waits until a condition holds.
 pub(crate) async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
     while !holds().await {
-        assert!(began.elapsed() < PATIENCE, "never: {what}");
+        assert!(began.elapsed() < TIMEOUT, "timed out waiting until: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Teardown by what the cache remembers.
+//! Teardown from cached attachments.
 
 use std::fs;
 
@@ -10,11 +10,11 @@ use serde_json::json;
 use crate::bench::{Bench, pod};
 use crate::sandbox::Sandbox;
 
-/// Two networks, a pod on both.
+/// Sets up a pod on two networks.
 async fn on_two(bench: &Bench) -> (cni::ocicni::Ocicni, Sandbox, cni::ocicni::PodNetwork) {
     bench.network("1.conflist", "blue");
     bench.network("2.conflist", "red");
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     let mut pod = pod(&sandbox, "web");
     pod.networks = ["red", "blue"].map(NetAttachment::to).into();
@@ -34,7 +34,7 @@ async fn networks_the_pod_names_are_torn_down_and_no_others() {
 }
 
 #[tokio::test]
-async fn network_named_alone_is_found_by_the_interface_it_got_among_others() {
+async fn single_named_network_uses_its_cached_interface() {
     let bench = Bench::new();
     let (plugin, _sandbox, mut pod) = on_two(&bench).await;
     pod.networks.remove(0);
@@ -57,7 +57,7 @@ async fn pod_that_names_no_network_is_detached_from_all_the_cache_has() {
 }
 
 #[tokio::test]
-async fn configuration_a_pod_was_made_with_counts_when_it_is_changed_or_gone() {
+async fn teardown_uses_the_cached_configuration() {
     let bench = Bench::new();
     let (plugin, _sandbox, mut pod) = on_two(&bench).await;
     bench.remove("2.conflist");
@@ -86,13 +86,13 @@ async fn nothing_but_the_cache_is_needed_after_a_restart_without_namespace_or_di
     let plugin = bench.start().await;
     plugin.tear_down_pod(&path, "ns", "web", "id-web").await.unwrap();
     assert_eq!(bench.fake.briefs().len(), 2);
-    // Once more there is nothing left to go by.
+    // A second teardown finds neither a cache entry nor a configuration.
     let error = plugin.tear_down_pod("", "ns", "web", "id-web").await.unwrap_err();
     assert!(matches!(error, Error::NoDefaultNetwork { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn what_is_configured_stands_in_for_a_cache_that_is_missing_or_bad() {
+async fn current_configuration_replaces_a_missing_or_corrupt_entry() {
     let bench = Bench::new();
     let (plugin, _sandbox, mut pod) = on_two(&bench).await;
     fs::write(bench.cache_file("red", "id-web", "eth0"), "").unwrap();
@@ -101,7 +101,7 @@ async fn what_is_configured_stands_in_for_a_cache_that_is_missing_or_bad() {
     assert_eq!(bench.fake.briefs(), ["DEL blue eth1", "DEL red eth0"]);
     assert!(bench.fake.seen().iter().all(|seen| seen.stdin.get("prevResult").is_none()));
 
-    // Without networks either, the default one it is.
+    // If the pod names no network either, the default network is used.
     bench.fake.forget();
     pod.networks.clear();
     plugin.tear_down_pod_networks(&pod).await.unwrap();
@@ -116,7 +116,7 @@ async fn arguments_of_the_set_up_are_those_of_the_teardown() {
         "plugins": [{"type": "main", "capabilities": {"aliases": true}}]
     });
     bench.file("1.conflist", &list.to_string());
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     let mut asked = pod(&sandbox, "web");
     asked.uid = "u-1".to_owned();
@@ -130,7 +130,7 @@ async fn arguments_of_the_set_up_are_those_of_the_teardown() {
 }
 
 #[tokio::test]
-async fn one_network_that_fails_does_not_keep_the_others() {
+async fn teardown_continues_after_one_network_fails() {
     let bench = Bench::new();
     let (plugin, _sandbox, pod) = on_two(&bench).await;
     bench.fake.refuse("DEL blue", Code::TRY_AGAIN_LATER);
@@ -165,7 +165,7 @@ async fn loopback_networks_of_older_pod_layers_are_left_alone() {
 }
 
 #[tokio::test]
-async fn pod_without_id_is_not_everybody() {
+async fn empty_pod_id_does_not_match_other_pods() {
     let bench = Bench::new();
     let (plugin, _sandbox, mut pod) = on_two(&bench).await;
     pod.networks.clear();

@@ -1,4 +1,4 @@
-//! Several callers at once.
+//! Concurrent callers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use crate::bench::{Bench, pod, until};
 use crate::sandbox::Sandbox;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn one_pod_is_worked_on_by_one_caller_at_a_time() {
+async fn calls_for_one_pod_are_serialised() {
     let bench = Arc::new(Bench::new());
     bench.network("1.conflist", "blue");
-    let plugin = Arc::new(bench.start_still().await);
+    let plugin = Arc::new(bench.start_unwatched().await);
     let sandbox = Arc::new(Sandbox::new());
     let gate = bench.fake.gate("ADD blue");
 
@@ -24,11 +24,11 @@ async fn one_pod_is_worked_on_by_one_caller_at_a_time() {
         let (plugin, sandbox) = (plugin.clone(), sandbox.clone());
         callers.spawn(async move { plugin.set_up_pod_networks(&pod(&sandbox, "web")).await });
     }
-    until("the first is at work", async || bench.fake.seen().len() == 1).await;
-    // Another pod does not wait for this one: its call comes to the gate as well.
+    until("the first call is running", async || bench.fake.seen().len() == 1).await;
+    // Another pod is not blocked by this one: its call also reaches the gate.
     let (plugin2, sandbox2) = (plugin.clone(), Arc::new(Sandbox::new()));
     callers.spawn(async move { plugin2.set_up_pod_networks(&pod(&sandbox2, "db")).await });
-    until("another pod is at work", async || bench.fake.seen().len() == 2).await;
+    until("another pod's call is running", async || bench.fake.seen().len() == 2).await;
     assert!(timeout(Duration::from_millis(50), callers.join_next()).await.is_err());
     assert_eq!(bench.fake.seen().len(), 2, "the second caller for one pod waits");
     gate.add_permits(3);
@@ -39,7 +39,7 @@ async fn one_pod_is_worked_on_by_one_caller_at_a_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn many_pods_come_and_go_without_a_trace() {
+async fn concurrent_pods_leave_no_cache_entries() {
     const PODS: usize = 100;
     let bench = Arc::new(Bench::new());
     bench.network("1.conflist", "blue");
@@ -68,10 +68,10 @@ async fn many_pods_come_and_go_without_a_trace() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn collection_runs_alone() {
+async fn gc_waits_for_running_calls() {
     let bench = Arc::new(Bench::new());
     bench.network("1.conflist", "blue");
-    let plugin = Arc::new(bench.start_still().await);
+    let plugin = Arc::new(bench.start_unwatched().await);
     let sandbox = Arc::new(Sandbox::new());
     let gate = bench.fake.gate("ADD blue");
     let (setting_up, collecting) = (plugin.clone(), plugin.clone());
@@ -90,7 +90,7 @@ async fn collection_runs_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn shutdown_waits_for_what_is_being_done() {
+async fn shutdown_waits_for_running_calls() {
     let bench = Arc::new(Bench::new());
     bench.network("1.conflist", "blue");
     let plugin = Arc::new(bench.start().await);

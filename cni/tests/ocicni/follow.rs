@@ -1,4 +1,4 @@
-//! Changes of the directories are noticed.
+//! Watching the configuration and plugin directories.
 
 use std::fs;
 
@@ -56,10 +56,10 @@ async fn first_file_by_name_is_always_the_default() {
     bench.network("20.conflist", "b");
     bench.remove("10.conflist");
     becomes(&plugin, Some("b")).await;
-    // A rename, as those do who write beside and move.
+    // A rename, as in an atomic write.
     fs::rename(bench.conf_dir().join("30.conflist"), bench.conf_dir().join("05.conflist")).unwrap();
     becomes(&plugin, Some("c")).await;
-    // A change of a file in place.
+    // An in-place change.
     bench.network("05.conflist", "d");
     becomes(&plugin, Some("d")).await;
     bench.remove("05.conflist");
@@ -85,7 +85,7 @@ async fn chosen_default_network_comes_goes_and_comes_again() {
 }
 
 #[tokio::test]
-async fn directory_that_is_deleted_and_made_again_is_followed() {
+async fn recreated_directory_is_watched() {
     let bench = Bench::new();
     bench.network("10.conflist", "a");
     let plugin = bench.start().await;
@@ -97,7 +97,7 @@ async fn directory_that_is_deleted_and_made_again_is_followed() {
         let name = format!("n{round}");
         bench.network("10.conflist", &name);
         becomes(&plugin, Some(&name)).await;
-        // And is followed from then on.
+        // The new directory is watched too.
         bench.network("05.conflist", "first");
         becomes(&plugin, Some("first")).await;
         bench.remove("05.conflist");
@@ -124,12 +124,12 @@ async fn directory_whose_parents_do_not_exist_yet_is_found() {
     let bench = Bench::new();
     let conf_dir = bench.path("etc/cni/net.d");
     let plugin = bench.start_with(Options::new(&conf_dir, vec![bench.bin_dir()])).await;
-    assert!(!conf_dir.exists(), "nothing was made for it");
+    assert!(!conf_dir.exists(), "the directory must not be created");
     fs::create_dir_all(&conf_dir).unwrap();
     let list = json!({"cniVersion": "1.0.0", "name": "blue", "plugins": [{"type": "main"}]});
     fs::write(conf_dir.join("1.conflist"), list.to_string()).unwrap();
     becomes(&plugin, Some("blue")).await;
-    // All of it goes at once, and comes back.
+    // An ancestor directory is renamed, and then renamed back.
     fs::rename(bench.path("etc"), bench.path("gone")).unwrap();
     becomes(&plugin, None).await;
     fs::rename(bench.path("gone"), bench.path("etc")).unwrap();
@@ -137,7 +137,7 @@ async fn directory_whose_parents_do_not_exist_yet_is_found() {
 }
 
 #[tokio::test]
-async fn link_that_is_turned_to_another_directory_is_followed() {
+async fn retargeted_symlink_is_watched() {
     let bench = Bench::new();
     let list = |name: &str| {
         json!({"cniVersion": "1.0.0", "name": name, "plugins": [{"type": "main"}]}).to_string()
@@ -153,7 +153,7 @@ async fn link_that_is_turned_to_another_directory_is_followed() {
     std::os::unix::fs::symlink("two", bench.path("next")).unwrap();
     fs::rename(bench.path("next"), bench.conf_dir()).unwrap();
     becomes(&plugin, Some("two")).await;
-    // It is the new one that is watched now.
+    // The link's new target is watched.
     fs::write(bench.path("two/0.conflist"), list("three")).unwrap();
     becomes(&plugin, Some("three")).await;
 }
@@ -191,7 +191,7 @@ async fn shutdown_ends_the_watch_and_refuses_new_work() {
 }
 
 #[test]
-fn directories_are_followed_when_the_runtime_of_the_start_has_ended() {
+fn watch_outlives_the_initial_tokio_runtime() {
     let bench = Bench::new();
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_cni-test-plugin"), bench.bin_dir().join("noop"))
         .unwrap();
@@ -200,6 +200,6 @@ fn directories_are_followed_when_the_runtime_of_the_start_has_ended() {
     let plugin = runtime().block_on(start).unwrap();
     let list = json!({"cniVersion": "1.0.0", "name": "blue", "plugins": [{"type": "noop"}]});
     bench.file("1.conflist", &list.to_string());
-    // The plugin is a process, and asked by the thread that follows the directories.
+    // The watcher thread runs the plugin as a process.
     runtime().block_on(becomes(&plugin, Some("blue")));
 }

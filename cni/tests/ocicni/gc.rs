@@ -28,7 +28,7 @@ fn on(networks: &[&str], sandbox: &Sandbox, name: &str) -> PodNetwork {
 async fn pods_that_are_not_valid_are_detached_from_the_default_network() {
     let bench = Bench::new();
     bench.network("1.conflist", "blue");
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     let (kept, stale) = (pod(&sandbox, "kept"), pod(&sandbox, "stale"));
     plugin.set_up_pod_networks(&kept).await.unwrap();
@@ -43,12 +43,12 @@ async fn pods_that_are_not_valid_are_detached_from_the_default_network() {
 }
 
 #[tokio::test]
-async fn every_network_is_told_its_own_valid_attachments() {
+async fn every_network_gets_its_own_valid_attachments() {
     let bench = Bench::new();
     for name in ["blue", "green", "red"] {
         bench.network(&format!("{name}.conflist"), name);
     }
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     let web = on(&["red", "blue"], &sandbox, "web");
     let db = on(&["red"], &sandbox, "db");
@@ -63,10 +63,10 @@ async fn every_network_is_told_its_own_valid_attachments() {
 }
 
 #[tokio::test]
-async fn valid_pod_keeps_the_network_it_was_made_with_when_the_default_is_another() {
+async fn valid_pod_keeps_its_network_when_the_default_changes() {
     let bench = Bench::new();
     bench.network("5.conflist", "blue");
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     let web = pod(&sandbox, "web");
     plugin.set_up_pod_networks(&web).await.unwrap();
@@ -80,11 +80,11 @@ async fn valid_pod_keeps_the_network_it_was_made_with_when_the_default_is_anothe
 }
 
 #[tokio::test]
-async fn networks_of_others_in_the_same_cache_are_left_alone() {
+async fn unconfigured_networks_in_the_cache_are_left_alone() {
     let bench = Bench::new();
     bench.network("1.conflist", "blue");
     bench.network("2.conflist", "of-others");
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     plugin.set_up_pod_networks(&on(&["of-others"], &sandbox, "web")).await.unwrap();
     bench.remove("2.conflist");
@@ -94,10 +94,10 @@ async fn networks_of_others_in_the_same_cache_are_left_alone() {
 }
 
 #[tokio::test]
-async fn stale_pod_is_detached_by_the_configuration_it_was_made_with() {
+async fn stale_pod_is_detached_with_its_cached_configuration() {
     let bench = Bench::new();
     bench.network("1.conflist", "blue");
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     plugin.set_up_pod_networks(&pod(&sandbox, "stale")).await.unwrap();
     let changed = json!({"cniVersion": "1.1.0", "name": "blue", "plugins": [{"type": "meta"}]});
@@ -114,7 +114,7 @@ async fn failures_are_collected_and_every_network_is_tried() {
     let bench = Bench::new();
     bench.network("1.conflist", "blue");
     bench.network("2.conflist", "red");
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     bench.fake.refuse("GC blue", Code::TRY_AGAIN_LATER);
     let error = plugin.gc(&[]).await.unwrap_err();
     assert!(matches!(&error, Error::Gc(failed) if failed.len() == 1), "{error}");

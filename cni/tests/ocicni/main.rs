@@ -1,8 +1,6 @@
-//! The pod layer, on network namespaces made by the tests, with an exec that answers for the
-//! plugins, or with the test plugin as a process.
+//! Tests the pod layer on temporary network namespaces, with a fake exec or the test plugin.
 //!
-//! Claims follow the list of what the tests of ocicni check, in our own words, and what its
-//! users learnt. Needs root.
+//! The cases follow the tests of Go's ocicni and the problems that its users found. Needs root.
 
 mod bench;
 mod cached;

@@ -1,4 +1,4 @@
-//! Which networks a directory configures, and which is the default.
+//! Loading networks from a directory, and choosing the default network.
 
 use cni::Error;
 use cni::ocicni::{
@@ -11,7 +11,7 @@ use crate::bench::{Bench, pod};
 use crate::sandbox::Sandbox;
 
 #[test]
-fn constants_are_those_runtimes_know() {
+fn constants_have_the_standard_values() {
     let constants = [
         DEFAULT_INTERFACE_NAME,
         CNI_PLUGIN_NAME,
@@ -20,8 +20,8 @@ fn constants_are_those_runtimes_know() {
         VENDOR_CNI_DIR_TEMPLATE,
     ];
     assert_eq!(constants, ["eth0", "cni", "/etc/cni/net.d", "/opt/cni/bin", "%s/opt/%s/bin"]);
-    let unsaid = format!("{:?}", Options::new("", Vec::new()));
-    assert!(unsaid.contains(DEFAULT_NET_DIR) && unsaid.contains(DEFAULT_CNI_DIR), "{unsaid}");
+    let defaults = format!("{:?}", Options::new("", Vec::new()));
+    assert!(defaults.contains(DEFAULT_NET_DIR) && defaults.contains(DEFAULT_CNI_DIR), "{defaults}");
 }
 
 #[tokio::test]
@@ -29,7 +29,7 @@ async fn existing_configuration_is_the_default_network() {
     let bench = Bench::new();
     bench.network("5-blue.conflist", "blue");
     bench.network("9-red.conflist", "red");
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     assert_eq!(plugin.name(), "cni");
     assert_eq!(plugin.get_default_network_name().as_deref(), Some("blue"));
     plugin.status().await.unwrap();
@@ -45,7 +45,7 @@ async fn chosen_default_network_is_not_the_first() {
     assert_eq!(plugin.get_default_network_name().as_deref(), Some("red"));
     plugin.status().await.unwrap();
 
-    // One that is not configured is not replaced by another.
+    // A chosen network that is not configured has no fallback.
     let options = bench.options().watch(Watch::Off).default_network("green");
     let plugin = bench.start_with(options).await;
     assert_eq!(plugin.get_default_network_name().as_deref(), Some("green"));
@@ -66,7 +66,7 @@ async fn directory_that_is_empty_or_missing_is_no_error_and_no_network() {
 }
 
 #[tokio::test]
-async fn unusable_files_are_passed_over_and_named_by_the_status() {
+async fn unusable_files_are_skipped_and_listed_in_the_status() {
     let bench = Bench::new();
     bench.file("1-broken.conflist", "{");
     bench.file("2-nobody.conf", &json!({"name": "x", "type": "nobody"}).to_string());
@@ -77,7 +77,7 @@ async fn unusable_files_are_passed_over_and_named_by_the_status() {
     bench.file("4-notes.txt", "not a configuration");
     nix::unistd::mkfifo(&bench.conf_dir().join("0-pipe.conf"), nix::sys::stat::Mode::S_IRWXU)
         .unwrap();
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let text = plugin.status().await.unwrap_err().to_string();
     for part in [
         "0-pipe.conf: not a file",
@@ -94,7 +94,7 @@ async fn unusable_files_are_passed_over_and_named_by_the_status() {
 }
 
 #[tokio::test]
-async fn all_three_endings_count_and_the_first_of_a_name_wins() {
+async fn all_three_extensions_are_loaded_and_the_first_duplicate_wins() {
     let bench = Bench::new();
     let single = |name: &str, mtu: u32| {
         json!({"name": name, "type": "main", "cniVersion": "1.0.0", "mtu": mtu}).to_string()
@@ -103,7 +103,7 @@ async fn all_three_endings_count_and_the_first_of_a_name_wins() {
     bench.file("2.conf", &single("blue", 2));
     bench.file("3.conf", &single("red", 3));
     bench.network("4.conflist", "green");
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     let mut pod = pod(&sandbox, "web");
     pod.networks = ["blue", "red", "green"].map(NetAttachment::to).into();
@@ -116,7 +116,7 @@ async fn all_three_endings_count_and_the_first_of_a_name_wins() {
 async fn network_without_a_name_has_that_of_its_file() {
     let bench = Bench::new();
     bench.file("7-it.conf", &json!({"type": "main", "cniVersion": "1.0.0"}).to_string());
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     assert_eq!(plugin.get_default_network_name().as_deref(), Some("7-it.conf"));
     let sandbox = Sandbox::new();
     let pod = pod(&sandbox, "web");
@@ -134,7 +134,7 @@ async fn plugins_are_also_looked_for_in_the_directory_of_their_vendor() {
         "1.conf",
         &json!({"name": "blue", "type": "acme", "cniVersion": "1.0.0"}).to_string(),
     );
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     assert!(plugin.status().await.is_err());
     let vendor = cni::ocicni::vendor_cni_dir(&bench.path("vendors"), "acme");
     std::fs::create_dir_all(&vendor).unwrap();

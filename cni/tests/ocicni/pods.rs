@@ -13,11 +13,11 @@ fn attachment(name: &str, if_name: &str) -> NetAttachment {
 }
 
 #[tokio::test]
-async fn pod_goes_on_the_default_network_and_off_it() {
+async fn pod_is_attached_to_and_detached_from_the_default_network() {
     let bench = Bench::new();
     bench.network("1.conflist", "blue");
     bench.network("2.conflist", "red");
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     plugin.set_up_pod(sandbox.name(), "ns", "web", "id-web").await.unwrap();
     assert!(bench.cache_file("blue", "id-web", "eth0").is_file());
@@ -41,7 +41,7 @@ async fn pod_goes_on_the_default_network_and_off_it() {
 async fn loopback_is_brought_up_without_a_plugin() {
     let bench = Bench::new();
     bench.network("1.conflist", "blue");
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     assert!(!sandbox.ip("-br link show lo").contains("LOOPBACK,UP"));
     plugin.set_up_pod(sandbox.name(), "ns", "web", "id").await.unwrap();
@@ -52,14 +52,14 @@ async fn loopback_is_brought_up_without_a_plugin() {
 }
 
 #[tokio::test]
-async fn pod_goes_on_several_networks_by_chosen_and_by_free_names() {
+async fn pod_joins_several_networks_with_explicit_and_automatic_names() {
     let bench = Bench::new();
     for name in ["blue", "red", "green"] {
         bench.network(&format!("{name}.conflist"), name);
         let address = format!("10.{}.0.2/24", name.len());
         bench.fake.answer(&format!("ADD {name}"), json!({"ips": [{"address": address}]}));
     }
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     let mut pod = pod(&sandbox, "web");
     pod.networks = vec![attachment("red", ""), attachment("blue", "san0"), attachment("green", "")];
@@ -86,7 +86,7 @@ async fn pod_goes_on_several_networks_by_chosen_and_by_free_names() {
 async fn pod_may_be_twice_on_one_network() {
     let bench = Bench::new();
     bench.network("1.conflist", "blue");
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     let mut pod = pod(&sandbox, "web");
     pod.networks = vec![attachment("blue", ""), attachment("blue", "")];
@@ -105,7 +105,7 @@ async fn results_come_in_the_version_of_each_configuration() {
     bench.network_of("1.conflist", "old", "0.3.1");
     bench.network_of("2.conflist", "new", "1.1.0");
     bench.fake.answer("ADD old", json!({"ips": [{"version": "4", "address": "10.1.0.2/24"}]}));
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     let mut pod = pod(&sandbox, "web");
     pod.networks = vec![attachment("old", ""), attachment("new", "")];
@@ -113,15 +113,15 @@ async fn results_come_in_the_version_of_each_configuration() {
     assert_eq!([made[0].result.version(), made[1].result.version()], ["0.3.1", "1.1.0"]);
     plugin.tear_down_pod_networks(&pod).await.unwrap();
     let dels: Vec<_> = bench.fake.seen().into_iter().filter(|s| s.command == "DEL").collect();
-    // Before 0.4.0 plugins get no result of ADD.
+    // Before 0.4.0, DEL does not receive the result of ADD.
     assert!(dels[0].stdin.get("prevResult").is_some());
     assert!(dels[1].stdin.get("prevResult").is_none());
 }
 
 #[tokio::test]
-async fn network_written_this_moment_is_looked_for_on_disk() {
+async fn unknown_network_is_looked_up_on_disk() {
     let bench = Bench::new();
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     bench.network("1.conflist", "blue");
     let mut pod = pod(&sandbox, "web");
@@ -133,9 +133,9 @@ async fn network_written_this_moment_is_looked_for_on_disk() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_is_refused_before_any_plugin_runs() {
+async fn invalid_requests_are_rejected_before_any_plugin_runs() {
     let bench = Bench::new();
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     let mut asked = pod(&sandbox, "web");
     let error = plugin.set_up_pod_networks(&asked).await.unwrap_err();
@@ -164,10 +164,10 @@ async fn what_cannot_be_is_refused_before_any_plugin_runs() {
 }
 
 #[tokio::test]
-async fn interface_that_is_there_already_is_nobodys_to_undo() {
+async fn existing_interface_fails_without_rollback() {
     let bench = Bench::new();
     bench.network("1.conflist", "blue");
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     interface(&sandbox, "eth0", &[]);
     let pod = pod(&sandbox, "web");

@@ -1,4 +1,4 @@
-//! The pod layer over plugins that are processes, with and without a runtime.
+//! The pod layer with real plugin processes, through the async and blocking APIs.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -22,7 +22,7 @@ fn with_processes() -> Bench {
     bench
 }
 
-/// A network of the plugin `noop`, which keeps a log.
+/// Configures a network with the plugin `noop`, and returns the path of its command log.
 fn network(bench: &Bench, file: &str, name: &str) -> PathBuf {
     let debug = bench.path(&format!("{name}.debug"));
     let result = json!({"cniVersion": "1.0.0", "ips": [{"address": "10.7.0.2/24"}]});
@@ -43,11 +43,11 @@ fn commands(log: &PathBuf) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn pod_goes_on_and_off_a_network_of_processes() {
+async fn pod_is_set_up_and_torn_down_by_plugin_processes() {
     let bench = with_processes();
     let plugin = Ocicni::new(bench.options(), None).await.unwrap();
     let log = network(&bench, "1.conflist", "blue");
-    until("it is noticed", async || plugin.status().await.is_ok()).await;
+    until("the network is detected", async || plugin.status().await.is_ok()).await;
     let sandbox = Sandbox::new();
     plugin.set_up_pod(sandbox.name(), "ns", "web", "id").await.unwrap();
     plugin.tear_down_pod(sandbox.name(), "ns", "web", "id").await.unwrap();
@@ -56,10 +56,10 @@ async fn pod_goes_on_and_off_a_network_of_processes() {
 }
 
 #[tokio::test]
-async fn dropped_call_ends_its_plugin_and_undoes_what_was_done() {
+async fn dropped_call_kills_its_plugin_and_rolls_back() {
     let bench = with_processes();
     let log = network(&bench, "1.conflist", "blue");
-    // Its plugin answers to VERSION, and later to nothing.
+    // The second network's plugin responds to VERSION now, and hangs later.
     let exec =
         cni::invoke::RawExec { timeout: Some(Duration::from_millis(300)), ..Default::default() };
     let stuck = json!({"cniVersion": "1.0.0", "name": "stuck", "plugins": [{"type": "turn"}]});
@@ -70,7 +70,7 @@ async fn dropped_call_ends_its_plugin_and_undoes_what_was_done() {
     let sandbox = Sandbox::new();
     let mut pod = PodNetwork::new(sandbox.path(), "ns", "web", "id");
     pod.networks = ["blue", "stuck"].map(NetAttachment::to).into();
-    // From now on it sleeps, until the exec has enough of it.
+    // From now on the plugin sleeps until the exec's timeout.
     fs::remove_file(bench.bin_dir().join("turn")).unwrap();
     let script = bench.bin_dir().join("turn");
     fs::write(&script, "#!/bin/sh\nexec sleep 60\n").unwrap();
@@ -85,12 +85,12 @@ async fn dropped_call_ends_its_plugin_and_undoes_what_was_done() {
         })
         .await;
     }
-    until("it is undone", async || !bench.cache_file("blue", "id", "eth0").exists()).await;
+    until("the rollback is complete", async || !bench.cache_file("blue", "id", "eth0").exists()).await;
     assert_eq!(commands(&log), ["ADD", "DEL"]);
 }
 
 #[test]
-fn all_works_without_a_runtime() {
+fn blocking_api_works_without_a_runtime() {
     use blocking::CniPlugin as _;
 
     let bench = with_processes();
@@ -104,13 +104,13 @@ fn all_works_without_a_runtime() {
     let status = plugin.get_container_network_status(sandbox.name(), "ns", "web", "id").unwrap();
     assert_eq!(status.ip.to_string(), "10.7.0.2");
     let web = PodNetwork::new(sandbox.path(), "ns", "web", "id");
-    // CHECK of this plugin wants no result, so that its answer is of no matter.
+    // The plugin's output is ignored, because CHECK returns no result.
     assert_eq!(plugin.get_pod_network_status(&web).unwrap().len(), 1);
     plugin.gc(std::slice::from_ref(&web)).unwrap();
     plugin.tear_down_pod(sandbox.name(), "ns", "web", "id").unwrap();
     assert_eq!(commands(&log), ["ADD", "CHECK", "DEL"]);
 
-    // The directory is followed by a thread.
+    // A thread watches the directory.
     bench.remove("1.conflist");
     let began = std::time::Instant::now();
     while plugin.get_default_network_name().is_some() {

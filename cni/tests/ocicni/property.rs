@@ -1,4 +1,4 @@
-//! Whatever stands in the directory of configurations, the others in it are served.
+//! Arbitrary files in the configuration directory do not affect valid networks.
 
 use cni::ocicni::{CniPlugin, Ocicni};
 use proptest::prelude::*;
@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::bench::Bench;
 
-/// Texts that are nearly configurations.
+/// Corrupted configurations and arbitrary bytes.
 fn text() -> impl Strategy<Value = Vec<u8>> {
     let whole = json!({
         "cniVersion": "1.1.0", "cniVersions": ["1.0.0"], "name": "x", "disableGC": "true",
@@ -31,7 +31,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn files_of_any_content_do_not_keep_others_from_being_served(
+    fn arbitrary_files_do_not_affect_valid_networks(
         list in text(), conf in text(), name in "[a-zA-Z0-9 _%\u{e9}-]{1,20}",
     ) {
         let bench = Bench::new();

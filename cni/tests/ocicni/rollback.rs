@@ -11,7 +11,7 @@ async fn for_three(bench: &Bench) -> (Ocicni, Sandbox, PodNetwork) {
     for name in ["a", "b", "c"] {
         bench.network(&format!("{name}.conflist"), name);
     }
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     let mut pod = pod(&sandbox, "web");
     pod.networks = ["a", "b", "c"].map(NetAttachment::to).into();
@@ -24,7 +24,7 @@ fn nothing_is_cached(bench: &Bench) {
 }
 
 #[tokio::test]
-async fn failure_is_undone_in_reverse_order_the_failed_network_first() {
+async fn rollback_runs_in_reverse_from_the_failed_network() {
     let bench = Bench::new();
     let (plugin, _sandbox, pod) = for_three(&bench).await;
     bench.fake.refuse("ADD c", Code::TRY_AGAIN_LATER);
@@ -37,13 +37,13 @@ async fn failure_is_undone_in_reverse_order_the_failed_network_first() {
         ["ADD a eth0", "ADD b eth1", "ADD c eth2", "DEL c eth2", "DEL b eth1", "DEL a eth0"]
     );
     nothing_is_cached(&bench);
-    // And the pod can be tried again.
+    // The setup can be retried.
     bench.fake.allow("ADD c");
     assert_eq!(plugin.set_up_pod_networks(&pod).await.unwrap().len(), 3);
 }
 
 #[tokio::test]
-async fn what_cannot_be_undone_is_told_and_the_rest_is_undone() {
+async fn rollback_reports_errors_and_continues() {
     let bench = Bench::new();
     let (plugin, sandbox, pod) = for_three(&bench).await;
     bench.fake.refuse("ADD c", Code::TRY_AGAIN_LATER);
@@ -53,7 +53,7 @@ async fn what_cannot_be_undone_is_told_and_the_rest_is_undone() {
     assert!(text.contains("no ADD c") && text.contains("no DEL b"), "{text}");
     assert!(matches!(error, Error::SetUpPod { undo, .. } if undo.len() == 1));
     assert_eq!(bench.fake.briefs()[3..], ["DEL c eth2", "DEL b eth1", "DEL a eth0"]);
-    // The cache remembers what is left, so that teardown can do it.
+    // The remaining attachment stays in the cache, so teardown deletes it.
     bench.fake.allow("DEL b");
     bench.fake.forget();
     plugin.tear_down_pod(sandbox.name(), "ns", "web", "id-web").await.unwrap();
@@ -62,7 +62,7 @@ async fn what_cannot_be_undone_is_told_and_the_rest_is_undone() {
 }
 
 #[tokio::test]
-async fn dropped_call_is_undone_before_the_pod_is_worked_on_again() {
+async fn dropped_call_is_rolled_back_before_the_next_call() {
     let bench = Bench::new();
     let (plugin, _sandbox, pod) = for_three(&bench).await;
     let gate = bench.fake.gate("ADD b");
@@ -75,7 +75,7 @@ async fn dropped_call_is_undone_before_the_pod_is_worked_on_again() {
         })
         .await;
     }
-    // Whoever comes next waits until that is undone.
+    // The next call waits for the rollback.
     gate.add_permits(1);
     plugin.set_up_pod_networks(&pod).await.unwrap();
     assert_eq!(
@@ -84,7 +84,7 @@ async fn dropped_call_is_undone_before_the_pod_is_worked_on_again() {
             "ADD a eth0",
             "ADD b eth1",
             "DEL b eth1",
-            "DEL a eth0", // the dropped one
+            "DEL a eth0", // end of the dropped call
             "ADD a eth0",
             "ADD b eth1",
             "ADD c eth2",
@@ -92,14 +92,14 @@ async fn dropped_call_is_undone_before_the_pod_is_worked_on_again() {
     );
 }
 
-/// Lets a future go on for a moment.
+/// Polls a future for a few milliseconds.
 async fn futures_step<T>(future: &mut (impl Future<Output = T> + Unpin)) -> Option<T> {
     let moment = std::time::Duration::from_millis(5);
     tokio::time::timeout(moment, future).await.ok()
 }
 
 #[tokio::test]
-async fn call_dropped_while_undoing_is_undone_to_the_end() {
+async fn rollback_completes_when_the_call_is_dropped() {
     let bench = Bench::new();
     let (plugin, _sandbox, pod) = for_three(&bench).await;
     bench.fake.refuse("ADD c", Code::TRY_AGAIN_LATER);
@@ -107,18 +107,18 @@ async fn call_dropped_while_undoing_is_undone_to_the_end() {
     {
         let call = plugin.set_up_pod_networks(&pod);
         tokio::pin!(call);
-        until("the undoing is half done", async || {
+        until("the rollback is half done", async || {
             let _pending = futures_step(&mut call).await;
             bench.fake.briefs().last().is_some_and(|last| last == "DEL b eth1")
         })
         .await;
     }
     gate.add_permits(2);
-    until("all is undone", async || {
+    until("the rollback is complete", async || {
         bench.fake.briefs().last().is_some_and(|last| last == "DEL a eth0")
     })
     .await;
-    let _turn = plugin.tear_down_pod_networks(&pod).await;
+    let _after_rollback = plugin.tear_down_pod_networks(&pod).await;
     nothing_is_cached(&bench);
 }
 
@@ -138,7 +138,7 @@ fn call_dropped_with_its_runtime_ends_and_teardown_does_the_rest() {
     drop(runtime);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let plugin = bench.start_still().await;
+        let plugin = bench.start_unwatched().await;
         plugin.tear_down_pod(sandbox.name(), "ns", "web", "id-web").await.unwrap();
     });
     assert_eq!(bench.fake.briefs(), ["ADD a eth0", "ADD b eth1", "DEL a eth0"]);

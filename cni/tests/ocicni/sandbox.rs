@@ -1,4 +1,4 @@
-//! A network namespace that ends with its thread, and so with the test, however that ends.
+//! A network namespace that is held by a thread, so it is deleted even if the test fails.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,11 +19,11 @@ pub(crate) struct Sandbox {
 impl Sandbox {
     pub(crate) fn new() -> Self {
         let (jobs, waiting) = channel::<Job>();
-        let (told, path) = channel();
+        let (path_sender, path) = channel();
         let thread = std::thread::spawn(move || {
             unshare(CloneFlags::CLONE_NEWNET).expect("root");
             let path = format!("/proc/{}/task/{}/ns/net", std::process::id(), gettid());
-            told.send(PathBuf::from(path)).expect("somebody waits");
+            path_sender.send(PathBuf::from(path)).expect("the caller is waiting");
             while let Ok(job) = waiting.recv() {
                 job();
             }
@@ -40,7 +40,7 @@ impl Sandbox {
         self.path.to_str().expect("made of ASCII")
     }
 
-    /// Runs something inside.
+    /// Runs a closure in the namespace.
     pub(crate) fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let (done, result) = channel();
         let job = Box::new(move || drop(done.send(work())));
@@ -48,7 +48,7 @@ impl Sandbox {
         result.recv().expect("the work did not panic")
     }
 
-    /// Runs `ip` inside and gives what it prints.
+    /// Runs `ip` in the namespace and returns its output.
     pub(crate) fn ip(&self, arguments: &str) -> String {
         let arguments: Vec<String> = arguments.split(' ').map(str::to_owned).collect();
         let output = self.run(move || Command::new("ip").args(arguments).output());
@@ -62,7 +62,7 @@ impl Drop for Sandbox {
     fn drop(&mut self) {
         self.jobs.take();
         if let Some(thread) = self.thread.take() {
-            // One that panicked has failed the test already.
+            // A panic in the thread has already failed the test.
             let _panicked = thread.join();
         }
     }

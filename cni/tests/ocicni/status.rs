@@ -1,4 +1,4 @@
-//! What is told of pods and of the default network.
+//! The status of pods and of the default network.
 
 use cni::Error;
 use cni::ocicni::CniPlugin;
@@ -11,14 +11,14 @@ use crate::sandbox::Sandbox;
 #[tokio::test]
 async fn addresses_of_both_families_are_read_from_the_kernel() {
     let bench = Bench::new();
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     let status =
         async || plugin.get_container_network_status(sandbox.name(), "ns", "web", "id").await;
 
     let error = status().await.unwrap_err();
     assert!(matches!(error, Error::NoInterface { .. }), "{error}");
-    // An address for the link alone is none that others could use.
+    // Link-local addresses are ignored.
     interface(&sandbox, "eth0", &[]);
     let error = status().await.unwrap_err();
     assert!(matches!(error, Error::NoAddress { .. }), "{error}");
@@ -34,16 +34,16 @@ async fn addresses_of_both_families_are_read_from_the_kernel() {
         (seen.ip.to_string(), additional.join(" ")),
         ("10.9.0.7".into(), "10.9.1.7 fd00::7".into())
     );
-    // No plugin was asked, and another interface does not count.
+    // Other interfaces are ignored, and no plugin is called.
     interface(&sandbox, "eth1", &["10.8.0.1/24"]);
     assert_eq!(status().await.unwrap(), seen);
     assert!(bench.fake.seen().is_empty());
 }
 
 #[tokio::test]
-async fn address_of_a_link_with_a_peer_is_our_own() {
+async fn point_to_point_link_reports_the_local_address() {
     let bench = Bench::new();
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     interface(&sandbox, "eth0", &[]);
     sandbox.ip("addr add 10.9.0.7 peer 10.9.0.1/32 dev eth0");
@@ -54,7 +54,7 @@ async fn address_of_a_link_with_a_peer_is_our_own() {
 #[tokio::test]
 async fn namespace_that_is_gone_is_an_error() {
     let bench = Bench::new();
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     for path in ["", "/not/there", "/etc/hostname"] {
         let error = plugin.get_container_network_status(path, "ns", "web", "id").await.unwrap_err();
         assert!(matches!(error, Error::Namespace { .. }), "{path}: {error}");
@@ -62,10 +62,10 @@ async fn namespace_that_is_gone_is_an_error() {
 }
 
 #[tokio::test]
-async fn pod_is_checked_and_its_results_are_told() {
+async fn pod_status_runs_check_and_returns_the_results() {
     let bench = Bench::new();
     bench.network("1.conflist", "blue");
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     let web = pod(&sandbox, "web");
     let made = plugin.set_up_pod_networks(&web).await.unwrap();
@@ -77,18 +77,18 @@ async fn pod_is_checked_and_its_results_are_told() {
 }
 
 #[tokio::test]
-async fn kernel_stands_in_for_a_result_the_cache_has_lost() {
+async fn result_is_read_from_the_kernel_if_not_cached() {
     let bench = Bench::new();
     bench.network("1.conflist", "blue");
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     let web = pod(&sandbox, "web");
     plugin.set_up_pod_networks(&web).await.unwrap();
     std::fs::remove_dir_all(bench.path("cache")).unwrap();
     interface(&sandbox, "eth0", &["10.9.0.7/24"]);
     sandbox.ip("addr add fd00::7/64 dev eth0 nodad");
-    let told = plugin.get_pod_network_status(&web).await.unwrap();
-    assert_eq!((told.len(), told[0].attachment.if_name.as_str()), (1, "eth0"));
+    let statuses = plugin.get_pod_network_status(&web).await.unwrap();
+    assert_eq!((statuses.len(), statuses[0].attachment.if_name.as_str()), (1, "eth0"));
     let expected = json!({
         "cniVersion": "1.1.0",
         "interfaces": [
@@ -98,7 +98,7 @@ async fn kernel_stands_in_for_a_result_the_cache_has_lost() {
             {"interface": 0, "address": "10.9.0.7/24"}, {"interface": 0, "address": "fd00::7/64"}
         ],
     });
-    assert_eq!(serde_json::to_value(&told[0].result).unwrap(), expected);
+    assert_eq!(serde_json::to_value(&statuses[0].result).unwrap(), expected);
 }
 
 #[tokio::test]
@@ -106,7 +106,7 @@ async fn networks_from_before_check_are_not_checked() {
     let bench = Bench::new();
     bench.network_of("1.conflist", "blue", "0.3.1");
     bench.fake.answer("ADD blue", json!({"ips": [{"version": "4", "address": "10.1.0.2/24"}]}));
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     let web = pod(&sandbox, "web");
     let made = plugin.set_up_pod_networks(&web).await.unwrap();
@@ -115,10 +115,10 @@ async fn networks_from_before_check_are_not_checked() {
 }
 
 #[tokio::test]
-async fn loopback_that_is_down_or_has_strange_addresses_is_told() {
+async fn loopback_that_is_down_or_has_other_addresses_is_an_error() {
     let bench = Bench::new();
     bench.network("1.conflist", "blue");
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     let sandbox = Sandbox::new();
     let web = pod(&sandbox, "web");
     plugin.set_up_pod_networks(&web).await.unwrap();
@@ -132,18 +132,18 @@ async fn loopback_that_is_down_or_has_strange_addresses_is_told() {
 }
 
 #[tokio::test]
-async fn plugins_of_the_default_network_tell_whether_they_are_ready() {
+async fn status_queries_the_plugins_of_the_default_network() {
     let bench = Bench::new();
     bench.network("1.conflist", "blue");
     bench.network("2.conflist", "red");
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     plugin.status().await.unwrap();
     assert_eq!(bench.fake.briefs(), ["STATUS blue"]);
     for code in [Code::PLUGIN_NOT_AVAILABLE, Code::LIMITED_CONNECTIVITY] {
         bench.fake.refuse("STATUS blue", code);
         assert_eq!(plugin.status().await.unwrap_err().code(), Some(code));
     }
-    // It does not wait for what is being done.
+    // `status` does not wait for running calls.
     let gate = bench.fake.gate("ADD blue");
     let sandbox = Sandbox::new();
     let web = pod(&sandbox, "web");
@@ -153,7 +153,7 @@ async fn plugins_of_the_default_network_tell_whether_they_are_ready() {
         biased;
         _ = &mut set_up => panic!("it waits for the gate"),
         status = async {
-            crate::bench::until("at work", async || {
+            crate::bench::until("ADD is running", async || {
                 bench.fake.briefs().contains(&"ADD blue eth0".to_owned())
             }).await;
             plugin.status().await
@@ -164,10 +164,10 @@ async fn plugins_of_the_default_network_tell_whether_they_are_ready() {
 }
 
 #[tokio::test]
-async fn status_of_networks_before_1_1_0_asks_nobody() {
+async fn status_before_1_1_0_runs_no_plugin() {
     let bench = Bench::new();
     bench.network_of("1.conflist", "blue", "1.0.0");
-    let plugin = bench.start_still().await;
+    let plugin = bench.start_unwatched().await;
     plugin.status().await.unwrap();
     assert!(bench.fake.seen().is_empty());
 }

@@ -1,4 +1,4 @@
-//! A host, a way to it from elsewhere, and pods.
+//! Test fixture: a host, an external client, and pods.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -16,11 +16,11 @@ use tempfile::TempDir;
 
 use crate::sandbox::Sandbox;
 
-/// Where packages put the plugins: Debian's, and those of others.
+/// The plugin directories of Debian's package and of other packages.
 const BIN_DIRS: [&str; 2] = ["/usr/lib/cni", "/opt/cni/bin"];
 
-/// How long a connection may take that is to succeed.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for a connection that is expected to succeed.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The addresses of the host and of a client on one link.
 pub(crate) const HOST: &str = "192.0.2.1";
@@ -47,11 +47,11 @@ impl Bench {
         Self { dir, host, cni: Arc::new(cni) }
     }
 
-    /// A machine beside the host.
+    /// Creates an external client with a link to the host.
     pub(crate) fn client(&self) -> Sandbox {
         let client = Sandbox::new();
         client.ip("link set lo up");
-        // A namespace is named by a file that a process of the other one can open.
+        // `ip` identifies the client's namespace by the id of its thread.
         self.host.ip(&format!("link add wan type veth peer name eth0 netns {}", tid(&client)));
         self.host.ip(&format!("addr add {HOST}/24 dev wan"));
         self.host.ip("link set wan up");
@@ -60,7 +60,7 @@ impl Bench {
         client
     }
 
-    /// The plugins that make an attachment: a bridge, addresses of one subnet or two.
+    /// The configuration of the `bridge` plugin, with `host-local` addresses from `subnets`.
     pub(crate) fn bridge(&self, subnets: &[&str]) -> Value {
         let ranges: Vec<Value> = subnets.iter().map(|subnet| json!([{"subnet": subnet}])).collect();
         json!({
@@ -75,8 +75,9 @@ impl Bench {
 
     /// A network of these plugins.
     ///
-    /// One with `portmap` is not checked: that of version 1.1.1 fails CHECK of a pod with one
-    /// address of each family or none, for it looks for the rules of one family in the other.
+    /// CHECK is disabled for lists with `portmap`. Version 1.1.1 of that plugin fails CHECK for a
+    /// pod with one address of each family or none, because it looks for one family's rules in the
+    /// other family.
     pub(crate) fn list(&self, name: &str, plugins: &[Value]) -> NetworkConfigList {
         let is_mapped = plugins.iter().any(|plugin| plugin["type"] == "portmap");
         let list = json!({
@@ -108,18 +109,18 @@ impl Bench {
         self.call(list, rt, CniConfig::del_network_list).expect("DEL succeeds");
     }
 
-    /// Waits until addresses of IPv6 are found to be nobody else's: until then the kernel takes
-    /// another one as the source of a connection.
+    /// Waits for IPv6 duplicate address detection. Until it completes, the kernel selects another
+    /// source address.
     pub(crate) fn settle(&self) {
         let began = Instant::now();
         while self.host.ip("-6 addr show").contains("tentative") {
-            assert!(began.elapsed() < PATIENCE, "addresses stay tentative");
+            assert!(began.elapsed() < TIMEOUT, "addresses stay tentative");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
-    /// The addresses that are handed out on a network.
-    pub(crate) fn handed_out(&self, network: &str) -> Vec<String> {
+    /// The allocated addresses of a network.
+    pub(crate) fn allocated(&self, network: &str) -> Vec<String> {
         let entries = std::fs::read_dir(self.dir.path().join("addresses").join(network));
         let names = entries.into_iter().flatten().flatten().map(|entry| entry.file_name());
         let mut names: Vec<String> =
@@ -129,7 +130,7 @@ impl Bench {
         names
     }
 
-    /// What a program prints on the host.
+    /// Runs a command on the host and returns its output.
     pub(crate) fn print(&self, command: &str) -> String {
         let words: Vec<String> = command.split(' ').map(str::to_owned).collect();
         let output = self.host.run(move || Command::new(&words[0]).args(&words[1..]).output());
@@ -139,7 +140,7 @@ impl Bench {
     }
 }
 
-/// What `ip` takes for a namespace: the thread that lives in it.
+/// The id of the sandbox's thread, which `ip` accepts as a namespace.
 fn tid(sandbox: &Sandbox) -> String {
     let path = sandbox.name();
     path.split('/').nth(4).expect("/proc/PID/task/TID/ns/net").to_owned()
@@ -149,30 +150,30 @@ pub(crate) fn pod(sandbox: &Sandbox, id: &str) -> RuntimeConf {
     RuntimeConf::new(id, sandbox.name(), "eth0")
 }
 
-/// The addresses of a result that are the pod's.
+/// The pod's addresses in a result.
 pub(crate) fn addresses(result: &CniResult) -> Vec<IpAddr> {
     let result: v100::Result = result.to_current().expect("it converts");
     result.ips.iter().map(|ip| ip.address.ip()).collect()
 }
 
-/// Answers every connection to a port in a namespace with a word and the caller's address.
-pub(crate) fn serve(sandbox: &Sandbox, address: &str, word: &'static str) {
+/// Listens in a namespace, and responds to each connection with `name` and the client's address.
+pub(crate) fn serve(sandbox: &Sandbox, address: &str, name: &'static str) {
     let address = address.to_owned();
     let listener = sandbox.run(move || TcpListener::bind(address).expect("the port is free"));
-    // It ends with the process; nothing waits for it.
+    // The thread is detached and exits with the process.
     std::thread::spawn(move || {
         while let Ok((mut connection, from)) = listener.accept() {
-            let _gone = write!(connection, "{word} to {}", from.ip());
+            let _gone = write!(connection, "{name} to {}", from.ip());
         }
     });
 }
 
-/// What a connection from a namespace is answered with.
+/// Connects from a namespace and returns the response.
 pub(crate) fn ask(sandbox: &Sandbox, address: impl Into<SocketAddr>) -> String {
     let address = address.into();
     sandbox.run(move || {
-        let mut connection = TcpStream::connect_timeout(&address, PATIENCE).expect("it answers");
-        connection.set_read_timeout(Some(PATIENCE)).expect("a time");
+        let mut connection = TcpStream::connect_timeout(&address, TIMEOUT).expect("it answers");
+        connection.set_read_timeout(Some(TIMEOUT)).expect("a time");
         let mut text = String::new();
         connection.read_to_string(&mut text).expect("text");
         text
@@ -182,6 +183,6 @@ pub(crate) fn ask(sandbox: &Sandbox, address: impl Into<SocketAddr>) -> String {
 /// Whether a connection from a namespace is refused.
 pub(crate) fn is_refused(sandbox: &Sandbox, address: impl Into<SocketAddr>) -> bool {
     let address = address.into();
-    let refused = sandbox.run(move || TcpStream::connect_timeout(&address, PATIENCE).err());
+    let refused = sandbox.run(move || TcpStream::connect_timeout(&address, TIMEOUT).err());
     refused.is_some_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
 }

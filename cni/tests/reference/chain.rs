@@ -1,4 +1,4 @@
-//! The plugins one by one, and what they hand each other.
+//! Individual reference plugins, and the results passed along a chain.
 
 use cni::libcni::RuntimeConf;
 use cni::libcni::blocking::{Cni, CniConfig};
@@ -28,7 +28,7 @@ fn loopback_is_brought_up() {
 }
 
 #[test]
-fn addresses_are_handed_out_in_order_and_come_back() {
+fn addresses_are_allocated_in_order_and_released() {
     let bench = Bench::new();
     let list = bench.list("order", &[bench.bridge(&["10.84.0.0/29"])]);
     let sandboxes: Vec<Sandbox> = (0..5).map(|_| Sandbox::new()).collect();
@@ -38,8 +38,8 @@ fn addresses_are_handed_out_in_order_and_come_back() {
         pods.iter().map(|pod| addresses(&bench.add(&list, pod))[0].to_string()).collect();
     given.sort();
     assert_eq!(given, ["10.84.0.2", "10.84.0.3", "10.84.0.4", "10.84.0.5", "10.84.0.6"]);
-    assert_eq!(bench.handed_out("order"), given);
-    // There is no address left, and the failure leaves nothing.
+    assert_eq!(bench.allocated("order"), given);
+    // The pool is exhausted, and the failed ADD leaves no interface.
     let last = Sandbox::new();
     let error = bench.call(&list, &pod(&last, "p5"), CniConfig::add_or_rollback).unwrap_err();
     assert!(error.to_string().contains("no IP addresses available"), "{error}");
@@ -47,10 +47,10 @@ fn addresses_are_handed_out_in_order_and_come_back() {
     for pod in &pods {
         bench.del(&list, pod);
     }
-    assert_eq!(bench.handed_out("order"), Vec::<String>::new());
+    assert_eq!(bench.allocated("order"), Vec::<String>::new());
 }
 
-/// Plugins that each change what the one before made.
+/// A chain in which each plugin modifies the previous plugin's work.
 fn long_chain(bench: &Bench) -> Vec<Value> {
     vec![
         bench.bridge(&["10.85.0.0/24"]),
@@ -64,7 +64,7 @@ fn long_chain(bench: &Bench) -> Vec<Value> {
     ]
 }
 
-fn with_all_asked(sandbox: &Sandbox) -> RuntimeConf {
+fn with_capability_args(sandbox: &Sandbox) -> RuntimeConf {
     let mut rt = pod(sandbox, "web");
     rt.capability_args.insert("mac".to_owned(), json!("c2:11:22:33:44:55"));
     let bandwidth = json!({
@@ -76,14 +76,14 @@ fn with_all_asked(sandbox: &Sandbox) -> RuntimeConf {
 }
 
 #[test]
-fn every_plugin_of_a_long_chain_finds_its_own_on_check() {
+fn check_runs_every_plugin_of_a_long_chain() {
     let bench = Bench::new();
     let list = bench.list("long", &long_chain(&bench));
     let sandbox = Sandbox::new();
-    let rt = with_all_asked(&sandbox);
+    let rt = with_capability_args(&sandbox);
     bench.add(&list, &rt);
     bench.check(&list, &rt);
-    // The last of them misses what is its own.
+    // Delete the rules of the last plugin, `firewall`.
     bench.print("iptables -F CNI-FORWARD");
     let error = bench.call(&list, &rt, CniConfig::check_network_list).unwrap_err();
     assert!(error.plugin_error().is_some(), "{error}");
@@ -91,24 +91,24 @@ fn every_plugin_of_a_long_chain_finds_its_own_on_check() {
 }
 
 #[test]
-fn every_plugin_of_a_long_chain_gets_the_result_before_it_and_undoes_its_own() {
+fn long_chain_passes_results_on_and_cleans_up() {
     let bench = Bench::new();
     let mut plugins = long_chain(&bench);
     plugins.push(json!({"type": "portmap", "capabilities": {"portMappings": true}}));
     let list = bench.list("long", &plugins);
     let sandbox = Sandbox::new();
-    let mut rt = with_all_asked(&sandbox);
+    let mut rt = with_capability_args(&sandbox);
     let mapping = json!([{"hostPort": 8085, "containerPort": 80, "protocol": "tcp"}]);
     rt.capability_args.insert("portMappings".to_owned(), mapping);
     let result = bench.add(&list, &rt);
     let ip = addresses(&result)[0];
-    let told = plain(&result);
-    let interfaces = told["interfaces"].as_array().unwrap();
+    let result_json = plain(&result);
+    let interfaces = result_json["interfaces"].as_array().unwrap();
     let of_pod = interfaces.iter().find(|interface| interface["name"] == "eth0").unwrap();
     assert_eq!(of_pod["mac"], "c2:11:22:33:44:55");
     assert_eq!(of_pod["sandbox"], sandbox.name());
 
-    // What each plugin did is seen in the kernel.
+    // Each plugin's changes are visible in the kernel.
     let link = sandbox.ip("-o link show eth0");
     assert!(link.contains("c2:11:22:33:44:55") && link.contains("mtu 1400"), "{link}");
     let sysctl =
@@ -123,11 +123,11 @@ fn every_plugin_of_a_long_chain_gets_the_result_before_it_and_undoes_its_own() {
     assert!(!bench.print("tc qdisc show").contains("tbf"));
     let rules = bench.print("iptables-save");
     assert!(!rules.contains(&ip.to_string()) && !rules.contains("8085"), "{rules}");
-    assert_eq!(bench.handed_out("long"), Vec::<String>::new());
+    assert_eq!(bench.allocated("long"), Vec::<String>::new());
 }
 
 #[test]
-fn pod_whose_namespace_is_gone_is_deleted_as_often_as_wanted() {
+fn del_without_a_namespace_is_idempotent() {
     let bench = Bench::new();
     let portmap = json!({"type": "portmap", "capabilities": {"portMappings": true}});
     let list = bench.list("gone", &[bench.bridge(&["10.86.0.0/24"]), portmap]);
@@ -143,12 +143,12 @@ fn pod_whose_namespace_is_gone_is_deleted_as_often_as_wanted() {
     for _ in 0..2 {
         bench.del(&list, &rt);
         assert!(!bench.print("iptables-save").contains("8086"));
-        assert_eq!(bench.handed_out("gone"), Vec::<String>::new());
+        assert_eq!(bench.allocated("gone"), Vec::<String>::new());
     }
 }
 
 #[test]
-fn plugins_tell_their_versions_and_capabilities() {
+fn plugins_report_their_versions_and_capabilities() {
     let bench = Bench::new();
     let portmap = json!({"type": "portmap", "capabilities": {"portMappings": true}});
     let list = bench.list("valid", &[bench.bridge(&["10.87.0.0/24"]), portmap]);
@@ -165,7 +165,7 @@ fn plugins_tell_their_versions_and_capabilities() {
 }
 
 #[test]
-fn check_finds_what_was_taken_away_behind_the_plugins() {
+fn check_detects_a_removed_address() {
     let bench = Bench::new();
     let list = bench.list("checked", &[bench.bridge(&["10.88.0.0/24"])]);
     let sandbox = Sandbox::new();

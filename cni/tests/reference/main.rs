@@ -1,9 +1,7 @@
-//! The reference plugins, as Debian packages them, run by our library: their results chained,
-//! their traffic real.
+//! Runs Debian's build of the reference plugins through this library, with real traffic.
 //!
-//! Each test has a host of its own, a network namespace that the plugins take for the machine's:
-//! their bridges and rules are made there and go with it. Needs root, iptables, iproute2 and the
-//! package `containernetworking-plugins`.
+//! Each test uses its own network namespace as the host, so the plugins' bridges and rules are
+//! deleted with it. Needs root, iptables, iproute2 and the package `containernetworking-plugins`.
 
 mod bench;
 mod chain;

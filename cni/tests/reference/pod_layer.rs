@@ -1,4 +1,4 @@
-//! The pod layer over the reference plugins.
+//! The pod layer with the reference plugins.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use crate::bench::{Bench, ask, bin_dir, serve};
 use crate::sandbox::Sandbox;
 
 #[test]
-fn pod_on_two_networks_is_set_up_told_and_torn_down() {
+fn pod_on_two_networks_is_set_up_checked_and_torn_down() {
     let bench = Bench::new();
     let conf_dir = bench.dir.path().join("net.d");
     fs::create_dir(&conf_dir).unwrap();
@@ -47,8 +47,8 @@ fn pod_on_two_networks_is_set_up_told_and_torn_down() {
         plugin.set_up_pod_networks(&mine).expect("both networks");
         let path = mine.netns.to_str().expect("ASCII").to_owned();
         let status = plugin.get_container_network_status(&path, "ns", "db", "id-db");
-        let told = plugin.get_pod_network_status(&mine).expect("CHECK of both succeeds");
-        assert_eq!(told.len(), 2);
+        let statuses = plugin.get_pod_network_status(&mine).expect("CHECK of both succeeds");
+        assert_eq!(statuses.len(), 2);
         (plugin, status.expect("addresses"))
     });
     assert!(status.ip.is_ipv4() && status.additional_ips[0].is_ipv6(), "{status:?}");
@@ -56,7 +56,7 @@ fn pod_on_two_networks_is_set_up_told_and_torn_down() {
     serve(&sandbox, "0.0.0.0:80", "db");
     assert!(ask(&bench.host, ([127, 0, 0, 1], 8089)).starts_with("db to "));
 
-    // The configuration goes, and the pod can still be torn down.
+    // Teardown works after the configuration is deleted.
     fs::remove_dir_all(&conf_dir).unwrap();
     let path = sandbox.name().to_owned();
     bench.host.run(move || {
@@ -65,7 +65,7 @@ fn pod_on_two_networks_is_set_up_told_and_torn_down() {
     });
     let links = sandbox.ip("-br link");
     assert!(!links.contains("eth0") && !links.contains("disk0"), "{links}");
-    assert_eq!(bench.handed_out("main"), Vec::<String>::new());
-    assert_eq!(bench.handed_out("storage"), Vec::<String>::new());
+    assert_eq!(bench.allocated("main"), Vec::<String>::new());
+    assert_eq!(bench.allocated("storage"), Vec::<String>::new());
     assert!(!bench.print("iptables-save").contains("8089"));
 }

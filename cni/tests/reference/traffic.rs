@@ -1,4 +1,4 @@
-//! Packets through what the plugins made.
+//! Traffic through networks that the reference plugins created.
 
 use std::net::SocketAddr;
 
@@ -24,12 +24,12 @@ fn pods_on_a_bridge_reach_each_other_and_the_host() {
     bench.check(&list, &pod(&first, "one"));
     bench.del(&list, &pod(&first, "one"));
     bench.del(&list, &pod(&second, "two"));
-    assert_eq!(bench.handed_out("pods"), Vec::<String>::new());
+    assert_eq!(bench.allocated("pods"), Vec::<String>::new());
     assert!(!first.ip("-br link").contains("eth0"));
 }
 
 #[test]
-fn port_of_the_host_leads_to_the_pod_until_it_is_deleted() {
+fn host_port_is_forwarded_until_the_pod_is_deleted() {
     let bench = Bench::new();
     let client = bench.client();
     let portmap = json!({"type": "portmap", "capabilities": {"portMappings": true}, "snat": true});
@@ -42,7 +42,7 @@ fn port_of_the_host_leads_to_the_pod_until_it_is_deleted() {
     );
     bench.add(&list, &rt);
     serve(&sandbox, "0.0.0.0:80", "web");
-    // From another machine, by way of the host's address; and from the host itself.
+    // The port is reachable from an external client and from the host.
     assert_eq!(ask(&client, at(HOST, 8080)), format!("web to {CLIENT}"));
     assert!(ask(&bench.host, at(HOST, 8080)).starts_with("web to "));
     assert!(ask(&bench.host, at("127.0.0.1", 8080)).starts_with("web to "));
@@ -77,5 +77,5 @@ fn both_families_are_mapped_and_masqueraded() {
     assert!(bench.print("ip6tables-save").contains("8083"));
     bench.del(&list, &rt);
     assert!(!bench.print("ip6tables-save").contains("8083"));
-    assert_eq!(bench.handed_out("dual"), Vec::<String>::new());
+    assert_eq!(bench.allocated("dual"), Vec::<String>::new());
 }

@@ -1,4 +1,4 @@
-//! Endpoints that remember another one's MAC are told when its address has another.
+//! Announcements update endpoints' neighbour caches when an address gets a new MAC.
 
 use std::net::IpAddr;
 
@@ -21,7 +21,7 @@ fn announce(ports: &[&str], ips: [IpAddr; 2], mac: Mac) -> Vec<KernelOp> {
     ips.map(op).to_vec()
 }
 
-/// Restarts an endpoint as an engine does: the same addresses, another sandbox, another MAC.
+/// Restarts an endpoint as an engine does: with the same addresses, a new sandbox and a new MAC.
 async fn restart(host: &mut Host, number: u8, old: &Endpoint, mac: Mac) -> Endpoint {
     let (namespace, place) = (NETWORK.to_owned(), Place::Network(NETWORK.to_owned()));
     let sandbox = make_anonymous().unwrap();
@@ -33,7 +33,7 @@ async fn restart(host: &mut Host, number: u8, old: &Endpoint, mac: Mac) -> Endpo
 }
 
 #[tokio::test]
-async fn a_peer_with_another_mac_is_reached_by_who_remembers_the_old_one() {
+async fn announcement_updates_the_cached_mac_of_a_remote_endpoint() {
     let (mut bed, endpoints) = three_hosts(Underlay::V4).await;
     let near = bed.hosts[0].join(11).await;
     bed.hosts[1].learn(&near).await;
@@ -46,7 +46,7 @@ async fn a_peer_with_another_mac_is_reached_by_who_remembers_the_old_one() {
     bed.hosts[0].apply(replace_ops(new.mac, new.vtep, &ips)).await;
     bed.hosts[0].apply(remove_ops(old.mac, old.vtep, &[])).await;
     for ip in ips {
-        assert!(is_silent(&endpoints[0].sandbox, ip), "the old entry stands in the way to {ip}");
+        assert!(is_silent(&endpoints[0].sandbox, ip), "the stale entry blocks traffic to {ip}");
     }
     bed.hosts[0].apply(announce(&["p10", "p11"], ips, new.mac)).await;
     for (caller, ip) in callers.into_iter().flat_map(|caller| ips.map(|ip| (caller, ip))) {
@@ -55,7 +55,7 @@ async fn a_peer_with_another_mac_is_reached_by_who_remembers_the_old_one() {
 }
 
 #[tokio::test]
-async fn a_neighbour_with_another_mac_is_reached_by_the_gateway_too() {
+async fn announcement_updates_the_gateways_cache_too() {
     let (mut bed, endpoints) = three_hosts(Underlay::V4).await;
     let host = &mut bed.hosts[0];
     let old = host.join(11).await;
@@ -66,7 +66,7 @@ async fn a_neighbour_with_another_mac_is_reached_by_the_gateway_too() {
     }
     let new = restart(host, 11, &old, mac(1, 99)).await;
     for (from, ip) in [caller, &gateway].into_iter().flat_map(|from| ips.map(|ip| (from, ip))) {
-        assert!(is_silent(from, ip), "the old entry stands in the way to {ip}");
+        assert!(is_silent(from, ip), "the stale entry blocks traffic to {ip}");
     }
     host.apply(announce(&["p10"], ips, new.mac)).await;
     for (from, ip) in [caller, &gateway].into_iter().flat_map(|from| ips.map(|ip| (from, ip))) {
@@ -75,12 +75,12 @@ async fn a_neighbour_with_another_mac_is_reached_by_the_gateway_too() {
 }
 
 #[tokio::test]
-async fn an_announcement_is_seen_behind_its_ports_alone_and_on_no_other_host() {
+async fn announcement_reaches_only_the_listed_ports() {
     let (mut bed, endpoints) = three_hosts(Underlay::V4).await;
     let near = bed.hosts[0].join(11).await;
     bed.hosts[1].learn(&near).await;
-    let told = Listener::in_namespace(&endpoints[0].sandbox);
-    let not_told = [
+    let recipient = Listener::in_namespace(&endpoints[0].sandbox);
+    let others = [
         Listener::in_namespace(&near.sandbox),
         Listener::in_namespace(&endpoints[1].sandbox),
         Listener::in_namespace(&bed.hosts[0].namespace),
@@ -88,15 +88,15 @@ async fn an_announcement_is_seen_behind_its_ports_alone_and_on_no_other_host() {
     let inside = Listener::in_namespace(&bed.hosts[0].network());
     let (addresses, new) = ([endpoints[1].v4, endpoints[1].v6], mac(9, 9));
     bed.hosts[0].apply(announce(&["p10"], addresses, new)).await;
-    // What comes after it on the same ways shows that it would have arrived.
+    // These pings follow on the same paths, so a leaked announcement would have arrived by now.
     assert!(pings(&near.sandbox, endpoints[1].v4) && pings(&near.sandbox, endpoints[0].v4));
-    assert_eq!(told.frames_about(new), 2, "one a family");
-    assert_eq!(not_told.map(|listener| listener.frames_about(new)), [0; 3]);
+    assert_eq!(recipient.frames_about(new), 2, "one per address family");
+    assert_eq!(others.map(|listener| listener.frames_about(new)), [0; 3]);
     assert_eq!(inside.frames_about(new), 2, "on the port, not on the bridge or the tunnel");
 }
 
 #[tokio::test]
-async fn there_is_nobody_to_be_told_where_all_is_gone() {
+async fn announcement_succeeds_without_port_bridge_or_namespace() {
     let (mut bed, endpoints) = three_hosts(Underlay::V4).await;
     let host = &mut bed.hosts[0];
     let ips = [endpoints[1].v4, endpoints[1].v6];

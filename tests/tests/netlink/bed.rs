@@ -1,4 +1,4 @@
-//! Hosts on one underlay. All goes when the value is dropped, after a panic too.
+//! Test hosts on one underlay. Everything is deleted on drop, including after a panic.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ pub(crate) const BRIDGE: &str = "br0";
 pub(crate) const VXLAN: &str = "vx0";
 pub(crate) const MTU: u32 = 1450;
 
-/// Which family the underlay speaks.
+/// The underlay's address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Underlay {
     V4,
@@ -28,30 +28,30 @@ pub(crate) enum Underlay {
 }
 
 /// Hosts and the switch between them.
-pub(crate) struct Bed {
+pub(crate) struct Testbed {
     pub(crate) hosts: Vec<Host>,
     _switch: Namespace,
 }
 
-/// One host: a namespace with an uplink, and the executor in it.
+/// One host: a namespace with an uplink and an executor.
 pub(crate) struct Host {
     pub(crate) number: u8,
     pub(crate) namespace: Namespace,
     pub(crate) executor: Executor,
     pub(crate) vtep: IpAddr,
-    /// What the network carries between hosts, of what has no single receiver.
+    /// The broadcast and multicast traffic that the network floods to other hosts.
     pub(crate) floods: Flooded,
     run_dir: TempDir,
 }
 
 impl Drop for Host {
     fn drop(&mut self) {
-        // A drop has nobody to tell.
+        // `drop` cannot report an error.
         let _ = release_directory(self.run_dir.path().join("netns"));
     }
 }
 
-/// One endpoint: its sandbox, and what it was given.
+/// One endpoint: its sandbox and addresses.
 pub(crate) struct Endpoint {
     pub(crate) sandbox: Namespace,
     pub(crate) v4: IpAddr,
@@ -81,19 +81,19 @@ pub(crate) fn pools() -> Vec<IpNetwork> {
     vec![net("10.77.0.0/16"), net("fd77::/64")]
 }
 
-/// A path by which a namespace held here can be opened.
+/// A path that opens a namespace held by this process.
 pub(crate) fn path_of(namespace: &Namespace) -> PathBuf {
     use std::os::fd::{AsFd, AsRawFd};
     let fd = namespace.as_fd().as_raw_fd();
     PathBuf::from(format!("/proc/{}/fd/{fd}", std::process::id()))
 }
 
-impl Bed {
-    /// Makes hosts on one switch; fails with one clear sentence without root.
+impl Testbed {
+    /// Creates hosts on one switch. Panics with a clear message if not run as root.
     pub(crate) async fn new(hosts: u8, underlay: Underlay) -> Self {
         assert!(
             nix::unistd::geteuid().is_root(),
-            "these tests make network namespaces: run them as root"
+            "these tests create network namespaces: run them as root"
         );
         let switch = make_anonymous().unwrap();
         let mut connection = Connection::open(&switch).await.unwrap();
@@ -136,15 +136,15 @@ impl Host {
         Self { number, namespace, executor, vtep, floods: Flooded::Nothing, run_dir }
     }
 
-    /// Lets packets take the shortcut, unless `WEFT_SHORTCUT` is false: all tests here hold with
-    /// it and without.
+    /// Starts the eBPF fast path unless `WEFT_SHORTCUT` is `false`. All tests must pass both with
+    /// and without it.
     async fn start_shortcut(&mut self) {
         let own = LocalVtep { address: self.vtep, port: 4789 };
         let own = (std::env::var("WEFT_SHORTCUT").as_deref() != Ok("false")).then_some(own);
         self.executor.start_shortcut(own).await.unwrap();
     }
 
-    /// The agent is started again: another executor takes over what is there.
+    /// Simulates an agent restart: a new executor adopts the kernel state.
     pub(crate) async fn restart(&mut self) {
         let namespace = self.namespace.try_clone().unwrap();
         self.executor = Executor::new_in(namespace, self.run_dir.path()).unwrap();
@@ -155,7 +155,7 @@ impl Host {
         Namespace::open(self.executor.pin_path(NETWORK)).unwrap()
     }
 
-    /// The operations that build the network here.
+    /// The operations that build the network on this host.
     pub(crate) fn network_ops(&self) -> Vec<KernelOp> {
         let namespace = NETWORK.to_owned();
         vec![
@@ -230,25 +230,25 @@ impl Host {
         }
     }
 
-    /// Carries operations out; all have to succeed.
+    /// Applies operations and asserts that all succeed.
     pub(crate) async fn apply(&mut self, ops: Vec<KernelOp>) {
         let failures = self.executor.apply(ops).await;
         let texts: Vec<String> = failures.iter().map(|(i, e)| format!("{i}: {e}")).collect();
         assert!(texts.is_empty(), "host {}: {texts:?}", self.number);
     }
 
-    /// Builds the network here.
+    /// Builds the network on this host.
     pub(crate) async fn build(&mut self) {
         self.apply(self.network_ops()).await;
     }
 
-    /// Joins an endpoint that is joined, as an agent does when it starts.
+    /// Repeats the join of an existing endpoint, as an agent does on startup.
     pub(crate) async fn join_again(&mut self, endpoint: &Endpoint) {
         let link = self.endpoint_link(10, &endpoint.sandbox);
         self.apply(vec![KernelOp::EnsureEndpoint { namespace: NETWORK.to_owned(), link }]).await;
     }
 
-    /// Joins an endpoint in a sandbox of its own.
+    /// Joins an endpoint in a new sandbox.
     pub(crate) async fn join(&mut self, number: u8) -> Endpoint {
         let sandbox = make_anonymous().unwrap();
         let link = self.endpoint_link(number, &sandbox);
@@ -263,7 +263,7 @@ impl Host {
         }
     }
 
-    /// Tells this host where a peer is.
+    /// Adds a peer's FDB and neighbour entries on this host.
     pub(crate) async fn learn(&mut self, peer: &Endpoint) {
         let mut ops = replace_ops(peer.mac, peer.vtep, &[peer.v4, peer.v6]);
         for op in &mut ops {
@@ -271,13 +271,13 @@ impl Host {
                 self.vxlan().neighbours_on().clone_into(device);
             }
         }
-        // Of its own endpoints a host says who has what, and no way.
+        // Local endpoints get neighbour entries but no FDB entry.
         ops.retain(|op| peer.vtep != self.vtep || !matches!(op, KernelOp::ReplaceFdb { .. }));
         self.apply(ops).await;
     }
 }
 
-/// Runs a command of a shell in a namespace; it has to succeed.
+/// Runs a shell command in a namespace and asserts that it succeeds.
 pub(crate) fn sh(at: &Namespace, command: &str) {
     let run = || std::process::Command::new("sh").args(["-ec", command]).status();
     let done = run_in(at, run).unwrap().unwrap();
@@ -316,18 +316,18 @@ pub(crate) fn remove_ops(mac: Mac, vtep: IpAddr, ips: &[IpAddr]) -> Vec<KernelOp
     std::iter::once(fdb).chain(neighbours).collect()
 }
 
-/// Three hosts, the network on each, one endpoint each, all told of all.
-pub(crate) async fn three_hosts(underlay: Underlay) -> (Bed, Vec<Endpoint>) {
+/// Three hosts on one network, each with one endpoint and entries for the others.
+pub(crate) async fn three_hosts(underlay: Underlay) -> (Testbed, Vec<Endpoint>) {
     joined_hosts(3, underlay, Flooded::Nothing).await
 }
 
-/// The same with so many, on a network that `floods` something.
+/// Like `three_hosts`, with a given number of hosts and flooding mode.
 pub(crate) async fn joined_hosts(
     hosts: u8,
     underlay: Underlay,
     floods: Flooded,
-) -> (Bed, Vec<Endpoint>) {
-    let mut bed = Bed::new(hosts, underlay).await;
+) -> (Testbed, Vec<Endpoint>) {
+    let mut bed = Testbed::new(hosts, underlay).await;
     let mut endpoints = Vec::new();
     for host in &mut bed.hosts {
         host.floods = floods;
@@ -336,8 +336,8 @@ pub(crate) async fn joined_hosts(
     }
     for host in &mut bed.hosts {
         let own = host.vtep;
-        let is_told = |peer: &&Endpoint| peer.vtep != own || floods != Flooded::Nothing;
-        for peer in endpoints.iter().filter(is_told) {
+        let needs_entries = |peer: &&Endpoint| peer.vtep != own || floods != Flooded::Nothing;
+        for peer in endpoints.iter().filter(needs_entries) {
             host.learn(peer).await;
         }
     }

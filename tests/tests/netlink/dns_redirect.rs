@@ -1,4 +1,4 @@
-//! DNS queries of a sandbox, led to a resolver as long as it is there.
+//! A sandbox's DNS queries are redirected to the resolver while it runs.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 
@@ -8,12 +8,12 @@ use weft_overlay::netlink::namespace::{make_anonymous, run_in};
 use weft_overlay::netlink::nft::dns_redirect::{DnsRedirect, Resolver};
 
 use crate::egress::listed;
-use crate::wire::PATIENCE;
+use crate::wire::TIMEOUT;
 
 const SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 #[tokio::test]
-async fn queries_are_led_to_a_resolver_as_long_as_it_is_there() {
+async fn queries_are_redirected_while_the_resolver_runs() {
     let sandbox = make_anonymous().unwrap();
     link::set_up(&mut Connection::open(&sandbox).await.unwrap(), "lo").await.unwrap();
     let bound = |port| run_in(&sandbox, || UdpSocket::bind((SERVER, port))).unwrap().unwrap();
@@ -22,7 +22,7 @@ async fn queries_are_led_to_a_resolver_as_long_as_it_is_there() {
     let (tcp_behind, tcp_resolver) = (listening(53), listening(0));
     let client = run_in(&sandbox, || UdpSocket::bind("127.0.0.1:0")).unwrap().unwrap();
     for socket in [&behind, &resolver, &client] {
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     }
     let asked = |of: &UdpSocket| {
         let (mut query, mut answer) = ([0; 8], [0; 8]);
@@ -41,12 +41,12 @@ async fn queries_are_led_to_a_resolver_as_long_as_it_is_there() {
     connects(&tcp_behind);
     let (udp, tcp) = (resolver.local_addr().unwrap(), tcp_resolver.local_addr().unwrap());
     let to = Resolver { server: SERVER, udp: udp.port(), tcp: tcp.port() };
-    let lookups = DnsRedirect::lead(&sandbox, to).await.unwrap();
+    let redirect = DnsRedirect::lead(&sandbox, to).await.unwrap();
     asked(&resolver);
     connects(&tcp_resolver);
     assert!(listed(&sandbox, "list ruleset").contains("flags owner"));
-    drop(lookups);
-    // The kernel takes the table away when it is done with the socket.
+    drop(redirect);
+    // The kernel deletes the table once it has released the owning socket.
     while listed(&sandbox, "list ruleset").contains("weft-names") {
         tokio::task::yield_now().await;
     }

@@ -1,4 +1,4 @@
-//! Endpoints reach the outside through their host; the outside does not reach them.
+//! Egress: endpoints reach external hosts through NAT, and external hosts cannot reach endpoints.
 
 use std::net::IpAddr;
 use std::process::{Command, Output};
@@ -9,7 +9,7 @@ use weft_overlay::netlink::{
 };
 use weft_overlay::op::{KernelOp, Route};
 
-use crate::bed::{Bed, Endpoint, NETWORK, Underlay, net, sh};
+use crate::bed::{Testbed, Endpoint, NETWORK, Underlay, net, sh};
 use crate::wire::{is_silent, pings, tcp_round_trip, udp_round_trip};
 
 const OUTSIDE_V4: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(203, 0, 113, 9));
@@ -18,8 +18,8 @@ fn outside_v6() -> IpAddr {
     "2001:db8:9::9".parse().unwrap()
 }
 
-/// A host behind the first host's second interface, which knows no route back to any pool.
-pub(crate) async fn outside(bed: &Bed) -> Namespace {
+/// Creates an external host on the first host's second interface. It has no route to any pool.
+pub(crate) async fn outside(bed: &Testbed) -> Namespace {
     let (host, outside) = (&bed.hosts[0].namespace, make_anonymous().unwrap());
     let mut here = Connection::open(host).await.unwrap();
     let mut there = Connection::open(&outside).await.unwrap();
@@ -39,8 +39,8 @@ pub(crate) async fn outside(bed: &Bed) -> Namespace {
     outside
 }
 
-async fn with_way_out() -> (Bed, Endpoint, Namespace) {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+async fn with_egress() -> (Testbed, Endpoint, Namespace) {
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let outside = outside(&bed).await;
     let host = &mut bed.hosts[0];
     host.build().await;
@@ -50,7 +50,7 @@ async fn with_way_out() -> (Bed, Endpoint, Namespace) {
     (bed, endpoint, outside)
 }
 
-/// Runs `nft` in a namespace: these tests read our messages with other eyes.
+/// Runs `nft` in a namespace, as an independent check of Weft's netlink messages.
 pub(crate) fn nft(namespace: &Namespace, arguments: &str) -> Output {
     let run = || Command::new("nft").args(arguments.split(' ')).output();
     let hint = "these tests read rules back with `nft`: apt-get install nftables";
@@ -65,7 +65,7 @@ pub(crate) fn listed(namespace: &Namespace, what: &str) -> String {
 
 #[tokio::test]
 async fn endpoints_reach_the_outside_under_their_hosts_address() {
-    let (_bed, endpoint, outside) = with_way_out().await;
+    let (_bed, endpoint, outside) = with_egress().await;
     assert!(pings(&endpoint.sandbox, OUTSIDE_V4));
     assert!(pings(&endpoint.sandbox, outside_v6()));
     let seen = udp_round_trip(&endpoint.sandbox, &outside, OUTSIDE_V4, 100).unwrap();
@@ -77,7 +77,7 @@ async fn endpoints_reach_the_outside_under_their_hosts_address() {
 
 #[tokio::test]
 async fn a_strict_reverse_path_filter_is_satisfied() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let _outside = outside(&bed).await;
     let strict = ["all", "default", "wan"].map(|n| (format!("ipv4/conf/{n}/rp_filter"), "1"));
     let host = &mut bed.hosts[0];
@@ -91,7 +91,7 @@ async fn a_strict_reverse_path_filter_is_satisfied() {
 
 #[tokio::test]
 async fn the_host_reaches_its_endpoints_and_the_outside_does_not() {
-    let (bed, endpoint, outside) = with_way_out().await;
+    let (bed, endpoint, outside) = with_egress().await;
     assert!(pings(&bed.hosts[0].namespace, endpoint.v4));
     assert!(pings(&bed.hosts[0].namespace, endpoint.v6));
     let mut there = Connection::open(&outside).await.unwrap();
@@ -100,12 +100,12 @@ async fn the_host_reaches_its_endpoints_and_the_outside_does_not() {
     let entry =
         route::Entry { route: back, link: index, table: route::MAIN, onlink: route::Onlink::No };
     route::replace(&mut there, &entry).await.unwrap();
-    assert!(is_silent(&outside, endpoint.v4), "nobody comes in who was not asked");
+    assert!(is_silent(&outside, endpoint.v4), "unsolicited inbound traffic is dropped");
 }
 
 #[tokio::test]
 async fn networks_do_not_reach_each_other_through_their_host() {
-    let (mut bed, endpoint, _outside) = with_way_out().await;
+    let (mut bed, endpoint, _outside) = with_egress().await;
     let host = &mut bed.hosts[0];
     let other = "net-b".to_owned();
     let mut bridge = host.bridge();
@@ -127,12 +127,12 @@ async fn networks_do_not_reach_each_other_through_their_host() {
         KernelOp::EnsureWayOut { namespace: other.clone(), way: way.clone() },
     ])
     .await;
-    assert!(pings(&sandbox, OUTSIDE_V4), "both networks have their way out");
+    assert!(pings(&sandbox, OUTSIDE_V4), "both networks have egress");
     assert!(pings(&endpoint.sandbox, OUTSIDE_V4));
     assert!(is_silent(&sandbox, endpoint.v4));
     assert!(is_silent(&endpoint.sandbox, [10, 78, 0, 20].into()));
 
-    // The one is removed, the other stays.
+    // Removing one network's egress does not affect the other's.
     host.apply(vec![KernelOp::RemoveWayOut { namespace: other, way }]).await;
     assert!(pings(&endpoint.sandbox, OUTSIDE_V4));
     assert!(is_silent(&sandbox, OUTSIDE_V4));
@@ -141,7 +141,7 @@ async fn networks_do_not_reach_each_other_through_their_host() {
 
 #[tokio::test]
 async fn nft_reads_our_rules_and_pools_stay_out_of_the_main_table() {
-    let (mut bed, _endpoint, _outside) = with_way_out().await;
+    let (mut bed, _endpoint, _outside) = with_egress().await;
     let host = &mut bed.hosts[0];
     let rules = listed(&host.namespace, "list table inet weft");
     for expected in [
@@ -171,8 +171,8 @@ async fn nft_reads_our_rules_and_pools_stay_out_of_the_main_table() {
 }
 
 #[tokio::test]
-async fn a_forward_policy_of_drop_is_passed_and_left_as_it_was() {
-    let (mut bed, endpoint, _outside) = with_way_out().await;
+async fn egress_passes_a_forward_drop_policy_without_changing_it() {
+    let (mut bed, endpoint, _outside) = with_egress().await;
     let host = &mut bed.hosts[0];
     for family in ["ip", "ip6"] {
         nft(&host.namespace, &format!("add table {family} filter"));
@@ -185,7 +185,7 @@ async fn a_forward_policy_of_drop_is_passed_and_left_as_it_was() {
     let before = listed(&host.namespace, "list table ip filter");
     assert!(is_silent(&endpoint.sandbox, OUTSIDE_V4), "the policy drops");
     let observed = host.executor.observe().await.unwrap();
-    assert_eq!(observed.namespaces[NETWORK].way_out, None, "so the way out is not whole");
+    assert_eq!(observed.namespaces[NETWORK].way_out, None, "egress is reported as incomplete");
     let obstacles = uplink::obstacles(&host.namespace).await.unwrap();
     let chains: Vec<_> = obstacles.iter().map(|obstacle| obstacle.chain.as_str()).collect();
     assert_eq!(chains, ["ip filter FORWARD", "ip6 filter FORWARD"]);
@@ -200,7 +200,7 @@ async fn a_forward_policy_of_drop_is_passed_and_left_as_it_was() {
     assert_eq!(rules.matches("weft to wf-a").count(), 1, "{rules}");
     assert!(host.executor.observe().await.unwrap().namespaces[NETWORK].way_out.is_some());
 
-    // Where Docker leaves a chain to others, rules go there.
+    // If Docker's `DOCKER-USER` chain exists, the rules go there.
     nft(&host.namespace, "add chain ip filter DOCKER-USER");
     nft(&host.namespace, "insert rule ip filter FORWARD jump DOCKER-USER");
     host.apply(vec![ensure]).await;
@@ -214,8 +214,8 @@ async fn a_forward_policy_of_drop_is_passed_and_left_as_it_was() {
 }
 
 #[tokio::test]
-async fn flushed_rules_are_seen_and_made_again() {
-    let (mut bed, endpoint, _outside) = with_way_out().await;
+async fn flushed_rules_are_detected_and_restored() {
+    let (mut bed, endpoint, _outside) = with_egress().await;
     let host = &mut bed.hosts[0];
     nft(&host.namespace, "flush ruleset");
     assert_eq!(host.executor.observe().await.unwrap().namespaces[NETWORK].way_out, None);
@@ -226,11 +226,11 @@ async fn flushed_rules_are_seen_and_made_again() {
 }
 
 #[tokio::test]
-async fn a_leftover_of_which_only_the_name_is_known_is_removed_whole() {
-    let (mut bed, _endpoint, _outside) = with_way_out().await;
+async fn leftover_egress_is_removed_by_name_alone() {
+    let (mut bed, _endpoint, _outside) = with_egress().await;
     let host = &mut bed.hosts[0];
     assert_eq!(routing_rules(&host.namespace).await, 8);
-    // The namespace is gone, and the host's end with it; rules are left.
+    // Deleting the namespace deletes the host's veth end but leaves the rules.
     host.apply(vec![KernelOp::RemoveNamespace { name: NETWORK.to_owned() }]).await;
     let observed = host.executor.observe().await.unwrap();
     assert_eq!(observed.host_links.iter().collect::<Vec<_>>(), ["wf-a"]);
@@ -242,7 +242,7 @@ async fn a_leftover_of_which_only_the_name_is_known_is_removed_whole() {
     assert!(host.executor.observe().await.unwrap().host_links.is_empty());
 }
 
-/// How many routing rules are ours, of both families.
+/// The number of Weft's routing rules, in both address families.
 async fn routing_rules(namespace: &Namespace) -> usize {
     let mut connection = Connection::open(namespace).await.unwrap();
     let rules = rule::lookups(&mut connection).await.unwrap();
@@ -250,12 +250,12 @@ async fn routing_rules(namespace: &Namespace) -> usize {
 }
 
 #[tokio::test]
-async fn iptables_can_read_what_we_put_into_its_table() {
-    let (mut bed, endpoint, _outside) = with_way_out().await;
+async fn iptables_can_read_our_rules_in_its_table() {
+    let (mut bed, endpoint, _outside) = with_egress().await;
     let host = &mut bed.hosts[0];
     let iptables = |arguments: &str| {
         let run = || Command::new("iptables-nft").args(arguments.split(' ')).output();
-        let hint = "this test plays Docker with `iptables-nft`: apt-get install iptables";
+        let hint = "this test imitates Docker with `iptables-nft`: apt-get install iptables";
         let output = run_in(&host.namespace, run).unwrap().expect(hint);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
@@ -276,7 +276,7 @@ async fn iptables_can_read_what_we_put_into_its_table() {
 
 #[tokio::test]
 async fn containers_on_dockers_gateway_bridge_are_reached_only_through_dnat() {
-    let (bed, endpoint, _container) = with_way_out().await;
+    let (bed, endpoint, _container) = with_egress().await;
     let host = &bed.hosts[0].namespace;
     sh(host, "ip link set wan down; ip link set wan name docker_gwbridge up");
     sh(host, "iptables-nft -t nat -A PREROUTING -d 192.0.2.1 -j DNAT --to 203.0.113.9");

@@ -1,11 +1,11 @@
-//! Forwarding entries and neighbours, many at once.
+//! Batches of FDB and neighbour entries.
 
 use std::net::IpAddr;
 
 use weft_api::Mac;
 use weft_overlay::op::KernelOp;
 
-use crate::bed::{Bed, NETWORK, Underlay, VXLAN, mac, remove_ops, replace_ops, v4};
+use crate::bed::{Testbed, NETWORK, Underlay, VXLAN, mac, remove_ops, replace_ops, v4};
 
 const PEERS: u32 = 10_000;
 
@@ -17,7 +17,7 @@ fn peer(number: u32) -> (Mac, IpAddr, IpAddr) {
 
 #[tokio::test]
 async fn ten_thousand_peers_are_set_read_back_and_removed() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];
     host.build().await;
     let peers: Vec<_> = (0..PEERS).map(peer).collect();
@@ -34,8 +34,8 @@ async fn ten_thousand_peers_are_set_read_back_and_removed() {
 }
 
 #[tokio::test]
-async fn a_refused_entry_is_named_and_its_neighbours_in_the_batch_are_set() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+async fn rejected_entry_is_reported_and_the_rest_of_the_batch_is_set() {
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];
     host.build().await;
     let mut ops = Vec::new();
@@ -44,7 +44,7 @@ async fn a_refused_entry_is_named_and_its_neighbours_in_the_batch_are_set() {
         let (mac, vtep, ip) = peer(number);
         ops.extend(replace_ops(mac, vtep, &[ip]));
         if number % 100 == 0 || number == 999 {
-            // An address of the family that the device does not speak.
+            // An IPv6 VTEP, which the IPv4 device rejects.
             bad.push(ops.len());
             ops.extend(replace_ops(mac, "2001:db8::1".parse().unwrap(), &[]));
         }
@@ -57,8 +57,8 @@ async fn a_refused_entry_is_named_and_its_neighbours_in_the_batch_are_set() {
 }
 
 #[tokio::test]
-async fn an_entry_that_moved_on_is_not_removed_by_its_old_host() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+async fn removal_for_the_old_host_keeps_a_moved_entry() {
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];
     host.build().await;
     let (old, new) = (IpAddr::from([192, 0, 2, 8]), IpAddr::from([192, 0, 2, 9]));
@@ -70,8 +70,8 @@ async fn an_entry_that_moved_on_is_not_removed_by_its_old_host() {
 }
 
 #[tokio::test]
-async fn removing_from_what_is_gone_succeeds_and_setting_there_fails() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+async fn on_a_missing_device_removing_succeeds_and_setting_fails() {
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];
     host.apply(remove_ops(mac(9, 9), [192, 0, 2, 9].into(), &[v4(9, 9)])).await;
     host.apply(vec![KernelOp::EnsureNamespace { name: NETWORK.to_owned() }]).await;

@@ -10,7 +10,7 @@ use weft_overlay::netlink::fast_path::LocalVtep;
 use weft_overlay::netlink::namespace::run_in;
 use weft_overlay::netlink::{Connection, veth};
 
-use super::bed::{Bed, Endpoint, Underlay, mac, sh, v4};
+use super::bed::{Testbed, Endpoint, Underlay, mac, sh, v4};
 use super::frames::{self, UDP, ethernet, ip, udp};
 use super::wire::{pings, tcp_round_trip, udp_seen};
 
@@ -24,14 +24,14 @@ type Counts = BTreeMap<String, usize>;
 
 /// Two hosts joined by a veth pair called `wire`. Only `remote` is on the second host.
 struct Fixture {
-    bed: Bed,
+    bed: Testbed,
     sender: Endpoint,
     local: Endpoint,
     remote: Endpoint,
 }
 
 /// Runs a script on a host. `address LINK` makes a link the uplink.
-fn configure(bed: &Bed, host: usize, script: &str) {
+fn configure(bed: &Testbed, host: usize, script: &str) {
     let (own, peer) = (bed.hosts[host].vtep, bed.hosts[1 - host].vtep);
     let (flag, family, prefix) =
         if own.is_ipv4() { ("-4", "ip", "24") } else { ("-6", "ip6", "64 nodad") };
@@ -45,7 +45,7 @@ fn configure(bed: &Bed, host: usize, script: &str) {
 
 impl Fixture {
     async fn new(underlay: Underlay, uplink: &str, fast: bool) -> Self {
-        let mut bed = Bed::new(2, underlay).await;
+        let mut bed = Testbed::new(2, underlay).await;
         let end = |host| veth::End { mac: Some(mac(host, 0)), ..veth::End::named("wire") };
         let mut first = Connection::open(&bed.hosts[0].namespace).await.unwrap();
         veth::create(&mut first, &end(1), &end(2), &bed.hosts[1].namespace, 1500).await.unwrap();
@@ -182,13 +182,13 @@ fn assert_same(scenario: &str, bridge: &Counts, fast: &Counts) {
     assert!(lines.is_empty(), "{scenario}\n{}", lines.join("\n"));
 }
 
-/// What a scenario leaves of the traffic between the hosts.
+/// The expected outcome for traffic between the hosts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Expect {
-    /// It passes, and the fast path carries some in each direction.
+    /// Traffic passes, and the fast path carries some in each direction.
     Accelerated,
     Connected,
-    /// It passes, and the fast path takes nothing from the uplink.
+    /// Traffic passes, and the fast path receives nothing from the uplink.
     ReceivedByBridge,
     Blocked,
 }

@@ -1,24 +1,24 @@
-//! Which packets take the shortcut, and that all others arrive as well. That those which take it
-//! are right is what all other tests here say, which run with it and without.
+//! Which packets take the eBPF fast path, and that all others still arrive. The other modules check
+//! its correctness, because they run both with and without it.
 
 use weft_overlay::netlink::fast_path::{LocalVtep, Obstacle, Packets, Status};
 use weft_overlay::op::{KernelOp, Limit, Limits};
 
-use crate::bed::{Bed, Endpoint, Host, NETWORK, Underlay, remove_ops, sh, v4};
-use crate::wire::{PATIENCE, is_silent, ping, pings, tcp_round_trip, udp_round_trip};
+use crate::bed::{Testbed, Endpoint, Host, NETWORK, Underlay, remove_ops, sh, v4};
+use crate::wire::{TIMEOUT, is_silent, ping, pings, tcp_round_trip, udp_round_trip};
 
 fn own(host: &Host) -> LocalVtep {
     LocalVtep { address: host.vtep, port: 4789 }
 }
 
-/// Two hosts that use it, whatever the environment says.
-async fn scene(underlay: Underlay) -> (Bed, Vec<Endpoint>) {
-    scene_beside(0, underlay).await
+/// Two hosts with the fast path enabled, regardless of `WEFT_SHORTCUT`.
+async fn two_hosts(underlay: Underlay) -> (Testbed, Vec<Endpoint>) {
+    two_hosts_and_others(0, underlay).await
 }
 
-/// The same, with other hosts on their switch that have no endpoints.
-async fn scene_beside(others: u8, underlay: Underlay) -> (Bed, Vec<Endpoint>) {
-    let mut bed = Bed::new(2 + others, underlay).await;
+/// Like `two_hosts`, plus `others` hosts without endpoints on the same switch.
+async fn two_hosts_and_others(others: u8, underlay: Underlay) -> (Testbed, Vec<Endpoint>) {
+    let mut bed = Testbed::new(2 + others, underlay).await;
     let mut endpoints = Vec::new();
     for host in &mut bed.hosts[..2] {
         let own = own(host);
@@ -32,13 +32,13 @@ async fn scene_beside(others: u8, underlay: Underlay) -> (Bed, Vec<Endpoint>) {
 }
 
 fn status(host: &Host) -> Status {
-    host.executor.shortcut().expect("it was started")
+    host.executor.shortcut().expect("the fast path was started")
 }
 
-/// What a host has counted while something was done.
-fn counted<T>(host: &Host, doing: impl FnOnce() -> T) -> (Packets, T) {
+/// Runs a closure, and returns the increase of the host's fast path counters with its result.
+fn counted<T>(host: &Host, action: impl FnOnce() -> T) -> (Packets, T) {
     let before = status(host).packets;
-    let done = doing();
+    let done = action();
     let after = status(host).packets;
     let packets = Packets {
         within_host: after.within_host - before.within_host,
@@ -49,13 +49,13 @@ fn counted<T>(host: &Host, doing: impl FnOnce() -> T) -> (Packets, T) {
 }
 
 #[tokio::test]
-async fn packets_of_both_families_take_it_each_way() {
+async fn both_families_use_the_fast_path_in_both_directions() {
     for underlay in [Underlay::V4, Underlay::V6] {
-        let (bed, endpoints) = scene(underlay).await;
+        let (bed, endpoints) = two_hosts(underlay).await;
         let (a, b) = (&endpoints[0], &endpoints[1]);
         let traffic = || bed.hosts[0].executor.shortcut_traffic(bed.hosts[1].vtep);
         for to in [b.v4, b.v6] {
-            // The first datagram asks for the neighbour.
+            // The first datagram triggers neighbour resolution.
             udp_round_trip(&a.sandbox, &b.sandbox, to, 100).unwrap();
             let before = traffic();
             let (packets, ()) = counted(&bed.hosts[0], || {
@@ -80,61 +80,61 @@ async fn packets_of_both_families_take_it_each_way() {
     }
 }
 
-/// Only the plain way cuts packets, or tells their senders.
+/// Only the bridge path fragments packets or reports the MTU to the sender.
 #[tokio::test]
-async fn a_narrow_way_is_left_to_the_plain_way() {
+async fn low_mtu_route_uses_the_bridge_path() {
     for underlay in [Underlay::V4, Underlay::V6] {
-        narrow_way(underlay).await;
+        low_mtu_route(underlay).await;
     }
 }
 
-async fn narrow_way(underlay: Underlay) {
-    let (mut bed, endpoints) = scene(underlay).await;
+async fn low_mtu_route(underlay: Underlay) {
+    let (mut bed, endpoints) = two_hosts(underlay).await;
     let (a, b) = (&endpoints[0], &endpoints[1]);
     let there = bed.hosts[1].vtep;
     assert!(pings(&a.sandbox, b.v4));
     let host = &mut bed.hosts[0];
-    for (way, to_hosts) in [("replace", 0), ("del", 1)] {
-        sh(&host.namespace, &format!("ip route {way} {there} dev uplink mtu 1400"));
+    for (change, to_hosts) in [("replace", 0), ("del", 1)] {
+        sh(&host.namespace, &format!("ip route {change} {there} dev uplink mtu 1400"));
         host.executor.observe().await.unwrap();
         let (packets, _) = counted(host, || {
             udp_round_trip(&a.sandbox, &b.sandbox, b.v4, 64).unwrap();
         });
-        assert_eq!(packets.to_hosts, to_hosts, "ip route {way}");
+        assert_eq!(packets.to_hosts, to_hosts, "ip route {change}");
     }
 }
 
-/// Over IPv6 a host looks at the checksum of what takes the plain way in.
+/// On an IPv6 underlay, a host verifies the checksums of packets received on the bridge path.
 #[tokio::test]
-async fn checksums_over_ipv6_are_what_other_hosts_expect() {
-    let (mut bed, endpoints) = scene(Underlay::V6).await;
+async fn checksums_on_an_ipv6_underlay_are_valid() {
+    let (mut bed, endpoints) = two_hosts(Underlay::V6).await;
     let (a, b) = (&endpoints[0], &endpoints[1]);
     bed.hosts[1].executor.start_shortcut(None).await.unwrap();
     bed.hosts[1].build().await;
     bed.hosts[1].learn(a).await;
-    // Without this the last link is to write them, and nobody looks.
+    // With offload, checksums are left to the last link and never verified.
     sh(&a.sandbox, "ethtool -K eth0 tx off >/dev/null");
     for to in [b.v4, b.v6] {
         assert!(pings(&a.sandbox, to));
         let (packets, ()) = counted(&bed.hosts[0], || {
-            // Odd ones, too, as checksums are by pairs of octets.
+            // Include odd lengths, because checksums are computed over 16-bit words.
             for length in (1..1300).step_by(99) {
-                ping(&a.sandbox, to, length, PATIENCE).unwrap();
+                ping(&a.sandbox, to, length, TIMEOUT).unwrap();
                 udp_round_trip(&a.sandbox, &b.sandbox, to, length).unwrap();
             }
             tcp_round_trip(&a.sandbox, &b.sandbox, to).unwrap();
         });
         assert!(packets.to_hosts > 28, "{to}: {packets:?}");
-        // What is in pieces has no checksum of its own in each.
-        let (packets, answer) = counted(&bed.hosts[0], || ping(&a.sandbox, to, 4_000, PATIENCE));
+        // Fragments have no transport checksum of their own, so they take the bridge path.
+        let (packets, answer) = counted(&bed.hosts[0], || ping(&a.sandbox, to, 4_000, TIMEOUT));
         answer.unwrap();
         assert_eq!(packets.to_hosts, 0, "{to}");
     }
 }
 
 #[tokio::test]
-async fn endpoints_of_one_host_take_it_unless_they_are_limited() {
-    let (mut bed, endpoints) = scene(Underlay::V4).await;
+async fn local_endpoints_use_the_fast_path_unless_rate_limited() {
+    let (mut bed, endpoints) = two_hosts(Underlay::V4).await;
     let near = bed.hosts[0].join(11).await;
     let there_and_back = || udp_round_trip(&near.sandbox, &endpoints[0].sandbox, v4(1, 10), 64);
     there_and_back().unwrap();
@@ -157,15 +157,15 @@ async fn endpoints_of_one_host_take_it_unless_they_are_limited() {
 }
 
 #[tokio::test]
-async fn it_outlives_the_agent_and_the_next_one_may_end_it() {
-    let (mut bed, endpoints) = scene(Underlay::V4).await;
+async fn traffic_survives_an_agent_stop_and_a_restart_without_the_fast_path() {
+    let (mut bed, endpoints) = two_hosts(Underlay::V4).await;
     let (a, b) = (&endpoints[0], &endpoints[1]);
     assert!(pings(&a.sandbox, b.v4));
     let (packets, ()) = counted(&bed.hosts[1], || {
         udp_round_trip(&a.sandbox, &b.sandbox, b.v4, 64).unwrap();
     });
     assert_eq!((packets.from_hosts, packets.to_hosts), (1, 1));
-    // One that is stopped leads all the plain way, whatever becomes of the programs' passage.
+    // A stopped agent leaves all traffic on the bridge path, so the transit veth can be deleted.
     let host = &mut bed.hosts[0];
     host.executor.rest_shortcut();
     sh(&host.namespace, "ip link del ws7777");
@@ -173,7 +173,7 @@ async fn it_outlives_the_agent_and_the_next_one_may_end_it() {
         udp_round_trip(&a.sandbox, &b.sandbox, b.v4, 64).unwrap();
     });
     assert_eq!(packets, Packets::default());
-    // Another start, with the option off: the first one's programs must not stay.
+    // A restart with the fast path disabled must remove the previous agent's programs.
     let host = &mut bed.hosts[0];
     host.restart().await;
     host.executor.start_shortcut(None).await.unwrap();
@@ -191,12 +191,12 @@ async fn it_outlives_the_agent_and_the_next_one_may_end_it() {
     let (packets, _) = counted(&bed.hosts[1], || {
         udp_round_trip(&a.sandbox, &b.sandbox, b.v4, 64).unwrap();
     });
-    assert_eq!((packets.from_hosts, packets.to_hosts), (1, 1), "the other host goes on");
+    assert_eq!((packets.from_hosts, packets.to_hosts), (1, 1), "the other host still uses it");
 }
 
 #[tokio::test]
-async fn what_somebody_breaks_is_mended() {
-    let (mut bed, endpoints) = scene(Underlay::V4).await;
+async fn external_damage_is_repaired() {
+    let (mut bed, endpoints) = two_hosts(Underlay::V4).await;
     let (a, b) = (&endpoints[0], &endpoints[1]);
     let host = &mut bed.hosts[0];
     host.executor.observe().await.unwrap();
@@ -212,7 +212,7 @@ async fn what_somebody_breaks_is_mended() {
         sh(&at, command);
         host.executor.observe().await.unwrap();
         if command.ends_with("vx0") {
-            // What the planner does about it.
+            // The planner would rebuild the device like this.
             host.build().await;
             host.learn(b).await;
         }
@@ -226,10 +226,10 @@ async fn what_somebody_breaks_is_mended() {
 }
 
 #[tokio::test]
-async fn routers_may_lie_between_hosts_and_forwarding_be_off() {
-    let (bed, endpoints) = scene_beside(1, Underlay::V4).await;
+async fn fast_path_works_across_routers_and_without_ip_forwarding() {
+    let (bed, endpoints) = two_hosts_and_others(1, Underlay::V4).await;
     let (a, b) = (&endpoints[0], &endpoints[1]);
-    // A third host on the switch is the only way between the two.
+    // The only route between the two hosts is through a third host on the switch.
     let router = &bed.hosts[2];
     sh(&router.namespace, "sysctl -qw net.ipv4.ip_forward=1 net.ipv4.conf.all.send_redirects=0");
     for (host, other) in [(&bed.hosts[0], &bed.hosts[1]), (&bed.hosts[1], &bed.hosts[0])] {
@@ -249,11 +249,11 @@ async fn routers_may_lie_between_hosts_and_forwarding_be_off() {
 }
 
 #[tokio::test]
-async fn what_the_host_itself_has_a_say_in_takes_the_plain_way() {
-    let (mut bed, endpoints) = scene(Underlay::V4).await;
+async fn vpn_routes_firewalls_and_ipsec_force_the_bridge_path() {
+    let (mut bed, endpoints) = two_hosts(Underlay::V4).await;
     let (a, b) = (&endpoints[0], &endpoints[1]);
     assert_eq!(status(&bed.hosts[0]).obstacle, None);
-    // A way that leads elsewhere, as a VPN's does, is not for the programs to judge.
+    // A route through another link, such as a VPN, is left to the bridge path.
     let there = bed.hosts[1].vtep;
     let host = &mut bed.hosts[0];
     sh(&host.namespace, "ip link add vpn type bridge; ip link set vpn up");
@@ -265,7 +265,7 @@ async fn what_the_host_itself_has_a_say_in_takes_the_plain_way() {
         });
         assert_eq!(packets.to_hosts, to_hosts, "ip route {change}");
     }
-    // A firewall that minds what tunnels send is not passed by.
+    // A firewall that filters outgoing VXLAN packets is not bypassed.
     let guard = "nft 'table inet keep { chain output { type filter hook output priority 0; \
                  udp dport 4789 oifname != \"uplink\" drop; }; }'";
     sh(&host.namespace, guard);
@@ -281,12 +281,12 @@ async fn what_the_host_itself_has_a_say_in_takes_the_plain_way() {
     let (packets, _) = counted(&bed.hosts[0], || {
         udp_round_trip(&a.sandbox, &b.sandbox, b.v4, 64).unwrap();
     });
-    assert_eq!((packets.to_hosts, packets.from_hosts), (0, 0), "nor does what comes in");
+    assert_eq!((packets.to_hosts, packets.from_hosts), (0, 0), "neither direction uses it");
 }
 
 #[tokio::test]
-async fn who_is_no_member_does_not_get_past_the_hosts_firewall() {
-    let (mut bed, endpoints) = scene(Underlay::V4).await;
+async fn non_member_does_not_bypass_the_host_firewall() {
+    let (mut bed, endpoints) = two_hosts(Underlay::V4).await;
     let (a, c) = (&endpoints[0], &endpoints[1]);
     let host = &mut bed.hosts[0];
     sh(
@@ -295,32 +295,32 @@ async fn who_is_no_member_does_not_get_past_the_hosts_firewall() {
            ip saddr 192.0.2.2 udp dport 4789 drop; }; }'",
     );
     let asked = |host: &Host| counted(host, || is_silent(&c.sandbox, a.v4)).0.from_hosts;
-    assert!(asked(host) > 0, "a member is let in by what the agents agreed on");
+    assert!(asked(host) > 0, "the fast path accepts packets from a peer");
     host.apply(remove_ops(c.mac, c.vtep, &[])).await;
-    assert_eq!(asked(host), 0, "nobody is known to be there any more");
+    assert_eq!(asked(host), 0, "the host is no longer a known peer");
 }
 
 #[tokio::test]
-async fn packets_that_do_not_fit_are_not_sent_this_way() {
-    let (bed, endpoints) = scene(Underlay::V4).await;
+async fn oversized_packets_skip_the_fast_path() {
+    let (bed, endpoints) = two_hosts(Underlay::V4).await;
     let (a, b) = (&endpoints[0], &endpoints[1]);
     assert!(pings(&a.sandbox, b.v4));
-    // A container may have set its own interface to more than the network carries.
+    // A container may set its interface's MTU above the network's.
     sh(&a.sandbox, "ip link set eth0 mtu 1500");
-    ping(&a.sandbox, b.v4, 1400, PATIENCE).unwrap();
+    ping(&a.sandbox, b.v4, 1400, TIMEOUT).unwrap();
     let (packets, _) = counted(&bed.hosts[0], || is_silent(&a.sandbox, b.v4));
     assert!(packets.to_hosts > 0);
     let (packets, _) = counted(&bed.hosts[0], || {
         ping(&a.sandbox, b.v4, 1460, std::time::Duration::from_millis(200))
     });
-    assert_eq!(packets.to_hosts, 0, "what does not fit is not sent this way");
+    assert_eq!(packets.to_hosts, 0, "oversized packets skip the fast path");
 }
 
 #[tokio::test]
-async fn endpoints_of_an_earlier_release_lose_nothing_and_stay_on_the_plain_way() {
-    let (mut bed, endpoints) = scene(Underlay::V4).await;
+async fn endpoints_of_an_earlier_release_stay_on_the_bridge_path() {
+    let (mut bed, endpoints) = two_hosts(Underlay::V4).await;
     let host = &mut bed.hosts[0];
-    // As it was before there was a shortcut.
+    // Recreate the state of a release without the fast path.
     host.restart().await;
     host.executor.start_shortcut(None).await.unwrap();
     sh(&host.network(), "tc qdisc del dev p10 clsact");
@@ -340,32 +340,33 @@ async fn endpoints_of_an_earlier_release_lose_nothing_and_stay_on_the_plain_way(
         });
         assert_eq!((taken.to_hosts, taken.from_hosts), (packets, 0));
     }
-    // The uplink is stopped for no container: it has its programs once there is none.
+    // Traffic on the uplink is never interrupted while containers exist, so its programs are
+    // attached only after the last one is gone.
     let host = &mut bed.hosts[0];
     host.apply(vec![KernelOp::RemoveNamespace { name: NETWORK.to_owned() }]).await;
     host.executor.observe().await.unwrap();
     sh(&host.namespace, "tc filter show dev uplink ingress | grep -q weft_from_host");
 }
 
-/// Release 0.1.0 deletes it, when it follows an agent that was killed.
+/// Release 0.1.0 deletes the transit veth when it starts after a killed agent.
 #[tokio::test]
-async fn without_an_agent_packets_take_the_passage_until_it_is_deleted_and_then_the_plain_way() {
-    let (mut bed, endpoints) = scene(Underlay::V4).await;
+async fn without_an_agent_deleting_the_transit_veth_falls_back_to_the_bridge_path() {
+    let (mut bed, endpoints) = two_hosts(Underlay::V4).await;
     let (a, b) = (&endpoints[0], &endpoints[1]);
     assert!(pings(&a.sandbox, b.v4));
     let (host, network) = (bed.hosts[0].namespace.try_clone().unwrap(), bed.hosts[0].network());
     drop(bed.hosts.remove(0));
     let shut = "add table ip f { chain c { type filter hook input priority 0; drop; }; }";
     sh(&host, &format!("nft '{shut}'"));
-    assert!(pings(&a.sandbox, b.v4), "the plain way is shut");
+    assert!(pings(&a.sandbox, b.v4), "the fast path works while the bridge path is blocked");
     sh(&host, "nft delete table ip f");
     sh(&network, "ip link del wt7777");
     assert!(pings(&a.sandbox, b.v4) && pings(&b.sandbox, a.v4));
 }
 
 #[tokio::test]
-async fn a_host_that_sends_tunnels_to_another_address_goes_on_doing_so() {
-    let (mut bed, endpoints) = scene(Underlay::V4).await;
+async fn host_dnat_of_vxlan_packets_still_applies() {
+    let (mut bed, endpoints) = two_hosts(Underlay::V4).await;
     let (a, b) = (&endpoints[0], &endpoints[1]);
     let (private, public) = (bed.hosts[1].vtep, "198.18.9.9");
     sh(&bed.hosts[1].namespace, &format!("ip addr add {public} dev uplink"));

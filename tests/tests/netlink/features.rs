@@ -1,13 +1,13 @@
-//! What `doctor` asks.
+//! The kernel feature and uplink probes that `weft doctor` uses.
 
 use weft_overlay::netlink::uplink;
 use weft_overlay::netlink::{Connection, link};
 
-use crate::bed::{Bed, Underlay, net};
+use crate::bed::{Testbed, Underlay, net};
 
 #[tokio::test]
-async fn this_kernel_can_do_all_that_is_needed() {
-    let _bed = Bed::new(0, Underlay::V4).await;
+async fn kernel_has_all_required_features() {
+    let _bed = Testbed::new(0, Underlay::V4).await;
     for feature in uplink::features().await.unwrap() {
         assert!(feature.outcome.is_ok(), "{}: {}", feature.name, feature.outcome.unwrap_err());
     }
@@ -15,7 +15,7 @@ async fn this_kernel_can_do_all_that_is_needed() {
 
 #[tokio::test]
 async fn the_uplink_is_the_link_with_the_address() {
-    let bed = Bed::new(1, Underlay::V4).await;
+    let bed = Testbed::new(1, Underlay::V4).await;
     let host = &bed.hosts[0];
     let mut connection = Connection::open(&host.namespace).await.unwrap();
     let found = uplink::find(&mut connection, host.vtep).await.unwrap().unwrap();

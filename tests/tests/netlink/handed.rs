@@ -1,11 +1,11 @@
-//! Endpoints whose far end waits in the host until a container engine takes it.
+//! Handed-over endpoints: the veth's container end stays on the host until an engine moves it.
 
 use weft_overlay::netlink::namespace::{make_anonymous, make_pinned};
 use weft_overlay::netlink::sandbox::{self, Interface};
 use weft_overlay::netlink::{Connection, Namespace, NetlinkError, link, veth};
 use weft_overlay::op::{HandOver, KernelOp, Place};
 
-use crate::bed::{Bed, Endpoint, Host, NETWORK, Underlay, mac, net, sh, v4, v6};
+use crate::bed::{Testbed, Endpoint, Host, NETWORK, Underlay, mac, net, sh, v4, v6};
 use crate::wire::{is_silent, pings, udp_round_trip};
 
 fn ensure(host: &Host, number: u8, hand_over: HandOver) -> KernelOp {
@@ -13,9 +13,9 @@ fn ensure(host: &Host, number: u8, hand_over: HandOver) -> KernelOp {
     KernelOp::EnsureHanded { namespace: NETWORK.to_owned(), link }
 }
 
-/// A host with the network, an endpoint of ours, and another that waits to be taken.
-async fn waiting() -> (Bed, Endpoint) {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+/// A host with the network, one joined endpoint, and one link that awaits an engine.
+async fn waiting() -> (Testbed, Endpoint) {
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];
     host.build().await;
     let neighbour = host.join(10).await;
@@ -24,7 +24,7 @@ async fn waiting() -> (Bed, Endpoint) {
     (bed, neighbour)
 }
 
-/// Does as libnetwork: moves the link out of the host, renames it, addresses it, sets it up.
+/// Acts as libnetwork: moves the link to a container, renames it, adds addresses and sets it up.
 async fn take(host: &Host, number: u8) -> Namespace {
     take_into(host, number, make_anonymous().unwrap()).await
 }
@@ -58,7 +58,7 @@ async fn port_of(host: &Host) -> link::Link {
 }
 
 #[tokio::test]
-async fn what_waits_has_mac_and_mtu_and_is_down() {
+async fn waiting_link_has_mac_and_mtu_and_is_down() {
     let (bed, _) = waiting().await;
     let host = &bed.hosts[0];
     let wanted = host.handed_link(20, HandOver::First);
@@ -69,7 +69,7 @@ async fn what_waits_has_mac_and_mtu_and_is_down() {
 }
 
 #[tokio::test]
-async fn an_engine_takes_it_and_its_container_is_reached() {
+async fn container_is_reachable_after_the_engine_moves_the_link() {
     let (mut bed, neighbour) = waiting().await;
     let host = &mut bed.hosts[0];
     let container = take(host, 20).await;
@@ -78,11 +78,11 @@ async fn an_engine_takes_it_and_its_container_is_reached() {
     let observed = host.executor.observe().await.unwrap();
     assert!(observed.handed.is_empty());
     assert!(observed.namespaces[NETWORK].ports["p20"].carrier);
-    assert!(observed.host_links.is_empty(), "it is not taken for a way out");
+    assert!(observed.host_links.is_empty(), "it is not mistaken for an egress link");
 }
 
 #[tokio::test]
-async fn to_ensure_it_again_changes_nothing_before_and_after_it_is_taken() {
+async fn ensure_is_idempotent_before_and_after_the_move() {
     let (mut bed, neighbour) = waiting().await;
     let host = &mut bed.hosts[0];
     let before = port_of(host).await;
@@ -99,7 +99,7 @@ async fn to_ensure_it_again_changes_nothing_before_and_after_it_is_taken() {
 
 #[tokio::test]
 async fn an_mtu_change_reaches_running_and_starting_containers() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];
     host.build().await;
     host.apply((20..24).map(|number| ensure(host, number, HandOver::First)).collect()).await;
@@ -125,7 +125,7 @@ async fn an_mtu_change_reaches_running_and_starting_containers() {
 }
 
 #[tokio::test]
-async fn a_second_executor_adopts_it_and_no_link_changes() {
+async fn restarted_executor_adopts_the_links_unchanged() {
     let (mut bed, neighbour) = waiting().await;
     let host = &mut bed.hosts[0];
     let container = take(host, 20).await;
@@ -141,7 +141,7 @@ async fn a_second_executor_adopts_it_and_no_link_changes() {
 }
 
 #[tokio::test]
-async fn a_port_that_was_set_down_or_out_of_its_bridge_is_put_right() {
+async fn down_or_detached_port_is_repaired() {
     let (mut bed, neighbour) = waiting().await;
     let host = &mut bed.hosts[0];
     let container = take(host, 20).await;
@@ -160,7 +160,7 @@ async fn a_port_that_was_set_down_or_out_of_its_bridge_is_put_right() {
 }
 
 #[tokio::test]
-async fn adoption_does_not_mind_a_far_end_that_is_down() {
+async fn adoption_leaves_a_down_container_interface_down() {
     let (mut bed, _) = waiting().await;
     let host = &mut bed.hosts[0];
     let container = take(host, 20).await;
@@ -172,7 +172,7 @@ async fn adoption_does_not_mind_a_far_end_that_is_down() {
 }
 
 #[tokio::test]
-async fn adoption_of_what_is_gone_is_refused_and_makes_nothing() {
+async fn adopting_a_deleted_link_fails_and_creates_nothing() {
     let (mut bed, _neighbour) = waiting().await;
     let host = &mut bed.hosts[0];
     drop(take(host, 20).await);
@@ -193,7 +193,7 @@ async fn adoption_of_what_is_gone_is_refused_and_makes_nothing() {
 }
 
 #[tokio::test]
-async fn a_leave_takes_the_containers_interface_away() {
+async fn leave_deletes_the_container_interface() {
     let (mut bed, _) = waiting().await;
     let host = &mut bed.hosts[0];
     let container = take(host, 20).await;
@@ -204,11 +204,11 @@ async fn a_leave_takes_the_containers_interface_away() {
 }
 
 #[tokio::test]
-async fn what_an_earlier_start_left_in_the_host_is_replaced() {
+async fn leftover_link_of_an_earlier_run_is_replaced() {
     let (mut bed, neighbour) = waiting().await;
     let host = &mut bed.hosts[0];
     let wanted = host.handed_link(20, HandOver::First);
-    // The pair of a network's namespace that is no longer pinned.
+    // A leftover veth pair whose other end is in a namespace that is no longer pinned.
     let elsewhere = make_anonymous().unwrap();
     let mut outside = Connection::open(&host.namespace).await.unwrap();
     link::remove(&mut outside, &wanted.host_link).await.unwrap();
@@ -216,7 +216,7 @@ async fn what_an_earlier_start_left_in_the_host_is_replaced() {
     let left = veth::End { name: wanted.host_link.clone(), mac: None, group };
     veth::create(&mut outside, &left, &veth::End::named("p20"), &elsewhere, 1400).await.unwrap();
     let observed = host.executor.observe().await.unwrap();
-    assert!(observed.handed.contains(&wanted.host_link), "a leftover shows");
+    assert!(observed.handed.contains(&wanted.host_link), "the leftover is detected");
     let op = ensure(host, 20, HandOver::First);
     host.apply(vec![op]).await;
     let container = take(host, 20).await;
@@ -224,8 +224,8 @@ async fn what_an_earlier_start_left_in_the_host_is_replaced() {
 }
 
 #[tokio::test]
-async fn a_strangers_link_of_that_name_is_left_alone() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+async fn third_party_link_with_the_same_name_is_left_alone() {
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];
     host.build().await;
     let wanted = host.handed_link(20, HandOver::First);
@@ -242,7 +242,7 @@ async fn a_strangers_link_of_that_name_is_left_alone() {
 }
 
 #[tokio::test]
-async fn before_it_is_taken_nobody_answers_for_it() {
+async fn endpoint_is_unreachable_before_the_move() {
     let (_bed, neighbour) = waiting().await;
     assert!(is_silent(&neighbour.sandbox, v4(1, 20)));
     assert!(is_silent(&neighbour.sandbox, net("fd77::1:20/64").ip()));

@@ -1,5 +1,4 @@
-//! What is applied twice is as if applied once; what is removed is gone; what is read back is what
-//! was asked.
+//! Operations are idempotent, removal leaves nothing, and the observed state matches the plan.
 
 use std::collections::BTreeSet;
 
@@ -7,9 +6,9 @@ use weft_overlay::netlink::{Connection, Namespace, link, namespace};
 use weft_overlay::observed::Observed;
 use weft_overlay::op::{FdbEntry, KernelOp, Neighbour, Place};
 
-use crate::bed::{BRIDGE, Bed, NETWORK, Underlay, VXLAN, mac, remove_ops, replace_ops, v4, v6};
+use crate::bed::{BRIDGE, Testbed, NETWORK, Underlay, VXLAN, mac, remove_ops, replace_ops, v4, v6};
 
-fn everything(bed: &Bed, sandbox: &Namespace) -> Vec<KernelOp> {
+fn everything(bed: &Testbed, sandbox: &Namespace) -> Vec<KernelOp> {
     let host = &bed.hosts[0];
     let mut ops = host.network_ops();
     let namespace = NETWORK.to_owned();
@@ -22,7 +21,7 @@ fn everything(bed: &Bed, sandbox: &Namespace) -> Vec<KernelOp> {
 
 #[tokio::test]
 async fn applying_twice_changes_nothing_and_reads_back_as_asked() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let sandbox = namespace::make_anonymous().unwrap();
     let ops = everything(&bed, &sandbox);
     let host = &mut bed.hosts[0];
@@ -31,7 +30,7 @@ async fn applying_twice_changes_nothing_and_reads_back_as_asked() {
     let indices = links(&host.network()).await;
     host.apply(ops).await;
     assert_eq!(host.executor.observe().await.unwrap(), first);
-    assert_eq!(links(&host.network()).await, indices, "no link was made anew");
+    assert_eq!(links(&host.network()).await, indices, "no link was recreated");
 
     let seen = &first.namespaces[NETWORK];
     assert_eq!(seen.bridges[BRIDGE], host.bridge());
@@ -50,7 +49,7 @@ async fn applying_twice_changes_nothing_and_reads_back_as_asked() {
 async fn links(namespace: &Namespace) -> Vec<(String, u32)> {
     let mut connection = Connection::open(namespace).await.unwrap();
     let links = link::list(&mut connection).await.unwrap();
-    // The shortcut's passage is made anew by each agent.
+    // Each agent recreates the fast path's transit veth.
     let links =
         links.into_iter().filter(|link| link.group != weft_overlay::netlink::fast_path::GROUP);
     links.map(|link| (link.name, link.index)).collect()
@@ -58,7 +57,7 @@ async fn links(namespace: &Namespace) -> Vec<(String, u32)> {
 
 #[tokio::test]
 async fn removing_everything_leaves_nothing_and_removing_again_succeeds() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let before = links(&bed.hosts[0].namespace).await;
     let sandbox = namespace::make_anonymous().unwrap();
     let ops = everything(&bed, &sandbox);
@@ -82,7 +81,7 @@ async fn removing_everything_leaves_nothing_and_removing_again_succeeds() {
 
 #[tokio::test]
 async fn a_vni_is_free_as_soon_as_its_namespace_is_removed() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];
     for _ in 0..5 {
         host.build().await;
@@ -91,8 +90,8 @@ async fn a_vni_is_free_as_soon_as_its_namespace_is_removed() {
 }
 
 #[tokio::test]
-async fn what_drifted_is_put_right() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+async fn drift_is_repaired() {
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let sandbox = namespace::make_anonymous().unwrap();
     let ops = everything(&bed, &sandbox);
     let host = &mut bed.hosts[0];
@@ -114,8 +113,8 @@ async fn what_drifted_is_put_right() {
 }
 
 #[tokio::test]
-async fn a_second_executor_adopts_what_the_first_left() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+async fn restarted_executor_adopts_the_kernel_state() {
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let sandbox = namespace::make_anonymous().unwrap();
     let ops = everything(&bed, &sandbox);
     let host = &mut bed.hosts[0];

@@ -1,9 +1,9 @@
-//! The executor on the real kernel: every host is a network namespace of this process.
-#![expect(clippy::unwrap_used, reason = "a test stops at the first surprise")]
+//! Tests the executor on the real kernel. Each host is a network namespace of this process.
+#![expect(clippy::unwrap_used, reason = "a test may panic on any error")]
 #![expect(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "these tests are about sockets and time"
+    reason = "these tests use real sockets and clocks"
 )]
 
 mod announce;

@@ -1,4 +1,4 @@
-//! A segment that is one wire for the endpoints of all hosts.
+//! Flooding segments, which form one broadcast domain across all hosts.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -7,22 +7,22 @@ use weft_overlay::netlink::Namespace;
 use weft_overlay::op::Flooded;
 
 use crate::bed::{Underlay, joined_hosts, remove_ops, replace_ops, sh, v4};
-use crate::wire::{Listener, PATIENCE, pings, shout, tcp_round_trip};
+use crate::wire::{Listener, TIMEOUT, pings, send_broadcast, tcp_round_trip};
 
 const GROUPS: [&str; 2] = ["10.77.255.255", "224.0.0.251"];
-/// An address of the network that nobody was given.
-const MOVING: [u8; 4] = [10, 77, 9, 9];
+/// An unallocated address of the network, used as a floating IP.
+const FLOATING_IP: [u8; 4] = [10, 77, 9, 9];
 
-fn heard(listener: &Listener, from: &Namespace) -> usize {
+fn delivered(listener: &Listener, from: &Namespace) -> usize {
     for group in GROUPS {
-        shout(from, group.parse().unwrap());
+        send_broadcast(from, group.parse().unwrap());
     }
-    let end = Instant::now() + PATIENCE;
-    let mut heard = 0;
-    while heard < GROUPS.len() && Instant::now() < end {
-        heard += listener.shouts();
+    let end = Instant::now() + TIMEOUT;
+    let mut delivered = 0;
+    while delivered < GROUPS.len() && Instant::now() < end {
+        delivered += listener.broadcasts();
     }
-    heard
+    delivered
 }
 
 #[tokio::test]
@@ -31,30 +31,30 @@ async fn broadcast_and_multicast_reach_the_endpoints_of_all_hosts_once() {
         let (mut bed, endpoints) = joined_hosts(3, underlay, Flooded::Everything).await;
         for (from, to) in [(0, 1), (0, 2), (2, 1)] {
             let listener = Listener::in_namespace(&endpoints[to].sandbox);
-            assert_eq!(heard(&listener, &endpoints[from].sandbox), GROUPS.len(), "{from} to {to}");
-            assert_eq!(listener.shouts(), 0, "nothing comes twice");
+            assert_eq!(delivered(&listener, &endpoints[from].sandbox), GROUPS.len(), "{from} to {to}");
+            assert_eq!(listener.broadcasts(), 0, "no duplicates arrive");
         }
-        // Endpoints reach each other and their gateway as everywhere.
+        // Unicast to endpoints and the gateway works as on any network.
         assert!(pings(&endpoints[0].sandbox, endpoints[1].v4));
         assert!(pings(&endpoints[0].sandbox, endpoints[1].v6));
         assert!(pings(&endpoints[0].sandbox, v4(0, 1)));
         tcp_round_trip(&endpoints[0].sandbox, &endpoints[1].sandbox, endpoints[1].v4).unwrap();
-        // A host without endpoints is sent nothing, and one that has some again is.
+        // A host receives flooded traffic only while it has endpoints.
         let (gone, host) = (&endpoints[1], &mut bed.hosts[0]);
         host.apply(remove_ops(gone.mac, gone.vtep, &[gone.v4])).await;
         let listener = Listener::in_namespace(&gone.sandbox);
         let other = Listener::in_namespace(&endpoints[2].sandbox);
-        assert_eq!(heard(&other, &endpoints[0].sandbox), GROUPS.len());
-        assert_eq!(listener.shouts(), 0);
+        assert_eq!(delivered(&other, &endpoints[0].sandbox), GROUPS.len());
+        assert_eq!(listener.broadcasts(), 0);
         host.restart().await;
         host.build().await;
         host.apply(replace_ops(gone.mac, gone.vtep, &[gone.v4])).await;
-        assert_eq!(heard(&listener, &endpoints[0].sandbox), GROUPS.len());
+        assert_eq!(delivered(&listener, &endpoints[0].sandbox), GROUPS.len());
     }
 }
 
 #[tokio::test]
-async fn an_address_that_moves_is_found_where_it_is() {
+async fn floating_ip_is_reachable_after_it_moves() {
     for floods in [Flooded::Everything, Flooded::Addresses] {
         moves(floods).await;
     }
@@ -62,14 +62,14 @@ async fn an_address_that_moves_is_found_where_it_is() {
 
 async fn moves(floods: Flooded) {
     let (_bed, endpoints) = joined_hosts(3, Underlay::V4, floods).await;
-    let moving = IpAddr::from(MOVING);
+    let moving = IpAddr::from(FLOATING_IP);
     let mut holder = None;
     for taker in [&endpoints[1], &endpoints[2], &endpoints[1]] {
         if let Some(before) = holder.replace(taker) {
             sh(&before.sandbox, &format!("ip addr del {moving}/16 dev eth0"));
         }
         sh(&taker.sandbox, &format!("ip addr add {moving}/16 dev eth0"));
-        // What keepalived does: say it to all.
+        // Send a gratuitous ARP, as keepalived does.
         sh(&taker.sandbox, &format!("busybox arping -U -c 1 -I eth0 {moving} >/dev/null || true"));
         let start = Instant::now();
         let reached = crate::wire::ping(&endpoints[0].sandbox, moving, 8, Duration::from_secs(1));
@@ -79,36 +79,36 @@ async fn moves(floods: Flooded) {
 }
 
 #[tokio::test]
-async fn where_addresses_alone_move_other_broadcast_stays_on_its_host() {
+async fn address_flooding_keeps_other_broadcast_local() {
     let (mut bed, endpoints) = joined_hosts(2, Underlay::V4, Flooded::Addresses).await;
     let near = bed.hosts[0].join(11).await;
     let (here, far) = (&near.sandbox, &endpoints[1].sandbox);
     let (here, far) = (Listener::in_namespace(here), Listener::in_namespace(far));
-    assert_eq!(heard(&here, &endpoints[0].sandbox), GROUPS.len());
-    assert_eq!(far.shouts(), 0);
-    // IPv6 asks by multicast for an address that nobody was given.
+    assert_eq!(delivered(&here, &endpoints[0].sandbox), GROUPS.len());
+    assert_eq!(far.broadcasts(), 0);
+    // IPv6 resolves an unallocated address by multicast.
     sh(&endpoints[1].sandbox, "ip addr add fd77::9:9/64 dev eth0 nodad");
     assert!(pings(&endpoints[0].sandbox, "fd77::9:9".parse().unwrap()));
 }
 
-/// How long a kernel holds on to what it was last told of a neighbour.
-const HELD: Duration = Duration::from_millis(1200);
+/// How long the kernel ignores updates to a neighbour entry after the last one.
+const NEIGHBOUR_LOCK_TIME: Duration = Duration::from_millis(1200);
 
 #[tokio::test]
-async fn an_address_that_was_given_to_somebody_is_not_taken() {
+async fn allocated_address_cannot_be_stolen() {
     let (mut bed, endpoints) = joined_hosts(3, Underlay::V4, Flooded::Everything).await;
     let near = bed.hosts[0].join(11).await;
     for host in &mut bed.hosts {
         host.learn(&near).await;
     }
     let [from, owner, thief] = [&endpoints[0], &endpoints[1], &endpoints[2]];
-    // Of somebody on another host, of somebody here, and of the gateway.
+    // Addresses of a remote endpoint, a local endpoint and the gateway.
     let (gateway, gateway_v6) = (v4(0, 1), "fd77::1".parse().unwrap());
     let given = [owner.v4, owner.v6, near.v4, near.v6, gateway, gateway_v6];
     for thief in [thief, &near] {
         let wanted = given.iter().filter(|ip| ![thief.v4, thief.v6].contains(ip));
         assert!(given.iter().all(|ip| pings(&from.sandbox, *ip)));
-        tokio::time::sleep(HELD).await;
+        tokio::time::sleep(NEIGHBOUR_LOCK_TIME).await;
         sh(&thief.sandbox, "sysctl -qw net.ipv6.conf.eth0.ndisc_notify=1");
         for ip in wanted.clone() {
             let (prefix, claim) = match ip {
@@ -119,7 +119,7 @@ async fn an_address_that_was_given_to_somebody_is_not_taken() {
             sh(&thief.sandbox, &format!("{{ {claim}; }} >/dev/null"));
         }
         let cut = "ip link set eth0 down";
-        // Who took one would not answer now, and nobody would.
+        // With the thief's link down, a stolen address would be unreachable.
         sh(&thief.sandbox, cut);
         for ip in wanted {
             assert!(pings(&from.sandbox, *ip), "{ip} was taken");
@@ -129,19 +129,19 @@ async fn an_address_that_was_given_to_somebody_is_not_taken() {
 }
 
 #[tokio::test]
-async fn a_mac_of_a_containers_own_making_is_reached() {
+async fn virtual_mac_in_a_container_is_reachable() {
     let (_bed, endpoints) = joined_hosts(2, Underlay::V4, Flooded::Everything).await;
-    // VRRP gives an address a MAC of its own, on a device of its own.
+    // VRRP puts the address on a separate device with a virtual MAC.
     let inside = "ip link add vrrp link eth0 address 00:00:5e:00:01:33 type macvlan mode bridge; \
                   ip addr add 10.77.9.9/32 dev vrrp; ip link set vrrp up; \
                   sysctl -qw net.ipv4.conf.eth0.arp_ignore=1 net.ipv4.conf.all.rp_filter=0 \
                   net.ipv4.conf.vrrp.rp_filter=0";
     sh(&endpoints[1].sandbox, inside);
-    assert!(pings(&endpoints[0].sandbox, MOVING.into()));
+    assert!(pings(&endpoints[0].sandbox, FLOATING_IP.into()));
 }
 
 #[tokio::test]
-async fn an_ipv6_address_stays_its_holders_though_another_one_answers_for_it() {
+async fn spoofed_neighbour_advertisement_does_not_steal_an_ipv6_address() {
     let (_bed, endpoints) = joined_hosts(3, Underlay::V4, Flooded::Everything).await;
     let [from, owner, thief] = [&endpoints[0], &endpoints[1], &endpoints[2]];
     let (address, mac) = (owner.v6, owner.mac);
@@ -155,14 +155,14 @@ async fn an_ipv6_address_stays_its_holders_though_another_one_answers_for_it() {
 }
 
 #[tokio::test]
-async fn an_address_of_ipv6_follows_who_advertises_it() {
+async fn floating_ipv6_address_follows_advertisements() {
     for floods in [Flooded::Everything, Flooded::Addresses] {
         let (_bed, endpoints) = joined_hosts(3, Underlay::V4, floods).await;
         let moving: IpAddr = "fd77::9:9".parse().unwrap();
         for taker in &endpoints[1..] {
             sh(&taker.sandbox, "sysctl -qw net.ipv6.conf.eth0.ndisc_notify=1");
             sh(&taker.sandbox, &format!("ip addr add {moving}/64 dev eth0 nodad"));
-            // The kernel advertises all addresses of a link whose MAC is set.
+            // Setting a link's MAC makes the kernel advertise all its addresses.
             sh(&taker.sandbox, &format!("ip link set eth0 address {}", taker.mac));
             assert!(pings(&endpoints[0].sandbox, moving), "{floods:?}");
             tcp_round_trip(&endpoints[0].sandbox, &taker.sandbox, moving).unwrap();

@@ -28,7 +28,7 @@ async fn every_pair_of_endpoints_answers_over_both_families() {
 async fn a_full_packet_passes_whole_and_a_larger_one_is_refused() {
     let (_bed, endpoints) = three_hosts(Underlay::V4).await;
     let (a, b) = (&endpoints[0], &endpoints[1]);
-    // Linux sets DF on what fits; IP and ICMP headers are 28 octets, or 48.
+    // Linux sets DF on packets that fit the MTU. IP and ICMP headers take 28 bytes, or 48 for IPv6.
     let full = MTU as usize - 28;
     ping(&a.sandbox, b.v4, full, Duration::from_secs(2)).unwrap();
     ping(&a.sandbox, b.v6, MTU as usize - 48, Duration::from_secs(2)).unwrap();
@@ -48,13 +48,13 @@ async fn endpoints_of_one_host_reach_each_other() {
 }
 
 #[tokio::test]
-async fn the_gateway_is_answered_on_the_own_host_only() {
+async fn only_the_local_gateway_responds() {
     let (mut bed, endpoints) = three_hosts(Underlay::V4).await;
     let gateway = [v4(0, 1), v6(0, 1)];
     for ip in gateway {
         assert!(pings(&endpoints[0].sandbox, ip));
     }
-    // Without addresses on its own bridge no other host's gateway answers.
+    // Once the local bridge has no addresses, no remote gateway responds instead.
     let mut bridge = bed.hosts[0].bridge();
     bridge.addresses.clear();
     let op = KernelOp::EnsureBridge { namespace: NETWORK.to_owned(), bridge };
@@ -89,7 +89,7 @@ async fn an_unknown_peer_is_not_looked_for_by_flooding() {
 }
 
 #[tokio::test]
-async fn a_frame_to_another_host_is_not_shown_to_the_neighbours_on_this_one() {
+async fn frame_to_a_remote_endpoint_is_not_flooded_locally() {
     let (mut bed, endpoints) = three_hosts(Underlay::V4).await;
     let bystander = bed.hosts[0].join(11).await;
     assert!(pings(&endpoints[0].sandbox, endpoints[1].v4));
@@ -107,10 +107,10 @@ async fn broadcast_and_multicast_stay_on_their_host() {
     let far = crate::wire::Listener::in_namespace(&endpoints[1].sandbox);
     let groups = ["10.77.255.255", "224.0.0.251"];
     for group in groups {
-        crate::wire::shout(&endpoints[0].sandbox, group.parse().unwrap());
+        crate::wire::send_broadcast(&endpoints[0].sandbox, group.parse().unwrap());
     }
-    // What comes after them on the same way shows that they would have arrived.
+    // This ping follows on the same path, so flooded datagrams would have arrived by now.
     assert!(pings(&endpoints[0].sandbox, endpoints[1].v4));
-    assert_eq!(near.shouts(), groups.len());
-    assert_eq!(far.shouts(), 0);
+    assert_eq!(near.broadcasts(), groups.len());
+    assert_eq!(far.broadcasts(), 0);
 }

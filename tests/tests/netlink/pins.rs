@@ -1,4 +1,4 @@
-//! Pins are seen from other mount namespaces, whatever the mount they are on.
+//! Pinned namespaces are visible in other mount namespaces, regardless of mount propagation.
 
 use std::path::Path;
 
@@ -6,8 +6,8 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use weft_overlay::netlink::namespace;
 
-/// Runs a closure with a mount of its own at a path, of the given propagation, and returns what
-/// the mount table says about the path's folder `netns` afterwards.
+/// Prepares a pin directory on a new mount with the given propagation. Returns the directory's
+/// lines of the mount table, and whether pins are visible in another mount namespace.
 fn prepared_on(propagation: MsFlags) -> (String, bool) {
     assert!(nix::unistd::geteuid().is_root(), "this test mounts: run it as root");
     let directory = tempfile::tempdir().unwrap();
@@ -37,7 +37,7 @@ fn of(table: &str, path: &Path) -> String {
     table.lines().filter(|line| line.contains(&point)).collect()
 }
 
-/// True when a namespace is pinned at the path for a thread that copied the mounts before, too.
+/// Whether a new pin beside `path` is visible in a mount namespace that was created before the pin.
 fn is_seen_elsewhere(path: &Path) -> bool {
     let (pins, name) = (path.parent().unwrap().to_owned(), path.with_extension("later"));
     let (ready, wait) = (std::sync::mpsc::channel(), std::sync::mpsc::channel::<()>());

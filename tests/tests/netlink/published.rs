@@ -1,4 +1,4 @@
-//! Ports of the host that lead to endpoints.
+//! Published ports: DNAT from host ports to endpoints.
 
 mod connections;
 
@@ -11,25 +11,25 @@ use weft_overlay::netlink::{Namespace, NetlinkError, sysctl};
 use weft_overlay::op::{KernelOp, Route};
 use weft_overlay::publish::{HostPort, PortRequest, Protocol, PublishedPort};
 
-use crate::bed::{Bed, Endpoint, Host, NETWORK, Underlay, net};
+use crate::bed::{Testbed, Endpoint, Host, NETWORK, Underlay, net};
 use crate::egress::{listed, nft, outside};
-use crate::own_routes::lead_outside;
-use crate::wire::{PATIENCE, bind_soon, is_closed, is_silent, tcp_seen, udp_seen};
+use crate::own_routes::route_to_outside;
+use crate::wire::{TIMEOUT, bind_soon, is_closed, is_silent, tcp_seen, udp_seen};
 
 const ID: EndpointId = EndpointId::from_bytes([10; 16]);
 const OTHER: EndpointId = EndpointId::from_bytes([11; 16]);
 
-/// Two hosts on one underlay, the network with its way out and an endpoint on the first, and
-/// somebody outside behind the first one's other interface.
-struct Scene {
-    bed: Bed,
+/// Two hosts on one underlay. The first has the network with egress, one endpoint, and an external
+/// host on its second interface.
+struct Fixture {
+    bed: Testbed,
     endpoint: Endpoint,
     outside: Namespace,
 }
 
-impl Scene {
+impl Fixture {
     async fn new() -> Self {
-        let mut bed = Bed::new(2, Underlay::V4).await;
+        let mut bed = Testbed::new(2, Underlay::V4).await;
         let outside = outside(&bed).await;
         let host = &mut bed.hosts[0];
         host.build().await;
@@ -43,7 +43,7 @@ impl Scene {
         &mut self.bed.hosts[0]
     }
 
-    /// The endpoint's addresses, each for all of its family.
+    /// Pairs each family's wildcard address with the endpoint's address.
     fn everywhere(&self) -> Vec<(IpAddr, IpAddr)> {
         vec![(ip("0.0.0.0"), self.endpoint.v4), (ip("::"), self.endpoint.v6)]
     }
@@ -61,7 +61,7 @@ impl Scene {
         ports
     }
 
-    /// The endpoint serves at its port 80, at its address of this family.
+    /// The endpoint's sandbox and listening address (port 80) in the family of `asked`.
     fn served(&self, asked: SocketAddr) -> (&Namespace, SocketAddr) {
         let own = if asked.is_ipv4() { self.endpoint.v4 } else { self.endpoint.v6 };
         (&self.endpoint.sandbox, SocketAddr::new(own, 80))
@@ -87,60 +87,60 @@ fn one(port: u16) -> HostPort {
 }
 
 #[tokio::test]
-async fn who_asks_from_elsewhere_is_led_to_the_endpoint_and_seen_by_it() {
-    let mut scene = Scene::new().await;
-    scene.publish(Protocol::Tcp, one(8080)).await;
-    let neighbour = &scene.bed.hosts[1].namespace;
-    assert_eq!(scene.tcp(neighbour, "192.0.2.1:8080").unwrap(), ip("192.0.2.2"));
-    assert_eq!(scene.tcp(&scene.outside, "203.0.113.1:8080").unwrap(), ip("203.0.113.9"));
-    let seen = scene.tcp(&scene.outside, "[2001:db8:9::1]:8080").unwrap();
+async fn external_client_reaches_the_endpoint_with_its_own_address() {
+    let mut fixture = Fixture::new().await;
+    fixture.publish(Protocol::Tcp, one(8080)).await;
+    let neighbour = &fixture.bed.hosts[1].namespace;
+    assert_eq!(fixture.tcp(neighbour, "192.0.2.1:8080").unwrap(), ip("192.0.2.2"));
+    assert_eq!(fixture.tcp(&fixture.outside, "203.0.113.1:8080").unwrap(), ip("203.0.113.9"));
+    let seen = fixture.tcp(&fixture.outside, "[2001:db8:9::1]:8080").unwrap();
     assert_eq!(seen, ip("2001:db8:9::9"));
-    assert!(is_closed(neighbour, "192.0.2.1:80".parse().unwrap()), "that port leads nowhere");
+    assert!(is_closed(neighbour, "192.0.2.1:80".parse().unwrap()), "port 80 is not published");
 }
 
 #[tokio::test]
-async fn datagrams_are_led_like_connections() {
-    let mut scene = Scene::new().await;
-    scene.publish(Protocol::Udp, one(5353)).await;
-    let neighbour = &scene.bed.hosts[1].namespace;
-    assert_eq!(scene.udp(neighbour, "192.0.2.1:5353").unwrap(), ip("192.0.2.2"));
-    let seen = scene.udp(&scene.outside, "[2001:db8:9::1]:5353").unwrap();
+async fn udp_is_forwarded_like_tcp() {
+    let mut fixture = Fixture::new().await;
+    fixture.publish(Protocol::Udp, one(5353)).await;
+    let neighbour = &fixture.bed.hosts[1].namespace;
+    assert_eq!(fixture.udp(neighbour, "192.0.2.1:5353").unwrap(), ip("192.0.2.2"));
+    let seen = fixture.udp(&fixture.outside, "[2001:db8:9::1]:5353").unwrap();
     assert_eq!(seen, ip("2001:db8:9::9"));
-    assert_eq!(scene.udp(&scene.outside, "203.0.113.1:5353").unwrap(), ip("203.0.113.9"));
+    assert_eq!(fixture.udp(&fixture.outside, "203.0.113.1:5353").unwrap(), ip("203.0.113.9"));
 }
 
 #[tokio::test]
 async fn the_host_itself_reaches_a_published_port_by_any_of_its_addresses() {
-    let mut scene = Scene::new().await;
-    scene.publish(Protocol::Tcp, one(8080)).await;
-    let host = &scene.bed.hosts[0].namespace;
+    let mut fixture = Fixture::new().await;
+    fixture.publish(Protocol::Tcp, one(8080)).await;
+    let host = &fixture.bed.hosts[0].namespace;
     for ask in ["192.0.2.1:8080", "203.0.113.1:8080", "[2001:db8:9::1]:8080", "127.0.0.1:8080"] {
-        scene.tcp(host, ask).unwrap_or_else(|error| panic!("{ask}: {error}"));
+        fixture.tcp(host, ask).unwrap_or_else(|error| panic!("{ask}: {error}"));
     }
     let loopback = "[::1]:8080".parse().unwrap();
-    let refused = run_in(host, || TcpStream::connect_timeout(&loopback, PATIENCE)).unwrap();
-    let refused = refused.expect_err("the kernel lets nothing from ::1 leave");
-    assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused, "at once, and not in time");
+    let refused = run_in(host, || TcpStream::connect_timeout(&loopback, TIMEOUT)).unwrap();
+    let refused = refused.expect_err("the kernel cannot forward packets from ::1");
+    assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused, "refused, not timed out");
 }
 
 #[tokio::test]
 async fn endpoints_of_the_host_reach_a_published_port_too() {
-    let mut scene = Scene::new().await;
-    scene.publish(Protocol::Tcp, one(8080)).await;
-    let sibling = scene.host().join(11).await;
-    let (stranger, _) = other_network(scene.host()).await;
+    let mut fixture = Fixture::new().await;
+    fixture.publish(Protocol::Tcp, one(8080)).await;
+    let sibling = fixture.host().join(11).await;
+    let (other_sandbox, _) = other_network(fixture.host()).await;
     for ask in ["192.0.2.1:8080", "203.0.113.1:8080"] {
-        scene.tcp(&scene.endpoint.sandbox, ask).unwrap();
-        scene.tcp(&sibling.sandbox, ask).unwrap();
-        scene.tcp(&stranger, ask).unwrap();
+        fixture.tcp(&fixture.endpoint.sandbox, ask).unwrap();
+        fixture.tcp(&sibling.sandbox, ask).unwrap();
+        fixture.tcp(&other_sandbox, ask).unwrap();
     }
-    scene.tcp(&sibling.sandbox, "[2001:db8:9::1]:8080").unwrap();
-    assert!(is_silent(&stranger, scene.endpoint.v4), "by no other way");
-    let direct = SocketAddr::new(scene.endpoint.v4, 80);
-    assert!(tcp_seen((&stranger, direct), scene.served(direct)).is_err());
+    fixture.tcp(&sibling.sandbox, "[2001:db8:9::1]:8080").unwrap();
+    assert!(is_silent(&other_sandbox, fixture.endpoint.v4), "no direct access");
+    let direct = SocketAddr::new(fixture.endpoint.v4, 80);
+    assert!(tcp_seen((&other_sandbox, direct), fixture.served(direct)).is_err());
 }
 
-/// A second network of the host with its way out, and an endpoint in it.
+/// Creates a second network on the host, with egress and one endpoint.
 async fn other_network(host: &mut Host) -> (Namespace, IpAddr) {
     let other = "net-b".to_owned();
     let mut bridge = host.bridge();
@@ -167,8 +167,8 @@ async fn other_network(host: &mut Host) -> (Namespace, IpAddr) {
 
 #[tokio::test]
 async fn published_ports_pass_a_forward_policy_of_drop() {
-    let mut scene = Scene::new().await;
-    let host = scene.host();
+    let mut fixture = Fixture::new().await;
+    let host = fixture.host();
     for family in ["ip", "ip6"] {
         nft(&host.namespace, &format!("add table {family} filter"));
         let chain = format!(
@@ -178,54 +178,54 @@ async fn published_ports_pass_a_forward_policy_of_drop() {
     }
     let way = host.way_out();
     host.apply(vec![KernelOp::EnsureWayOut { namespace: NETWORK.to_owned(), way }]).await;
-    scene.publish(Protocol::Tcp, one(8080)).await;
-    scene.tcp(&scene.outside, "203.0.113.1:8080").unwrap();
-    scene.tcp(&scene.outside, "[2001:db8:9::1]:8080").unwrap();
+    fixture.publish(Protocol::Tcp, one(8080)).await;
+    fixture.tcp(&fixture.outside, "203.0.113.1:8080").unwrap();
+    fixture.tcp(&fixture.outside, "[2001:db8:9::1]:8080").unwrap();
 }
 
 #[tokio::test]
-async fn a_port_of_one_address_is_open_there_alone() {
-    let mut scene = Scene::new().await;
-    let addresses = vec![(ip("192.0.2.1"), scene.endpoint.v4)];
+async fn port_published_on_one_address_is_closed_on_others() {
+    let mut fixture = Fixture::new().await;
+    let addresses = vec![(ip("192.0.2.1"), fixture.endpoint.v4)];
     let (protocol, host_port) = (Protocol::Tcp, one(8080));
-    scene.publish_all(&[PortRequest { protocol, addresses, host_port, port: 80 }]).await;
-    scene.tcp(&scene.bed.hosts[1].namespace, "192.0.2.1:8080").unwrap();
-    assert!(is_closed(&scene.outside, "203.0.113.1:8080".parse().unwrap()));
-    assert!(is_closed(&scene.outside, "[2001:db8:9::1]:8080".parse().unwrap()));
+    fixture.publish_all(&[PortRequest { protocol, addresses, host_port, port: 80 }]).await;
+    fixture.tcp(&fixture.bed.hosts[1].namespace, "192.0.2.1:8080").unwrap();
+    assert!(is_closed(&fixture.outside, "203.0.113.1:8080".parse().unwrap()));
+    assert!(is_closed(&fixture.outside, "[2001:db8:9::1]:8080".parse().unwrap()));
 }
 
 #[tokio::test]
-async fn a_published_port_is_held_and_a_taken_one_is_named() {
-    let mut scene = Scene::new().await;
-    scene.publish(Protocol::Tcp, one(8080)).await;
-    scene.publish(Protocol::Udp, one(5353)).await;
-    let host = scene.bed.hosts[0].namespace.try_clone().unwrap();
+async fn published_port_is_reserved_and_conflicts_are_reported() {
+    let mut fixture = Fixture::new().await;
+    fixture.publish(Protocol::Tcp, one(8080)).await;
+    fixture.publish(Protocol::Udp, one(5353)).await;
+    let host = fixture.bed.hosts[0].namespace.try_clone().unwrap();
     let taken = run_in(&host, || UdpSocket::bind("0.0.0.0:5353")).unwrap().unwrap_err();
     assert_eq!(taken.kind(), std::io::ErrorKind::AddrInUse);
     let released = bind_soon(&host, || TcpListener::bind("192.0.2.1:8080"));
     assert!(released.is_ok(), "the second call publishes something else instead");
-    scene.publish(Protocol::Tcp, one(8081)).await;
+    fixture.publish(Protocol::Tcp, one(8081)).await;
     for address in ["0.0.0.0:8081", "192.0.2.1:8081", "[::]:8081"] {
         let taken = run_in(&host, || TcpListener::bind(address)).unwrap().unwrap_err();
         assert_eq!(taken.kind(), std::io::ErrorKind::AddrInUse, "{address}");
     }
     let other = PortRequest {
         protocol: Protocol::Tcp,
-        addresses: vec![(ip("192.0.2.1"), scene.endpoint.v4)],
+        addresses: vec![(ip("192.0.2.1"), fixture.endpoint.v4)],
         host_port: one(8081),
         port: 80,
     };
-    let taken = scene.host().executor.choose_ports(OTHER, &[other]).unwrap_err();
+    let taken = fixture.host().executor.choose_ports(OTHER, &[other]).unwrap_err();
     assert!(matches!(taken, NetlinkError::PortTaken { .. }), "{taken}");
-    scene.publish(Protocol::Udp, one(5353)).await;
+    fixture.publish(Protocol::Udp, one(5353)).await;
 
     let _program = run_in(&host, || TcpListener::bind("0.0.0.0:9090")).unwrap().unwrap();
-    let addresses = scene.everywhere();
+    let addresses = fixture.everywhere();
     let request = |protocol, port| {
         let addresses = addresses.clone();
         [PortRequest { protocol, addresses, host_port: one(port), port: 80 }]
     };
-    let executor = &mut scene.bed.hosts[0].executor;
+    let executor = &mut fixture.bed.hosts[0].executor;
     let by_program = executor.choose_ports(ID, &request(Protocol::Tcp, 9090)).unwrap_err();
     assert!(matches!(by_program, NetlinkError::PortTaken { .. }));
     assert_eq!(by_program.to_string(), "tcp port `0.0.0.0:9090` of this host is in use");
@@ -235,7 +235,7 @@ async fn a_published_port_is_held_and_a_taken_one_is_named() {
         protocol: Protocol::Udp,
         host: ip("192.0.2.1"),
         host_port: 5353,
-        to: scene.endpoint.v4,
+        to: fixture.endpoint.v4,
         port: 53,
     }]);
     let op = KernelOp::EnsurePublished { endpoint: OTHER, ports };
@@ -245,112 +245,112 @@ async fn a_published_port_is_held_and_a_taken_one_is_named() {
 
 #[tokio::test]
 async fn the_first_free_port_of_a_range_is_taken() {
-    let mut scene = Scene::new().await;
-    let host = scene.bed.hosts[0].namespace.try_clone().unwrap();
+    let mut fixture = Fixture::new().await;
+    let host = fixture.bed.hosts[0].namespace.try_clone().unwrap();
     let _v4 = run_in(&host, || TcpListener::bind("0.0.0.0:9000")).unwrap().unwrap();
     let _v6 = run_in(&host, || TcpListener::bind("[2001:db8:9::1]:9001")).unwrap().unwrap();
-    let ports = scene.publish(Protocol::Tcp, HostPort::FirstOf(9000..=9005)).await;
+    let ports = fixture.publish(Protocol::Tcp, HostPort::FirstOf(9000..=9005)).await;
     assert_eq!(ports.iter().map(|port| port.host_port).collect::<Vec<_>>(), [9002, 9002]);
-    scene.tcp(&scene.outside, "203.0.113.1:9002").unwrap();
-    let again = scene.publish(Protocol::Tcp, HostPort::FirstOf(9000..=9005)).await;
-    assert_eq!(again, ports, "asked for again it stays");
+    fixture.tcp(&fixture.outside, "203.0.113.1:9002").unwrap();
+    let again = fixture.publish(Protocol::Tcp, HostPort::FirstOf(9000..=9005)).await;
+    assert_eq!(again, ports, "a repeated request keeps the port");
 }
 
 #[tokio::test]
-async fn any_port_is_one_that_the_kernel_gives_and_stays() {
-    let mut scene = Scene::new().await;
-    let host = scene.bed.hosts[0].namespace.try_clone().unwrap();
+async fn automatic_port_is_ephemeral_and_stable() {
+    let mut fixture = Fixture::new().await;
+    let host = fixture.bed.hosts[0].namespace.try_clone().unwrap();
     let range = [("ipv4/ip_local_port_range".to_owned(), "40000 40009")];
     sysctl::write_all(&host, &range).unwrap();
-    let addresses = scene.everywhere();
+    let addresses = fixture.everywhere();
     let request = |port| PortRequest {
         protocol: Protocol::Tcp,
         addresses: addresses.clone(),
         host_port: HostPort::Any,
         port,
     };
-    let ports = scene.publish_all(&[request(80), request(81)]).await;
+    let ports = fixture.publish_all(&[request(80), request(81)]).await;
     assert_eq!(ports.len(), 4);
     assert!(ports.iter().all(|port| (40000..=40009).contains(&port.host_port)), "{ports:?}");
     assert_eq!(ports[0].host_port, ports[1].host_port, "one port for both families");
     assert_ne!(ports[0].host_port, ports[2].host_port);
-    assert_eq!(scene.publish_all(&[request(80), request(81)]).await, ports);
+    assert_eq!(fixture.publish_all(&[request(80), request(81)]).await, ports);
     let ask = format!("192.0.2.1:{}", ports[0].host_port);
-    scene.tcp(&scene.bed.hosts[1].namespace, &ask).unwrap();
+    fixture.tcp(&fixture.bed.hosts[1].namespace, &ask).unwrap();
 }
 
 #[tokio::test]
-async fn what_is_removed_leaves_no_rule_and_no_port() {
-    let mut scene = Scene::new().await;
-    let host = scene.bed.hosts[0].namespace.try_clone().unwrap();
+async fn unpublishing_removes_rules_and_frees_the_port() {
+    let mut fixture = Fixture::new().await;
+    let host = fixture.bed.hosts[0].namespace.try_clone().unwrap();
     let before = listed(&host, "list ruleset");
-    scene.publish(Protocol::Tcp, one(8080)).await;
+    fixture.publish(Protocol::Tcp, one(8080)).await;
     assert_ne!(listed(&host, "list ruleset"), before);
     let remove = || vec![KernelOp::RemovePublished { endpoint: ID }];
-    scene.host().apply(remove()).await;
+    fixture.host().apply(remove()).await;
     assert_eq!(listed(&host, "list ruleset"), before);
-    assert!(is_closed(&scene.outside, "203.0.113.1:8080".parse().unwrap()));
-    assert!(scene.host().executor.observe().await.unwrap().published.is_empty());
+    assert!(is_closed(&fixture.outside, "203.0.113.1:8080".parse().unwrap()));
+    assert!(fixture.host().executor.observe().await.unwrap().published.is_empty());
     bind_soon(&host, || TcpListener::bind("0.0.0.0:8080")).unwrap();
-    scene.host().apply(remove()).await;
+    fixture.host().apply(remove()).await;
 }
 
 #[tokio::test]
-async fn one_endpoints_ports_go_and_the_others_stay() {
-    let mut scene = Scene::new().await;
-    scene.publish(Protocol::Tcp, one(8080)).await;
+async fn unpublishing_keeps_the_ports_of_other_endpoints() {
+    let mut fixture = Fixture::new().await;
+    fixture.publish(Protocol::Tcp, one(8080)).await;
     let ports = BTreeSet::from([PublishedPort {
         protocol: Protocol::Tcp,
         host: ip("0.0.0.0"),
         host_port: 9090,
-        to: scene.endpoint.v4,
+        to: fixture.endpoint.v4,
         port: 80,
     }]);
-    let host = scene.host();
+    let host = fixture.host();
     host.apply(vec![KernelOp::EnsurePublished { endpoint: OTHER, ports: ports.clone() }]).await;
     host.apply(vec![KernelOp::RemovePublished { endpoint: ID }]).await;
     let published = host.executor.observe().await.unwrap().published;
     assert_eq!(published.into_iter().collect::<Vec<_>>(), [(OTHER, ports)]);
-    assert!(is_closed(&scene.outside, "203.0.113.1:8080".parse().unwrap()));
-    scene.tcp(&scene.outside, "203.0.113.1:9090").unwrap();
+    assert!(is_closed(&fixture.outside, "203.0.113.1:8080".parse().unwrap()));
+    fixture.tcp(&fixture.outside, "203.0.113.1:9090").unwrap();
 }
 
 #[tokio::test]
-async fn a_second_executor_takes_over_published_ports_as_they_stand() {
-    let mut scene = Scene::new().await;
-    let ports = scene.publish(Protocol::Tcp, one(8080)).await;
-    let host = scene.bed.hosts[0].namespace.try_clone().unwrap();
+async fn restarted_executor_adopts_published_ports_unchanged() {
+    let mut fixture = Fixture::new().await;
+    let ports = fixture.publish(Protocol::Tcp, one(8080)).await;
+    let host = fixture.bed.hosts[0].namespace.try_clone().unwrap();
     let before = listed(&host, "-a list table inet weft");
-    scene.host().restart().await;
-    scene.tcp(&scene.outside, "203.0.113.1:8080").expect("rules outlive the agent");
+    fixture.host().restart().await;
+    fixture.tcp(&fixture.outside, "203.0.113.1:8080").expect("rules outlive the agent");
     let all: BTreeSet<_> = ports.iter().copied().collect();
-    let observed = scene.host().executor.observe().await.unwrap().published;
+    let observed = fixture.host().executor.observe().await.unwrap().published;
     assert_eq!(observed[&ID], all);
-    scene.host().apply(vec![KernelOp::EnsurePublished { endpoint: ID, ports: all }]).await;
-    assert_eq!(listed(&host, "-a list table inet weft"), before, "no rule was made anew");
+    fixture.host().apply(vec![KernelOp::EnsurePublished { endpoint: ID, ports: all }]).await;
+    assert_eq!(listed(&host, "-a list table inet weft"), before, "no rule was recreated");
     let taken = run_in(&host, || TcpListener::bind("0.0.0.0:8080")).unwrap();
     assert!(taken.is_err(), "the port is held again");
 }
 
 #[tokio::test]
-async fn lost_rules_of_published_ports_are_seen_and_made_again() {
-    let mut scene = Scene::new().await;
-    let ports = scene.publish(Protocol::Tcp, one(8080)).await;
+async fn lost_rules_of_published_ports_are_detected_and_restored() {
+    let mut fixture = Fixture::new().await;
+    let ports = fixture.publish(Protocol::Tcp, one(8080)).await;
     let all: BTreeSet<_> = ports.into_iter().collect();
     let ensure = || vec![KernelOp::EnsurePublished { endpoint: ID, ports: all.clone() }];
-    let host = scene.bed.hosts[0].namespace.try_clone().unwrap();
+    let host = fixture.bed.hosts[0].namespace.try_clone().unwrap();
     for (disturbance, left) in [
         ("flush chain inet weft published", None),
         ("flush chain inet weft prerouting", Some(BTreeSet::new())),
         ("flush chain inet weft turning", Some(BTreeSet::new())),
     ] {
         assert!(nft(&host, disturbance).status.success(), "{disturbance}");
-        let published = scene.host().executor.observe().await.unwrap().published;
+        let published = fixture.host().executor.observe().await.unwrap().published;
         assert_eq!(published.get(&ID), left.as_ref(), "{disturbance}");
-        scene.host().apply(ensure()).await;
-        let published = scene.host().executor.observe().await.unwrap().published;
+        fixture.host().apply(ensure()).await;
+        let published = fixture.host().executor.observe().await.unwrap().published;
         assert_eq!(published[&ID], all, "{disturbance}");
-        scene.tcp(&scene.outside, "203.0.113.1:8080").unwrap();
+        fixture.tcp(&fixture.outside, "203.0.113.1:8080").unwrap();
     }
     let rules = listed(&host, "list chain inet weft published");
     assert!(rules.contains("dnat ip to 10.77.1.10:80"), "{rules}");
@@ -358,21 +358,21 @@ async fn lost_rules_of_published_ports_are_seen_and_made_again() {
 }
 
 #[tokio::test]
-async fn a_published_port_is_reached_though_the_host_is_routed_elsewhere_for_its_pool() {
-    let mut scene = Scene::new().await;
-    scene.publish(Protocol::Tcp, one(8080)).await;
-    let host = scene.host().namespace.try_clone().unwrap();
-    lead_outside(&host, "10.0.0.0/8").await;
-    let endpoint = scene.endpoint.v4;
+async fn published_port_works_when_a_host_route_covers_the_pool() {
+    let mut fixture = Fixture::new().await;
+    fixture.publish(Protocol::Tcp, one(8080)).await;
+    let host = fixture.host().namespace.try_clone().unwrap();
+    route_to_outside(&host, "10.0.0.0/8").await;
+    let endpoint = fixture.endpoint.v4;
     assert!(is_silent(&host, endpoint), "the host's own route wins");
-    scene.tcp(&scene.outside, "203.0.113.1:8080").unwrap();
-    scene.tcp(&host, "203.0.113.1:8080").unwrap();
+    fixture.tcp(&fixture.outside, "203.0.113.1:8080").unwrap();
+    fixture.tcp(&host, "203.0.113.1:8080").unwrap();
 }
 
 #[tokio::test]
 async fn many_ports_are_published_at_once() {
-    let mut scene = Scene::new().await;
-    let (endpoint, v4) = (ID, scene.endpoint.v4);
+    let mut fixture = Fixture::new().await;
+    let (endpoint, v4) = (ID, fixture.endpoint.v4);
     let port = |n: u16| PublishedPort {
         protocol: Protocol::Udp,
         host: ip("0.0.0.0"),
@@ -381,6 +381,6 @@ async fn many_ports_are_published_at_once() {
         port: 1 + n,
     };
     let ports: BTreeSet<_> = (0..300).map(port).collect();
-    scene.host().apply(vec![KernelOp::EnsurePublished { endpoint, ports: ports.clone() }]).await;
-    assert_eq!(scene.host().executor.observe().await.unwrap().published[&ID], ports);
+    fixture.host().apply(vec![KernelOp::EnsurePublished { endpoint, ports: ports.clone() }]).await;
+    assert_eq!(fixture.host().executor.observe().await.unwrap().published[&ID], ports);
 }

@@ -1,4 +1,4 @@
-//! What cannot be done is said in words, and changes nothing.
+//! Failed operations return descriptive errors and change nothing.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use weft_overlay::netlink::namespace::{self, make_anonymous};
 use weft_overlay::netlink::{Connection, NetlinkError, bridge, link};
 use weft_overlay::op::{KernelOp, Place};
 
-use crate::bed::{Bed, Host, NETWORK, Underlay};
+use crate::bed::{Testbed, Host, NETWORK, Underlay};
 
 async fn refused(host: &mut Host, op: KernelOp) -> NetlinkError {
     let mut failures = host.executor.apply(vec![op]).await;
@@ -16,7 +16,7 @@ async fn refused(host: &mut Host, op: KernelOp) -> NetlinkError {
 
 #[tokio::test]
 async fn an_interface_name_that_exists_is_an_error() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];
     host.build().await;
     let sandbox = make_anonymous().unwrap();
@@ -27,18 +27,18 @@ async fn an_interface_name_that_exists_is_an_error() {
     let error = refused(host, op).await;
     assert!(matches!(&error, NetlinkError::InterfaceExists { ifname, .. } if ifname == "eth0"));
     let observed = host.executor.observe().await.unwrap();
-    assert!(observed.namespaces[NETWORK].ports.is_empty(), "nothing is half made");
+    assert!(observed.namespaces[NETWORK].ports.is_empty(), "no partial state remains");
     assert_eq!(link::get(&mut inside, "eth0").await.unwrap().kind, "bridge");
 }
 
 #[tokio::test]
-async fn a_pair_that_cannot_be_completed_is_undone() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+async fn incomplete_veth_pair_is_rolled_back() {
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];
     host.build().await;
     let sandbox = make_anonymous().unwrap();
     let mut link = host.endpoint_link(10, &sandbox);
-    // A link-local next hop of IPv6 that is the endpoint itself is refused by the kernel.
+    // The kernel rejects an IPv6 next hop that is the endpoint's own address.
     link.routes[1].via = Some(link.addresses[1].ip());
     let op = KernelOp::EnsureEndpoint { namespace: NETWORK.to_owned(), link };
     refused(host, op).await;
@@ -49,8 +49,8 @@ async fn a_pair_that_cannot_be_completed_is_undone() {
 }
 
 #[tokio::test]
-async fn a_sandbox_that_is_gone_or_is_none_is_named() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+async fn missing_or_invalid_sandbox_is_reported() {
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];
     host.build().await;
     let sandbox = make_anonymous().unwrap();
@@ -71,7 +71,7 @@ async fn a_sandbox_that_is_gone_or_is_none_is_named() {
 
 #[tokio::test]
 async fn the_holder_of_a_vni_is_named() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];
     host.build().await;
     let other = "net-b".to_owned();
@@ -88,8 +88,8 @@ async fn the_holder_of_a_vni_is_named() {
 }
 
 #[tokio::test]
-async fn the_kernels_own_words_are_passed_on() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+async fn errors_include_the_kernels_message() {
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];
     host.build().await;
     let mut bridge = host.bridge();
@@ -103,7 +103,7 @@ async fn the_kernels_own_words_are_passed_on() {
 
 #[tokio::test]
 async fn a_link_of_another_kind_is_not_touched() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];
     host.build().await;
     let mut vxlan = host.vxlan();
@@ -114,8 +114,8 @@ async fn a_link_of_another_kind_is_not_touched() {
 }
 
 #[tokio::test]
-async fn operations_after_a_failed_one_are_carried_out() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+async fn operations_after_a_failed_one_are_applied() {
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];
     let mut ops = host.network_ops();
     let nowhere = "nowhere".to_owned();
@@ -129,7 +129,7 @@ async fn operations_after_a_failed_one_are_carried_out() {
 
 #[tokio::test]
 async fn a_file_left_where_a_namespace_was_pinned_is_used_again() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];
     let path = host.executor.pin_path(NETWORK);
     std::fs::write(&path, b"").unwrap();
@@ -139,8 +139,8 @@ async fn a_file_left_where_a_namespace_was_pinned_is_used_again() {
 }
 
 #[tokio::test]
-async fn a_namespace_pinned_anew_is_entered_anew() {
-    let mut bed = Bed::new(1, Underlay::V4).await;
+async fn executor_reopens_a_recreated_namespace() {
+    let mut bed = Testbed::new(1, Underlay::V4).await;
     let host = &mut bed.hosts[0];
     host.build().await;
     let path = host.executor.pin_path(NETWORK);

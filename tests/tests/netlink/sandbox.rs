@@ -1,14 +1,14 @@
-//! Interfaces that a remote driver made are moved into sandboxes.
+//! Moving interfaces that a remote driver created into sandboxes.
 
 use weft_overlay::netlink::namespace::make_anonymous;
 use weft_overlay::netlink::sandbox::{self, Interface};
 use weft_overlay::netlink::{Connection, NetlinkError, address, link, sysctl, veth};
 
-use crate::bed::{Bed, Underlay, mac, net};
+use crate::bed::{Testbed, Underlay, mac, net};
 
 #[tokio::test]
 async fn an_interface_is_moved_in_configured_and_moved_out() {
-    let bed = Bed::new(1, Underlay::V4).await;
+    let bed = Testbed::new(1, Underlay::V4).await;
     let host = &bed.hosts[0].namespace;
     let inside = make_anonymous().unwrap();
     let mut outside = Connection::open(host).await.unwrap();

@@ -1,4 +1,4 @@
-//! Virtual addresses: connections of a sandbox to one go to whoever stands behind it.
+//! Service load balancing: a sandbox's connections to a virtual IP go to its backends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -9,11 +9,12 @@ use weft_overlay::netlink::nft::services::{ServiceBackends, Services};
 
 use crate::bed::{Endpoint, Underlay, sh, three_hosts, v4, v6};
 use crate::egress::listed;
-use crate::wire::PATIENCE;
+use crate::wire::TIMEOUT;
 
 const PORT: u16 = 80;
 
-/// Accepts streams in an endpoint, and sends each the address that it came from and its own number.
+/// Runs TCP and UDP servers in an endpoint. Both respond with `number`, and TCP adds the client's
+/// address.
 fn serve(endpoint: &Endpoint, number: u8) {
     let any = SocketAddr::new("::".parse().unwrap(), PORT);
     let listener = run_in(&endpoint.sandbox, || TcpListener::bind(any)).unwrap().unwrap();
@@ -33,12 +34,12 @@ fn serve(endpoint: &Endpoint, number: u8) {
     });
 }
 
-/// Connects some times; who answered, and which addresses they saw.
+/// Connects `times` times. Returns the backends' numbers and the client addresses that they saw.
 fn connects(from: &Endpoint, to: IpAddr, times: usize) -> (BTreeSet<String>, BTreeSet<String>) {
     let connect = || {
         let address = SocketAddr::new(to, PORT);
         let answers = (0..times).map(|_| {
-            let mut stream = TcpStream::connect_timeout(&address, PATIENCE).unwrap();
+            let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).unwrap();
             stream.shutdown(std::net::Shutdown::Write).unwrap();
             let mut text = String::new();
             std::io::Read::read_to_string(&mut stream, &mut text).unwrap();
@@ -50,12 +51,12 @@ fn connects(from: &Endpoint, to: IpAddr, times: usize) -> (BTreeSet<String>, BTr
     run_in(&from.sandbox, connect).unwrap()
 }
 
-fn behind(services: &[(IpAddr, &[IpAddr])]) -> ServiceBackends {
+fn backends(services: &[(IpAddr, &[IpAddr])]) -> ServiceBackends {
     services.iter().map(|(address, all)| (*address, all.iter().copied().collect())).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_virtual_address_leads_to_all_behind_it_and_clients_keep_theirs() {
+async fn virtual_ip_reaches_all_backends_and_preserves_the_client_address() {
     let (_bed, endpoints) = three_hosts(Underlay::V4).await;
     let [client, one, two] = &endpoints[..] else { panic!("three endpoints") };
     for (number, endpoint) in (0..).zip(&endpoints) {
@@ -66,22 +67,22 @@ async fn a_virtual_address_leads_to_all_behind_it_and_clients_keep_theirs() {
     services.serve(&BTreeMap::new()).await.unwrap();
     assert!(!listed(&client.sandbox, "list ruleset").contains("weft-services"));
     let all = [(virtual4, &[one.v4, two.v4][..]), (virtual6, &[one.v6, two.v6][..])];
-    services.serve(&behind(&all)).await.unwrap();
+    services.serve(&backends(&all)).await.unwrap();
     for (address, own) in [(virtual4, client.v4), (virtual6, client.v6)] {
         let (answered, seen) = connects(client, address, 40);
         assert_eq!(answered, ["1", "2"].map(str::to_owned).into());
         assert_eq!(seen, [own.to_string()].into());
     }
-    // One of them leaves, and the client itself comes.
-    services.serve(&behind(&[(virtual4, &[client.v4, two.v4])])).await.unwrap();
+    // One backend is removed, and the client itself becomes a backend.
+    services.serve(&backends(&[(virtual4, &[client.v4, two.v4])])).await.unwrap();
     let (answered, seen) = connects(client, virtual4, 40);
     assert_eq!(
         (answered, seen),
         (["0", "2"].map(str::to_owned).into(), [client.v4.to_string()].into())
     );
-    // Others behind the same address, with the table there and with it taken away.
-    for (behind_it, answers) in [(&[one.v4][..], ["1"]), (&[two.v4][..], ["2"])] {
-        services.serve(&behind(&[(virtual4, behind_it)])).await.unwrap();
+    // Replace the backends, first while the table exists and then after it was flushed.
+    for (replacement, answers) in [(&[one.v4][..], ["1"]), (&[two.v4][..], ["2"])] {
+        services.serve(&backends(&[(virtual4, replacement)])).await.unwrap();
         assert_eq!(connects(client, virtual4, 10).0, answers.map(str::to_owned).into());
         run_in(&client.sandbox, || {
             std::process::Command::new("nft").args(["flush", "ruleset"]).status()
@@ -89,18 +90,19 @@ async fn a_virtual_address_leads_to_all_behind_it_and_clients_keep_theirs() {
         .unwrap()
         .unwrap();
     }
-    services.serve(&behind(&[(virtual4, &[client.v4, two.v4])])).await.unwrap();
-    // Whoever writes next, and knows of nothing, replaces it.
+    services.serve(&backends(&[(virtual4, &[client.v4, two.v4])])).await.unwrap();
+    // A new instance without state replaces the table.
     drop(services);
     connects(client, virtual4, 1);
     let mut services = Services::open(&client.sandbox).await.unwrap();
-    services.serve(&behind(&[(virtual4, &[one.v4])])).await.unwrap();
+    services.serve(&backends(&[(virtual4, &[one.v4])])).await.unwrap();
     assert_eq!(connects(client, virtual4, 10).0, ["1".to_owned()].into());
-    // A connection stays when nobody is led any more, also where nothing else tracks it.
+    // An open connection survives the removal of all services, even if no other rule enables
+    // conntrack.
     let address = SocketAddr::new(virtual4, PORT);
-    let open = || TcpStream::connect_timeout(&address, PATIENCE);
+    let open = || TcpStream::connect_timeout(&address, TIMEOUT);
     let mut stream = run_in(&client.sandbox, open).unwrap().unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     services.serve(&BTreeMap::new()).await.unwrap();
     assert!(!services.stand().await.unwrap());
     std::io::Write::write_all(&mut stream, b"more").unwrap();
@@ -113,16 +115,16 @@ async fn a_virtual_address_leads_to_all_behind_it_and_clients_keep_theirs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn datagrams_of_one_socket_do_not_go_on_to_who_is_gone() {
+async fn udp_flow_leaves_a_removed_backend() {
     let (_bed, endpoints) = three_hosts(Underlay::V4).await;
     let [client, one, two] = &endpoints[..] else { panic!("three endpoints") };
     serve(one, 1);
     serve(two, 2);
     let virtual4 = v4(9, 9);
     let mut services = Services::open(&client.sandbox).await.unwrap();
-    services.serve(&behind(&[(virtual4, &[one.v4])])).await.unwrap();
+    services.serve(&backends(&[(virtual4, &[one.v4])])).await.unwrap();
     let socket = run_in(&client.sandbox, || UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     let asks = || {
         let mut answer = [0];
         socket.send_to(b"who", (virtual4, PORT)).unwrap();
@@ -130,33 +132,33 @@ async fn datagrams_of_one_socket_do_not_go_on_to_who_is_gone() {
         answer[0]
     };
     assert_eq!((asks(), asks()), (1, 1));
-    services.serve(&behind(&[(virtual4, &[one.v4, two.v4])])).await.unwrap();
-    assert_eq!(asks(), 1, "who is there keeps his clients");
-    services.serve(&behind(&[(virtual4, &[two.v4])])).await.unwrap();
+    services.serve(&backends(&[(virtual4, &[one.v4, two.v4])])).await.unwrap();
+    assert_eq!(asks(), 1, "an existing backend keeps its flows");
+    services.serve(&backends(&[(virtual4, &[two.v4])])).await.unwrap();
     assert!(services.any_waits());
     services.end_waiting().await.unwrap();
     assert_eq!((asks(), services.any_waits()), (2, false));
-    // Who asks while nobody is there is heard by the next.
+    // A client that sends while there is no backend reaches the next backend.
     services.serve(&BTreeMap::new()).await.unwrap();
     services.end_waiting().await.unwrap();
     socket.send_to(b"who", (virtual4, PORT)).unwrap();
-    services.serve(&behind(&[(virtual4, &[one.v4])])).await.unwrap();
+    services.serve(&backends(&[(virtual4, &[one.v4])])).await.unwrap();
     services.end_waiting().await.unwrap();
     assert_eq!(asks(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_behind_a_container_that_routes_reaches_virtual_addresses_too() {
+async fn client_behind_a_router_container_reaches_virtual_ips() {
     let (_bed, endpoints) = three_hosts(Underlay::V4).await;
     let [client, router, server] = &endpoints[..] else { panic!("three endpoints") };
     serve(server, 2);
     let address = v4(9, 9);
     sh(&client.sandbox, &format!("ip route add {address} via {}", router.v4));
     sh(&router.sandbox, "sysctl -qw net.ipv4.ip_forward=1");
-    let hides =
+    let masquerade =
         "add table ip vpn { chain c { type nat hook postrouting priority 0; masquerade; }; }";
-    listed(&router.sandbox, hides);
+    listed(&router.sandbox, masquerade);
     let mut services = Services::open(&router.sandbox).await.unwrap();
-    services.serve(&behind(&[(address, &[server.v4])])).await.unwrap();
+    services.serve(&backends(&[(address, &[server.v4])])).await.unwrap();
     assert_eq!(connects(client, address, 1).0, ["2".to_owned()].into());
 }

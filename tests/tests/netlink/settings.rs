@@ -1,4 +1,4 @@
-//! Kernel settings are written from inside a container, too.
+//! Host settings: writing sysctls from inside a container, and the conntrack exemption for VXLAN.
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
@@ -13,7 +13,7 @@ use crate::wire::pings;
 const KEY: &str = "ipv4/icmp_echo_ignore_all";
 
 #[test]
-fn a_read_only_proc_sys_is_no_obstacle_and_stays_as_it_is() {
+fn sysctls_are_written_despite_a_read_only_proc_sys() {
     assert!(nix::unistd::geteuid().is_root(), "this test mounts: run it as root");
     let in_container = std::thread::spawn(|| {
         let none = None::<&str>;
@@ -34,23 +34,23 @@ fn a_read_only_proc_sys_is_no_obstacle_and_stays_as_it_is() {
     });
     let (before, after, mounts, still_refused) = in_container.join().unwrap();
     assert_eq!((before.as_deref(), after.as_deref()), (Some("0"), Some("1")));
-    assert!(still_refused, "this test does not test what it says");
+    assert!(still_refused, "/proc/sys must stay read-only");
     let outside = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
     let outside = outside.lines().filter(|line| line.contains(" /proc")).count();
-    assert_eq!(mounts, outside + 1, "the /proc that was written is nobody else's");
+    assert_eq!(mounts, outside + 1, "the writable /proc mount is private");
 }
 
 #[tokio::test]
-async fn no_connection_of_tunnels_is_kept_unless_the_hosts_firewall_minds() {
+async fn vxlan_skips_conntrack_unless_the_host_firewall_needs_it() {
     let (mut bed, endpoints) = three_hosts(Underlay::V4).await;
     let tables = |host: &Host| listed(&host.namespace, "list tables");
     assert!(tables(&bed.hosts[0]).contains("weft-tunnels"));
-    // Somebody takes all rules away.
+    // Another program flushes the ruleset.
     let host = &mut bed.hosts[0];
     listed(&host.namespace, "flush ruleset");
     host.executor.observe().await.unwrap();
     assert!(tables(host).contains("weft-tunnels"));
-    // One that lets tunnels in by their state, and nothing else.
+    // A firewall that accepts VXLAN by conntrack state and drops everything else.
     let host = &mut bed.hosts[1];
     for command in [
         "add table ip f",

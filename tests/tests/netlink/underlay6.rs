@@ -1,4 +1,4 @@
-//! Hosts that speak IPv6 to each other.
+//! Hosts on an IPv6 underlay.
 
 use std::time::Duration;
 

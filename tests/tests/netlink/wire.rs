@@ -1,4 +1,4 @@
-//! Packets: echo requests by a raw socket, datagrams and streams to an echoing server.
+//! Traffic helpers: pings through a raw socket, UDP and TCP round trips, and packet capture.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -9,14 +9,14 @@ use socket2::{Domain, Protocol, Socket, Type};
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 
-/// How long an answer may take on a loaded machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
-/// How long silence has to last to count as "no answer".
+/// Timeout for a response on a loaded machine.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait before concluding that there is no response.
 const SILENCE: Duration = Duration::from_millis(400);
 
-/// Sends echo requests until one is answered, for at most [`PATIENCE`].
+/// Sends echo requests until one is answered, for at most [`TIMEOUT`].
 pub(crate) fn pings(from: &Namespace, to: IpAddr) -> bool {
-    ping(from, to, 56, PATIENCE).is_ok()
+    ping(from, to, 56, TIMEOUT).is_ok()
 }
 
 /// True when no echo request is answered for [`SILENCE`].
@@ -24,12 +24,12 @@ pub(crate) fn is_silent(from: &Namespace, to: IpAddr) -> bool {
     ping(from, to, 56, SILENCE).is_err()
 }
 
-/// Sends echo requests with so many octets of payload, each for a quarter of the patience.
+/// Sends echo requests with `payload` bytes, and waits a quarter of `timeout` for each reply.
 pub(crate) fn ping(
     from: &Namespace,
     to: IpAddr,
     payload: usize,
-    patience: Duration,
+    timeout: Duration,
 ) -> std::io::Result<()> {
     run_in(from, || {
         let (domain, protocol) = match to {
@@ -37,15 +37,15 @@ pub(crate) fn ping(
             IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6),
         };
         let socket = Socket::new(domain, Type::RAW, Some(protocol))?;
-        socket.set_read_timeout(Some(patience / 4))?;
+        socket.set_read_timeout(Some(timeout / 4))?;
         socket.connect(&SocketAddr::new(to, 0).into())?;
-        let end = Instant::now() + patience;
+        let end = Instant::now() + timeout;
         let mut sequence = 0u16;
         while Instant::now() < end {
             sequence += 1;
             (&socket).write_all(&echo_request(to, sequence, payload))?;
             let mut buffer = [0; 2048];
-            // Any answer from there counts; other packets are read past.
+            // Accept any echo reply, and skip other packets.
             while let Ok(length) = (&socket).read(&mut buffer) {
                 if is_reply(to, &buffer[..length]) {
                     return Ok(());
@@ -63,7 +63,7 @@ fn echo_request(to: IpAddr, sequence: u16, payload: usize) -> Vec<u8> {
     packet.extend(sequence.to_be_bytes());
     packet.resize(8 + payload, 0x5a);
     if to.is_ipv4() {
-        // Over IPv6 the kernel writes the sum.
+        // For IPv6, the kernel computes the checksum.
         let sum = checksum(&packet).to_be_bytes();
         packet[2..4].copy_from_slice(&sum);
     }
@@ -85,7 +85,7 @@ fn is_reply(to: IpAddr, packet: &[u8]) -> bool {
     }
 }
 
-/// Sends one datagram of this size and returns who answered it, as the server saw the sender.
+/// Echoes one datagram of `size` bytes, and returns the source address that the server saw.
 pub(crate) fn udp_round_trip(
     from: &Namespace,
     at: &Namespace,
@@ -93,14 +93,14 @@ pub(crate) fn udp_round_trip(
     size: usize,
 ) -> std::io::Result<SocketAddr> {
     let server = run_in(at, || UdpSocket::bind(SocketAddr::new(to, 0))).unwrap()?;
-    server.set_read_timeout(Some(PATIENCE))?;
+    server.set_read_timeout(Some(TIMEOUT))?;
     let target = server.local_addr()?;
     let client = run_in(from, || {
         let any: IpAddr = if to.is_ipv4() { [0; 4].into() } else { [0u16; 8].into() };
         UdpSocket::bind(SocketAddr::new(any, 0))
     })
     .unwrap()?;
-    client.set_read_timeout(Some(PATIENCE))?;
+    client.set_read_timeout(Some(TIMEOUT))?;
     client.send_to(&vec![1; size], target)?;
     let mut buffer = vec![0; 65536];
     let (length, seen) = server.recv_from(&mut buffer)?;
@@ -126,22 +126,22 @@ pub(crate) fn tcp_round_trip(from: &Namespace, at: &Namespace, to: IpAddr) -> st
         stream.write_all(&received)
     });
     let sent = vec![7; MEGABYTE];
-    let mut stream = run_in(from, || TcpStream::connect_timeout(&target, PATIENCE)).unwrap()?;
+    let mut stream = run_in(from, || TcpStream::connect_timeout(&target, TIMEOUT)).unwrap()?;
     stream.set_read_timeout(Some(READ_TIMEOUT))?;
     stream.write_all(&sent)?;
     let mut received = vec![0; MEGABYTE];
     stream.read_exact(&mut received)?;
-    assert!(received == sent, "the octets came back as they were sent");
+    assert!(received == sent, "the echoed data is unchanged");
     echo.join().unwrap()
 }
 
-/// Binds to a port whose last holder has let go of it. A child that another test has forked holds
-/// copies of all sockets until it runs its program.
+/// Binds to a recently released port, with retries. A child process forked by another test holds
+/// copies of all sockets until it calls `exec`.
 pub(crate) fn bind_soon<T: Send>(
     at: &Namespace,
     bind: impl Fn() -> std::io::Result<T> + Sync,
 ) -> std::io::Result<T> {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     loop {
         match run_in(at, &bind).unwrap() {
             Err(error) if error.kind() == std::io::ErrorKind::AddrInUse && Instant::now() < end => {
@@ -152,61 +152,62 @@ pub(crate) fn bind_soon<T: Send>(
     }
 }
 
-/// Connects to `ask` while a server listens at `serve`; returns who it saw, after a word each way.
+/// Connects to `ask` while a server listens on `serve`, and exchanges one message each way. Returns
+/// the client address that the server saw.
 pub(crate) fn tcp_seen(
     (from, ask): (&Namespace, SocketAddr),
     (at, serve): (&Namespace, SocketAddr),
 ) -> std::io::Result<SocketAddr> {
     let server = Socket::from(bind_soon(at, || TcpListener::bind(serve))?);
-    server.set_read_timeout(Some(PATIENCE))?;
-    let mut client = run_in(from, || TcpStream::connect_timeout(&ask, PATIENCE)).unwrap()?;
-    client.set_read_timeout(Some(PATIENCE))?;
+    server.set_read_timeout(Some(TIMEOUT))?;
+    let mut client = run_in(from, || TcpStream::connect_timeout(&ask, TIMEOUT)).unwrap()?;
+    client.set_read_timeout(Some(TIMEOUT))?;
     let (mut accepted, seen) = TcpListener::from(server).accept()?;
-    accepted.set_read_timeout(Some(PATIENCE))?;
-    let mut word = [0; 4];
+    accepted.set_read_timeout(Some(TIMEOUT))?;
+    let mut message = [0; 4];
     client.write_all(b"ping")?;
-    accepted.read_exact(&mut word)?;
+    accepted.read_exact(&mut message)?;
     accepted.write_all(b"pong")?;
-    client.read_exact(&mut word)?;
-    assert_eq!(&word, b"pong");
+    client.read_exact(&mut message)?;
+    assert_eq!(&message, b"pong");
     Ok(seen)
 }
 
-/// The same with datagrams; the client takes an answer from whom it asked alone.
+/// Like `tcp_seen`, for UDP. The client accepts a response only from `ask`.
 pub(crate) fn udp_seen(
     (from, ask): (&Namespace, SocketAddr),
     (at, serve): (&Namespace, SocketAddr),
 ) -> std::io::Result<SocketAddr> {
     let server = bind_soon(at, || UdpSocket::bind(serve))?;
-    server.set_read_timeout(Some(PATIENCE))?;
+    server.set_read_timeout(Some(TIMEOUT))?;
     let client = run_in(from, || {
         let any: IpAddr = if ask.is_ipv4() { [0; 4].into() } else { [0u16; 8].into() };
         let client = UdpSocket::bind(SocketAddr::new(any, 0))?;
         client.connect(ask).map(|()| client)
     })
     .unwrap()?;
-    client.set_read_timeout(Some(PATIENCE))?;
+    client.set_read_timeout(Some(TIMEOUT))?;
     client.send(b"ping")?;
-    let mut word = [0; 4];
-    let (_, seen) = server.recv_from(&mut word)?;
+    let mut message = [0; 4];
+    let (_, seen) = server.recv_from(&mut message)?;
     server.send_to(b"pong", seen)?;
-    client.recv(&mut word)?;
-    assert_eq!(&word, b"pong");
+    client.recv(&mut message)?;
+    assert_eq!(&message, b"pong");
     Ok(seen)
 }
 
-/// True when nobody accepts a connection at an address, for [`SILENCE`].
+/// True when no connection to `to` is accepted within [`SILENCE`].
 pub(crate) fn is_closed(from: &Namespace, to: SocketAddr) -> bool {
     run_in(from, || TcpStream::connect_timeout(&to, SILENCE)).unwrap().is_err()
 }
 
-/// Sends one IPv4 packet of this whole length with DF set, header and all.
+/// Sends one IPv4 packet with DF set. `length` includes the headers.
 pub(crate) fn send_with_df(from: &Namespace, to: IpAddr, length: usize) -> std::io::Result<()> {
     const DONT_FRAGMENT: u8 = 0x40;
     const ICMP: u8 = 1;
     let IpAddr::V4(destination) = to else { panic!("{to} is not IPv4") };
     let request = echo_request(to, 1, length - 28);
-    // The kernel fills in length, sum and source.
+    // The kernel fills in the length, checksum and source address.
     let mut packet = vec![0x45, 0, 0, 0, 0, 0, DONT_FRAGMENT, 0, 64, ICMP, 0, 0, 0, 0, 0, 0];
     packet.extend(destination.octets());
     packet.extend(request);
@@ -218,17 +219,17 @@ pub(crate) fn send_with_df(from: &Namespace, to: IpAddr, length: usize) -> std::
     .unwrap()
 }
 
-/// The octets that [`shout`] sends.
-const SHOUT: &[u8] = b"is anybody there?";
+/// The payload that [`send_broadcast`] sends.
+const BROADCAST_PAYLOAD: &[u8] = b"is anybody there?";
 
 /// Sends one datagram to a broadcast or multicast address.
-pub(crate) fn shout(from: &Namespace, to: IpAddr) {
+pub(crate) fn send_broadcast(from: &Namespace, to: IpAddr) {
     let socket = run_in(from, || UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
     socket.set_broadcast(true).unwrap();
-    socket.send_to(SHOUT, SocketAddr::new(to, 9999)).unwrap();
+    socket.send_to(BROADCAST_PAYLOAD, SocketAddr::new(to, 9999)).unwrap();
 }
 
-/// Reads every frame that arrives in a namespace, whomever it is for.
+/// Captures every frame in a namespace, regardless of its destination.
 pub(crate) struct Listener(Socket);
 
 impl Listener {
@@ -241,17 +242,17 @@ impl Listener {
         Self(socket)
     }
 
-    /// How many of the frames seen so far were for this MAC.
+    /// The number of captured frames addressed to this MAC.
     pub(crate) fn frames_to(&self, mac: weft_api::Mac) -> usize {
         self.frames().iter().filter(|frame| frame.starts_with(&mac.octets())).count()
     }
 
-    /// How many of the frames seen so far were shouts.
-    pub(crate) fn shouts(&self) -> usize {
-        self.frames().iter().filter(|frame| frame.ends_with(SHOUT)).count()
+    /// The number of captured frames from `send_broadcast`.
+    pub(crate) fn broadcasts(&self) -> usize {
+        self.frames().iter().filter(|frame| frame.ends_with(BROADCAST_PAYLOAD)).count()
     }
 
-    /// How many of the frames seen so far hold this MAC anywhere.
+    /// The number of captured frames that contain this MAC anywhere.
     pub(crate) fn frames_about(&self, mac: weft_api::Mac) -> usize {
         let octets = mac.octets();
         let about = |frame: &&Vec<u8>| frame.windows(octets.len()).any(|w| w == octets);

@@ -13,18 +13,18 @@ const PUBLISHED: [&str; 2] = ["203.0.113.1:8080", "[2001:db8:9::1]:8080"];
 
 fn udp(namespace: &Namespace, port: u16) -> UdpSocket {
     let socket = bind_soon(namespace, || UdpSocket::bind(("::", port))).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket
 }
 
 /// Returns the client's and the server's end.
-fn connect(scene: &Scene, to: &str) -> (TcpStream, TcpStream) {
+fn connect(fixture: &Fixture, to: &str) -> (TcpStream, TcpStream) {
     let to = to.parse().unwrap();
-    let (sandbox, address) = scene.served(to);
+    let (sandbox, address) = fixture.served(to);
     let listener = bind_soon(sandbox, || TcpListener::bind(address)).unwrap();
-    let client = run_in(&scene.outside, || TcpStream::connect_timeout(&to, PATIENCE));
+    let client = run_in(&fixture.outside, || TcpStream::connect_timeout(&to, TIMEOUT));
     let client = client.unwrap().unwrap();
-    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.set_read_timeout(Some(TIMEOUT)).unwrap();
     (client, listener.accept().unwrap().0)
 }
 
@@ -35,43 +35,43 @@ fn responds((client, server): &mut (TcpStream, TcpStream)) {
 
 #[tokio::test]
 async fn a_udp_client_that_keeps_its_port_follows_the_published_port() {
-    let mut scene = Scene::new().await;
-    assert!(crate::wire::pings(&scene.outside, ip("2001:db8:9::1")));
-    let client = udp(&scene.outside, 0);
+    let mut fixture = Fixture::new().await;
+    assert!(crate::wire::pings(&fixture.outside, ip("2001:db8:9::1")));
+    let client = udp(&fixture.outside, 0);
     let send = || PUBLISHED.map(|to| client.send_to(b"log", to).unwrap());
     // The client starts before the first container.
     send();
     for number in [11, 12] {
-        scene.endpoint = scene.host().join(number).await;
-        let server = udp(&scene.endpoint.sandbox, 80);
-        scene.publish(Protocol::Udp, one(8080)).await;
+        fixture.endpoint = fixture.host().join(number).await;
+        let server = udp(&fixture.endpoint.sandbox, 80);
+        fixture.publish(Protocol::Udp, one(8080)).await;
         for _ in send() {
             server.recv(&mut [0; 8]).expect("the current container receives");
         }
-        scene.host().apply(vec![KernelOp::RemovePublished { endpoint: ID }]).await;
-        let on_host = udp(&scene.host().namespace, 8080);
+        fixture.host().apply(vec![KernelOp::RemovePublished { endpoint: ID }]).await;
+        let on_host = udp(&fixture.host().namespace, 8080);
         for _ in send() {
             on_host.recv(&mut [0; 8]).expect("the port is the host's again");
         }
         // A child forked by another test may hold a copy of the socket for a moment.
         drop(on_host);
         let free = "while grep -q ':1F90 ' /proc/net/udp6; do sleep 0.01; done";
-        sh(&scene.host().namespace, free);
+        sh(&fixture.host().namespace, free);
     }
 }
 
 #[tokio::test]
 async fn a_half_closed_connection_outlasts_the_hosts_conntrack_timeouts() {
-    let mut scene = Scene::new().await;
+    let mut fixture = Fixture::new().await;
     let short = ["fin_wait", "close_wait"]
         .map(|state| (format!("netfilter/nf_conntrack_tcp_timeout_{state}"), "1"));
-    sysctl::write_all(&scene.host().namespace, &short).unwrap();
+    sysctl::write_all(&fixture.host().namespace, &short).unwrap();
     // The policy copies the host's other timeouts when it is created.
-    sh(&scene.host().namespace, "nft flush ruleset");
-    let way = scene.host().way_out();
-    scene.host().apply(vec![KernelOp::EnsureWayOut { namespace: NETWORK.to_owned(), way }]).await;
-    scene.publish(Protocol::Tcp, one(8080)).await;
-    let mut connections = PUBLISHED.map(|to| connect(&scene, to));
+    sh(&fixture.host().namespace, "nft flush ruleset");
+    let way = fixture.host().way_out();
+    fixture.host().apply(vec![KernelOp::EnsureWayOut { namespace: NETWORK.to_owned(), way }]).await;
+    fixture.publish(Protocol::Tcp, one(8080)).await;
+    let mut connections = PUBLISHED.map(|to| connect(&fixture, to));
     for (client, _) in &connections {
         client.shutdown(Shutdown::Write).unwrap();
     }
@@ -81,11 +81,11 @@ async fn a_half_closed_connection_outlasts_the_hosts_conntrack_timeouts() {
 
 #[tokio::test]
 async fn a_segment_out_of_window_does_not_reset_the_connection() {
-    let mut scene = Scene::new().await;
-    scene.publish(Protocol::Tcp, one(8080)).await;
+    let mut fixture = Fixture::new().await;
+    fixture.publish(Protocol::Tcp, one(8080)).await;
     let open = || Socket::new(Domain::IPV4, Type::RAW, Some(socket2::Protocol::TCP));
-    let mut raw = run_in(&scene.outside, open).unwrap().unwrap();
-    let mut connection = connect(&scene, PUBLISHED[0]);
+    let mut raw = run_in(&fixture.outside, open).unwrap().unwrap();
+    let mut connection = connect(&fixture, PUBLISHED[0]);
     let mut syn_ack = [0; 40];
     raw.read_exact(&mut syn_ack).unwrap();
     let number = |at: usize| u32::from_be_bytes(*syn_ack[at..].first_chunk().unwrap());
@@ -101,21 +101,21 @@ async fn a_segment_out_of_window_does_not_reset_the_connection() {
 
 #[tokio::test]
 async fn the_client_address_is_kept_beside_the_masquerade_rule_of_portmap() {
-    let mut scene = Scene::new().await;
-    scene.publish(Protocol::Tcp, one(8080)).await;
+    let mut fixture = Fixture::new().await;
+    fixture.publish(Protocol::Tcp, one(8080)).await;
     let rule = "iptables-nft -t nat -A POSTROUTING -m mark --mark 0x2000/0x2000 -j MASQUERADE";
-    sh(&scene.host().namespace, rule);
-    assert_eq!(scene.tcp(&scene.outside, PUBLISHED[0]).unwrap(), ip("203.0.113.9"));
+    sh(&fixture.host().namespace, rule);
+    assert_eq!(fixture.tcp(&fixture.outside, PUBLISHED[0]).unwrap(), ip("203.0.113.9"));
 }
 
 #[tokio::test]
 async fn a_saved_ruleset_loads_again() {
-    let mut scene = Scene::new().await;
-    scene.publish(Protocol::Tcp, one(8080)).await;
-    let mut connection = connect(&scene, PUBLISHED[0]);
+    let mut fixture = Fixture::new().await;
+    fixture.publish(Protocol::Tcp, one(8080)).await;
+    let mut connection = connect(&fixture, PUBLISHED[0]);
     let reload = r#"printf 'flush ruleset\n%s\n' "$(nft list ruleset)" | nft -f -"#;
-    sh(&scene.host().namespace, reload);
+    sh(&fixture.host().namespace, reload);
     responds(&mut connection);
-    responds(&mut connect(&scene, PUBLISHED[1]));
-    scene.host().apply(vec![KernelOp::RemovePublished { endpoint: ID }]).await;
+    responds(&mut connect(&fixture, PUBLISHED[1]));
+    fixture.host().apply(vec![KernelOp::RemovePublished { endpoint: ID }]).await;
 }
