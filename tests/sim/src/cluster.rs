@@ -1,7 +1,7 @@
-//! A whole cluster on one thread and in virtual time, running the production database.
+//! Simulates a cluster of production databases on one thread, in virtual time.
 //!
-//! Time jumps to the next packet or deadline. All chance comes from one seed, so a run that
-//! failed is run again by giving the same seed.
+//! Time jumps to the next packet or deadline. All randomness comes from one seed, so the same seed
+//! reproduces a failed run.
 
 mod disk;
 mod host;
@@ -25,7 +25,7 @@ pub use network::{Network, WideArea};
 use host::Stall;
 use network::Connections;
 
-/// What happens at an instant.
+/// A scheduled event.
 #[derive(Debug)]
 enum Event {
     Datagram {
@@ -33,10 +33,10 @@ enum Event {
         from: SocketAddr,
         bytes: Vec<u8>,
     },
-    /// For one life of a host: a later life does not get it.
+    /// Delivered only to the process of this generation, not to a restarted one.
     Stream {
         to: usize,
-        life: u64,
+        generation: u64,
         input: StreamInput,
     },
     Wake {
@@ -44,7 +44,7 @@ enum Event {
     },
 }
 
-/// Hosts, the network between them, and the time.
+/// The simulated hosts, network and clock.
 pub struct Cluster {
     seed: u64,
     start: Instant,
@@ -52,14 +52,14 @@ pub struct Cluster {
     events: BTreeMap<(Instant, u64), Event>,
     serial: u64,
     hosts: Vec<Host>,
-    /// What the network does to packets; may be changed at any time.
+    /// The network's settings, which may be changed at any time.
     pub network: Network,
     connections: Connections,
-    /// Handshakes that were refused because of their key so far.
+    /// Number of handshakes refused because of their key.
     pub refused: u64,
-    /// When the first packet arrived where the last heal mended a cut; to be cleared before it.
+    /// When the first packet crossed a link that the last heal restored. Clear it before the heal.
     pub contact: Option<Instant>,
-    /// What databases were woken for so far.
+    /// The timeout reasons that have woken a database so far.
     pub woken: BTreeSet<Reason>,
     rng: ChaCha8Rng,
     cluster: ClusterId,
@@ -67,12 +67,12 @@ pub struct Cluster {
     pub limits: Limits,
     /// Timing of hosts started from now on.
     pub timing: Timing,
-    /// Disks keep nothing, so that many hosts fit into memory.
+    /// Disks discard writes, so that many hosts fit into memory.
     forgets: bool,
 }
 
 impl Cluster {
-    /// Makes a cluster without hosts.
+    /// Creates a cluster without hosts.
     pub fn new(seed: u64) -> Self {
         let start = Instant::now();
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -98,7 +98,7 @@ impl Cluster {
         }
     }
 
-    /// Makes a cluster of `n` hosts that have all joined through the first and are ready.
+    /// Creates a cluster of `n` hosts that have joined through the first and are ready.
     pub fn formed(seed: u64, n: usize) -> Self {
         let mut cluster = Self::new(seed);
         cluster.form(n);
@@ -121,7 +121,7 @@ impl Cluster {
         self.until(Duration::from_secs(60), "the cluster forms", all);
     }
 
-    /// Adds and starts a host: a cluster of one until it joins.
+    /// Adds and starts a host, which is a one-node cluster until it joins.
     pub fn add(&mut self) -> usize {
         let index = self.hosts.len();
         let mut id = [0; 16];
@@ -131,7 +131,7 @@ impl Cluster {
         index
     }
 
-    /// Adds and starts a host that has the key of a token.
+    /// Adds and starts a host with the key from a join token.
     pub fn add_with_token(&mut self, key: Key) -> usize {
         let index = self.hosts.len();
         let mut id = [0; 16];
@@ -142,7 +142,7 @@ impl Cluster {
         index
     }
 
-    /// Starts a host that is down, from its disk, in a new boot.
+    /// Starts a stopped host from its disk, as a new boot.
     pub fn start(&mut self, host: usize) {
         let mut seed = [0; 32];
         self.rng.fill_bytes(&mut seed);
@@ -155,16 +155,16 @@ impl Cluster {
         self.drain(host);
     }
 
-    /// Ends a host's process without a word (kill -9).
+    /// Kills a host's process, like `kill -9`.
     pub fn crash(&mut self, host: usize) {
         self.hosts[host].db = None;
-        self.hosts[host].life += 1;
+        self.hosts[host].generation += 1;
         for (peer, stream) in self.connections.drop_host(host) {
-            let life = self.hosts[peer].life;
+            let generation = self.hosts[peer].generation;
             let input = StreamInput::Closed { stream };
             self.schedule(
                 self.now + Duration::from_millis(1),
-                Event::Stream { to: peer, life, input },
+                Event::Stream { to: peer, generation, input },
             );
         }
     }
@@ -181,7 +181,7 @@ impl Cluster {
         self.act(host, |db, now| db.join(&seeds, now));
     }
 
-    /// Calls a host's database, then carries out what it wants.
+    /// Calls a host's database, then processes its outputs.
     pub fn act<T>(&mut self, host: usize, call: impl FnOnce(&mut NetworkDb, Instant) -> T) -> T {
         let now = self.now;
         let db = self.hosts[host].db.as_mut().expect("the host runs");
@@ -190,7 +190,7 @@ impl Cluster {
         result
     }
 
-    /// Returns a running host's database whole, as text, but for its counters.
+    /// Returns a running host's database state as text, without its counters.
     pub fn state(&self, host: usize) -> String {
         format!("{:?}", self.db(host))
     }
@@ -215,12 +215,12 @@ impl Cluster {
         self.hosts[host].node
     }
 
-    /// Returns the hosts that run.
+    /// Returns the running hosts.
     pub fn running(&self) -> impl Iterator<Item = usize> {
         self.hosts.iter().filter(|host| host.db.is_some()).map(|host| host.index)
     }
 
-    /// Returns whom a host holds alive, itself included.
+    /// Returns the members that a host considers alive, including itself.
     pub fn alive(&self, host: usize) -> Vec<NodeId> {
         use weft_networkdb::MemberState::{Alive, Failed, Forgotten, Left, Suspect};
         self.db(host)
@@ -233,24 +233,24 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns how many streams of a host that stand were made with a key.
+    /// Returns the number of a host's open streams that were established with `key`.
     pub fn streams_made_with(&self, host: usize, key: &Key) -> usize {
         self.connections.made_with_key(host, key)
     }
 
-    /// Returns what a host put out so far, in all its lives, with the time since the start;
-    /// datagrams, streams and writes are not kept.
+    /// Returns a host's outputs across all restarts, each with the time since the start. Datagrams,
+    /// streams and writes are not recorded.
     pub fn outputs(&self, host: usize) -> &[(Duration, Output)] {
         &self.hosts[host].seen
     }
 
-    /// Takes what a host put out so far, as [`Cluster::outputs`] has it: long runs stay small.
+    /// Removes and returns a host's [`Cluster::outputs`], which limits the memory of long runs.
     pub fn take_outputs(&mut self, host: usize) -> Vec<(Duration, Output)> {
         std::mem::take(&mut self.hosts[host].seen)
     }
 
-    /// Stalls a host. What waits for it comes at the stall's end, in its order, as far as its
-    /// socket has room.
+    /// Stalls a host. Its input is delivered in order after the stall, except for datagrams that
+    /// overflow its socket buffer.
     pub fn stall(&mut self, host: usize, kind: StallKind, span: Duration) {
         self.hosts[host].stall = Some(Stall { kind, until: self.now + span });
     }
@@ -260,7 +260,7 @@ impl Cluster {
         self.now - self.start
     }
 
-    /// Returns the virtual now.
+    /// Returns the current virtual time.
     pub fn now(&self) -> Instant {
         self.now
     }
@@ -272,20 +272,20 @@ impl Cluster {
         self.now = end;
     }
 
-    /// Runs until a condition holds, looked at after each event; returns how long it took.
+    /// Runs until a condition holds, checking it after each event. Returns the time taken.
     ///
     /// # Panics
-    /// When it does not hold within `patience`.
+    /// If the condition does not hold within `timeout`.
     pub fn until(
         &mut self,
-        patience: Duration,
+        timeout: Duration,
         what: &str,
         mut holds: impl FnMut(&Self) -> bool,
     ) -> Duration {
         let begin = self.now;
         while !holds(self) {
-            let next = self.step(begin + patience);
-            assert!(next, "not within {patience:?}: {what} (replay with seed {})", self.seed);
+            let next = self.step(begin + timeout);
+            assert!(next, "not within {timeout:?}: {what} (replay with seed {})", self.seed);
         }
         self.now - begin
     }

@@ -1,8 +1,8 @@
-//! A whole cluster of whole nodes on one thread and in virtual time.
+//! Simulates a cluster of complete nodes on one thread, in virtual time.
 //!
-//! Each host runs the agent's production [`Node`] (networkdb and ipam) and
-//! the overlay's planner on a fake kernel. Whoever asks the agent for something is played by the
-//! module `calls`, the driver by `driver`. All chance comes from one seed.
+//! Each host runs the agent's production [`Node`] (networkdb and ipam) and the overlay's planner on
+//! a fake kernel. The module `calls` simulates the agent's clients, and `driver` the network
+//! driver. All randomness comes from one seed.
 
 mod action;
 mod calls;
@@ -58,19 +58,19 @@ use trace::Trace;
 /// Lines of history that a failure prints.
 const HISTORY_MAX: usize = 60;
 
-/// What happens at an instant. Streams and timers are of one life of a host.
+/// A scheduled event. Streams and timers belong to one generation of a host's process.
 #[derive(Debug)]
 enum Event {
     Datagram { to: usize, from: SocketAddr, bytes: Vec<u8> },
-    Stream { to: usize, life: u64, input: StreamInput },
+    Stream { to: usize, generation: u64, input: StreamInput },
     Wake { host: usize },
-    Reconcile { host: usize, life: u64 },
-    TablesSettled { host: usize, life: u64 },
+    Reconcile { host: usize, generation: u64 },
+    TablesSettled { host: usize, generation: u64 },
     Flap { host: usize, left: u32 },
-    Operation { host: usize, life: u64, id: OperationId, work: Box<Operation> },
+    Operation { host: usize, generation: u64, id: OperationId, work: Box<Operation> },
 }
 
-/// Hosts, the network between them, and the time.
+/// The simulated hosts, network and clock.
 pub struct Nodes {
     seed: u64,
     start: Instant,
@@ -78,7 +78,7 @@ pub struct Nodes {
     events: BTreeMap<(Instant, u64), Event>,
     serial: u64,
     hosts: Vec<Host>,
-    /// What the network does to packets; may be changed at any time.
+    /// The network's settings, which may be changed at any time.
     pub network: Network,
     connections: Connections,
     rng: ChaCha8Rng,
@@ -88,24 +88,24 @@ pub struct Nodes {
     history: VecDeque<String>,
     diagram: Diagram,
     planted: Planted,
-    /// Hosts that flap and are off the network.
+    /// Flapping hosts that are currently disconnected.
     off: BTreeSet<usize>,
-    /// Groups that the network is split into.
+    /// The sides of the current partition.
     sides: Vec<Vec<usize>>,
-    /// The most that a clock is wrong, in parts in a million.
+    /// Maximum clock drift, in parts per million.
     drift_ppm: u32,
-    /// Whether drivers take their time, and cannot do now and then what they are asked for.
+    /// Whether driver operations are sometimes slow or fail.
     pub odd_drivers: bool,
-    /// Whether engines repeat calls, and forget others.
+    /// Whether engines repeat some calls and omit others.
     pub odd_engines: bool,
-    /// Whether containers end while no agent runs.
+    /// Whether containers exit while the agent is down.
     pub vanishing: bool,
-    /// Whether a failure is told by whoever caught it.
+    /// Whether the caller catches and reports violations.
     is_watched: bool,
 }
 
 impl Nodes {
-    /// Makes hosts that are in no cluster.
+    /// Creates hosts that are not in a cluster.
     pub fn new(seed: u64, hosts: usize) -> Self {
         let start = Instant::now();
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -137,7 +137,7 @@ impl Nodes {
         }
     }
 
-    /// Makes hosts that have all joined through the first and are quiet.
+    /// Creates hosts that have joined through the first and have converged.
     pub fn formed(seed: u64, hosts: usize) -> Self {
         let mut nodes = Self::new(seed, hosts);
         nodes.init(0);
@@ -148,12 +148,12 @@ impl Nodes {
         nodes
     }
 
-    /// Returns how many hosts there are, in the cluster or not.
+    /// Returns the number of hosts, including non-members.
     pub fn len(&self) -> usize {
         self.hosts.len()
     }
 
-    /// Tells whether there is no host.
+    /// Returns whether there are no hosts.
     pub fn is_empty(&self) -> bool {
         self.hosts.is_empty()
     }
@@ -169,12 +169,12 @@ impl Nodes {
         self.hosts.iter().filter(joined).map(|host| host.index)
     }
 
-    /// Tells whether a host's agent runs as a member or is about to.
+    /// Returns whether a host's agent is running, as a member or while joining.
     pub fn runs(&self, host: usize) -> bool {
         self.hosts[host].process.is_some()
     }
 
-    /// Tells whether a host is a member whose agent was crashed.
+    /// Returns whether a host is a member whose agent has crashed.
     pub fn is_down(&self, host: usize) -> bool {
         self.hosts[host].process.is_none() && self.hosts[host].is_joined()
     }
@@ -184,18 +184,18 @@ impl Nodes {
         self.planted.mutation = Some(mutation);
     }
 
-    /// Returns how many members a host holds for failed.
+    /// Returns the number of members that a host considers failed.
     pub fn failed_in(&self, host: usize) -> usize {
         let members = self.node(host).db().members();
         members.filter(|member| member.state == MemberState::Failed).count()
     }
 
-    /// Returns what was counted so far.
+    /// Returns the counters.
     pub fn tally(&self) -> Tally {
         self.ledger.tally
     }
 
-    /// Returns a digest of every byte that was put out so far, and when.
+    /// Returns a digest of all output bytes so far and their times.
     pub fn trace(&self) -> u64 {
         self.trace.digest()
     }
@@ -212,37 +212,37 @@ impl Nodes {
         self.now = end;
     }
 
-    /// Runs until a condition holds, looked at every 50 ms; returns how long it took.
+    /// Runs until a condition holds, checking it every 50 ms. Returns the time taken.
     ///
     /// # Panics
-    /// When it does not hold within `patience`.
+    /// If the condition does not hold within `timeout`.
     pub fn until(
         &mut self,
-        patience: Duration,
+        timeout: Duration,
         what: &str,
         mut holds: impl FnMut(&Self) -> bool,
     ) -> Duration {
         let begin = self.now;
         while !holds(self) {
-            if self.now - begin >= patience {
-                let what = format!("not within {patience:?}: {what}");
-                self.break_off(Invariant::NodesEqualModel, what);
+            if self.now - begin >= timeout {
+                let what = format!("not within {timeout:?}: {what}");
+                self.fail(Invariant::NodesEqualModel, what);
             }
             self.run(Duration::from_millis(50));
         }
         self.now - begin
     }
 
-    /// Runs until nothing is out of step any more; returns how long it took.
+    /// Runs until the cluster has converged. Returns the time taken.
     ///
     /// # Panics
-    /// When something still is after `patience`.
-    pub fn quiet(&mut self, patience: Duration) -> Duration {
+    /// If the cluster has not converged within `timeout`.
+    pub fn quiet(&mut self, timeout: Duration) -> Duration {
         let begin = self.now;
         while let Some(discord) = self.discord() {
-            if self.now - begin >= patience {
-                let what = format!("not quiet after {patience:?}: {}", discord.what);
-                self.break_off(discord.invariant, what);
+            if self.now - begin >= timeout {
+                let what = format!("not converged after {timeout:?}: {}", discord.what);
+                self.fail(discord.invariant, what);
             }
             self.run(Duration::from_millis(200));
         }
@@ -257,20 +257,20 @@ impl Nodes {
         self.hosts[host].process.as_mut().expect("the host runs")
     }
 
-    /// What a host's own clock shows.
+    /// The time on a host's own clock.
     fn local(&self, host: usize) -> Instant {
         self.hosts[host].clock.shows(self.start, self.now)
     }
 
     fn note(&mut self, line: impl Into<String>) {
-        self.write_down(None, line.into());
+        self.record_history(None, line.into());
     }
 
     fn note_on(&mut self, host: usize, line: impl Into<String>) {
-        self.write_down(Some(host), line.into());
+        self.record_history(Some(host), line.into());
     }
 
-    fn write_down(&mut self, host: Option<usize>, text: String) {
+    fn record_history(&mut self, host: Option<usize>, text: String) {
         if self.history.len() >= HISTORY_MAX {
             self.history.pop_front();
         }
@@ -280,15 +280,15 @@ impl Nodes {
         self.diagram.add(at, Kind::Note { host, text });
     }
 
-    /// Ends the run where something does not hold.
+    /// Aborts the run if the check failed.
     fn hold(&self, check: Check) {
         if let Err(Violation { invariant, what }) = check {
-            self.break_off(invariant, what);
+            self.fail(invariant, what);
         }
     }
 
-    /// Ends the run: an invariant does not hold.
-    fn break_off(&self, invariant: Invariant, what: String) -> ! {
+    /// Aborts the run with an invariant violation.
+    fn fail(&self, invariant: Invariant, what: String) -> ! {
         let violation = Violation::new(invariant, what);
         if self.is_watched {
             std::panic::resume_unwind(Box::new(violation));
@@ -296,7 +296,7 @@ impl Nodes {
         panic!("{}", self.failure(violation));
     }
 
-    /// Tells how it came to something that does not hold.
+    /// Builds the failure report for a violation.
     fn failure(&self, violation: Violation) -> Failure {
         let hosts = 0..self.hosts.len();
         let named = hosts.filter(|host| {

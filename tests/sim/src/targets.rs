@@ -1,8 +1,9 @@
-//! The targets that the replicated store is measured by, in virtual time.
+//! Measures the replicated store against its performance targets, in virtual time.
 //!
-//! Each scenario runs the production database in a simulated cluster, from a seed, and notes what
-//! it saw; judged are the notes of all seeds together. `cargo run --release -p weft-sim --bin
-//! targets` runs the whole sweep, `tests/targets.rs` a short one with the targets as assertions.
+//! Each scenario runs the production database in a simulated cluster and records samples. The
+//! samples of all seeds are evaluated together. `cargo run --release -p weft-sim --bin targets`
+//! runs the full sweep, and `tests/simulation/targets.rs` a short one with the targets as
+//! assertions.
 
 mod bounds;
 mod burst;
@@ -22,18 +23,18 @@ mod world;
 
 pub use tally::{Finding, Spread, Tally, Verdict};
 
-/// One thing to measure.
+/// A measurement scenario.
 #[derive(Debug)]
 pub struct Scenario {
-    /// What `--only` calls it.
+    /// The name for `--only`.
     pub name: &'static str,
-    /// How many seeds the whole sweep runs.
+    /// Number of seeds in the full sweep.
     pub seeds: u64,
     /// Runs one seed.
     pub run: fn(u64) -> Tally,
     /// Runs one seed at a smaller size or for a shorter time, for tests.
     pub brief: fn(u64) -> Tally,
-    /// Compares what all seeds noted with the targets.
+    /// Compares the samples of all seeds with the targets.
     pub judge: fn(&Tally) -> Vec<Finding>,
 }
 

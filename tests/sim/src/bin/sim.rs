@@ -10,19 +10,19 @@ use weft_sim::nodes::schedule::{Knobs, Report, run};
 use weft_sim::nodes::sweep::{Sweep, sweep};
 
 const USAGE: &str = "\
-usage: sim --seed N [options]       run one seed, and tell how it failed if it did
-       sim --seeds A..B [options]   run many, on all cores, and sum up
+usage: sim --seed N [options]       run one seed, and report its failure, if any
+       sim --seeds A..B [options]   run many, on all cores, and print a summary
 
 options:
   --knob NAME=VALUE   may be repeated. NAME is actions, hosts (N or A..B), loss, duplicate (0..1),
                       delay_ms, jitter_ms, drift_ppm, or a kind of fault: never, sometimes, always.
                       `sim --knobs` lists them
-  --calm              begin with no fault at all; --knob adds some
+  --calm              start without faults; --knob adds some
   --mutation NAME     plant a bug; `sim --knobs` lists them
-  --threads N         instead of one a core
-  --json              numbers for programs";
+  --threads N         number of threads (default: one per core)
+  --json              print JSON";
 
-struct Call {
+struct Arguments {
     seeds: Range<u64>,
     one: bool,
     knobs: Knobs,
@@ -34,7 +34,7 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let mut out = std::io::stdout();
     if arguments == ["--knobs"] {
-        return told(writeln!(out, "{}", knob_list()));
+        return exit_code(writeln!(out, "{}", knob_list()));
     }
     let call = match parse(&arguments) {
         Ok(call) => call,
@@ -46,17 +46,17 @@ fn main() -> ExitCode {
     if call.one { replay(&call, &mut out) } else { many(&call, &mut out) }
 }
 
-fn told(outcome: std::io::Result<()>) -> ExitCode {
+fn exit_code(outcome: std::io::Result<()>) -> ExitCode {
     if outcome.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn replay(call: &Call, out: &mut impl Write) -> ExitCode {
+fn replay(call: &Arguments, out: &mut impl Write) -> ExitCode {
     let seed = call.seeds.start;
     match run(seed, &call.knobs) {
-        Ok(report) if call.json => told(writeln!(out, "{}", json(&numbers(seed, &report)))),
+        Ok(report) if call.json => exit_code(writeln!(out, "{}", json(&numbers(seed, &report)))),
         Ok(report) => {
             let Report { tally, trace, hosts, quiet_after, elapsed } = report;
-            told(writeln!(
+            exit_code(writeln!(
                 out,
                 "seed {seed}: {hosts} hosts, trace {trace:016x}, quiet after {quiet_after:?} \
                  of {elapsed:?}, {tally:?}"
@@ -69,7 +69,7 @@ fn replay(call: &Call, out: &mut impl Write) -> ExitCode {
     }
 }
 
-fn many(call: &Call, out: &mut impl Write) -> ExitCode {
+fn many(call: &Arguments, out: &mut impl Write) -> ExitCode {
     let all = call.seeds.end.saturating_sub(call.seeds.start);
     let shows = std::io::stderr().is_terminal();
     let step = (all / 20).max(1);
@@ -146,17 +146,17 @@ fn knob_list() -> String {
     text.trim_end().to_owned()
 }
 
-fn parse(arguments: &[String]) -> Result<Call, String> {
+fn parse(arguments: &[String]) -> Result<Arguments, String> {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let mut call =
-        Call { seeds: 0..0, one: false, knobs: Knobs::default(), threads: cores, json: false };
+        Arguments { seeds: 0..0, one: false, knobs: Knobs::default(), threads: cores, json: false };
     let mut seeds = None;
     if arguments.iter().any(|argument| argument == "--calm") {
         call.knobs = Knobs::CALM;
     }
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
-        let mut value = || rest.next().ok_or_else(|| format!("`{argument}` wants a value"));
+        let mut value = || rest.next().ok_or_else(|| format!("`{argument}` needs a value"));
         match argument.as_str() {
             "--seed" => {
                 let seed: u64 = number(value()?)?;
@@ -177,7 +177,7 @@ fn parse(arguments: &[String]) -> Result<Call, String> {
                 let found = Mutation::ALL.into_iter().find(|m| format!("{m:?}") == *name);
                 call.knobs.mutation = Some(found.ok_or("there is no such mutation")?);
             }
-            _ => return Err(format!("`{argument}` is no option")),
+            _ => return Err(format!("unknown option `{argument}`")),
         }
     }
     call.seeds = seeds.ok_or("no seed was given")?;
@@ -185,7 +185,7 @@ fn parse(arguments: &[String]) -> Result<Call, String> {
 }
 
 fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|_| format!("`{text}` is no number"))
+    text.parse().map_err(|_| format!("`{text}` is not a number"))
 }
 
 fn range(text: &str) -> Result<Range<u64>, String> {

@@ -1,4 +1,4 @@
-//! What a host keeps when its process ends.
+//! A host's durable state.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +11,12 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Carries out one write.
+    /// Applies a write.
     pub fn apply(&mut self, write: Write) {
         let _ = self.exchange(write);
     }
 
-    /// Carries out one write; returns the one that undoes it.
+    /// Applies a write, and returns the write that undoes it.
     pub fn exchange(&mut self, write: Write) -> Write {
         let Write { space, key, value } = write;
         let old = match value {

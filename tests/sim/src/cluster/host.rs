@@ -1,4 +1,4 @@
-//! One host: a disk, and a process that may run.
+//! A simulated host: a disk and an optional running process.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -9,34 +9,34 @@ use weft_networkdb::{Config, Key, KeyRing, Limits, NetworkDb, Output, Timing};
 
 use super::Disk;
 
-/// When a host dies.
+/// The commit at which a host crashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Crash {
-    /// So many commits go well before.
+    /// Number of commits that succeed first.
     pub after: u32,
-    /// What becomes of the one it dies at.
+    /// The outcome of the interrupted commit.
     pub commit: Commit,
 }
 
-/// What becomes of the commit that a host dies at. In either case nothing that rests on it is sent.
+/// The outcome of the commit at which a host crashes. No output that depends on it is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Commit {
-    /// It is on disk.
+    /// The commit reaches the disk.
     Kept,
-    /// It is not.
+    /// The commit does not reach the disk.
     Lost,
 }
 
-/// What stalls.
+/// The part of a host that stalls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StallKind {
-    /// The process: its deadlines pass, and what is sent to it waits in its socket.
+    /// The process stalls: it misses its deadlines, and input waits in its socket.
     Process,
-    /// What it sends and what is sent to it, as in Lifeguard's paper: its deadlines come in time.
+    /// Only its traffic stalls, in both directions, as in the Lifeguard paper. Timers fire on time.
     Links,
 }
 
-/// A host that stands still for a while.
+/// A stall in progress.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Stall {
     pub(super) kind: StallKind,
@@ -48,29 +48,29 @@ pub struct Host {
     pub(super) index: usize,
     pub(super) node: NodeId,
     pub(super) addr: SocketAddr,
-    /// What it keeps over restarts.
+    /// The state that survives restarts.
     pub disk: Disk,
-    /// How often it was started; part of the disk, too, in a real agent.
+    /// The boot counter. A real agent stores it on disk.
     pub boots: u64,
-    pub(super) life: u64,
+    pub(super) generation: u64,
     pub(super) accepted: u64,
     pub(super) wake: Option<Instant>,
     pub(super) stall: Option<Stall>,
-    /// Bytes of datagrams that wait for the end of the stall.
+    /// Bytes of datagrams queued until the stall ends.
     pub(super) waiting_bytes: usize,
-    /// When its way out has sent all that it was given.
+    /// When its uplink will have sent all queued data.
     pub(super) free_at: Option<Instant>,
     pub(super) db: Option<NetworkDb>,
     pub(super) seen: Vec<(Duration, Output)>,
-    /// The key of the token that it joins with; without one it is made with the founder's.
+    /// The key from its join token. If `None`, the host uses the founder's key.
     pub token: Option<Key>,
-    /// It dies at one of its next commits.
+    /// A crash planned for one of its next commits.
     pub crash: Option<Crash>,
-    /// Every datagram sent, and the host it is for, when wanted.
+    /// If set, records each sent datagram with its destination host.
     pub trace: Option<Vec<(usize, Vec<u8>)>>,
 }
 
-/// Where the host of an index is reached.
+/// Returns the address of the host with this index.
 fn addr_of(index: usize) -> SocketAddr {
     let number = u16::try_from(index).expect("fewer hosts than addresses");
     let [high, low] = number.to_be_bytes();
@@ -93,7 +93,7 @@ impl Host {
             addr: addr_of(index),
             disk: Disk::default(),
             boots: 0,
-            life: 0,
+            generation: 0,
             accepted: 0,
             wake: None,
             stall: None,
@@ -116,7 +116,7 @@ impl Host {
         timing: &Timing,
     ) -> Config {
         self.boots += 1;
-        self.life += 1;
+        self.generation += 1;
         self.wake = None;
         self.stall = None;
         self.waiting_bytes = 0;
@@ -137,12 +137,12 @@ impl Host {
         }
     }
 
-    /// Returns where it is reached.
+    /// Returns the host's address.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// Takes another id, as a cloned disk has it.
+    /// Sets the node id, as a cloned disk would.
     pub fn impersonate(&mut self, node: NodeId) {
         self.node = node;
     }

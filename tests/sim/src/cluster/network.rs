@@ -1,4 +1,4 @@
-//! What lies between the hosts.
+//! The simulated network between the hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -7,31 +7,31 @@ use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use weft_networkdb::{Key, KeyRing, StreamId};
 
-/// The knobs of the network.
+/// The network's settings.
 #[derive(Debug, Clone)]
 pub struct Network {
-    /// Part of the datagrams that are lost, in 0..=1.
+    /// Fraction of datagrams that are lost, in 0..=1.
     pub loss: f64,
-    /// Part of the datagrams that arrive twice, in 0..=1.
+    /// Fraction of datagrams that are duplicated, in 0..=1.
     pub duplicate: f64,
-    /// One-way delay, at least.
+    /// Minimum one-way delay.
     pub delay: Duration,
-    /// And at most this much more, each packet for itself: so packets overtake each other.
+    /// Maximum extra delay. It is drawn per packet, so packets are reordered.
     pub jitter: Duration,
-    /// What distance adds to the delay between two hosts.
+    /// Additional delay between regions.
     pub wide_area: Option<WideArea>,
-    /// Bytes per second that leave a host, headers included; none: as many as it likes.
+    /// Each host's uplink rate in bytes per second, including headers. `None` is unlimited.
     pub rate: Option<u64>,
-    /// Directed pairs of hosts that packets do not pass between.
+    /// Directed pairs of hosts whose packets are dropped.
     cuts: BTreeSet<(usize, usize)>,
-    /// Those that the last heal mended.
-    mended: BTreeSet<(usize, usize)>,
+    /// The cuts that the last heal removed.
+    healed: BTreeSet<(usize, usize)>,
 }
 
-/// Regions, and the round trips between them. Host n is in region n modulo their number.
+/// Regions and their round-trip times. Host n is in region n modulo the number of regions.
 #[derive(Debug, Clone)]
 pub struct WideArea {
-    /// Milliseconds there and back, by region and region.
+    /// Round-trip time in milliseconds for each pair of regions.
     pub round_trips_ms: Vec<Vec<u32>>,
 }
 
@@ -52,7 +52,7 @@ impl Default for Network {
             wide_area: None,
             rate: None,
             cuts: BTreeSet::new(),
-            mended: BTreeSet::new(),
+            healed: BTreeSet::new(),
         }
     }
 }
@@ -63,7 +63,7 @@ impl Network {
         self.cuts.insert((from, to));
     }
 
-    /// Cuts all that passes between two groups, both ways.
+    /// Partitions two groups of hosts, in both directions.
     pub fn split(&mut self, one: &[usize], other: &[usize]) {
         for a in one {
             for b in other {
@@ -73,27 +73,27 @@ impl Network {
         }
     }
 
-    /// Mends all cuts.
+    /// Removes all cuts.
     pub fn heal(&mut self) {
-        self.mended = std::mem::take(&mut self.cuts);
+        self.healed = std::mem::take(&mut self.cuts);
     }
 
-    /// Tells whether packets pass again between two hosts since the last heal.
-    pub(crate) fn is_mended(&self, from: usize, to: usize) -> bool {
-        self.mended.contains(&(from, to))
+    /// Returns whether the last heal restored the link from `from` to `to`.
+    pub(crate) fn is_healed(&self, from: usize, to: usize) -> bool {
+        self.healed.contains(&(from, to))
     }
 
-    /// Tells whether packets pass.
+    /// Returns whether packets pass from `from` to `to`.
     pub fn passes(&self, from: usize, to: usize) -> bool {
         !self.cuts.contains(&(from, to))
     }
 
-    /// What the distance between two hosts takes, one way.
+    /// The one-way wide-area delay between two hosts.
     pub(crate) fn distance(&self, from: usize, to: usize) -> Duration {
         self.wide_area.as_ref().map(|area| area.one_way(from, to)).unwrap_or_default()
     }
 
-    /// How long so many bytes occupy a host's way out.
+    /// The time that a host's uplink takes to send `bytes`.
     pub(crate) fn transmission(&self, bytes: usize) -> Duration {
         let nanos = |rate: u64| (bytes as u64).saturating_mul(1_000_000_000) / rate.max(1);
         Duration::from_nanos(self.rate.map_or(0, nanos))
@@ -104,7 +104,7 @@ impl Network {
         self.delay + Duration::from_nanos(rng.random_range(0..=jitter))
     }
 
-    /// The delays after which the copies of a datagram arrive: none, one or two.
+    /// The delay of each delivered copy of a datagram. There are zero, one or two copies.
     pub(crate) fn copies(&self, rng: &mut ChaCha8Rng) -> Vec<Duration> {
         if rng.random_bool(self.loss) {
             return Vec::new();
@@ -113,7 +113,7 @@ impl Network {
         (0..copies).map(|_| self.latency(rng)).collect()
     }
 
-    /// Delay of a frame: a lost segment is sent again.
+    /// The delay of a frame, including retransmissions of lost segments.
     pub(crate) fn stream_latency(&self, rng: &mut ChaCha8Rng) -> Duration {
         let mut latency = self.latency(rng);
         for _ in 0..20 {
@@ -126,7 +126,7 @@ impl Network {
     }
 }
 
-/// The other end of a stream, and when the last frame to it arrives.
+/// The remote end of a stream, and the arrival time of the last frame sent to it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Peer {
     pub(crate) host: usize,
@@ -134,11 +134,11 @@ pub(crate) struct Peer {
     pub(crate) last: Instant,
 }
 
-/// Which stream of one host is which of another.
+/// Maps each end of a stream to its other end.
 #[derive(Debug, Default)]
 pub(crate) struct Connections {
     ends: BTreeMap<(usize, StreamId), Peer>,
-    /// What each stream was made with, where that matters.
+    /// The key that each stream was established with, if recorded.
     keys: BTreeMap<(usize, StreamId), Key>,
 }
 
@@ -148,7 +148,7 @@ impl Connections {
         self.ends.insert(b, Peer { host: a.0, stream: a.1, last: now });
     }
 
-    /// Takes note of the key that a stream was made with.
+    /// Records the key that a stream was established with.
     pub(crate) fn made_with(&mut self, a: (usize, StreamId), b: (usize, StreamId), key: Key) {
         self.keys.insert(b, key.clone());
         self.keys.insert(a, key);
@@ -158,7 +158,7 @@ impl Connections {
         self.ends.get_mut(&end)
     }
 
-    /// Ends a stream; returns the other end.
+    /// Closes a stream, and returns its other end.
     pub(crate) fn close(&mut self, end: (usize, StreamId)) -> Option<Peer> {
         let peer = self.ends.remove(&end)?;
         self.ends.remove(&(peer.host, peer.stream));
@@ -167,19 +167,19 @@ impl Connections {
         Some(peer)
     }
 
-    /// How many streams of a host were made with a key.
+    /// The number of a host's streams that were established with `key`.
     pub(crate) fn made_with_key(&self, host: usize, key: &Key) -> usize {
         self.keys.iter().filter(|((there, _), made)| *there == host && *made == key).count()
     }
 
-    /// The streams of a host that were made with a key that is not in its ring.
+    /// A host's streams whose key is no longer in its key ring.
     pub(crate) fn made_without(&self, host: usize, ring: &KeyRing) -> Vec<StreamId> {
         let known = |key: &Key| ring.to_call_with().any(|(_, other)| other == key);
         let own = self.keys.iter().filter(|((there, _), _)| *there == host);
         own.filter(|(_, key)| !known(key)).map(|((_, stream), _)| *stream).collect()
     }
 
-    /// Ends all streams of a host; returns the other ends.
+    /// Closes all streams of a host, and returns their other ends.
     pub(crate) fn drop_host(&mut self, host: usize) -> Vec<(usize, StreamId)> {
         let own: Vec<_> = self.ends.keys().filter(|end| end.0 == host).copied().collect();
         own.into_iter()

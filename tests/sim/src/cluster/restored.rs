@@ -1,4 +1,4 @@
-//! Starts from disks: those that may be damaged, and those that know a whole cluster.
+//! Starts hosts from prepared disks, which are damaged or already list all members.
 
 use weft_api::{Space, Write};
 use weft_networkdb::NetworkDb;
@@ -7,13 +7,13 @@ use super::{Cluster, Disk};
 use rand::Rng;
 
 impl Cluster {
-    /// Makes a cluster of `n` hosts that start all at once and know each other from their disks, as
-    /// after a power cut. Disks keep nothing from then on, so that many hosts fit into memory.
+    /// Creates a cluster of `n` hosts that start at once with all members on their disks, as after
+    /// a power failure. Disks then discard writes, so that many hosts fit into memory.
     pub fn restored(seed: u64, n: usize) -> Self {
         Self::restored_in_part(Self::new(seed), n, n)
     }
 
-    /// The same of a cluster without hosts, where only the first `running` of `n` start.
+    /// Like `restored`, but fills an empty cluster and starts only the first `running` hosts.
     pub fn restored_in_part(mut cluster: Self, n: usize, running: usize) -> Self {
         let mut lines = Vec::new();
         for _ in 0..n {
@@ -35,7 +35,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a host that is down, if its disk allows it.
+    /// Starts a stopped host. Returns false if its disk cannot be loaded.
     pub fn starts(&mut self, host: usize) -> bool {
         let mut seed = [0; 32];
         self.rng.fill_bytes(&mut seed);

@@ -1,4 +1,4 @@
-//! One event after the other.
+//! The event loop.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -9,15 +9,15 @@ use weft_networkdb::{Key, KeyRing, Output, StreamId, StreamInput};
 use super::host::{StallKind, index_of};
 use super::{Cluster, Commit, Event};
 
-/// What an unanswered connection attempt takes.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(3);
-/// What an unacknowledged stream takes to break.
-const BREAK_PATIENCE: Duration = Duration::from_secs(2);
-/// Bytes of datagrams that a socket holds for a stalled process: Linux's `rmem_default`.
+/// Time until an unanswered connection attempt fails.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time until a stream with unacknowledged data breaks.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(2);
+/// The socket's receive buffer for a stalled process: Linux's `rmem_default`.
 const SOCKET_BYTES: usize = 212_992;
-/// Ethernet, IPv4 and UDP around a datagram.
+/// Bytes of Ethernet, IPv4 and UDP headers per datagram.
 const DATAGRAM_HEADERS: usize = 14 + 20 + 8;
-/// Noise, Ethernet, IPv4 and TCP around a frame, each 1,448 bytes of it.
+/// Payload bytes per TCP segment, and its Noise, Ethernet, IPv4 and TCP overhead.
 const SEGMENT: (usize, usize) = (1_448, 16 + 14 + 20 + 32);
 
 impl Cluster {
@@ -26,7 +26,7 @@ impl Cluster {
         self.events.insert((at.max(self.now), self.serial), event);
     }
 
-    /// Carries out the next event, if there is one up to `end`.
+    /// Processes the next event, if one is due by `end`.
     pub(super) fn step(&mut self, end: Instant) -> bool {
         let Some(entry) = self.events.first_entry() else { return false };
         if entry.key().0 > end {
@@ -43,12 +43,12 @@ impl Cluster {
                     self.drain(to);
                 }
             }
-            Event::Stream { to, life, input } => {
+            Event::Stream { to, generation, input } => {
                 if let StreamInput::Accepted { from, .. } = &input {
                     self.note_contact(*from, to);
                 }
                 let host = &mut self.hosts[to];
-                if let Some(db) = host.db.as_mut().filter(|_| host.life == life) {
+                if let Some(db) = host.db.as_mut().filter(|_| host.generation == generation) {
                     db.handle_stream(input, at);
                     self.drain(to);
                 }
@@ -70,14 +70,13 @@ impl Cluster {
     }
 
     fn note_contact(&mut self, from: SocketAddr, to: usize) {
-        let mended = || index_of(from).is_some_and(|from| self.network.is_mended(from, to));
-        if self.contact.is_none() && mended() {
+        let healed = || index_of(from).is_some_and(|from| self.network.is_healed(from, to));
+        if self.contact.is_none() && healed() {
             self.contact = Some(self.now);
         }
     }
 
-    /// Gives the event back, unless its host is stalled: then it comes when the stall is over, in
-    /// the order in which it would have come without.
+    /// Returns the event, or defers it to the end of its host's stall. The order is preserved.
     fn unless_stalled(&mut self, event: Event) -> Option<Event> {
         let to = match &event {
             Event::Datagram { to, .. } | Event::Stream { to, .. } => *to,
@@ -108,7 +107,7 @@ impl Cluster {
         None
     }
 
-    /// Says how long until a host's way out has sent so many bytes more.
+    /// Queues `bytes` on a host's uplink, and returns the time until they are sent.
     fn transmit(&mut self, host: usize, bytes: usize) -> Duration {
         let takes = self.network.transmission(bytes);
         let free = [self.hosts[host].free_at, self.hosts[host].stall.map(|stall| stall.until)];
@@ -117,7 +116,7 @@ impl Cluster {
         begin + takes - self.now
     }
 
-    /// Takes all outputs, commits the writes among them, then carries out the rest.
+    /// Collects all outputs, commits the writes, then processes the other outputs.
     pub(super) fn drain(&mut self, host: usize) {
         let (mut writes, mut rest) = (Vec::new(), Vec::new());
         while let Some(output) = self.hosts[host].db.as_mut().and_then(|db| db.poll_output()) {
@@ -134,7 +133,7 @@ impl Cluster {
             writes.into_iter().for_each(|write| self.hosts[host].disk.apply(write));
         }
         for output in rest {
-            self.carry_out(host, output);
+            self.handle_output(host, output);
         }
         let wake = self.hosts[host].db.as_ref().and_then(|db| db.poll_timeout());
         if let Some((at, _)) = wake {
@@ -146,7 +145,7 @@ impl Cluster {
         }
     }
 
-    /// Tells whether a host dies at this commit, and carries out what is left of it.
+    /// Returns whether a host crashes at this commit. If so, applies the writes that survive.
     fn dies(&mut self, host: usize, writes: &[Write]) -> bool {
         let Some(crash) = &mut self.hosts[host].crash else { return false };
         if crash.after > 0 {
@@ -164,7 +163,7 @@ impl Cluster {
         true
     }
 
-    fn carry_out(&mut self, host: usize, output: Output) {
+    fn handle_output(&mut self, host: usize, output: Output) {
         match output {
             Output::Datagram { to, bytes } => self.send_datagram(host, to, bytes),
             Output::OpenStream { stream, to } => self.open_stream(host, stream, to),
@@ -199,7 +198,7 @@ impl Cluster {
     }
 
     fn send_datagram(&mut self, host: usize, to: SocketAddr, bytes: Vec<u8>) {
-        assert!(bytes.len() <= self.limits.datagram_bytes, "a datagram above the bound");
+        assert!(bytes.len() <= self.limits.datagram_bytes, "datagram exceeds the size limit");
         let Some(to) = self.host_at(to) else { return };
         if let Some(trace) = &mut self.hosts[host].trace {
             trace.push((to, bytes.clone()));
@@ -216,9 +215,9 @@ impl Cluster {
         }
     }
 
-    fn tell(&mut self, host: usize, after: Duration, input: StreamInput) {
-        let life = self.hosts[host].life;
-        self.schedule(self.now + after, Event::Stream { to: host, life, input });
+    fn schedule_input(&mut self, host: usize, after: Duration, input: StreamInput) {
+        let generation = self.hosts[host].generation;
+        self.schedule(self.now + after, Event::Stream { to: host, generation, input });
     }
 
     fn open_stream(&mut self, host: usize, stream: StreamId, to: SocketAddr) {
@@ -227,28 +226,28 @@ impl Cluster {
             .host_at(to)
             .filter(|peer| self.network.passes(host, *peer) && self.network.passes(*peer, host));
         let Some(peer) = peer else {
-            return self.tell(host, CONNECT_PATIENCE, failed("timed out"));
+            return self.schedule_input(host, CONNECT_TIMEOUT, failed("timed out"));
         };
         let distance = self.network.distance(host, peer);
         let latency = distance + self.network.stream_latency(&mut self.rng);
         if self.hosts[peer].db.is_none() {
-            return self.tell(host, latency, failed("connection refused"));
+            return self.schedule_input(host, latency, failed("connection refused"));
         }
         let Some(key) = self.common_key(host, peer) else {
             self.refused += 1;
-            return self.tell(host, latency * 2, StreamInput::KeyRefused { stream });
+            return self.schedule_input(host, latency * 2, StreamInput::KeyRefused { stream });
         };
         self.hosts[peer].accepted += 1;
         let accepted = StreamId::accepted(self.hosts[peer].accepted);
         self.connections.connect((host, stream), (peer, accepted), self.now + latency);
         self.connections.made_with((host, stream), (peer, accepted), key);
         let from = self.hosts[host].addr;
-        // TCP's handshake takes one round trip, Noise's another; the acceptor is through first.
-        self.tell(peer, latency * 3, StreamInput::Accepted { stream: accepted, from });
-        self.tell(host, latency * 4, StreamInput::Connected { stream });
+        // The TCP and Noise handshakes take one round trip each. The acceptor finishes first.
+        self.schedule_input(peer, latency * 3, StreamInput::Accepted { stream: accepted, from });
+        self.schedule_input(host, latency * 4, StreamInput::Connected { stream });
     }
 
-    /// The first of the caller's keys that the one who is called accepts.
+    /// The first of the initiator's keys that the acceptor also has.
     fn common_key(&mut self, host: usize, peer: usize) -> Option<Key> {
         let ring = self.db(peer).key_ring();
         let common: Vec<bool> =
@@ -259,16 +258,16 @@ impl Cluster {
         key.map(|(_, key)| key.clone())
     }
 
-    /// What an agent does when a key is retired: streams that were made with it end.
+    /// Closes the streams that were established with a retired key, as an agent does.
     fn close_retired(&mut self, host: usize, ring: &KeyRing) {
         for stream in self.connections.made_without(host, ring) {
             self.close_stream(host, stream);
-            self.tell(host, Duration::ZERO, StreamInput::Closed { stream });
+            self.schedule_input(host, Duration::ZERO, StreamInput::Closed { stream });
         }
     }
 
     fn send_frame(&mut self, host: usize, stream: StreamId, bytes: Vec<u8>) {
-        assert!(bytes.len() <= self.limits.frame_bytes, "a frame above the bound");
+        assert!(bytes.len() <= self.limits.frame_bytes, "frame exceeds the size limit");
         let segments = bytes.len().div_ceil(SEGMENT.0);
         let sent = self.transmit(host, bytes.len() + segments * SEGMENT.1);
         let latency = sent + self.network.stream_latency(&mut self.rng);
@@ -278,20 +277,20 @@ impl Cluster {
         if !self.network.passes(host, peer.host) || !self.network.passes(peer.host, host) {
             let peer = *peer;
             let _ = self.connections.close((host, stream));
-            self.tell(host, BREAK_PATIENCE, StreamInput::Closed { stream });
+            self.schedule_input(host, STREAM_TIMEOUT, StreamInput::Closed { stream });
             let stream = peer.stream;
-            return self.tell(peer.host, BREAK_PATIENCE, StreamInput::Closed { stream });
+            return self.schedule_input(peer.host, STREAM_TIMEOUT, StreamInput::Closed { stream });
         }
         peer.last = (now + latency).max(peer.last + Duration::from_nanos(1));
         let peer = *peer;
         let input = StreamInput::Frame { stream: peer.stream, bytes };
-        self.tell(peer.host, peer.last - now, input);
+        self.schedule_input(peer.host, peer.last - now, input);
     }
 
     fn close_stream(&mut self, host: usize, stream: StreamId) {
         if let Some(peer) = self.connections.close((host, stream)) {
             let after = peer.last.saturating_duration_since(self.now) + Duration::from_micros(1);
-            self.tell(peer.host, after, StreamInput::Closed { stream: peer.stream });
+            self.schedule_input(peer.host, after, StreamInput::Closed { stream: peer.stream });
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What operators and runtimes ask of an agent.
+//! The commands that operators and runtimes send to an agent.
 
 use ipnetwork::IpNetwork;
 use weft_api::{EndpointId, NetworkId, NodeId};
@@ -7,18 +7,18 @@ use weft_networkdb::Reach;
 use weft_node::endpoints::{End, Endpoint};
 
 use super::Nodes;
-use super::calls::Wish;
+use super::calls::EndpointRequest;
 use super::host::Claimed;
 use super::mutation::Mutation;
 
 /// VNIs of a simulated cluster.
 const VNIS: std::ops::RangeInclusive<u32> = 1000..=1999;
-/// Default pools of a simulated cluster: few and small, so that they run out.
+/// Default pools of a simulated cluster. They are small, so that runs exhaust them.
 const POOL4: (&str, u8) = ("10.128.0.0/20", 28);
 const POOL6: (&str, u8) = ("fd00:1::/56", 64);
 
 impl Nodes {
-    /// What a simulated cluster shares out.
+    /// Returns the pools of a simulated cluster.
     pub fn pools() -> ClusterPools {
         let blocks = |(pool, block_prefix): (&str, u8)| BlockPool {
             pool: pool.parse().expect("a constant"),
@@ -38,8 +38,8 @@ impl Nodes {
         process.writes.push(super::host::Host::joined_mark());
         process.node.found_cluster(&Self::pools(), now);
         self.drain(host);
-        // Whoever ran it was told.
-        self.hosts[host].untold.clear();
+        // The operator has received the response.
+        self.hosts[host].unannounced.clear();
     }
 
     /// `weft join` through other hosts.
@@ -48,7 +48,7 @@ impl Nodes {
         if self.is_split() {
             self.ledger.tally.joins_in_splits += 1;
         }
-        // What a forgotten node that runs on lets in and gives to, the others know nothing of.
+        // The other nodes never learn which nodes and ranges a forgotten seed admits or transfers.
         let mut ids = seeds.iter().filter_map(|seed| self.hosts[*seed].id());
         let any_forgotten = ids.any(|id| self.ledger.forgotten.contains(&id));
         self.ledger.allowance.forced |= any_forgotten;
@@ -62,8 +62,8 @@ impl Nodes {
         self.drain(host);
     }
 
-    /// `weft leave` after `weft detach` of all, since an address in use is not handed over. It is
-    /// refused where no other member answers and some are away.
+    /// Detaches all endpoints, since addresses in use are not handed over, then runs `weft leave`.
+    /// Refused if the cluster has other members and none is reachable.
     pub fn leave(&mut self, host: usize) {
         if self.node(host).is_cut_off() {
             return self.note_on(host, "leave refused: no other member answers");
@@ -78,7 +78,7 @@ impl Nodes {
         self.drain(host);
     }
 
-    /// An address in use is not handed over.
+    /// Continues a leave once no endpoint remains, since addresses in use are not handed over.
     pub(super) fn leave_when_empty(&mut self, host: usize) {
         let now = self.local(host);
         let is_planted = self.planted.is(Mutation::LeavesWithoutHandOver);
@@ -94,43 +94,43 @@ impl Nodes {
         }
     }
 
-    /// `weft forget`: of hosts whose agents will not run again.
+    /// `weft forget`, for hosts whose agents are permanently stopped.
     pub fn forget(&mut self, host: usize, victims: &[usize], reach: Reach) {
         self.note_on(host, format!("forget {victims:?} {reach:?}"));
         let ids = victims.iter().filter_map(|victim| self.hosts[*victim].id()).collect();
         self.forget_nodes(host, ids, reach);
     }
 
-    /// `weft forget`, by the ids of nodes: also of those that no disk has any more.
+    /// `weft forget` by node id, which also works for nodes whose disks are lost.
     pub(super) fn forget_nodes(&mut self, host: usize, ids: Vec<NodeId>, reach: Reach) {
         let now = self.local(host);
         let victims = ids.clone();
         let process = self.process_mut(host);
         if !process.node.ipam().knows_owners() {
-            return self.note_on(host, "has not heard yet who owns what");
+            return self.note_on(host, "has not synced address ownership yet");
         }
         let claim = process.node.forget(ids, reach, now);
         process.claims.insert(claim, Claimed::Forget(victims));
         self.drain(host);
     }
 
-    /// `weft network create`, without a subnet or with one.
+    /// `weft network create`, with an optional subnet.
     pub fn create(&mut self, host: usize, name: &str, pool: Option<IpNetwork>) {
         self.note_on(host, format!("create {name} {pool:?}"));
         self.define(host, name, pool);
         self.drain(host);
     }
 
-    /// `weft network rm`, refused where this host has an endpoint in it.
+    /// `weft network rm`. Refused if this host has an endpoint in the network.
     pub fn delete(&mut self, host: usize, network: NetworkId) {
         self.note_on(host, format!("delete {}", network.short()));
         self.undefine(host, network);
         self.drain(host);
     }
 
-    /// An operator, a CNI runtime or an engine wants an endpoint. One of four names the address
-    /// that went last, as a container does that moves or comes back. Refused where the network is
-    /// frozen or unknown.
+    /// Requests an endpoint as an operator, a CNI runtime or an engine. One request in four asks
+    /// for the last released address, like a container that moves or restarts. Refused if the
+    /// network is frozen or unknown.
     pub fn attach(&mut self, host: usize, network: NetworkId) {
         let mut id = [0; 16];
         rand::Rng::fill_bytes(&mut self.rng, &mut id);
@@ -140,11 +140,11 @@ impl Nodes {
         let fixed = wanted.map(|address| format!(" as {address}")).unwrap_or_default();
         self.note_on(host, format!("attach {} to {}{fixed}", endpoint.short(), network.short()));
         let asked = self.elapsed();
-        self.wish(host, Wish { id: endpoint, network, named: wanted, asked });
+        self.request_endpoint(host, EndpointRequest { id: endpoint, network, named: wanted, asked });
         self.drain(host);
     }
 
-    /// An endpoint is to end.
+    /// Deletes an endpoint.
     pub fn detach(&mut self, host: usize, endpoint: EndpointId) {
         self.note_on(host, format!("detach {}", endpoint.short()));
         self.end(host, endpoint, End::Always);
@@ -163,7 +163,7 @@ impl Nodes {
         self.node(host).endpoints().all().filter_map(|endpoint| endpoint.address).collect()
     }
 
-    /// Returns the network in force that a host knows by a name.
+    /// Returns the active network with this name on a host.
     pub fn network_named(&self, host: usize, name: &str) -> Option<NetworkId> {
         self.node(host).db().definition_by_name(name).map(|definition| definition.id)
     }

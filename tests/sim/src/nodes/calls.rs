@@ -1,6 +1,5 @@
-//! What operators, runtimes and engines ask of an agent, and what they do with its answers. They
-//! know nothing else of it. What they wait for is lost with the agent, and an engine may forget
-//! what it asked, or ask twice.
+//! Simulates operators, runtimes and engines, which see only the responses to their requests.
+//! Pending calls are lost when the agent stops. An engine may omit or repeat a call.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,53 +18,53 @@ use weft_node::endpoints::{
 
 use super::Nodes;
 use super::invariant::Invariant;
-use super::ledger::Given;
+use super::ledger::AllocationReason;
 use super::mutation::Mutation;
 
-/// What an answer is for.
+/// A call that awaits its response.
 #[derive(Debug, Clone)]
-pub(super) enum Asked {
-    /// `weft network create`, under this id.
+pub(super) enum PendingCall {
+    /// `weft network create`, with the network's id and name.
     Create(NetworkId, String),
-    /// `weft network rm`: this node's part in it ends first.
+    /// `weft network rm`, which first detaches this node from the network.
     Delete(NetworkId),
-    /// An endpoint that is whole then.
-    Attach(Wish),
-    /// An engine's address.
-    ReservationRequest(Wish),
-    /// An engine's endpoint, which it joins then.
-    Make(Wish),
-    /// The end of an endpoint.
+    /// The last call of an attach.
+    Attach(EndpointRequest),
+    /// An engine's address request.
+    ReservationRequest(EndpointRequest),
+    /// An engine's endpoint creation, which is followed by a join.
+    Make(EndpointRequest),
+    /// The deletion of an endpoint.
     End,
-    /// What an earlier life left.
+    /// The restore of state after a restart.
     Resume,
 }
 
-/// An endpoint that somebody wants.
+/// A client's request for an endpoint.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Wish {
+pub(super) struct EndpointRequest {
     pub(super) id: EndpointId,
     pub(super) network: NetworkId,
-    /// The address it names.
+    /// The requested address, if any.
     pub(super) named: Option<IpAddr>,
-    /// When.
+    /// The time of the request.
     pub(super) asked: Duration,
 }
 
-/// Who asks for an endpoint.
+/// The kind of client that requests an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum Client {
     /// `weft attach`.
     Operator,
     /// A CNI runtime.
     Runtime,
-    /// `docker run`: an address, an endpoint, a sandbox.
+    /// `docker run`: separate calls for the address, the endpoint and the sandbox.
     Engine,
 }
 
-impl Wish {
-    fn way(&self) -> Way {
-        [Way::Operator, Way::Runtime, Way::Engine][usize::from(self.id.as_bytes()[1] % 3)]
+impl EndpointRequest {
+    fn client(&self) -> Client {
+        [Client::Operator, Client::Runtime, Client::Engine][usize::from(self.id.as_bytes()[1] % 3)]
     }
 
     fn mac(&self) -> Mac {
@@ -73,8 +72,8 @@ impl Wish {
         Mac::from_bytes([2, id[2], id[3], id[4], id[5], id[6]])
     }
 
-    /// The virtual addresses whose connections it takes, one set after the other: two services
-    /// have one each, and some stop to serve.
+    /// The successive sets of virtual IPs for which the endpoint is a backend. There are two
+    /// services with one IP each, and some endpoints stop serving.
     fn serves(&self) -> Vec<Vec<IpAddr>> {
         let id = self.id.as_bytes();
         let first = vec![IpAddr::from([10, 255, 255, id[7] % 2])];
@@ -109,23 +108,23 @@ impl Wish {
             named: Vec::new(),
             published: None,
         };
-        let way = self.way();
+        let client = self.client();
         Make {
             id: self.id,
             network: self.network,
             name: Some(short),
             addresses: wanted.expect("the address is one of the network's"),
-            mac: (way == Way::Engine).then(|| self.mac()),
+            mac: (client == Client::Engine).then(|| self.mac()),
             options: std::collections::BTreeMap::new(),
-            engine: (way == Way::Engine).then_some(engine),
-            container: (way == Way::Runtime).then_some(container),
-            place: (way != Way::Engine).then(|| self.place(PlacedBy::Driver)),
+            engine: (client == Client::Engine).then_some(engine),
+            container: (client == Client::Runtime).then_some(container),
+            place: (client != Client::Engine).then(|| self.place(PlacedBy::Driver)),
         }
     }
 }
 
 impl Nodes {
-    fn call(&mut self, host: usize, asked: Asked) -> Call {
+    fn call(&mut self, host: usize, asked: PendingCall) -> Call {
         let process = self.process_mut(host);
         process.next_call += 1;
         let call = Call(process.next_call);
@@ -133,96 +132,97 @@ impl Nodes {
         call
     }
 
-    /// Somebody wants an endpoint.
-    pub(super) fn wish(&mut self, host: usize, wish: Wish) {
-        let Some(definition) = self.node(host).db().definition(wish.network).cloned() else {
+    /// Starts a client's request for an endpoint.
+    pub(super) fn request_endpoint(&mut self, host: usize, request: EndpointRequest) {
+        let Some(definition) = self.node(host).db().definition(request.network).cloned() else {
             return;
         };
-        if wish.named.is_some() && self.planted.is(Mutation::RefusesNamed) {
-            return self.is_refused(wish);
+        if request.named.is_some() && self.planted.is(Mutation::RefusesNamed) {
+            return self.is_refused(request);
         }
         let now = self.local(host);
-        if wish.named.is_some() {
-            self.ledger.given.insert(wish.id, Given::ByName);
+        if request.named.is_some() {
+            self.ledger.given.insert(request.id, AllocationReason::Requested);
         }
-        if wish.way() != Way::Engine {
-            let make = wish.make(&definition, wish.named.as_slice());
-            let call = self.call(host, Asked::Attach(wish));
+        if request.client() != Client::Engine {
+            let make = request.make(&definition, request.named.as_slice());
+            let call = self.call(host, PendingCall::Attach(request));
             return self.process_mut(host).node.make_endpoint(make, call, now);
         }
         for _ in 0..self.times() {
-            let call = self.call(host, Asked::ReservationRequest(wish));
+            let call = self.call(host, PendingCall::ReservationRequest(request));
             let book = ReservationRequest {
-                network: wish.network,
+                network: request.network,
                 pool: definition.subnets[0].pool,
-                address: wish.named,
+                address: request.named,
                 within: None,
-                mac: Some(wish.mac()),
+                mac: Some(request.mac()),
                 by: AllocatedBy::ThisNode,
-                endpoint: wish.id,
+                endpoint: request.id,
                 now_s: self.elapsed().as_secs(),
             };
             self.process_mut(host).node.book_address(book, call, now);
         }
     }
 
-    /// How often an engine asks for one thing.
+    /// Returns how many times an engine sends a call.
     fn times(&mut self) -> u32 {
         let again = self.odd_engines && rand::RngExt::random_bool(&mut self.rng, 0.3);
         self.ledger.tally.calls_repeated += u64::from(again);
         if again { 2 } else { 1 }
     }
 
-    /// Tells whether an engine forgets what it was about to do.
+    /// Returns whether an engine omits its next call.
     fn forgets(&mut self) -> bool {
         let forgets = self.odd_engines && rand::RngExt::random_bool(&mut self.rng, 0.2);
         self.ledger.tally.forgotten_calls += u64::from(forgets);
         forgets
     }
 
-    /// Ends an endpoint, in a sandbox or not.
+    /// Deletes an endpoint, whether or not it is in a sandbox.
     pub(super) fn end(&mut self, host: usize, id: EndpointId, end: End) {
-        let (now, call) = (self.local(host), self.call(host, Asked::End));
+        let (now, call) = (self.local(host), self.call(host, PendingCall::End));
         self.process_mut(host).node.order(id, EndpointCommand::End(end), Some(call), now);
     }
 
-    /// `weft network create`, without a subnet or with one.
+    /// `weft network create`, with an optional subnet.
     pub(super) fn define(&mut self, host: usize, name: &str, pool: Option<IpNetwork>) {
         let mut id = [0; 16];
         rand::Rng::fill_bytes(&mut self.rng, &mut id);
         let id = NetworkId::from_bytes(id);
         let mut request = weft_api::control::NetworkCreate::named(name);
         request.subnets.extend(pool.map(weft_api::control::SubnetRequest::of));
-        // Whoever else makes one of this name means the same.
+        // The driver depends only on the name, so concurrent creates of one name agree.
         if name.bytes().map(u32::from).sum::<u32>() % 2 == 0 {
             Definition::ENCRYPTED_OVERLAY.clone_into(&mut request.driver);
         }
-        let call = self.call(host, Asked::Create(id, name.to_owned()));
+        let call = self.call(host, PendingCall::Create(id, name.to_owned()));
         let now = self.local(host);
         self.process_mut(host).node.define_network(id, request, Vec::new(), call, now);
     }
 
-    /// `weft network rm`: this node's part ends, then the cluster is asked.
+    /// `weft network rm`: detaches this node, then claims the deletion.
     pub(super) fn undefine(&mut self, host: usize, network: NetworkId) {
-        let (now, call) = (self.local(host), self.call(host, Asked::Delete(network)));
+        let (now, call) = (self.local(host), self.call(host, PendingCall::Delete(network)));
         self.process_mut(host).node.abandon_network(network, call, now);
     }
 
-    /// The agent takes up what an earlier life left.
+    /// Restores the agent's state after a restart.
     pub(super) fn resume(&mut self, host: usize) {
-        let (now, call) = (self.local(host), self.call(host, Asked::Resume));
+        let (now, call) = (self.local(host), self.call(host, PendingCall::Resume));
         let lost = self.lose_sandboxes(host);
-        // One whose end a crash cut short is told of again, maybe before others hear of that end.
+        // An endpoint whose deletion a crash interrupted is announced again, possibly before peers
+        // receive the deletion.
         let there =
             self.hosts[host].endpoints().into_iter().map(|endpoint| endpoint.id.to_string());
-        self.ledger.taken_up.extend(there);
+        self.ledger.restored.extend(there);
         for process in self.hosts.iter_mut().filter_map(|host| host.process.as_mut()) {
-            process.buried.retain(|(_, key)| !self.ledger.taken_up.contains(key));
+            process.deleted_keys.retain(|(_, key)| !self.ledger.restored.contains(key));
         }
         self.process_mut(host).node.resume(&lost, call, now);
     }
 
-    /// Containers that ended while no agent ran.
+    /// Picks the containers that exited while the agent was down.
     fn lose_sandboxes(&mut self, host: usize) -> BTreeSet<EndpointId> {
         let there = self.hosts[host].endpoints();
         let there = there.into_iter().filter(|endpoint| endpoint.sandbox.is_some());
@@ -234,7 +234,7 @@ impl Nodes {
         lost
     }
 
-    /// What engines and runtimes forgot ends: addresses nobody came for, endpoints in no sandbox.
+    /// Deletes abandoned reservations, and endpoints without a sandbox.
     pub(super) fn tidy(&mut self, host: usize) {
         let (now, now_s) = (self.local(host), self.elapsed().as_secs());
         let node = &mut self.process_mut(host).node;
@@ -250,102 +250,102 @@ impl Nodes {
 
     pub(super) fn answered(&mut self, host: usize, call: Call, answer: Answer) {
         let Some(asked) = self.process_mut(host).calls.remove(&call) else {
-            let what = format!("host {host} answers {call:?} twice, or nobody asked");
-            self.break_off(Invariant::EndpointsSettle, what);
+            let what = format!("host {host} answers {call:?} twice, or without a request");
+            self.fail(Invariant::EndpointsSettle, what);
         };
         if let Err(refusal) = &answer {
             self.note_on(host, format!("{asked:?}: {refusal:?}"));
         }
         match (asked, answer) {
-            (Asked::Create(id, _), Ok(Reply::Network(definition))) if definition.id == id => {
+            (PendingCall::Create(id, _), Ok(Reply::Network(definition))) if definition.id == id => {
                 self.ledger.tally.networks += 1;
                 self.claim_is_known(host, &Outcome::Defined((*definition).clone()));
                 self.note_on(host, format!("{} is {}", definition.name, id.short()));
-                // What one does that is forgotten, and has not heard of it, counts for nobody.
+                // Ignore networks created by a node that does not know yet that it was forgotten.
                 if !self.ledger.forgotten.contains(&self.node(host).id()) {
                     self.ledger.acknowledged.insert(id, *definition);
                 }
             }
-            (Asked::Create(id, name), Err(Refusal::Claim(_)))
+            (PendingCall::Create(id, name), Err(Refusal::Claim(_)))
                 if self.planted.is(Mutation::AcknowledgesRefused) =>
             {
                 self.ledger.acknowledged.insert(id, refused(id, name));
             }
-            (Asked::Delete(network), Ok(_)) => {
+            (PendingCall::Delete(network), Ok(_)) => {
                 let now = self.local(host);
                 let process = self.process_mut(host);
                 let claim = process.node.with_db(now, |db| db.undefine(network, now));
                 process.claims.insert(claim, super::host::Claimed::Delete);
             }
             (
-                Asked::Attach(wish) | Asked::ReservationRequest(wish),
+                PendingCall::Attach(request) | PendingCall::ReservationRequest(request),
                 Err(Refusal::Address {
                     error: Short::IpAlreadyAllocated | Short::Resting(_), ..
                 }),
             ) => {
-                let named = wish.named;
+                let named = request.named;
                 let is_taken = |node: &weft_node::Node| {
-                    named.is_some_and(|one| node.endpoints().has_address(wish.network, one))
+                    named.is_some_and(|one| node.endpoints().has_address(request.network, one))
                 };
-                // Its endpoint may not be on a disk yet, or be there no more.
+                // The endpoint with the address may not be on disk yet, or no longer.
                 let mut running = self.hosts.iter().filter_map(|host| host.process.as_ref());
                 if !running.any(|process| is_taken(&process.node)) {
-                    self.is_refused(wish);
+                    self.is_refused(request);
                 }
             }
-            (Asked::ReservationRequest(wish), Ok(Reply::Address(address))) => {
-                self.make(host, wish, address)
+            (PendingCall::ReservationRequest(request), Ok(Reply::Address(address))) => {
+                self.make(host, request, address)
             }
-            (Asked::Make(wish), Ok(_)) => {
+            (PendingCall::Make(request), Ok(_)) => {
                 if !self.forgets() {
-                    let (now, place) = (self.local(host), wish.place(PlacedBy::Engine));
-                    let call = self.call(host, Asked::Attach(Wish { named: None, ..wish }));
+                    let (now, place) = (self.local(host), request.place(PlacedBy::Engine));
+                    let call = self.call(host, PendingCall::Attach(EndpointRequest { named: None, ..request }));
                     let node = &mut self.process_mut(host).node;
-                    node.order(wish.id, EndpointCommand::Join(place), Some(call), now);
-                    // The engine tells what it calls the container, and what it calls it now.
+                    node.order(request.id, EndpointCommand::Join(place), Some(call), now);
+                    // The engine reports the container's name, and then a rename.
                     for name in ["run", "renamed"] {
-                        let names = vec![format!("{name}-{}", wish.id.short())];
-                        node.order(wish.id, EndpointCommand::Rename(names), None, now);
+                        let names = vec![format!("{name}-{}", request.id.short())];
+                        node.order(request.id, EndpointCommand::Rename(names), None, now);
                     }
-                    for serves in wish.serves() {
-                        node.order(wish.id, EndpointCommand::Serve(serves), None, now);
+                    for serves in request.serves() {
+                        node.order(request.id, EndpointCommand::Serve(serves), None, now);
                     }
                 }
             }
-            (Asked::End, _) => self.leave_when_empty(host),
-            (Asked::Resume, _) => self.process_mut(host).is_resumed = true,
+            (PendingCall::End, _) => self.leave_when_empty(host),
+            (PendingCall::Resume, _) => self.process_mut(host).is_resumed = true,
             (
-                Asked::Create(..)
-                | Asked::Delete(_)
-                | Asked::Attach(_)
-                | Asked::ReservationRequest(_)
-                | Asked::Make(_),
+                PendingCall::Create(..)
+                | PendingCall::Delete(_)
+                | PendingCall::Attach(_)
+                | PendingCall::ReservationRequest(_)
+                | PendingCall::Make(_),
                 _,
             ) => {}
         }
     }
 
-    /// An engine has an address, and makes its endpoint.
-    fn make(&mut self, host: usize, wish: Wish, address: IpNetwork) {
-        let definition = self.node(host).db().definition(wish.network).cloned();
+    /// Creates an engine's endpoint once it has an address.
+    fn make(&mut self, host: usize, request: EndpointRequest, address: IpNetwork) {
+        let definition = self.node(host).db().definition(request.network).cloned();
         let Some(definition) = definition.filter(|_| !self.forgets()) else { return };
         let now = self.local(host);
         for _ in 0..self.times() {
-            let make = wish.make(&definition, &[address.ip()]);
-            let call = self.call(host, Asked::Make(wish));
+            let make = request.make(&definition, &[address.ip()]);
+            let call = self.call(host, PendingCall::Make(request));
             self.process_mut(host).node.make_endpoint(make, call, now);
         }
     }
 
-    /// Somebody who named an address is told that it is in use.
-    fn is_refused(&mut self, wish: Wish) {
-        if let Some(address) = wish.named {
-            self.hold(self.ledger.named_is_refused(wish.network, address, wish.asked));
+    /// Checks that an "in use" refusal of a requested address is justified.
+    fn is_refused(&mut self, request: EndpointRequest) {
+        if let Some(address) = request.named {
+            self.hold(self.ledger.named_is_refused(request.network, address, request.asked));
         }
     }
 }
 
-/// A network that does not come to be, as its maker would know it.
+/// The definition that the creator of a refused network would have received.
 fn refused(id: NetworkId, name: String) -> Definition {
     Definition {
         id,

@@ -1,4 +1,4 @@
-//! Looks at everything once the cluster is quiet: each node against the model.
+//! Convergence checks, which compare each node with the model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -12,13 +12,13 @@ use super::invariant::{Check, Invariant, Violation, ensure};
 use super::model::{Model, View, clash};
 
 impl Nodes {
-    /// Returns what is out of step, if anything is.
+    /// Returns the first violation, or `None` if the cluster has converged.
     pub fn discord(&self) -> Option<Violation> {
         self.look().err()
     }
 
     fn look(&self) -> Check {
-        self.nobody_waits()?;
+        self.nothing_is_pending()?;
         let model = Model::of(self);
         for host in 0..self.hosts.len() {
             if self.hosts[host].process.is_some() {
@@ -30,15 +30,15 @@ impl Nodes {
         }
         let lost = model.forgets().filter(|_| !self.ledger.allowance.disks_lost);
         ensure(lost.is_none(), Invariant::NodesEqualModel, || {
-            format!("what became of {lost:?} was acknowledged, and nobody knows it")
+            format!("an acknowledged create or delete of {lost:?} is lost")
         })?;
         self.ranges_partition_their_spaces()?;
-        self.names_and_pools_are_single()?;
+        self.names_and_pools_are_unique()?;
         self.keys_are_known()?;
         self.frames_arrive()
     }
 
-    fn nobody_waits(&self) -> Check {
+    fn nothing_is_pending(&self) -> Check {
         for host in &self.hosts {
             let Some(process) = host.process.as_ref() else { continue };
             let index = host.index;
@@ -47,7 +47,7 @@ impl Nodes {
             };
             at_rest(host.is_joined(), "is joining")?;
             ensure(process.calls.is_empty(), Invariant::EndpointsSettle, || {
-                format!("somebody on host {index} waits for an answer")
+                format!("a call on host {index} is still pending")
             })?;
             at_rest(process.claims.is_empty(), "waits for the cluster")?;
             at_rest(process.node.db().is_ready(), "is not ready")?;
@@ -56,13 +56,13 @@ impl Nodes {
         Ok(())
     }
 
-    /// All endpoints of a host are where they were to go, its disk has the same ones, and no
-    /// address is kept for what is not there.
+    /// Checks that a host's endpoints have reached their intended state, that its disk matches, and
+    /// that no address is allocated to a missing endpoint.
     fn endpoints_settle(&self, host: usize) -> Check {
         let (node, settle) = (self.node(host), Invariant::EndpointsSettle);
         let endpoints = node.endpoints();
         ensure(endpoints.is_at_rest(), settle, || {
-            format!("an endpoint or a network of host {host} is still on its way")
+            format!("an endpoint or a network of host {host} has not settled")
         })?;
         let (is, must): (Vec<_>, Vec<_>) =
             (self.hosts[host].endpoints(), endpoints.all().cloned().collect());
@@ -76,11 +76,11 @@ impl Nodes {
         let kept = node.ipam().endpoint_allocations();
         let kept = kept.into_iter().find(|(.., purpose)| !is_there(purpose));
         ensure(kept.is_none(), Invariant::AddressesReturn, || {
-            format!("host {host} keeps {kept:?}, and nobody will give it back")
+            format!("host {host} leaks {kept:?}")
         })
     }
 
-    /// Each integer of each space has exactly one owner, who is in the cluster.
+    /// Checks that each integer of each space has exactly one owner, which is a member.
     fn ranges_partition_their_spaces(&self) -> Check {
         let ensure = |holds: bool, what: &dyn Fn() -> String| {
             ensure(holds, Invariant::RangesPartition, what)
@@ -95,10 +95,10 @@ impl Nodes {
                     format!("{:?} still belongs to {}, forgotten", holding.space, holding.owner)
                 })?;
                 let gone = matches!(state, None | Some(MemberState::Left));
-                // A VNI that was ever taken stays behind: nobody may take it again.
+                // A VNI that was ever used keeps its owner, because VNIs are never reused.
                 let may_stay = holding.space == Space::Vni || self.ledger.allowance.ranges_left;
                 ensure(!gone || may_stay, &|| {
-                    format!("{:?} still belongs to {}, who left", holding.space, holding.owner)
+                    format!("{:?} still belongs to {}, which left", holding.space, holding.owner)
                 })?;
                 let own = self.hosts[host].id() == Some(holding.owner);
                 ensure(own == holding.local.is_some(), &|| {
@@ -126,8 +126,8 @@ impl Nodes {
         shared.into_iter().chain(subnets).collect()
     }
 
-    /// A name and a pool belong to one network; of two that met one is frozen.
-    fn names_and_pools_are_single(&self) -> Check {
+    /// Checks that each name and pool belongs to one network. Of two that conflict, one is frozen.
+    fn names_and_pools_are_unique(&self) -> Check {
         for host in self.members() {
             let db = self.node(host).db();
             let all: Vec<&Definition> = db.definitions().collect();
@@ -141,16 +141,16 @@ impl Nodes {
             }
             let frozen: Vec<NetworkId> =
                 all.iter().map(|network| network.id).filter(|id| db.is_frozen(*id)).collect();
-            let allowed = frozen.is_empty() || self.ledger.allowance.parted;
+            let allowed = frozen.is_empty() || self.ledger.allowance.partitioned;
             ensure(allowed, Invariant::OneNetworkAName, || {
-                format!("{frozen:?} are frozen and nobody was held for dead")
+                format!("{frozen:?} are frozen although there was no partition")
             })?;
         }
         Ok(())
     }
 }
 
-/// Compares a member with what it must be.
+/// Compares a member's state with the expected state.
 fn compare(host: usize, is: &View, must: &View) -> Check {
     let equal = Invariant::NodesEqualModel;
     same_set(host, "members alive", &is.alive, &must.alive)?;
@@ -165,14 +165,14 @@ fn compare(host: usize, is: &View, must: &View) -> Check {
     }
     let (is_in, must_in): (BTreeSet<_>, BTreeSet<_>) =
         (is.tables.keys().collect(), must.tables.keys().collect());
-    same(Invariant::EntriesWhole, host, "networks taken part in", &is_in, &must_in)?;
+    same(Invariant::EntriesWhole, host, "attached networks", &is_in, &must_in)?;
     for (network, must) in &must.tables {
         let is = is.tables.get(network).unwrap_or(must);
         ensure(is == must, Invariant::EntriesWhole, || {
             format!("table of {} on host {host}: {}", network.short(), difference(is, must))
         })?;
     }
-    same(Invariant::ResolverKnows, host, "resolver", &is.told, &must.told)?;
+    same(Invariant::ResolverKnows, host, "resolver", &is.resolver, &must.resolver)?;
     same(Invariant::KernelAsPlanned, host, "kernel", &is.kernel, &must.kernel)
 }
 
@@ -197,7 +197,7 @@ fn difference(is: &BTreeMap<String, NodeId>, must: &BTreeMap<String, NodeId>) ->
     let only = |a: &BTreeMap<String, NodeId>, b: &BTreeMap<String, NodeId>| -> Vec<String> {
         a.iter().filter(|(k, v)| b.get(*k) != Some(v)).map(|(k, _)| k[..8].to_owned()).collect()
     };
-    format!("stray {:?}, missing {:?}", only(is, must), only(must, is))
+    format!("unexpected {:?}, missing {:?}", only(is, must), only(must, is))
 }
 
 fn size(space: &Space) -> u128 {

@@ -1,4 +1,4 @@
-//! A claim in force is known to all who had to accept it: the onlooker looks at their disks.
+//! Checks that a successful claim is on the disk of every node that had to accept it.
 
 use std::collections::BTreeSet;
 
@@ -11,11 +11,11 @@ use super::invariant::{Invariant, ensure};
 use super::ledger::Bound;
 
 impl Nodes {
-    /// A claim of an operator has ended.
+    /// Handles the outcome of an operator's claim.
     pub(super) fn claim_ended(&mut self, host: usize, claim: ClaimId, outcome: Outcome) {
         let Some(claimed) = self.process_mut(host).claims.remove(&claim) else {
-            // Made by an earlier life; nobody waits for it any more.
-            return self.note_on(host, format!("claim {claim} of an earlier life ended"));
+            // The claim was made before a restart, so no caller waits for it.
+            return self.note_on(host, format!("claim {claim} from before a restart ended"));
         };
         match (claimed, outcome) {
             (Claimed::Delete, Outcome::Deleted(network)) => {
@@ -24,26 +24,26 @@ impl Nodes {
                 }
             }
             (Claimed::Forget(victims), Outcome::Forgotten(nodes)) => {
-                self.note_on(host, format!("is the heir of {victims:?}"));
+                self.note_on(host, format!("is the successor of {victims:?}"));
                 self.ledger.tally.forgotten += nodes.len() as u64;
             }
             (claimed, Outcome::Refused(error)) => {
                 self.note_on(host, format!("{claimed:?} refused: {error}"));
             }
             (claimed, outcome) => {
-                self.break_off(Invariant::NoFault, format!("{claimed:?} ended as {outcome:?}"));
+                self.fail(Invariant::NoFault, format!("{claimed:?} ended as {outcome:?}"));
             }
         }
     }
 
-    /// The endpoints of whoever is forgotten run no more, and if they do others may have their
-    /// addresses.
+    /// Discounts a forgotten node's endpoints. Other nodes may reuse their addresses even if they
+    /// still run.
     pub(super) fn forgotten(&mut self, node: NodeId) {
         let victims = self.hosts.iter().filter(|host| host.id() == Some(node));
         let bound: Vec<Bound> = victims.flat_map(|host| host.bound()).collect();
         self.ledger.forget(&bound);
-        if self.ledger.allowance.parted {
-            // What it made alone in its part of a split nobody else ever heard of.
+        if self.ledger.allowance.partitioned {
+            // No other node knows the networks that it created alone on its side of a partition.
             let known: BTreeSet<NetworkId> =
                 self.members().flat_map(|host| self.networks_on_disk(host)).collect();
             let theirs = |made: &Definition| made.stamp.node == node && !known.contains(&made.id);
@@ -51,7 +51,7 @@ impl Nodes {
         }
     }
 
-    /// Networks that a host's disk knows: in force, deleted, or claimed.
+    /// The networks on a host's disk: active, deleted or claimed.
     fn networks_on_disk(&self, host: usize) -> Vec<NetworkId> {
         let disk = &self.hosts[host].disk;
         let facts = disk.of(Space::Facts).filter_map(|(key, _)| {
@@ -62,7 +62,7 @@ impl Nodes {
         facts.chain(acknowledged.filter(|id| self.holds_claim_on(host, *id))).collect()
     }
 
-    /// A claim has just succeeded on a host.
+    /// Checks a claim that has just succeeded on a host.
     pub(super) fn claim_is_known(&mut self, host: usize, outcome: &Outcome) {
         let subject: (FactKind, [u8; 16]) = match outcome {
             Outcome::Defined(definition) => (FactKind::DEFINITION, *definition.id.as_bytes()),
@@ -73,7 +73,8 @@ impl Nodes {
             },
             Outcome::Joined(_) | Outcome::Rotated(_) | Outcome::Refused(_) => return,
         };
-        // Another's claim was in force before, for which those had to accept who were there then.
+        // An earlier claim for this subject succeeded, and only the members of that time accepted
+        // it.
         if !self.ledger.in_force.insert(subject) {
             return;
         }
@@ -91,23 +92,22 @@ impl Nodes {
             let index = there.index;
             let knows = self.knows_claim(index, subject);
             self.hold(ensure(knows, Invariant::ClaimsKnown, || {
-                format!("a claim of host {host} is in force, and host {index} knows nothing of it")
+                format!("a claim of host {host} succeeded, but is not on the disk of host {index}")
             }));
         }
     }
 
-    /// The acceptance is on disk (of this claim, or of another's for the same), or already what was
-    /// claimed.
+    /// Returns whether a host's disk has the claimed fact, or an accepted claim for its subject.
     fn knows_claim(&self, host: usize, (kind, id): (FactKind, [u8; 16])) -> bool {
         let disk = &self.hosts[host].disk;
         let fact = [&[kind.0], id.as_slice()].concat();
-        // A definition ends with its network.
+        // A definition is removed when its network is deleted.
         let deleted = [&[FactKind::DELETED.0], id.as_slice()].concat();
         disk.of(Space::Facts).any(|(key, _)| key == fact || key == deleted)
             || self.holds_claim_on(host, NetworkId::from_bytes(id))
     }
 
-    /// Another's claim on a network, or on whom it would forget, is on disk.
+    /// Returns whether a host's disk has a peer's claim on this network or node id.
     pub(super) fn holds_claim_on(&self, host: usize, id: NetworkId) -> bool {
         self.hosts[host].disk.of(Space::Claims).any(|(key, value)| {
             key.first() == Some(&b'h') && value.windows(16).any(|part| part == id.as_bytes())

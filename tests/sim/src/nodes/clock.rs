@@ -1,24 +1,24 @@
-//! Each host's own clock, which runs a little fast or slow.
+//! Per-host clocks that run slightly fast or slow.
 
 use std::time::{Duration, Instant};
 
-/// Parts in a million.
+/// The denominator of parts per million.
 const MILLION: i128 = 1_000_000;
 
 /// A clock that was right at the start and drifts.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Clock {
-    /// How much too fast, in parts in a million.
+    /// The drift in parts per million. Positive is fast.
     pub(super) ppm: i32,
 }
 
 impl Clock {
-    /// What it shows.
+    /// The clock's reading at the true time `now`.
     pub(super) fn shows(self, start: Instant, now: Instant) -> Instant {
         start + scale(now - start, MILLION + i128::from(self.ppm), MILLION)
     }
 
-    /// When it shows a time; a nanosecond later rather than earlier.
+    /// The true time at which the clock reads `shown`, rounded up.
     pub(super) fn when(self, start: Instant, shown: Instant) -> Instant {
         let since = shown.saturating_duration_since(start);
         let after = scale(since, MILLION, MILLION + i128::from(self.ppm));
@@ -26,7 +26,7 @@ impl Clock {
         start + after + late
     }
 
-    /// How far it is off.
+    /// The clock's absolute offset from the true time.
     pub(super) fn error(self, start: Instant, now: Instant) -> Duration {
         let shown = self.shows(start, now);
         shown.saturating_duration_since(now).max(now.saturating_duration_since(shown))
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_is_over_on_the_hosts_clock_when_it_is_woken() {
+    fn host_is_never_woken_before_its_local_deadline() {
         let start = Instant::now();
         for ppm in [-50_000, -37, 0, 1, 999, 50_000] {
             let clock = Clock { ppm };

@@ -1,4 +1,4 @@
-//! The end of an agent's process, at any of its steps, and its next start.
+//! Crashes an agent at any step, and restarts it.
 
 use std::time::Duration;
 
@@ -10,78 +10,76 @@ use weft_overlay::{Host as OverlayHost, Planner};
 
 use super::host::{Identity, Process};
 use super::invariant::Invariant;
-use super::ledger::Why;
+use super::ledger::WriteCause;
 use super::mutation::Mutation;
 use super::{Event, Nodes};
 
-/// How an agent ends (kill -9).
+/// The point at which an agent is killed (`kill -9`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Crash {
     /// Between two inputs.
     Now,
-    /// Between two inputs; and commits since it last told anybody anything are lost.
+    /// Between two inputs. Commits since its last packet or response are lost.
     LosingUntold,
-    /// In a drain with a write, before the commit: neither write nor packet.
+    /// Before a commit. Nothing is written or sent.
     BeforeCommit,
-    /// In a drain with a write, in the middle of the commit: its store takes up none of it.
+    /// During a commit. The store discards the partial commit.
     Torn,
-    /// In a drain with a write, after the commit: no packet.
+    /// After a commit. Nothing is sent.
     AfterCommit,
-    /// In a drain with a write, after the commit and this many of the packets and answers.
+    /// After a commit and this many of its packets and responses.
     AfterSome(usize),
 }
 
-/// Where in a drain an agent is to end.
+/// The point in a drain at which an agent crashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Doom {
+pub(super) enum CrashPoint {
     BeforeCommit,
     Torn,
     AfterCommit,
     AfterSome(usize),
 }
 
-/// Between two looks of the reconciler at the kernel.
+/// The interval at which the kernel state is reconciled.
 pub(super) const RECONCILE: Duration = Duration::from_secs(5);
-/// How long a released address rests: longer than any leave takes.
-pub(super) const REST: Duration = Duration::from_secs(20);
+/// The reuse delay of a released address. It is longer than any leave takes.
+pub(super) const REUSE_DELAY: Duration = Duration::from_secs(20);
 
 impl Nodes {
-    /// Ends an agent, at once or in its next drain with a write; its host's kernel keeps
-    /// forwarding.
+    /// Crashes an agent, immediately or at its next commit. Its host's kernel keeps forwarding.
     pub fn crash(&mut self, host: usize, how: Crash) {
         self.crash_at(host, 0, how);
     }
 
-    /// Ends an agent in a later drain with a write: after so many more. How that is of no
-    /// importance where it ends at once.
+    /// Crashes an agent after `after` more commits. Immediate kinds of crash ignore `after`.
     pub fn crash_at(&mut self, host: usize, after: u32, how: Crash) {
         self.note_on(host, format!("crash {how:?} after {after} commits"));
-        let doom = match how {
+        let crash_point = match how {
             Crash::Now => {
                 self.ledger.tally.crashes_between += 1;
                 return self.kill(host);
             }
             Crash::LosingUntold => {
-                self.lose_untold(host);
+                self.lose_unannounced(host);
                 return self.kill(host);
             }
-            Crash::BeforeCommit => Doom::BeforeCommit,
-            Crash::Torn => Doom::Torn,
-            Crash::AfterCommit => Doom::AfterCommit,
-            Crash::AfterSome(told) => Doom::AfterSome(told),
+            Crash::BeforeCommit => CrashPoint::BeforeCommit,
+            Crash::Torn => CrashPoint::Torn,
+            Crash::AfterCommit => CrashPoint::AfterCommit,
+            Crash::AfterSome(count) => CrashPoint::AfterSome(count),
         };
-        self.hosts[host].doom = Some((after, doom));
+        self.hosts[host].crash_point = Some((after, crash_point));
     }
 
-    /// Returns how often a host committed, in all its lives.
+    /// Returns the number of a host's commits, across all restarts.
     pub fn commits(&self, host: usize) -> u64 {
         self.hosts[host].commits
     }
 
-    /// Starts the agent of a member again, from its disk.
+    /// Restarts a member's agent from its disk.
     pub fn restart(&mut self, host: usize) {
         self.note_on(host, "restart");
-        self.hosts[host].doom = None;
+        self.hosts[host].crash_point = None;
         let identity = self.hosts[host].identity;
         let Some(identity) = identity.filter(|_| self.hosts[host].is_joined()) else {
             return self.end_membership(host);
@@ -91,18 +89,19 @@ impl Nodes {
         self.drain(host);
     }
 
-    /// The node is a member no more: its endpoints and its disk end with its membership.
+    /// Ends a node's membership, and deletes its endpoints and stored state.
     pub(super) fn end_membership(&mut self, host: usize) {
         if self.hosts[host].process.is_some() {
             self.process_mut(host).planner.clear();
             self.program(host);
-            // The agent runs on: its next look at the kernel removes what an earlier start left.
+            // The agent keeps running, and its next reconciliation removes leftovers of earlier
+            // runs.
             self.process_mut(host).is_resumed = true;
             self.reconcile(host);
         }
         let removals: Vec<_> = self.hosts[host].disk.records();
         for (space, key, _) in removals {
-            self.write(host, weft_api::Write { space, key, value: None }, Why::Undone);
+            self.write(host, weft_api::Write { space, key, value: None }, WriteCause::Undone);
         }
         self.hosts[host].identity = None;
         let is_stale = std::mem::take(&mut self.hosts[host].is_stale);
@@ -125,7 +124,7 @@ impl Nodes {
             advertise: self.hosts[host].addr,
             keys: KeyRing::new(1, Key::from_bytes([7; 32])),
             seed,
-            rest: if self.planted.is(Mutation::SkipsRest) { Duration::ZERO } else { REST },
+            rest: if self.planted.is(Mutation::SkipsRest) { Duration::ZERO } else { REUSE_DELAY },
         };
         let planner = Planner::new(OverlayHost {
             node: identity.node,
@@ -138,19 +137,19 @@ impl Nodes {
             Ok(node) => node,
             Err(error) => {
                 let what = format!("host {host} does not start: {error}");
-                self.break_off(Invariant::NoFault, what);
+                self.fail(Invariant::NoFault, what);
             }
         };
         let now = self.now;
         let there = &mut self.hosts[host];
         there.identity = Some(identity);
-        there.life += 1;
+        there.generation += 1;
         there.wake = None;
         there.process = Some(Process::new(node, planner));
-        let life = there.life;
-        self.tell_tunnel_ends(host);
-        self.schedule(now + RECONCILE, Event::Reconcile { host, life });
-        // One that was committed before a crash came into force, though nobody heard of it.
+        let generation = there.generation;
+        self.update_encryption(host);
+        self.schedule(now + RECONCILE, Event::Reconcile { host, generation });
+        // A network committed just before a crash is active, although it was never reported.
         let definitions: Vec<_> = self.node(host).db().definitions().cloned().collect();
         for definition in definitions {
             let held = self.ledger.define(&definition);
@@ -165,28 +164,28 @@ impl Nodes {
     }
 
     pub(super) fn kill(&mut self, host: usize) {
-        self.note_on(host, "ends");
+        self.note_on(host, "crashes");
         self.ledger.tally.crashes += 1;
         self.drop_process(host);
     }
 
     pub(super) fn drop_process(&mut self, host: usize) {
         self.hosts[host].process = None;
-        self.hosts[host].untold.clear();
-        self.hosts[host].doom = None;
+        self.hosts[host].unannounced.clear();
+        self.hosts[host].crash_point = None;
         self.hosts[host].stalled = None;
-        self.hosts[host].life += 1;
+        self.hosts[host].generation += 1;
         for (peer, stream) in self.connections.drop_host(host) {
-            self.tell(peer, Duration::from_millis(1), StreamInput::Closed { stream });
+            self.schedule_input(peer, Duration::from_millis(1), StreamInput::Closed { stream });
         }
     }
 
-    fn lose_untold(&mut self, host: usize) {
-        let undo = std::mem::take(&mut self.hosts[host].untold);
+    fn lose_unannounced(&mut self, host: usize) {
+        let undo = std::mem::take(&mut self.hosts[host].unannounced);
         for write in undo.into_iter().rev() {
             self.ledger.tally.commits_lost += 1;
-            self.write(host, write, Why::Undone);
+            self.write(host, write, WriteCause::Undone);
         }
-        self.hosts[host].untold.clear();
+        self.hosts[host].unannounced.clear();
     }
 }

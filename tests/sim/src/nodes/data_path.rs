@@ -1,4 +1,4 @@
-//! Between the node, the planner and the fake kernel, as the agent's dispatch and executor are.
+//! Connects the node, the planner and the fake kernel, like the agent's dispatcher and executor.
 
 use ipnetwork::IpNetwork;
 use weft_api::{Definition, NetworkId, NodeId, Vni};
@@ -16,14 +16,14 @@ use super::mutation::Mutation;
 const WIREGUARD_PORT: u16 = 51820;
 
 impl Nodes {
-    /// Returns to how many peers a host's kernel sends frames of a network.
+    /// Returns the number of a network's FDB entries in a host's kernel.
     pub fn peers_programmed(&self, host: usize, network: NetworkId) -> usize {
         let observed = self.hosts[host].kernel.observe();
         let there = observed.namespaces.get(&names::namespace(network));
         there.into_iter().flat_map(|there| there.vxlans.values()).map(|v| v.fdb.len()).sum()
     }
 
-    /// Removes a network's FDB entries behind the agent's back.
+    /// Removes a network's FDB entries without the agent's knowledge.
     pub fn damage_kernel(&mut self, host: usize, network: NetworkId) {
         let namespace = names::namespace(network);
         let kernel = &mut self.hosts[host].kernel;
@@ -33,20 +33,21 @@ impl Nodes {
             for entry in vxlan.fdb.clone() {
                 let (namespace, device) = (namespace.clone(), device.clone());
                 let gone = kernel.apply(&KernelOp::RemoveFdb { namespace, device, entry });
-                gone.expect("what is absent is removed, too");
+                gone.expect("removal is idempotent");
             }
         }
     }
 
-    /// A failed owner's data path stays: what is hidden or returns changes nothing.
+    /// Passes an entry's change to the planner. A failed owner's data path stays programmed, so
+    /// hidden and returned entries are ignored.
     pub(super) fn table_event(&mut self, host: usize, event: &TableEvent) {
         match event.cause {
             Cause::Hidden | Cause::Returned => return,
             Cause::Written | Cause::Left | Cause::Superseded | Cause::Detached => {}
         }
-        self.watch_the_dead(host, event);
+        self.check_entry_stays_deleted(host, event);
         let planner = &mut self.process_mut(host).planner;
-        // The planner counts what it refuses.
+        // The planner counts rejected events.
         drop(planner.event_notify(
             event.change,
             event.network,
@@ -60,22 +61,22 @@ impl Nodes {
         }
     }
 
-    /// What an owner deleted stays deleted.
-    fn watch_the_dead(&mut self, host: usize, event: &TableEvent) {
+    /// Checks that an entry deleted by its owner does not reappear.
+    fn check_entry_stays_deleted(&mut self, host: usize, event: &TableEvent) {
         let id = (event.network, event.key.to_string());
         match (event.change, event.cause) {
-            (Change::Delete, Cause::Written) if !self.ledger.taken_up.contains(&id.1) => {
-                self.process_mut(host).buried.insert(id);
+            (Change::Delete, Cause::Written) if !self.ledger.restored.contains(&id.1) => {
+                self.process_mut(host).deleted_keys.insert(id);
             }
-            (Change::Create | Change::Update, _) if self.process(host).buried.contains(&id) => {
+            (Change::Create | Change::Update, _) if self.process(host).deleted_keys.contains(&id) => {
                 let what = format!("entry {} is back on host {host} after its delete", event.key);
-                self.break_off(Invariant::NothingResurrects, what);
+                self.fail(Invariant::NothingResurrects, what);
             }
             (Change::Create | Change::Update | Change::Delete, _) => {}
         }
     }
 
-    /// Carries out what the planner wants.
+    /// Applies the planner's pending operations.
     pub(super) fn program(&mut self, host: usize) {
         let now = self.elapsed();
         loop {
@@ -92,16 +93,16 @@ impl Nodes {
     fn apply(&mut self, host: usize, op: &KernelOp) {
         if let Err(error) = self.hosts[host].kernel.apply(op) {
             let what = format!("kernel of host {host} refuses {op:?}: {error}");
-            self.break_off(Invariant::NoFault, what);
+            self.fail(Invariant::NoFault, what);
         }
         if let KernelOp::EnsureVxlan { namespace, vxlan } = op {
-            self.tunnel_is_its_networks(host, namespace, vxlan.vni);
-            self.tunnel_hides_what_it_must(host, vxlan);
+            self.check_vni_is_unique(host, namespace, vxlan.vni);
+            self.check_tunnel_encryption(host, vxlan);
         }
     }
 
-    /// All tunnels of one VNI are in namespaces of one network: what one sends another takes in.
-    fn tunnel_is_its_networks(&mut self, host: usize, namespace: &str, vni: Vni) {
+    /// Checks that all tunnels with one VNI belong to one network, since they exchange frames.
+    fn check_vni_is_unique(&mut self, host: usize, namespace: &str, vni: Vni) {
         self.hosts[host].tunnels.insert(vni, namespace.to_owned());
         let other = self.hosts.iter().find_map(|there| {
             let of = there.tunnels.get(&vni).filter(|of| *of != namespace)?;
@@ -111,21 +112,21 @@ impl Nodes {
             let what = format!(
                 "VNI {vni} is {namespace}'s on host {host} and {of}'s on host {there}: frames cross"
             );
-            self.break_off(Invariant::NetworksApart, what);
+            self.fail(Invariant::NetworksApart, what);
         }
     }
 
-    /// What leaves by a device of an encrypted network never leaves in plain text.
-    fn tunnel_hides_what_it_must(&mut self, host: usize, vxlan: &Vxlan) {
+    /// Checks that an encrypted network's VXLAN device never sends plaintext.
+    fn check_tunnel_encryption(&mut self, host: usize, vxlan: &Vxlan) {
         let of = self.ledger.vnis.get(&vxlan.vni).and_then(|id| self.ledger.defined.get(id));
         if of.is_some_and(Definition::is_encrypted) && vxlan.origin != Origin::Wireguard {
             let what = format!("host {host} sends VNI {} in plain text", vxlan.vni);
-            self.break_off(Invariant::EncryptedStaysSo, what);
+            self.fail(Invariant::EncryptedStaysSo, what);
         }
     }
 
-    /// Tells the planner the keys of this node and of the others.
-    pub(super) fn tell_tunnel_ends(&mut self, host: usize) {
+    /// Passes this node's and its peers' encryption keys to the planner.
+    pub(super) fn update_encryption(&mut self, host: usize) {
         let private = Secret::from_bytes([1; 32]);
         let process = self.process_mut(host);
         let peers = tunnel_ends::encrypted_peers(&process.node);
@@ -133,18 +134,18 @@ impl Nodes {
         self.program(host);
     }
 
-    /// Tells the cluster this node's key.
+    /// Publishes this node's public key.
     pub(super) fn publish_tunnel_end(&mut self, host: usize) {
         let now = self.local(host);
         let node = &mut self.process_mut(host).node;
         let end = (key_of(node.id()), WIREGUARD_PORT);
         if let Err(error) = tunnel_ends::publish(node, 4789, end, now) {
-            let what = format!("host {host} cannot tell its end of tunnels: {error}");
-            self.break_off(Invariant::NoFault, what);
+            let what = format!("host {host} cannot publish its tunnel endpoint: {error}");
+            self.fail(Invariant::NoFault, what);
         }
     }
 
-    /// Every host that encrypts knows the keys of all others.
+    /// Checks that every host that encrypts has the keys of all other hosts.
     pub(super) fn keys_are_known(&self) -> Check {
         let members: Vec<usize> = self.members().collect();
         for &host in &members {
@@ -177,17 +178,17 @@ impl Nodes {
         }
     }
 
-    /// What a membership that ended left in the kernel goes, as at the next start of an agent.
+    /// Removes a former member's kernel state, as the agent's next start would.
     pub(super) fn sweep(&mut self, host: usize) {
         let kernel = &mut self.hosts[host].kernel;
         for name in kernel.observe().namespaces.into_keys() {
             let gone = kernel.apply(&KernelOp::RemoveNamespace { name });
-            gone.expect("what is absent is removed, too");
+            gone.expect("removal is idempotent");
         }
-        kernel.apply(&KernelOp::RemoveWireguard).expect("what is absent is removed, too");
+        kernel.apply(&KernelOp::RemoveWireguard).expect("removal is idempotent");
     }
 
-    /// Tells the cluster a route of this host, which default pools must not overlap.
+    /// Publishes a host route, which default pools must not overlap.
     pub(super) fn publish_routes(&mut self, host: usize) {
         let now = self.local(host);
         let third = u8::try_from(host % 250).unwrap_or_default();
@@ -195,13 +196,13 @@ impl Nodes {
         let routes = vec![route.expect("a prefix of IPv4")];
         let node = &mut self.process_mut(host).node;
         if let Err(error) = weft_node::host_routes::publish(node, &routes, now) {
-            let what = format!("host {host} cannot tell its routes: {error}");
-            self.break_off(Invariant::NoFault, what);
+            let what = format!("host {host} cannot publish its routes: {error}");
+            self.fail(Invariant::NoFault, what);
         }
     }
 }
 
-/// A node's public key; nobody here computes with it.
+/// A placeholder for a node's public key. The simulator never uses it for encryption.
 fn key_of(node: NodeId) -> [u8; 32] {
     let mut key = [0; 32];
     key[..16].copy_from_slice(node.as_bytes());

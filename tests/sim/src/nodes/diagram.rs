@@ -1,12 +1,13 @@
-//! The last events as a sequence diagram in text: a column a host, an arrow a packet.
+//! Draws the last events as a text sequence diagram, with a column per host and an arrow per
+//! packet.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Write;
 use std::time::Duration;
 
-/// Events that are kept.
+/// Number of events kept.
 const KEPT: usize = 4000;
-/// Events that are drawn.
+/// Number of events drawn.
 const DRAWN: usize = 60;
 /// Width of a column.
 const WIDTH: usize = 9;
@@ -18,12 +19,12 @@ pub(super) struct Mark {
     pub(super) kind: Kind,
 }
 
-/// What an event was.
+/// The kind of an event.
 #[derive(Debug, Clone)]
 pub(super) enum Kind {
-    /// Something was done to a host, or a host said something.
+    /// An action on a host, or a report from it.
     Note { host: Option<usize>, text: String },
-    /// Something went from host to host.
+    /// A packet between two hosts.
     Packet { from: usize, to: usize, what: &'static str, bytes: usize, fate: &'static str },
 }
 
@@ -41,8 +42,7 @@ impl Diagram {
         self.marks.push_back(Mark { at, kind });
     }
 
-    /// Draws the last events; of packets only those between the hosts that are named last: in what
-    /// does not hold, and in what was done just before.
+    /// Draws the last events of the hosts in `named` and of the hosts in the latest notes.
     pub(super) fn draw(&self, named: &BTreeSet<usize>) -> String {
         let mut hosts = named.clone();
         let notes = self.marks.iter().rev().filter_map(|mark| match mark.kind {
@@ -68,7 +68,7 @@ impl Diagram {
     }
 }
 
-/// One line: the time, a lifeline a host, an arrow between two of them, and words.
+/// Draws one line: the time, a lifeline per host, an arrow for a packet, and a label.
 fn line(mark: &Mark, columns: &[usize]) -> String {
     let mut cells = vec![' '; columns.len() * WIDTH];
     let centre = |host: usize| {

@@ -4,21 +4,20 @@ use super::Nodes;
 use super::host::Identity;
 use crate::cluster::Disk;
 
-/// What was on a disk at some time.
+/// A copy of a disk's contents.
 pub struct Snapshot {
     disk: Disk,
     identity: Option<Identity>,
 }
 
 impl Nodes {
-    /// Returns what is on a host's disk now.
+    /// Returns a snapshot of a host's disk.
     pub fn snapshot(&self, host: usize) -> Snapshot {
         let there = &self.hosts[host];
         Snapshot { disk: there.disk.clone(), identity: there.identity }
     }
 
-    /// The host's agent ends and its disk is empty: it is in no cluster, and may join as a new
-    /// node. What its endpoints were connected to is gone, too.
+    /// Stops a host's agent, and wipes its disk and kernel state. The host may join as a new node.
     pub fn lose_disk(&mut self, host: usize) {
         self.note_on(host, "loses its disk");
         self.ledger.tally.disks_lost += 1;
@@ -28,8 +27,7 @@ impl Nodes {
         self.hosts[host].is_stale = false;
     }
 
-    /// The host's agent ends, and starts again from what was on its disk before. The boot counter
-    /// is that of the older disk, too.
+    /// Restarts a host's agent from an earlier snapshot, including its boot counter.
     pub fn roll_back(&mut self, host: usize, before: &Snapshot) {
         self.note_on(host, "starts from an older disk");
         self.ledger.tally.disks_rolled_back += 1;
@@ -37,7 +35,7 @@ impl Nodes {
         self.start_from(host, before);
     }
 
-    /// A host that is in no cluster starts from a copy of another one's disk.
+    /// Starts a non-member host from a copy of another host's disk.
     pub fn clone_disk(&mut self, from: usize, to: usize) {
         self.note_on(to, format!("starts from a copy of the disk of host {from}"));
         self.ledger.tally.disks_cloned += 1;
@@ -55,7 +53,7 @@ impl Nodes {
         self.restart(host);
     }
 
-    /// Nothing that a host's disk says counts any more; its agent ends.
+    /// Stops a host's agent, and excludes its disk from the invariants.
     fn distrust(&mut self, host: usize) {
         if self.hosts[host].process.is_some() {
             self.drop_process(host);
@@ -67,8 +65,8 @@ impl Nodes {
     fn mistrust(&mut self, host: usize) {
         self.ledger.allowance.disks_lost = true;
         self.ledger.allowance.ranges_left = true;
-        // What only this disk knew is forgotten with it.
-        self.parted();
+        // State that existed only on this disk is lost.
+        self.partitioned();
         let bound = self.hosts[host].bound();
         self.ledger.discount(host, &bound);
         self.hosts[host].is_stale = true;

@@ -1,5 +1,5 @@
-//! The driver of a host: what the node asks of it is planned and carried out in the fake kernel, at
-//! once or after a while, as the agent's overlay driver does. It may be asked nothing twice.
+//! Simulates the overlay driver. It plans the node's operations and applies them to the fake
+//! kernel, immediately or after a delay. The node must not repeat an operation.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,20 +11,20 @@ use weft_node::endpoints::{Done, Endpoint, Operation, OperationId, Outcome, Setu
 use weft_overlay::{Addresses, DefaultRoute, Event as PeerEvent, PEER_TABLE, PlanError, Sandbox};
 
 use super::invariant::Invariant;
-use super::ledger::Given;
+use super::ledger::AllocationReason;
 use super::mutation::Mutation;
 use super::{Event, Nodes};
 
-/// The longest that a driver takes.
+/// Maximum delay of a driver operation.
 const LATE_MS: u64 = 80;
 
 impl Nodes {
-    /// Gives the driver something to do.
-    pub(super) fn take_work(&mut self, host: usize, id: OperationId, work: Operation) {
+    /// Starts a driver operation.
+    pub(super) fn start_operation(&mut self, host: usize, id: OperationId, work: Operation) {
         if let Operation::MakeNetwork(definition) = &work {
-            // It takes part anew, and may be told first by one that has not heard of a delete.
+            // The node attaches again, and may first sync with a peer that has missed a delete.
             let network = definition.id;
-            self.process_mut(host).buried.retain(|(of, _)| *of != network);
+            self.process_mut(host).deleted_keys.retain(|(of, _)| *of != network);
         }
         let repeats =
             self.planted.is(Mutation::RepeatsWork) && matches!(work, Operation::Join { .. });
@@ -37,11 +37,11 @@ impl Nodes {
         }
         self.ledger.tally.works_late += 1;
         let after = Duration::from_millis(rand::RngExt::random_range(&mut self.rng, 1..LATE_MS));
-        let (at, life) = (self.now + after, self.hosts[host].life);
-        self.schedule(at, Event::Operation { host, life, id, work: Box::new(work) });
+        let (at, generation) = (self.now + after, self.hosts[host].generation);
+        self.schedule(at, Event::Operation { host, generation, id, work: Box::new(work) });
     }
 
-    /// Carries out a piece of work, and tells the node what came of it.
+    /// Performs an operation, and reports the outcome to the node.
     pub(super) fn perform(&mut self, host: usize, id: OperationId, work: Operation) {
         let forgets = self.forgets_to_answer(&work);
         let refuses = self.refuses(&work);
@@ -69,7 +69,7 @@ impl Nodes {
         self.planted.is(planted)
     }
 
-    /// Whether a driver cannot do now what it is asked for. What is to be taken down always is.
+    /// Returns whether to fail this operation. Teardown operations never fail.
     fn refuses(&mut self, work: &Operation) -> bool {
         let makes = matches!(
             work,
@@ -85,14 +85,14 @@ impl Nodes {
         match work {
             Operation::MakeNetwork(definition) => {
                 let made = planner.create_network(&definition);
-                self.must(host, "make a network", made);
-                self.tell_all(host, definition.id);
+                self.must(host, "create a network", made);
+                self.replay_peer_entries(host, definition.id);
             }
             Operation::EndNetwork(network) => {
                 let ended = planner.delete_network(network);
-                self.must(host, "end a network", ended);
+                self.must(host, "delete a network", ended);
             }
-            // Whatever it is that nobody waits for.
+            // No caller waits for the result.
             Operation::LetGo(network) => drop(planner.let_go(network)),
             Operation::MakeEndpoint { endpoint, taken, .. } => {
                 let addresses = addresses(&endpoint);
@@ -103,10 +103,11 @@ impl Nodes {
                 return made.map(|()| Done::Made(endpoint.mac)).map_err(refused);
             }
             Operation::EndEndpoint { network, endpoint } => {
-                // Unknown where the planner refused it, or has not heard of it since a restart.
+                // The endpoint is unknown if the planner rejected it, or has not seen it since a
+                // restart.
                 let ended = planner.delete_endpoint(network, endpoint);
                 if !matches!(ended, Err(PlanError::NoEndpoint(_) | PlanError::NoNetwork(_))) {
-                    self.must(host, "end an endpoint", ended);
+                    self.must(host, "delete an endpoint", ended);
                 }
             }
             Operation::Join { endpoint, sandbox, .. } => {
@@ -122,8 +123,8 @@ impl Nodes {
                 let value = self.must(host, "join an endpoint", joined);
                 let (table, key) = (PEER_TABLE.to_owned(), endpoint.id.to_string());
                 let forgets = self.planted.is(Mutation::ForgetsEntry);
-                let told = (!forgets).then_some(TableEntry { table, key, value });
-                return Ok(Done::Joined(sandbox, told.into_iter().collect()));
+                let entry = (!forgets).then_some(TableEntry { table, key, value });
+                return Ok(Done::Joined(sandbox, entry.into_iter().collect()));
             }
             Operation::Leave { network, endpoint, keep } => {
                 if keep {
@@ -132,43 +133,43 @@ impl Nodes {
                 }
                 let process = self.process_mut(host);
                 let left = process.planner.leave(network, endpoint);
-                // One whose sandbox was gone meanwhile is out of it.
+                // An endpoint whose sandbox has vanished has already left it.
                 if !process.vanished.remove(&endpoint) {
-                    self.must(host, "take an endpoint out", left);
+                    self.must(host, "remove an endpoint from its sandbox", left);
                 }
             }
             Operation::Allocate { .. }
             | Operation::Publish { .. }
             | Operation::Unpublish { .. } => {
-                let what = format!("host {host} asks for what nobody here has");
-                self.break_off(Invariant::NoFault, what);
+                let what = format!("host {host} requests an operation that is not simulated");
+                self.fail(Invariant::NoFault, what);
             }
         }
         Ok(Done::Whole)
     }
 
-    /// What the node asks of its driver fits what it asked before.
+    /// Checks that an operation is consistent with the earlier ones, and returns its result.
     fn must<T>(&self, host: usize, what: &str, outcome: Result<T, PlanError>) -> T {
         outcome.unwrap_or_else(|error| {
-            let what = format!("host {host} is to {what}: {error}");
-            self.break_off(Invariant::AskedOnce, what)
+            let what = format!("host {host} cannot {what}: {error}");
+            self.fail(Invariant::AskedOnce, what)
         })
     }
 
-    /// Tells the planner which endpoints a network has elsewhere.
-    fn tell_all(&mut self, host: usize, network: NetworkId) {
+    /// Passes a network's existing peer entries to the planner.
+    fn replay_peer_entries(&mut self, host: usize, network: NetworkId) {
         let process = self.process_mut(host);
         for entry in process.node.db().walk_counting(network, PEER_TABLE) {
             let (event, table) = (PeerEvent::Create, PEER_TABLE);
-            // The planner counts what it refuses.
+            // The planner counts rejected events.
             drop(process.planner.event_notify(event, network, table, &entry.key, &entry.value));
         }
     }
 
-    /// Notes why an endpoint has its address.
+    /// Records why an endpoint received its address.
     fn note_given(&mut self, host: usize, endpoint: &Endpoint) {
         let given =
-            if self.has_free(host, endpoint.network) { Given::AsAny } else { Given::AsLast };
+            if self.has_free(host, endpoint.network) { AllocationReason::Automatic } else { AllocationReason::LastFree };
         self.ledger.given.entry(endpoint.id).or_insert(given);
     }
 
@@ -181,7 +182,7 @@ impl Nodes {
         local.any(|local| local.free > 0)
     }
 
-    /// The sandbox of an endpoint goes, with its interface: its container was killed.
+    /// Removes an endpoint's sandbox and interface, as if its container had been killed.
     pub fn vanish(&mut self, host: usize, id: EndpointId) {
         let endpoint = self.node(host).endpoints().get(id).cloned();
         let Some((network, sandbox)) = endpoint.and_then(|e| Some((e.network, e.sandbox?))) else {
@@ -189,7 +190,7 @@ impl Nodes {
         };
         self.note_on(host, format!("the sandbox of {} vanishes", id.short()));
         self.ledger.tally.vanished += 1;
-        // A driver looks for what is gone, and leaves it by itself.
+        // The driver detects the missing sandbox, and leaves it without a request.
         if self.process_mut(host).planner.leave(network, id).is_ok() {
             self.process_mut(host).vanished.insert(id);
             self.program(host);

@@ -1,4 +1,4 @@
-//! What goes wrong with hosts and with what lies between them.
+//! Host and network faults.
 
 use std::time::Duration;
 
@@ -7,21 +7,21 @@ use rand::RngExt;
 use super::clock::Clock;
 use super::{Event, Nodes};
 
-/// How long a flapping host is off or on the network.
+/// How long a flapping host stays disconnected or connected.
 const FLAP_MS: std::ops::Range<u64> = 100..2500;
 
 impl Nodes {
-    /// Members may hold each other for dead from now on, and go on without each other.
-    pub(super) fn parted(&mut self) {
+    /// Records that members may declare each other failed, and proceed independently.
+    pub(super) fn partitioned(&mut self) {
         if !self.planted.is(super::Mutation::UnseenSplit) {
-            self.ledger.allowance.parted = true;
+            self.ledger.allowance.partitioned = true;
         }
     }
 
-    /// Splits the network into two halves.
+    /// Partitions the network into two sides.
     pub fn split(&mut self, one: &[usize], other: &[usize]) {
         self.note(format!("split {one:?} from {other:?}"));
-        self.parted();
+        self.partitioned();
         self.ledger.tally.splits += 1;
         self.sides = vec![one.to_vec(), other.to_vec()];
         self.network.split(one, other);
@@ -30,32 +30,32 @@ impl Nodes {
     /// Cuts one direction between two hosts.
     pub fn cut(&mut self, from: usize, to: usize) {
         self.note_on(from, format!("cut to {to}, one way"));
-        self.parted();
+        self.partitioned();
         self.ledger.tally.one_way_cuts += 1;
         self.network.cut(from, to);
     }
 
-    /// Mends all cuts.
+    /// Removes all cuts.
     pub fn heal(&mut self) {
         self.note("heal");
         self.sides.clear();
         self.network.heal();
     }
 
-    /// Tells whether the network is split into halves.
+    /// Returns whether the network is partitioned.
     pub fn is_split(&self) -> bool {
         !self.sides.is_empty()
     }
 
-    /// Tells whether two hosts reach each other.
+    /// Returns whether two hosts reach each other.
     pub fn reaches(&self, one: usize, other: usize) -> bool {
         self.passes(one, other) && self.passes(other, one)
     }
 
-    /// Takes a host off the network and puts it back so many times.
+    /// Disconnects and reconnects a host `times` times.
     pub fn flap(&mut self, host: usize, times: u32) {
         self.note_on(host, format!("flaps {times} times"));
-        self.parted();
+        self.partitioned();
         self.schedule(self.now, Event::Flap { host, left: times * 2 });
     }
 
@@ -76,25 +76,25 @@ impl Nodes {
         self.off.clear();
     }
 
-    /// A host does nothing for a while (SIGSTOP, a machine that is paused or overloaded).
+    /// Stalls a host, like SIGSTOP or a paused or overloaded machine.
     pub fn stall(&mut self, host: usize, span: Duration) {
         self.note_on(host, format!("stalls for {span:?}"));
-        self.parted();
+        self.partitioned();
         self.hosts[host].stalled = Some(self.now + span);
     }
 
-    /// Tells whether a host stalls.
+    /// Returns whether a host is stalled.
     pub fn is_stalled(&self, host: usize) -> bool {
         self.hosts[host].stalled.is_some_and(|until| until > self.now)
     }
 
-    /// Tells whether a host is to crash in one of its next commits.
+    /// Returns whether a crash is planned for one of a host's next commits.
     pub fn is_doomed(&self, host: usize) -> bool {
-        self.hosts[host].doom.is_some()
+        self.hosts[host].crash_point.is_some()
     }
 
-    /// Lets the clocks of all hosts drift, each by its own part of so many parts in a million.
-    /// Only at the start: clocks of a kernel never jump.
+    /// Gives each host's clock a random drift of up to `ppm` parts per million. Call this only at
+    /// the start, because monotonic clocks never jump.
     pub fn drift(&mut self, ppm: u32) {
         self.drift_ppm = ppm;
         let most = i32::try_from(ppm).unwrap_or(i32::MAX);
@@ -104,14 +104,14 @@ impl Nodes {
         }
     }
 
-    /// How far the worst clock is off.
+    /// Records the largest clock offset.
     pub(super) fn note_drift(&mut self) {
         let errors = self.hosts.iter().map(|host| host.clock.error(self.start, self.now));
         let worst = errors.max().unwrap_or_default();
         self.ledger.tally.drift_ms_max = u64::try_from(worst.as_millis()).unwrap_or(u64::MAX);
     }
 
-    /// Restarts all agents at once: a power cut.
+    /// Restarts all agents at once, as in a power failure.
     pub fn restart_all(&mut self, pause: Duration) {
         self.note("power cut");
         self.ledger.tally.full_restarts += 1;

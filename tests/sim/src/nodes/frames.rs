@@ -12,7 +12,7 @@ use super::invariant::{Check, Invariant, Violation, ensure};
 /// Frames followed in a sample.
 const SAMPLE: usize = 4;
 
-/// Kernels as they were read: each once.
+/// A cache of the observed kernel states.
 struct Kernels<'a> {
     nodes: &'a Nodes,
     read: BTreeMap<usize, Observed>,
@@ -24,8 +24,8 @@ impl<'a> Kernels<'a> {
         self.read.entry(host).or_insert_with(|| kernel.observe())
     }
 
-    /// Where a frame of one endpoint for the MAC of another comes out: the host and the namespace,
-    /// and whether the other one's port is there.
+    /// Follows a frame from one endpoint to another's MAC. Returns the host and namespace where it
+    /// arrives, and whether the destination's port is there.
     fn follow(&mut self, from: (usize, &Endpoint), to: &Endpoint) -> Option<(usize, String, bool)> {
         let (host, sender) = from;
         let here = self.of(host).namespaces.get(&names::namespace(sender.network))?;
@@ -58,7 +58,7 @@ impl Nodes {
             .collect()
     }
 
-    /// Sends some frames between endpoints chosen by chance; none may arrive in another network.
+    /// Sends frames between random endpoints, and checks that none arrives in another network.
     pub(super) fn sample_frames(&mut self) {
         let chosen: Vec<(usize, usize)> = {
             let count = self.all_endpoints().len();
@@ -85,7 +85,7 @@ impl Nodes {
         self.hold(verdict);
     }
 
-    /// Once quiet each endpoint reaches each other one of its network.
+    /// Checks that all endpoints of a network reach each other after convergence.
     pub(super) fn frames_arrive(&self) -> Check {
         let all = self.all_endpoints();
         let mut kernels = Kernels { nodes: self, read: BTreeMap::new() };

@@ -1,4 +1,4 @@
-//! One host: a disk and a kernel that stay, and an agent that may run.
+//! A simulated host: a disk and a kernel that survive restarts, and an optional running agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -13,45 +13,45 @@ use weft_node::endpoints::{Call, Endpoint};
 use weft_overlay::fake_kernel::FakeKernel;
 use weft_overlay::{Knowledge, Planner};
 
-use super::calls::Asked;
+use super::calls::PendingCall;
 use super::clock::Clock;
-use super::crash::Doom;
+use super::crash::CrashPoint;
 use super::ledger::Bound;
 use crate::cluster::Disk;
 
-/// The record that says that this disk's node was let in.
+/// The key of the record that marks this disk's node as admitted.
 const JOINED: &[u8] = b"joined";
 
-/// Who the node is, durable before it sends anything.
+/// The node's identity, which is durable before the node sends anything.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Identity {
     pub(super) node: NodeId,
     pub(super) boots: u64,
 }
 
-/// A simulated machine.
+/// A simulated host.
 pub(super) struct Host {
     pub(super) index: usize,
     pub(super) addr: SocketAddr,
     pub(super) identity: Option<Identity>,
     pub(super) disk: Disk,
-    /// What undoes the commits since this host last told anybody anything.
-    pub(super) untold: Vec<Write>,
+    /// The writes that undo all commits since this host's last packet or response.
+    pub(super) unannounced: Vec<Write>,
     pub(super) kernel: FakeKernel,
     pub(super) process: Option<Process>,
-    pub(super) life: u64,
+    pub(super) generation: u64,
     pub(super) accepted: u64,
-    /// When the latest datagram of each other host arrives here.
+    /// The arrival time of the latest datagram from each other host.
     pub(super) arrivals: BTreeMap<usize, Instant>,
     pub(super) wake: Option<Instant>,
-    /// How it is to end, after so many more commits.
-    pub(super) doom: Option<(u32, Doom)>,
-    /// How often it committed, in all its lives.
+    /// A planned crash, and the number of commits that succeed first.
+    pub(super) crash_point: Option<(u32, CrashPoint)>,
+    /// Number of commits, across all restarts.
     pub(super) commits: u64,
     pub(super) clock: Clock,
-    /// It does nothing until then: a pause of its machine, or a SIGSTOP.
+    /// The end of the current stall.
     pub(super) stalled: Option<Instant>,
-    /// Its disk was rolled back or cloned, and it has not been told yet.
+    /// The disk was rolled back or cloned, and the node has not detected that yet.
     pub(super) is_stale: bool,
     /// The networks of the tunnel devices in its kernel, by VNI.
     pub(super) tunnels: BTreeMap<Vni, String>,
@@ -62,33 +62,33 @@ pub(super) struct Process {
     pub(super) node: Node,
     pub(super) planner: Planner,
     pub(super) knowledge: Knowledge,
-    /// Calls that wait for an answer.
-    pub(super) calls: BTreeMap<Call, Asked>,
+    /// Calls that await a response.
+    pub(super) calls: BTreeMap<Call, PendingCall>,
     pub(super) next_call: u64,
     pub(super) claims: BTreeMap<ClaimId, Claimed>,
     pub(super) writes: Vec<Write>,
-    /// What an earlier life left is taken up; until then the kernel is not compared with the plan.
+    /// Whether the stored state has been restored. The kernel is not reconciled until then.
     pub(super) is_resumed: bool,
-    /// `weft leave` waits for the end of the endpoints.
+    /// Whether `weft leave` is waiting for the endpoints to be deleted.
     pub(super) leaves: bool,
-    /// Endpoints that the driver took out of their sandboxes, since those were gone.
+    /// Endpoints that the driver removed from their vanished sandboxes.
     pub(super) vanished: BTreeSet<EndpointId>,
-    /// Keys whose delete this life has seen: no endpoint's id is used twice.
-    pub(super) buried: BTreeSet<(NetworkId, String)>,
-    /// Networks that this life has heard to be deleted.
+    /// Keys whose deletion this process has seen. Endpoint ids are never reused.
+    pub(super) deleted_keys: BTreeSet<(NetworkId, String)>,
+    /// Networks whose deletion this process has seen.
     pub(super) deleted: BTreeSet<NetworkId>,
-    /// Members that this life knows to be gone for good.
+    /// Members that this process knows to have left or been forgotten.
     pub(super) gone: BTreeSet<NodeId>,
-    /// What its resolver knows.
+    /// The resolver's records.
     pub(super) directory: Directory,
 }
 
-/// What a claim of an operator is for.
+/// The purpose of an operator's claim.
 #[derive(Debug, Clone)]
 pub(super) enum Claimed {
-    /// A network is to be deleted.
+    /// Deletes a network.
     Delete,
-    /// Hosts are to be forgotten.
+    /// Forgets these nodes.
     Forget(Vec<NodeId>),
 }
 
@@ -100,14 +100,14 @@ impl Host {
             addr: SocketAddr::from(([172, 16, high, low + 1], 7950)),
             identity: None,
             disk: Disk::default(),
-            untold: Vec::new(),
+            unannounced: Vec::new(),
             kernel: FakeKernel::new(),
             process: None,
-            life: 0,
+            generation: 0,
             accepted: 0,
             arrivals: BTreeMap::new(),
             wake: None,
-            doom: None,
+            crash_point: None,
             commits: 0,
             clock: Clock::default(),
             stalled: None,
@@ -116,12 +116,12 @@ impl Host {
         }
     }
 
-    /// How this commit ends it, if it does.
-    pub(super) fn next_doom(&mut self) -> Option<Doom> {
-        let (left, doom) = self.doom.as_mut()?;
-        let doom = (*left == 0).then_some(*doom);
+    /// Counts a commit, and returns the crash point if the planned crash is due.
+    pub(super) fn next_crash_point(&mut self) -> Option<CrashPoint> {
+        let (left, crash_point) = self.crash_point.as_mut()?;
+        let crash_point = (*left == 0).then_some(*crash_point);
         *left = left.saturating_sub(1);
-        doom
+        crash_point
     }
 
     pub(super) fn vtep(&self) -> IpAddr {
@@ -132,7 +132,7 @@ impl Host {
         self.identity.map(|identity| identity.node)
     }
 
-    /// Tells whether its disk says that the cluster let it in.
+    /// Returns whether the disk records that the node was admitted.
     pub(super) fn is_joined(&self) -> bool {
         self.disk.of(Space::Node).any(|(key, _)| key == JOINED)
     }
@@ -149,7 +149,7 @@ impl Host {
             .collect()
     }
 
-    /// The addresses that its disk says are somebody's.
+    /// The addresses that the disk's records bind to endpoints.
     pub(super) fn bound(&self) -> Vec<Bound> {
         let records = self.disk.of(Space::Controller);
         records.flat_map(|(key, value)| Bound::by(key, value)).collect()
@@ -171,7 +171,7 @@ impl Process {
             is_resumed: false,
             leaves: false,
             vanished: BTreeSet::new(),
-            buried: BTreeSet::new(),
+            deleted_keys: BTreeSet::new(),
             deleted: BTreeSet::new(),
             directory: Directory::default(),
         };

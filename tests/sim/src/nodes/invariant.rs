@@ -1,58 +1,56 @@
-//! What must hold, by name, and the report of what does not.
+//! The invariants, and the report of a violation.
 
 use std::fmt;
 
-/// What must hold. Where it is looked at is in docs/contributing/testing.md.
+/// An invariant. docs/contributing/testing.md lists when each is checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Invariant {
     /// No address is bound to two live endpoints.
     OneEndpointAnAddress,
-    /// A released address rests before it is given to anybody, unless nothing else is left.
+    /// A released address is not reused during the reuse delay, unless no other is left.
     AddressesRest,
-    /// Who names an address that no endpoint has is not told that it is in use.
+    /// A request for a specific unused address is not refused as "in use".
     NamedIsGiven,
-    /// Each endpoint that begins is there or gone in the end, on disk too, and whoever asked is
-    /// told once.
+    /// Every endpoint ends up complete or deleted, also on disk, and each call gets one response.
     EndpointsSettle,
-    /// No address is kept for an endpoint that is not there and will not come.
+    /// No address stays allocated to an endpoint that will never exist.
     AddressesReturn,
-    /// No driver is asked to join what is joined, nor to end what is gone.
+    /// No driver is asked to join a joined endpoint, or to delete a deleted object.
     AskedOnce,
-    /// Each integer of each space has exactly one owner, who is in the cluster.
+    /// Each integer of each space has exactly one owner, which is a member.
     RangesPartition,
-    /// Of all disks at most one says that its node owns an integer.
+    /// At most one node's disk records ownership of each integer.
     OneDurableOwner,
-    /// What is durable is never replaced by something older.
+    /// A stored fact is never replaced by an older version.
     VersionsGrow,
-    /// What was deleted, left or was forgotten does not come back.
+    /// Deleted objects, and nodes that left or were forgotten, never reappear.
     NothingResurrects,
-    /// A name and a pool belong to one network; of two made in halves of a split one is frozen.
+    /// Each name and pool belongs to one network. Of duplicates from a partition, one is frozen.
     OneNetworkAName,
-    /// A VNI belongs to one network for ever.
+    /// A VNI is never reused for another network.
     VniForEver,
-    /// A claim in force is known to all who had to accept it.
+    /// A successful claim is known to every node that had to accept it.
     ClaimsKnown,
     /// No frame of one network arrives in another.
     NetworksApart,
-    /// Nothing of an encrypted network leaves a host in plain text.
+    /// No packet of an encrypted network leaves a host in plaintext.
     EncryptedStaysSo,
-    /// No entry of a live owner is missing, and no other is there, once the network is whole.
+    /// Without partitions, each table contains exactly the entries of live owners.
     EntriesWhole,
-    /// Kernels hold what the peers' endpoints need, and nothing else, once quiet.
+    /// After convergence, each kernel has exactly the entries that the remote endpoints need.
     KernelAsPlanned,
-    /// A resolver knows all endpoints by name, who takes connections of each virtual address, and
-    /// nobody who is gone.
+    /// Each resolver has all endpoint names and each virtual IP's backends, and no stale records.
     ResolverKnows,
     /// Queues are bounded.
     QueuesBounded,
-    /// Every node equals the model, once quiet.
+    /// After convergence, every node equals the model.
     NodesEqualModel,
-    /// No agent panics, alarms, or fails to start from its disk.
+    /// No agent panics, raises an alarm, or fails to start from its disk.
     NoFault,
 }
 
 impl Invariant {
-    /// All of them.
+    /// All invariants.
     pub const ALL: [Self; 21] = [
         Self::OneEndpointAnAddress,
         Self::AddressesRest,
@@ -78,12 +76,12 @@ impl Invariant {
     ];
 }
 
-/// One thing that does not hold.
+/// A violation of an invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// Which invariant.
+    /// The violated invariant.
     pub invariant: Invariant,
-    /// What was seen.
+    /// A description of the violation.
     pub what: String,
 }
 
@@ -99,21 +97,21 @@ impl fmt::Display for Violation {
     }
 }
 
-/// A check: what does not hold, if anything.
+/// The result of a check.
 pub(super) type Check = Result<(), Violation>;
 
 pub(super) fn ensure(holds: bool, invariant: Invariant, what: impl FnOnce() -> String) -> Check {
     if holds { Ok(()) } else { Err(Violation::new(invariant, what())) }
 }
 
-/// A run that failed: what does not hold, and how it came to that.
+/// A failed run: the violation, and the events that preceded it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// Of which run.
+    /// The run's seed.
     pub seed: u64,
-    /// What does not hold.
+    /// The violation.
     pub violation: Violation,
-    /// What was done before, line by line.
+    /// The preceding actions, one per line.
     pub history: Vec<String>,
     /// The last events between the hosts involved.
     pub diagram: String,
@@ -124,7 +122,7 @@ impl fmt::Display for Failure {
         let Self { seed, violation, history, diagram } = self;
         writeln!(f, "seed {seed}: {violation}")?;
         writeln!(f, "replay: cargo run -p weft-sim --bin sim -- --seed {seed}")?;
-        writeln!(f, "\nwhat was done before:\n{}", history.join("\n"))?;
+        writeln!(f, "\npreceding actions:\n{}", history.join("\n"))?;
         write!(f, "\nthe last events:\n{diagram}")
     }
 }

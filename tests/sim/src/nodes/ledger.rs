@@ -1,4 +1,4 @@
-//! What an onlooker who sees all disks knows: the invariants that hold after each write.
+//! Observes all disks, and checks the invariants that must hold after each write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,71 +14,71 @@ use weft_node::tunnel_ends::TunnelEndJoin;
 use super::invariant::{Check, Invariant, Violation, ensure};
 use super::tally::Tally;
 
-/// What happened in a run that some invariants make allowance for.
+/// Faults in a run that relax some invariants.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Allowance {
-    /// Members held each other for dead: halves may both have made a network.
-    pub(super) parted: bool,
-    /// Somebody was forgotten by force, or runs on: two may have an address.
+    /// Members declared each other failed, so both sides may have created the same network.
+    pub(super) partitioned: bool,
+    /// A node was forgotten by force or still runs, so two endpoints may share an address.
     pub(super) forced: bool,
-    /// Somebody left whom not all had answered, or a disk was lost: ranges may stay behind.
+    /// A leave was not acknowledged by all, or a disk was lost, so ranges may be orphaned.
     pub(super) ranges_left: bool,
-    /// A disk was lost, rolled back or cloned: what was acknowledged may be gone with it.
+    /// A disk was lost, rolled back or cloned, so acknowledged changes may be lost.
     pub(super) disks_lost: bool,
 }
 
-/// The onlooker's book.
+/// The observer's record of the whole cluster.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     pub(super) tally: Tally,
     pub(super) allowance: Allowance,
-    /// Nodes that were forgotten, by whomever: what their disks say counts no more.
+    /// Nodes that any member has forgotten. Their disks are ignored.
     pub(super) forgotten: BTreeSet<NodeId>,
-    /// What claims brought into force, by kind of fact and subject.
+    /// The fact kind and subject of each successful claim.
     pub(super) in_force: BTreeSet<(FactKind, [u8; 16])>,
-    /// Networks that somebody wrote down as deleted.
+    /// Networks that any disk records as deleted.
     deleted: BTreeSet<NetworkId>,
-    /// Networks that came into force anywhere, with the lowest stamp that was seen.
+    /// Networks that became active on any node, with the lowest stamp seen.
     pub(super) defined: BTreeMap<NetworkId, Definition>,
-    /// Networks whose makers were told that they are in force.
+    /// Networks whose creation was acknowledged to the client.
     pub(super) acknowledged: BTreeMap<NetworkId, Definition>,
-    /// Networks whose deleters were told that they are gone.
+    /// Networks whose deletion was acknowledged to the client.
     pub(super) acknowledged_gone: BTreeSet<NetworkId>,
-    /// Why endpoints have their addresses, where that is known before they are on a disk.
-    pub(super) given: BTreeMap<EndpointId, Given>,
-    /// Endpoints that outlived an agent: what it told of their end may come later than that they
-    /// are there.
-    pub(super) taken_up: BTreeSet<String>,
-    /// Who has an address, by which kind of record.
+    /// Why each endpoint received its address, if known before the endpoint is on disk.
+    pub(super) given: BTreeMap<EndpointId, AllocationReason>,
+    /// Endpoints restored after a restart. Peers may receive an earlier deletion after the new
+    /// announcement.
+    pub(super) restored: BTreeSet<String>,
+    /// The holders of each address, with their kind of record.
     bound: BTreeMap<(NetworkId, IpAddr), BTreeSet<(EndpointId, Record)>>,
     freed: BTreeMap<(NetworkId, IpAddr), (EndpointId, Duration)>,
     pub(super) vnis: BTreeMap<Vni, NetworkId>,
     owned: BTreeMap<Vec<u8>, BTreeMap<usize, Owned>>,
 }
 
-/// What one disk says that its own node owns of one space.
+/// The ranges of one space that a disk records as its own node's.
 #[derive(Debug)]
 struct Owned {
     node: NodeId,
     spans: Vec<(u128, u128)>,
 }
 
-/// Why somebody has an address.
+/// Why an endpoint received its address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Given {
-    /// Any would have done.
-    AsAny,
-    /// Any would have done, and its node had no other.
-    AsLast,
-    /// It was asked for.
-    ByName,
+pub(super) enum AllocationReason {
+    /// The allocator chose it.
+    Automatic,
+    /// The allocator chose it, and the node had no other free address.
+    LastFree,
+    /// The client requested it.
+    Requested,
 }
 
-/// What says that an endpoint has an address.
+/// The kind of record that binds an address to an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Record {
     Endpoint,
-    /// It is yet to be made.
+    /// A reservation for an endpoint that does not exist yet.
     Reservation,
 }
 
@@ -93,7 +93,7 @@ pub(super) struct Bound {
 }
 
 impl Bound {
-    /// Reads what a record binds.
+    /// Returns the addresses that a record binds.
     pub(super) fn by(key: &[u8], value: &[u8]) -> Vec<Self> {
         const WRITTEN: &str = "written by a node";
         if Endpoint::is_key(key) {
@@ -110,13 +110,13 @@ impl Bound {
         if !Reservation::is_key(key) {
             return Vec::new();
         }
-        let booking: Reservation = serde_json::from_slice(value).expect(WRITTEN);
+        let reservation: Reservation = serde_json::from_slice(value).expect(WRITTEN);
         vec![Self {
-            network: booking.network,
-            address: booking.address.ip(),
-            endpoint: booking.endpoint,
+            network: reservation.network,
+            address: reservation.address.ip(),
+            endpoint: reservation.endpoint,
             record: Record::Reservation,
-            is_named: booking.choice == Choice::Named,
+            is_named: reservation.choice == Choice::Named,
         }]
     }
 
@@ -125,32 +125,32 @@ impl Bound {
     }
 }
 
-/// One write, and where it went.
+/// A write to a host's disk.
 pub(super) struct Commit<'a> {
     pub(super) host: usize,
     pub(super) node: Option<NodeId>,
     pub(super) write: &'a Write,
-    /// What was there before.
+    /// The write that restores the previous value.
     pub(super) undo: &'a Write,
-    pub(super) why: Why,
+    pub(super) why: WriteCause,
     pub(super) at: Duration,
-    /// How long a released address rests at least.
-    pub(super) rest: Duration,
-    /// Whether it binds the last address that its host had.
+    /// The minimum reuse delay of a released address.
+    pub(super) reuse_delay: Duration,
+    /// Whether the write binds the host's last free address.
     pub(super) is_last: bool,
 }
 
-/// Why a disk changes.
+/// The cause of a disk change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Why {
+pub(super) enum WriteCause {
     /// An agent wrote.
     Written,
-    /// A crash undid what nobody was told, or a disk was wiped.
+    /// A crash undid an unannounced commit, or the disk was wiped.
     Undone,
 }
 
 impl Ledger {
-    /// Takes note of a write.
+    /// Records and checks a write.
     pub(super) fn commit(&mut self, commit: &Commit<'_>) -> Check {
         match commit.write.space {
             Space::Controller => self.commit_endpoint(commit),
@@ -165,7 +165,7 @@ impl Ledger {
     }
 
     fn commit_endpoint(&mut self, commit: &Commit<'_>) -> Check {
-        // What a disk of before says of addresses counts for nobody, nor what the forgotten do.
+        // Ignore the addresses on stale disks and on the disks of forgotten nodes.
         if commit.node.is_none_or(|node| self.forgotten.contains(&node)) {
             return Ok(());
         }
@@ -181,7 +181,7 @@ impl Ledger {
         for new in &new {
             let before = old.iter().find(|old| old.is_same_place(new));
             if let Some(before) = before.filter(|before| before.endpoint != new.endpoint) {
-                // An engine names it again for another endpoint: it is in use all the while.
+                // An engine requested the address again for another endpoint, so it stays in use.
                 let holders = self.bound.entry((new.network, new.address)).or_default();
                 holders.remove(&(before.endpoint, before.record));
             }
@@ -211,16 +211,16 @@ impl Ledger {
         let Some((before, freed)) = self.freed.remove(&key) else { return Ok(()) };
         let rested = commit.at.saturating_sub(freed);
         let given = match new.record {
-            Record::Endpoint => self.given.get(&id).copied().unwrap_or(Given::AsAny),
-            Record::Reservation if new.is_named => Given::ByName,
-            Record::Reservation if commit.is_last => Given::AsLast,
-            Record::Reservation => Given::AsAny,
+            Record::Endpoint => self.given.get(&id).copied().unwrap_or(AllocationReason::Automatic),
+            Record::Reservation if new.is_named => AllocationReason::Requested,
+            Record::Reservation if commit.is_last => AllocationReason::LastFree,
+            Record::Reservation => AllocationReason::Automatic,
         };
-        let is_anothers = before != id && commit.why == Why::Written;
-        self.tally.named += u64::from(is_anothers && given == Given::ByName);
-        self.tally.reused += u64::from(is_anothers && given == Given::AsLast);
-        let must = is_anothers && given == Given::AsAny && !self.allowance.forced;
-        ensure(!must || rested >= commit.rest, Invariant::AddressesRest, || {
+        let is_anothers = before != id && commit.why == WriteCause::Written;
+        self.tally.named += u64::from(is_anothers && given == AllocationReason::Requested);
+        self.tally.reused += u64::from(is_anothers && given == AllocationReason::LastFree);
+        let must = is_anothers && given == AllocationReason::Automatic && !self.allowance.forced;
+        ensure(!must || rested >= commit.reuse_delay, Invariant::AddressesRest, || {
             format!(
                 "{} of {} is bound on host {} {rested:?} after {} had it",
                 new.address,
@@ -244,17 +244,17 @@ impl Ledger {
         {
             self.deleted.insert(NetworkId::from_bytes(id));
         }
-        if commit.why == Why::Written {
+        if commit.why == WriteCause::Written {
             self.fact_grows(kind, commit)?;
         }
         if kind == FactKind::RANGES { self.owners(subject, commit) } else { Ok(()) }
     }
 
-    /// What replaces a fact holds all that it held.
+    /// Checks that a fact's new state includes all of its old state.
     fn fact_grows(&self, kind: FactKind, commit: &Commit<'_>) -> Check {
         let Some(old) = commit.undo.value.as_deref() else { return Ok(()) };
         let adds = match commit.write.value.as_deref() {
-            // All that is part of a network ends with it.
+            // A network's facts are removed when the network is deleted.
             None => !part_of(kind, commit).is_some_and(|network| self.deleted.contains(&network)),
             Some(new) => match kind {
                 FactKind::RANGES => join_ranges(Some(new), old).is_ok_and(|more| more.is_some()),
@@ -265,9 +265,9 @@ impl Ledger {
                     HostRoutesJoin.join(Some(new), old) != Ok(Joined::Unchanged)
                 }
                 FactKind::TUNNEL_END => TunnelEndJoin.join(Some(new), old) != Ok(Joined::Unchanged),
-                // A definition that somebody else completed may come under a lower stamp.
+                // A definition that another node completed may have a lower stamp.
                 FactKind::DEFINITION => new != old && self.forgotten.is_empty(),
-                // Whoever knew the network adds its VNIs to the tombstone.
+                // Each node that knew the network adds its VNIs to the tombstone.
                 FactKind::DELETED => {
                     let vnis = |tombstone: &[u8]| -> BTreeSet<[u8; 4]> {
                         tombstone[1..].as_chunks().0.iter().copied().collect()
@@ -278,11 +278,11 @@ impl Ledger {
             },
         };
         ensure(!adds, Invariant::VersionsGrow, || {
-            format!("host {} replaces a fact of {kind:?} by what lacks part of it", commit.host)
+            format!("host {} replaces a fact of {kind:?} with a state that lacks part of the old one", commit.host)
         })
     }
 
-    /// Of all disks at most one says that its node owns an integer.
+    /// Checks that at most one node's disk records ownership of each integer.
     fn owners(&mut self, subject: &[u8], commit: &Commit<'_>) -> Check {
         let host = commit.host;
         let of_space = self.owned.entry(subject.to_vec()).or_default();
@@ -310,7 +310,7 @@ impl Ledger {
         }
     }
 
-    /// What a host's disk says does not count any more: it was lost, rolled back or cloned.
+    /// Discards the state recorded for a disk that was lost, rolled back or cloned.
     pub(super) fn discount(&mut self, host: usize, bound: &[Bound]) {
         for owners in self.owned.values_mut() {
             owners.remove(&host);
@@ -318,8 +318,8 @@ impl Ledger {
         bound.iter().for_each(|bound| self.unbind(bound, None));
     }
 
-    /// Takes note of a host that is forgotten: its endpoints run no more, and if they do others may
-    /// have their addresses.
+    /// Unbinds a forgotten node's addresses. Other nodes may reuse them even if its endpoints still
+    /// run.
     pub(super) fn forget(&mut self, bound: &[Bound]) {
         bound.iter().for_each(|bound| self.unbind(bound, None));
     }
@@ -335,13 +335,13 @@ impl Ledger {
         }
     }
 
-    /// The address of a network that went last, of those that nobody has.
+    /// The most recently released address of a network that is still free.
     pub(super) fn last_freed(&self, network: NetworkId) -> Option<IpAddr> {
         let freed = self.freed.iter().filter(|((of, _), _)| *of == network);
         freed.max_by_key(|(key, (_, at))| (*at, **key)).map(|((_, address), _)| *address)
     }
 
-    /// Somebody who named an address at a time is told that it is in use.
+    /// Checks that an address that was refused as "in use" was not free at the time `asked`.
     pub(super) fn named_is_refused(
         &self,
         network: NetworkId,
@@ -355,7 +355,7 @@ impl Ledger {
         })
     }
 
-    /// Takes note of a network in force: no VNI belongs to two, ever.
+    /// Records an active network, and checks that its VNIs were never used by another.
     pub(super) fn define(&mut self, definition: &Definition) -> Check {
         let known = self.defined.entry(definition.id).or_insert_with(|| definition.clone());
         if definition.stamp < known.stamp {
@@ -371,7 +371,7 @@ impl Ledger {
     }
 }
 
-/// The network that a fact is part of, by its key on disk.
+/// The network that a fact belongs to, derived from its key on disk.
 fn part_of(kind: FactKind, commit: &Commit<'_>) -> Option<NetworkId> {
     let subject = &commit.write.key[1..];
     match kind {
@@ -381,7 +381,7 @@ fn part_of(kind: FactKind, commit: &Commit<'_>) -> Option<NetworkId> {
     }
 }
 
-/// The first integer in both.
+/// The first integer that both lists of ranges contain.
 fn overlap(one: &[(u128, u128)], other: &[(u128, u128)]) -> Option<u128> {
     one.iter().find_map(|(first, last)| {
         let hit = other.iter().find(|(low, high)| low <= last && first <= high)?;

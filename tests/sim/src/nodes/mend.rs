@@ -1,4 +1,4 @@
-//! The end of all faults, with what an operator does then.
+//! Ends all faults, and performs an operator's recovery steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,12 +8,12 @@ use weft_networkdb::{Member, MemberState, Reach};
 
 use super::Nodes;
 
-/// Rounds in which an operator has nodes forgotten that nobody has any more.
+/// Maximum number of rounds of `weft forget` for lost nodes.
 const ROUNDS: usize = 6;
 
 impl Nodes {
-    /// Ends all faults: the network is whole, crashed agents start, nodes that no disk has any more
-    /// are forgotten, and endpoints that run on in deleted networks are detached.
+    /// Ends all faults: heals the network, restarts crashed agents, forgets nodes whose disks are
+    /// lost, and detaches endpoints that still run in deleted networks.
     pub fn mend(&mut self) {
         self.note("mend");
         self.heal();
@@ -23,20 +23,20 @@ impl Nodes {
         self.odd_engines = false;
         self.odd_drivers = false;
         for host in 0..self.len() {
-            self.hosts[host].doom = None;
-            // One that went down before it was let in finds that it is no member.
+            self.hosts[host].crash_point = None;
+            // A node that crashed before it was admitted finds that it is not a member.
             if !self.runs(host) && self.hosts[host].identity.is_some() {
                 self.restart(host);
             }
         }
-        // Long enough for halves to meet and for all to hear which networks are deleted.
+        // Long enough for partitions to merge and for network deletions to reach all nodes.
         for _ in 0..100 {
             if self.discord().is_none() {
                 break;
             }
             self.run(Duration::from_millis(200));
         }
-        self.bury_lost();
+        self.forget_lost();
         for host in 0..self.len() {
             for (endpoint, network) in self.endpoints(host) {
                 if self.node(host).db().is_deleted(network) {
@@ -50,8 +50,8 @@ impl Nodes {
         }
     }
 
-    /// Nodes that somebody holds for failed and no host is, and who does so: one that may have them
-    /// forgotten, if there is any.
+    /// Maps each failed node that no longer exists on any host to a member that considers it
+    /// failed, preferably one that may forget it.
     pub(super) fn lost(&self) -> BTreeMap<NodeId, usize> {
         let here: BTreeSet<NodeId> = self.hosts.iter().filter_map(|host| host.id()).collect();
         let mut hosts: Vec<usize> = self.members().collect();
@@ -69,7 +69,7 @@ impl Nodes {
         node.db().is_ready() && node.ipam().knows_owners()
     }
 
-    /// Somebody suspects a node that no host is.
+    /// Returns whether a member suspects a node that no longer exists on any host.
     fn is_in_doubt(&self) -> bool {
         let here: BTreeSet<NodeId> = self.hosts.iter().filter_map(|host| host.id()).collect();
         self.members().any(|host| {
@@ -79,28 +79,27 @@ impl Nodes {
         })
     }
 
-    /// `weft forget`, on a member that knows of it: all that are lost are named at once, those that
-    /// only another knows the next time. All that are left are there and are asked, so that it may
-    /// be forced does no harm.
-    fn bury_lost(&mut self) {
+    /// Runs `weft forget` on one member for all lost nodes that it knows. Later rounds cover the
+    /// rest. All remaining members are reachable and are asked, so forcing is harmless.
+    fn forget_lost(&mut self) {
         for _ in 0..ROUNDS {
-            // A suspicion that nobody refutes ends in a death.
+            // An unrefuted suspicion ends in a failure.
             if self.is_in_doubt() {
                 self.run(Duration::from_secs(10));
             }
             let lost = self.lost();
             let may_forget = |host: &&usize| self.may_forget(**host);
-            let Some(heir) = lost.values().find(may_forget).copied() else {
+            let Some(successor) = lost.values().find(may_forget).copied() else {
                 if lost.is_empty() {
                     return;
                 }
                 self.run(Duration::from_secs(10));
                 continue;
             };
-            let knows = |node: &NodeId| self.node(heir).db().member(*node).is_some();
+            let knows = |node: &NodeId| self.node(successor).db().member(*node).is_some();
             let known = lost.into_keys().filter(knows).collect();
-            self.note_on(heir, "forgets whom nobody has");
-            self.forget_nodes(heir, known, Reach::Present);
+            self.note_on(successor, "forgets the lost nodes");
+            self.forget_nodes(successor, known, Reach::Present);
             self.run(Duration::from_secs(10));
         }
     }

@@ -1,8 +1,7 @@
-//! The reference model: in plain terms, what every node equals once the cluster is quiet.
+//! The reference model: the state that every node must have after convergence.
 //!
-//! It is made of what an onlooker saw: what is on the disks of the members, which endpoints their
-//! controllers have, and what was acknowledged to whoever asked for it. How a node comes to know
-//! all that is no part of it.
+//! It uses only external observations: the members' disks, their endpoints, and the responses to
+//! clients. It knows nothing about the replication protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,43 +16,42 @@ use weft_overlay::{PEER_TABLE, names};
 
 use super::Nodes;
 
-/// What a node knows and has.
+/// The observable state of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct View {
-    /// Who answers.
+    /// Live members.
     pub(super) alive: BTreeSet<NodeId>,
-    /// Who is gone without having left or been forgotten.
+    /// Unreachable members that have not left or been forgotten.
     pub(super) failed: BTreeSet<NodeId>,
-    /// Networks in force; true: frozen.
+    /// Active networks, and whether each is frozen.
     pub(super) networks: BTreeMap<NetworkId, bool>,
-    /// Networks deleted for ever.
+    /// Deleted networks.
     pub(super) deleted: BTreeSet<NetworkId>,
     /// All facts: kind, subject, state.
     pub(super) facts: BTreeMap<(FactKind, Vec<u8>), Vec<u8>>,
-    /// The entries of each network that it takes part in, and whose they are.
+    /// The entries of each attached network, with their owners.
     pub(super) tables: BTreeMap<NetworkId, BTreeMap<String, NodeId>>,
-    /// What its resolver knows of each network: who is called what, and who gets the connections of
-    /// each virtual address.
-    pub(super) told: BTreeMap<NetworkId, (Called, Behind)>,
-    /// What is in its kernel, by namespace.
-    pub(super) kernel: BTreeMap<String, Wires>,
+    /// The resolver's endpoint names and virtual IP backends, by network.
+    pub(super) resolver: BTreeMap<NetworkId, (EndpointNames, Backends)>,
+    /// The kernel state, by namespace.
+    pub(super) kernel: BTreeMap<String, NamespaceState>,
 }
 
 /// The names of endpoints.
-pub(super) type Called = BTreeMap<EndpointId, Vec<String>>;
+pub(super) type EndpointNames = BTreeMap<EndpointId, Vec<String>>;
 
-/// Addresses of endpoints behind each virtual one.
-pub(super) type Behind = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
+/// The backend addresses of each virtual IP.
+pub(super) type Backends = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
 
-/// One network in one kernel.
+/// The kernel state of one network on one host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Wires {
+pub(super) struct NamespaceState {
     pub(super) ports: BTreeSet<String>,
     pub(super) fdb: BTreeSet<FdbEntry>,
     pub(super) neighbours: BTreeSet<Neighbour>,
 }
 
-/// What the onlooker knows of the whole cluster.
+/// The observed state of the whole cluster.
 pub(super) struct Model<'a> {
     nodes: &'a Nodes,
     alive: BTreeSet<NodeId>,
@@ -70,7 +68,7 @@ impl<'a> Model<'a> {
         for host in nodes.members() {
             for (key, value) in nodes.hosts[host].disk.of(Space::Facts) {
                 if let Some((kind, subject)) = key.split_first() {
-                    // Disks differ in no fact; where they do, the comparison shows it.
+                    // All disks should have the same facts. The comparison reports any difference.
                     facts.entry((FactKind(*kind), subject.to_vec())).or_insert(value.to_vec());
                 }
             }
@@ -97,24 +95,23 @@ impl<'a> Model<'a> {
         Self { nodes, alive, facts, networks, deleted, endpoints }
     }
 
-    /// What was acknowledged and is not so: a network that nobody knows, or a deleted one that is
-    /// there.
+    /// Returns a network whose acknowledged creation or deletion was lost.
     pub(super) fn forgets(&self) -> Option<NetworkId> {
         let ledger = &self.nodes.ledger;
         if self.alive.is_empty() {
-            // All left: with the last one the cluster ends.
+            // The cluster ended when its last member left.
             return None;
         }
         let known = |id: &NetworkId| self.deleted.contains(id) || self.networks.contains_key(id);
         let mut lost = ledger.acknowledged.keys().filter(|id| !known(id));
-        // Alone in its part of a split a node can delete, leave, and be all who knew of it.
-        let may_be_back = ledger.allowance.parted;
+        // A node alone in a partition can delete a network and leave, which loses the deletion.
+        let may_be_back = ledger.allowance.partitioned;
         let is_back = |id: &&NetworkId| !may_be_back && !self.deleted.contains(*id);
         let mut back = ledger.acknowledged_gone.iter().filter(is_back);
         lost.next().or_else(|| back.next()).copied()
     }
 
-    /// What a host that is a member must have.
+    /// The expected state of a member.
     pub(super) fn member(&self, host: usize) -> View {
         let here: BTreeSet<NetworkId> =
             self.of_host(host).map(|endpoint| endpoint.network).collect();
@@ -136,16 +133,16 @@ impl<'a> Model<'a> {
             deleted: self.deleted.clone(),
             facts: self.facts.clone(),
             tables: here.iter().map(entries).collect(),
-            told: here.iter().map(|network| (*network, self.told(*network))).collect(),
+            resolver: here.iter().map(|network| (*network, self.resolver(*network))).collect(),
             kernel: self.kernel(host),
         }
     }
 
-    fn told(&self, network: NetworkId) -> (Called, Behind) {
+    fn resolver(&self, network: NetworkId) -> (EndpointNames, Backends) {
         let joined = self.of_network(network).filter(|(.., e)| e.sandbox.is_some());
         let called = joined.map(|(.., endpoint)| (endpoint.id, endpoint.hostnames()));
         let called = called.filter(|(_, names)| !names.is_empty()).collect();
-        let mut behind = Behind::new();
+        let mut behind = Backends::new();
         for (.., endpoint) in self.of_network(network) {
             for address in endpoint.sandbox.iter().flat_map(|sandbox| &sandbox.serves) {
                 let its = endpoint.addresses().map(|address| address.ip());
@@ -155,10 +152,10 @@ impl<'a> Model<'a> {
         (called, behind)
     }
 
-    /// What must be in a host's kernel: a namespace for each network that has an endpoint here,
-    /// with the way to each endpoint elsewhere.
-    pub(super) fn kernel(&self, host: usize) -> BTreeMap<String, Wires> {
-        let mut kernel: BTreeMap<String, Wires> = BTreeMap::new();
+    /// The expected kernel state of a host: a namespace for each network with a local endpoint,
+    /// with FDB and neighbour entries for each remote endpoint.
+    pub(super) fn kernel(&self, host: usize) -> BTreeMap<String, NamespaceState> {
+        let mut kernel: BTreeMap<String, NamespaceState> = BTreeMap::new();
         for here in self.of_host(host).filter(|here| here.sandbox.is_some()) {
             let wires = kernel.entry(names::namespace(here.network)).or_default();
             wires.ports.insert(names::port(here.id));
@@ -191,18 +188,18 @@ impl<'a> Model<'a> {
     }
 }
 
-/// What an endpoint is called, as one entry.
+/// Formats an endpoint's hostnames as one entry.
 fn hostnames(id: &str, names: &[String]) -> String {
     format!("hostnames of {id}: {}", names.join(" "))
 }
 
-/// Frozen is whoever has the name or overlaps the pool of one with a lower stamp.
+/// A network is frozen if its name or pool conflicts with a network that has a lower stamp.
 fn is_frozen(one: &Definition, all: &[&Definition]) -> bool {
     let lower = |other: &&&Definition| (other.stamp, other.id) < (one.stamp, one.id);
     all.iter().filter(lower).any(|other| clash(one, other))
 }
 
-/// Tells whether two networks cannot both be used.
+/// Returns whether two networks have the same name or overlapping pools.
 pub(super) fn clash(one: &Definition, other: &Definition) -> bool {
     let overlap = |a: &weft_api::Subnet, b: &weft_api::Subnet| {
         a.pool.contains(b.pool.ip()) || b.pool.contains(a.pool.ip())
@@ -212,7 +209,7 @@ pub(super) fn clash(one: &Definition, other: &Definition) -> bool {
 }
 
 impl View {
-    /// What a member shows.
+    /// The actual state of a member.
     pub(super) fn of(nodes: &Nodes, host: usize) -> Self {
         let db = nodes.node(host).db();
         let standing = |state: MemberState| -> BTreeSet<NodeId> {
@@ -234,7 +231,7 @@ impl View {
             });
             (network, peers.chain(names).chain(called).collect())
         });
-        let told = db.own_attachments().into_iter().map(|network| {
+        let resolver = db.own_attachments().into_iter().map(|network| {
             let of = InNetwork { network, name: String::new() };
             let book = nodes.process(host).directory.book();
             let called = book.all().filter(|(its, ..)| *its == network);
@@ -250,16 +247,16 @@ impl View {
             deleted: deleted.map(NetworkId::from_bytes).collect(),
             facts: facts.collect(),
             tables: tables.collect(),
-            told: told.collect(),
+            resolver: resolver.collect(),
             kernel: Self::kernel(nodes, host),
         }
     }
 
-    /// What is in a host's kernel, a member or not.
-    pub(super) fn kernel(nodes: &Nodes, host: usize) -> BTreeMap<String, Wires> {
+    /// The actual kernel state of a host, which need not be a member.
+    pub(super) fn kernel(nodes: &Nodes, host: usize) -> BTreeMap<String, NamespaceState> {
         let observed = nodes.hosts[host].kernel.observe();
         let namespaces = observed.namespaces.into_iter().map(|(name, there)| {
-            let mut wires = Wires { ports: there.ports.into_keys().collect(), ..Wires::default() };
+            let mut wires = NamespaceState { ports: there.ports.into_keys().collect(), ..NamespaceState::default() };
             for vxlan in there.vxlans.into_values() {
                 wires.fdb.extend(vxlan.fdb);
                 wires.neighbours.extend(vxlan.neighbours);

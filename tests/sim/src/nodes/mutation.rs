@@ -1,7 +1,7 @@
-//! Bugs planted at the simulator's own boundary: each invariant must catch one.
+//! Bugs planted at the simulator's own boundary. Each invariant must catch at least one.
 //!
-//! The production code has no hooks for them. Whoever carries out what an agent wants (disk,
-//! kernel, controller, network) does it wrongly.
+//! The production code has no hooks for them. Instead, the simulated disk, kernel, controller or
+//! network misbehaves.
 
 use std::collections::BTreeMap;
 
@@ -18,49 +18,49 @@ use super::invariant::Invariant;
 /// A planted bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutation {
-    /// The disk gives an endpoint the address that another one of its network has.
+    /// The disk gives an endpoint the address of another endpoint in its network.
     HandsOutTwice,
-    /// Released addresses do not rest.
+    /// Released addresses have no reuse delay.
     SkipsRest,
-    /// Whoever names an address is told that it is in use.
+    /// Every request for a specific address is refused as "in use".
     RefusesNamed,
-    /// A driver never says that it has made an endpoint.
+    /// The driver never reports that it created an endpoint.
     NeverMakes,
-    /// A driver never says that an endpoint is in its sandbox.
+    /// The driver never reports that an endpoint joined its sandbox.
     NeverJoins,
-    /// A driver never says that an endpoint is out of its sandbox.
+    /// The driver never reports that an endpoint left its sandbox.
     NeverLeaves,
-    /// A driver never says that an endpoint is gone.
+    /// The driver never reports that it deleted an endpoint.
     NeverEnds,
-    /// The disk keeps the record of an endpoint that has ended.
+    /// The disk keeps the record of a deleted endpoint.
     KeepsRecord,
-    /// Nobody gives back what engines booked and forgot.
+    /// Reservations that engines abandoned never expire.
     ForgetsBookings,
     /// A driver is asked twice to join an endpoint.
     RepeatsWork,
-    /// A node leaves without giving away what it owns.
+    /// A node leaves without handing over its ranges.
     LeavesWithoutHandOver,
-    /// The disk loses the write by which a donor gives something away.
+    /// The disk loses the write with which a donor transfers a range.
     KeepsWhatItGave,
-    /// The disk writes what a fact was first in place of what it is.
+    /// The disk writes a fact's first version instead of the current one.
     WritesOldFact,
-    /// The dispatcher tells a driver of a record once more after its delete.
+    /// The dispatcher replays a record to the driver after its deletion.
     ReplaysRecord,
-    /// The network is split behind the onlooker's back, as if claims waited for nobody.
+    /// A partition is hidden from the observer, as if claims did not wait for any member.
     UnseenSplit,
-    /// The agent is told that a network has the VNI of another one.
+    /// A network is reported with the VNI of another network.
     TellsVniTwice,
     /// The disk loses the acceptance of a claim.
     LosesAcceptance,
-    /// A tunnel device is made with another network's VNI.
+    /// A tunnel device is created with another network's VNI.
     MixesNetworks,
-    /// The executor makes all tunnel devices in the host's namespace.
+    /// The executor creates all tunnel devices in the host's namespace.
     SendsPlain,
-    /// A driver does not say what other nodes are to be told of an endpoint.
+    /// The driver does not return the entry that announces an endpoint to peers.
     ForgetsEntry,
     /// The executor does not remove FDB entries.
     ForgetsFdbDelete,
-    /// The resolver does not hear who is gone.
+    /// The resolver is not notified of removed containers.
     ForgetsGone,
     /// The network repeats each datagram for ever.
     Floods,
@@ -71,7 +71,7 @@ pub enum Mutation {
 }
 
 impl Mutation {
-    /// All of them, at least one for each invariant.
+    /// All mutations, at least one for each invariant.
     pub const ALL: [Self; 25] = [
         Self::HandsOutTwice,
         Self::SkipsRest,
@@ -130,7 +130,7 @@ impl Mutation {
     }
 }
 
-/// What a mutation must remember.
+/// The active mutation and its state.
 #[derive(Debug, Default)]
 pub(super) struct Planted {
     pub(super) mutation: Option<Mutation>,
@@ -145,8 +145,8 @@ impl Planted {
         self.mutation == Some(mutation)
     }
 
-    /// What the agent is told in place of a network in force.
-    pub(super) fn tell(&mut self, mut definition: Definition) -> Definition {
+    /// Applies the mutation to the definition of a newly active network.
+    pub(super) fn mutate_definition(&mut self, mut definition: Definition) -> Definition {
         if self.is(Mutation::TellsVniTwice) {
             for subnet in &mut definition.subnets {
                 subnet.vni = *self.vni.get_or_insert(subnet.vni);
@@ -155,7 +155,7 @@ impl Planted {
         definition
     }
 
-    /// An endpoint's record with the address of the first one in its network.
+    /// Rewrites an endpoint's record to use the address of the first endpoint in its network.
     fn double(&mut self, value: &[u8]) -> Vec<u8> {
         let mut endpoint: Endpoint = serde_json::from_slice(value).expect("written by a node");
         let address =
@@ -164,7 +164,7 @@ impl Planted {
         serde_json::to_vec(&endpoint).expect("it was read just now")
     }
 
-    /// What the disk writes in place of a write; nothing where it loses it.
+    /// Applies the mutation to a disk write. Returns `None` if the write is lost.
     pub(super) fn write(
         &mut self,
         (host, node): (usize, Option<NodeId>),
@@ -218,7 +218,7 @@ fn owns(ranges: &[u8], node: NodeId) -> u128 {
 }
 
 impl Nodes {
-    /// What the kernel is told in place of an operation; nothing where it is forgotten.
+    /// Applies the mutation to a kernel operation. Returns `None` if the operation is dropped.
     pub(super) fn mutate_op(&self, host: usize, op: KernelOp) -> Option<KernelOp> {
         match (self.planted.mutation, op) {
             (Some(Mutation::ForgetsFdbDelete), KernelOp::RemoveFdb { .. }) => None,

@@ -1,4 +1,4 @@
-//! Random schedules: what is done and what goes wrong, all from one seed.
+//! Random schedules of actions and faults, generated from one seed.
 
 mod knobs;
 mod turn;
@@ -15,31 +15,31 @@ pub use knobs::{Faults, Knobs};
 
 use super::invariant::{Failure, Invariant, Violation};
 use super::{Nodes, Tally};
-use turn::Turn;
+use turn::Scheduler;
 
-/// How long a cluster may take to be quiet after all is mended. A lost member is greeted every 8 s
-/// at the latest, a range's owner asked for up to 10 s, and a release rests for 20 s.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The time allowed for convergence after all faults end. A lost member is contacted at least every
+/// 8 s, a request to a range's owner takes up to 10 s, and the reuse delay is 20 s.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a run came to.
+/// The result of a successful run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Report {
     /// Counts.
     pub tally: Tally,
-    /// Digest of every byte put out, and when.
+    /// Digest of all output bytes and their times.
     pub trace: u64,
-    /// Hosts there were.
+    /// Number of hosts.
     pub hosts: usize,
-    /// How long it took to be quiet once all was mended.
+    /// Time to converge after all faults ended.
     pub quiet_after: Duration,
-    /// Virtual time in all.
+    /// Total virtual time.
     pub elapsed: Duration,
 }
 
-/// Runs one seed: hosts join, forty things are done or go wrong, then there is peace.
+/// Runs one seed: hosts join, actions and faults follow (40 by default), and the cluster converges.
 ///
 /// # Errors
-/// [`Failure`] when an invariant does not hold; it says how to replay it.
+/// [`Failure`] if an invariant is violated. It includes the command to replay the run.
 pub fn run(seed: u64, knobs: &Knobs) -> Result<Report, Box<Failure>> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
     let hosts = knobs.hosts(&mut rng);
@@ -61,7 +61,7 @@ pub fn run(seed: u64, knobs: &Knobs) -> Result<Report, Box<Failure>> {
     }
 }
 
-/// What ended a run: something that does not hold, or a panic of the production code.
+/// Extracts the violation from a panic. A panic of the production code is a violation too.
 fn violation(payload: Box<dyn Any + Send>) -> Violation {
     let payload = match payload.downcast::<Violation>() {
         Ok(violation) => return *violation,
@@ -69,7 +69,7 @@ fn violation(payload: Box<dyn Any + Send>) -> Violation {
     };
     let text = payload.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
-    Violation::new(Invariant::NoFault, format!("a panic: {}", text.unwrap_or("of no words")))
+    Violation::new(Invariant::NoFault, format!("a panic: {}", text.unwrap_or("no message")))
 }
 
 fn live(nodes: &mut Nodes, rng: &mut ChaCha8Rng, knobs: &Knobs) -> Duration {
@@ -86,22 +86,22 @@ fn live(nodes: &mut Nodes, rng: &mut ChaCha8Rng, knobs: &Knobs) -> Duration {
     nodes.init(0);
     nodes.run(millis(rng.random_range(0..200)));
     gather(nodes, rng);
-    let mut turn = Turn { nodes, rng, knobs, snapshots: Vec::new() };
+    let mut scheduler = Scheduler { nodes, rng, knobs, snapshots: Vec::new() };
     for _ in 0..knobs.actions {
-        turn.act();
-        turn.remember_disk();
-        let pause = if turn.rng.random_bool(0.2) { 4000 } else { 600 };
-        let pause = millis(turn.rng.random_range(0..pause));
-        turn.nodes.run(pause);
-        turn.nodes.sample_frames();
+        scheduler.act();
+        scheduler.remember_disk();
+        let pause = if scheduler.rng.random_bool(0.2) { 4000 } else { 600 };
+        let pause = millis(scheduler.rng.random_range(0..pause));
+        scheduler.nodes.run(pause);
+        scheduler.nodes.sample_frames();
     }
     let begin = nodes.now;
     nodes.mend();
-    nodes.quiet(PATIENCE);
+    nodes.quiet(CONVERGENCE_TIMEOUT);
     nodes.now - begin
 }
 
-/// Most hosts of a large cluster join at the start, in any order and through anybody.
+/// Joins most hosts of a large cluster at the start, in random order and through random seeds.
 fn gather(nodes: &mut Nodes, rng: &mut ChaCha8Rng) {
     let mut hosts: Vec<usize> = (1..nodes.len()).collect();
     hosts.shuffle(rng);

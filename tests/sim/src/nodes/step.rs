@@ -1,4 +1,4 @@
-//! One event after the other.
+//! The event loop.
 
 use std::time::{Duration, Instant};
 
@@ -10,20 +10,20 @@ use weft_node::dns_updates;
 use weft_node::endpoints::Reservation;
 use weft_overlay::Knowledge;
 
-use super::crash::{Doom, RECONCILE, REST};
+use super::crash::{CrashPoint, RECONCILE, REUSE_DELAY};
 use super::host::Host;
 use super::invariant::{Invariant, ensure};
-use super::ledger::{Bound, Commit, Why};
+use super::ledger::{Bound, Commit, WriteCause};
 use super::mutation::Mutation;
 use super::{Event, Nodes};
 
-/// After facts are in step the tables follow; strays may go then. As the controller has it.
+/// The time for tables to sync after the facts, before orphans are deleted. As in the controller.
 const TABLES_SETTLE: Duration = Duration::from_secs(10);
-/// Rounds of one drain: an answer leads to a call, which leads to an answer.
+/// Maximum rounds in one drain. A response can cause a call, which causes another response.
 const ROUNDS_MAX: usize = 1000;
-/// Outputs of one drain.
+/// Maximum outputs in one drain.
 const OUTPUTS_MAX: usize = 20_000;
-/// Events that wait at once, a host: what is on the way to it.
+/// Maximum queued events per host.
 const IN_FLIGHT_MAX: usize = 2000;
 
 impl Event {
@@ -52,7 +52,7 @@ impl Nodes {
         ));
     }
 
-    /// Carries out the next event, if there is one up to `end`.
+    /// Processes the next event, if one is due by `end`.
     pub(super) fn step(&mut self, end: Instant) -> bool {
         let Some(entry) = self.events.first_entry() else { return false };
         if entry.key().0 > end {
@@ -61,14 +61,14 @@ impl Nodes {
         let ((at, _), event) = entry.remove_entry();
         self.now = at;
         self.ledger.tally.events += 1;
-        if let Some(event) = self.put_off(event) {
+        if let Some(event) = self.defer_if_stalled(event) {
             self.handle(event);
         }
         true
     }
 
-    /// A host that has stalled does nothing; what comes waits for it, in its order.
-    fn put_off(&mut self, event: Event) -> Option<Event> {
+    /// Returns the event, or defers it to the end of its host's stall. The order is preserved.
+    fn defer_if_stalled(&mut self, event: Event) -> Option<Event> {
         let host = event.host();
         let Some(until) = self.hosts[host].stalled else { return Some(event) };
         if until <= self.now {
@@ -105,9 +105,9 @@ impl Nodes {
                     self.drain(to);
                 }
             }
-            Event::Stream { to, life, input } => {
+            Event::Stream { to, generation, input } => {
                 let host = &mut self.hosts[to];
-                if let Some(process) = host.process.as_mut().filter(|_| host.life == life) {
+                if let Some(process) = host.process.as_mut().filter(|_| host.generation == generation) {
                     process.node.handle_stream(input, local);
                     self.drain(to);
                 }
@@ -121,22 +121,22 @@ impl Nodes {
                     }
                 }
             }
-            Event::Reconcile { host, life } => {
-                if self.hosts[host].process.is_some() && self.hosts[host].life == life {
+            Event::Reconcile { host, generation } => {
+                if self.hosts[host].process.is_some() && self.hosts[host].generation == generation {
                     self.reconcile(host);
-                    self.schedule(at + RECONCILE, Event::Reconcile { host, life });
+                    self.schedule(at + RECONCILE, Event::Reconcile { host, generation });
                 }
             }
-            Event::TablesSettled { host, life } => {
+            Event::TablesSettled { host, generation } => {
                 let there = &mut self.hosts[host];
-                if let Some(process) = there.process.as_mut().filter(|_| there.life == life) {
+                if let Some(process) = there.process.as_mut().filter(|_| there.generation == generation) {
                     process.knowledge = Knowledge::Complete;
                     process.node.delete_strays(local);
                     self.drain(host);
                 }
             }
-            Event::Operation { host, life, id, work } => {
-                if self.hosts[host].process.is_some() && self.hosts[host].life == life {
+            Event::Operation { host, generation, id, work } => {
+                if self.hosts[host].process.is_some() && self.hosts[host].generation == generation {
                     self.perform(host, id, *work);
                     self.drain(host);
                 }
@@ -145,12 +145,12 @@ impl Nodes {
         }
     }
 
-    /// Takes all outputs, commits the writes among them, then carries out the rest; until there
-    /// is nothing more to do now.
+    /// Collects all outputs, commits the writes, then processes the other outputs. Repeats until
+    /// the node has no output.
     pub(super) fn drain(&mut self, host: usize) {
         for round in 0.. {
             self.hold(ensure(round <= ROUNDS_MAX, Invariant::QueuesBounded, || {
-                format!("host {host} does not come to rest")
+                format!("host {host} never finishes its drain")
             }));
             let Some(process) = self.hosts[host].process.as_mut() else { return };
             let mut writes = std::mem::take(&mut process.writes);
@@ -166,22 +166,22 @@ impl Nodes {
                 break;
             }
             self.hold(ensure(effects.len() <= OUTPUTS_MAX, Invariant::QueuesBounded, || {
-                format!("host {host} puts out {} things at once", effects.len())
+                format!("host {host} emits {} effects at once", effects.len())
             }));
             if effects.contains(&Effect::Joined) {
                 writes.push(Host::joined_mark());
             }
-            let Some(told) = self.commit(host, writes) else {
+            let Some(crash_after) = self.commit(host, writes) else {
                 return self.kill(host);
             };
-            // What ends a membership comes last, as the agent has it.
+            // As in the agent, effects that end the membership come last.
             let (ends, rest): (Vec<_>, Vec<_>) = effects.into_iter().partition(ends_membership);
-            for effect in rest.into_iter().chain(ends).take(told.unwrap_or(usize::MAX)) {
+            for effect in rest.into_iter().chain(ends).take(crash_after.unwrap_or(usize::MAX)) {
                 if self.hosts[host].process.is_some() {
-                    self.carry_out(host, effect);
+                    self.handle_effect(host, effect);
                 }
             }
-            if told.is_some() && self.hosts[host].process.is_some() {
+            if crash_after.is_some() && self.hosts[host].process.is_some() {
                 return self.kill(host);
             }
         }
@@ -189,43 +189,43 @@ impl Nodes {
         self.plan_wake(host);
     }
 
-    /// Commits. None: the agent ends before it tells anybody anything; a number: it ends after it
-    /// has told so much.
+    /// Commits the writes. Returns `None` if the agent crashes before any output, and
+    /// `Some(Some(n))` if it crashes after `n` outputs.
     fn commit(&mut self, host: usize, writes: Vec<Write>) -> Option<Option<usize>> {
         if writes.is_empty() {
             return Some(None);
         }
         self.hosts[host].commits += 1;
-        let doom = self.hosts[host].next_doom();
+        let crash_point = self.hosts[host].next_crash_point();
         let tally = &mut self.ledger.tally;
-        match doom {
-            Some(Doom::BeforeCommit) => {
+        match crash_point {
+            Some(CrashPoint::BeforeCommit) => {
                 tally.commits_unwritten += 1;
                 return None;
             }
-            // The store finds half a commit and does not take it up.
-            Some(Doom::Torn) => {
+            // The store discards a partial commit.
+            Some(CrashPoint::Torn) => {
                 tally.commits_torn += 1;
                 return None;
             }
-            Some(Doom::AfterCommit) => tally.commits_untold += 1,
-            Some(Doom::AfterSome(_)) => tally.commits_half_told += 1,
+            Some(CrashPoint::AfterCommit) => tally.commits_untold += 1,
+            Some(CrashPoint::AfterSome(_)) => tally.commits_half_told += 1,
             None => {}
         }
         for write in writes {
-            self.write(host, write, Why::Written);
+            self.write(host, write, WriteCause::Written);
         }
-        match doom {
-            Some(Doom::AfterSome(told)) => Some(Some(told)),
+        match crash_point {
+            Some(CrashPoint::AfterSome(count)) => Some(Some(count)),
             Some(_) => None,
             None => Some(None),
         }
     }
 
-    pub(super) fn write(&mut self, host: usize, write: Write, why: Why) {
+    pub(super) fn write(&mut self, host: usize, write: Write, why: WriteCause) {
         let at = self.elapsed();
         let node = self.hosts[host].id();
-        let mutated = self.planted.mutation.filter(|_| why == Why::Written);
+        let mutated = self.planted.mutation.filter(|_| why == WriteCause::Written);
         let write = match mutated {
             None => Some(write),
             Some(_) => {
@@ -239,23 +239,23 @@ impl Nodes {
         self.trace.add(host, at, &write.key);
         self.trace.add(host, at, write.value.as_deref().unwrap_or_default());
         let undo = self.hosts[host].disk.exchange(write.clone());
-        let rest = REST.mul_f64(1.0 - 2.0 * f64::from(self.drift_ppm) / 1e6);
+        let reuse_delay = REUSE_DELAY.mul_f64(1.0 - 2.0 * f64::from(self.drift_ppm) / 1e6);
         let node = node.filter(|_| !self.hosts[host].is_stale);
-        let is_last = why == Why::Written && self.is_last(host, &write);
-        let commit = Commit { host, node, write: &write, undo: &undo, why, at, rest, is_last };
+        let is_last = why == WriteCause::Written && self.is_last(host, &write);
+        let commit = Commit { host, node, write: &write, undo: &undo, why, at, reuse_delay, is_last };
         let held = self.ledger.commit(&commit);
         self.hold(held);
-        if let Some(forgotten) = forgotten_by(&write).filter(|_| why == Why::Written) {
+        if let Some(forgotten) = forgotten_by(&write).filter(|_| why == WriteCause::Written) {
             self.forgotten(forgotten);
         }
-        self.hosts[host].untold.push(undo);
+        self.hosts[host].unannounced.push(undo);
     }
 
-    /// Whether an engine booked the last address that its host had.
+    /// Whether a write reserves the host's last free address for an engine.
     fn is_last(&self, host: usize, write: &Write) -> bool {
-        let is_booking =
+        let is_reservation =
             write.space == weft_api::Space::Controller && Reservation::is_key(&write.key);
-        let bound = write.value.as_ref().filter(|_| is_booking);
+        let bound = write.value.as_ref().filter(|_| is_reservation);
         let bound = bound.into_iter().flat_map(|value| Bound::by(&write.key, value)).next();
         bound.is_some_and(|bound| {
             self.hosts[host].process.is_some() && !self.has_free(host, bound.network)
@@ -273,34 +273,34 @@ impl Nodes {
         }
     }
 
-    fn carry_out(&mut self, host: usize, output: Effect) {
+    fn handle_effect(&mut self, host: usize, output: Effect) {
         match output {
-            Effect::Persist(write) => self.write(host, write, Why::Written),
+            Effect::Persist(write) => self.write(host, write, WriteCause::Written),
             Effect::Datagram { to, bytes } => self.send_datagram(host, to, bytes),
             Effect::OpenStream { stream, to } => self.open_stream(host, stream, to),
             Effect::StreamFrame { stream, bytes } => self.send_frame(host, stream, bytes),
             Effect::CloseStream { stream } => self.close_stream(host, stream),
             Effect::Table(event) => {
-                self.tell_resolver(host, &event);
+                self.update_resolver(host, &event);
                 self.table_event(host, &event);
             }
             Effect::Claim { id, outcome, .. } => {
-                self.hosts[host].untold.clear();
+                self.hosts[host].unannounced.clear();
                 self.claim_is_known(host, &outcome);
                 self.claim_ended(host, id, outcome);
             }
             Effect::Granted { ticket, .. } => {
-                let what = format!("host {host} answers {ticket:?}, which nobody asked");
-                self.break_off(Invariant::NoFault, what);
+                let what = format!("host {host} answers {ticket:?}, which was never requested");
+                self.fail(Invariant::NoFault, what);
             }
-            Effect::Operation { id, operation: work } => self.take_work(host, id, *work),
+            Effect::Operation { id, operation: work } => self.start_operation(host, id, *work),
             Effect::Answered { call, answer } => {
-                self.hosts[host].untold.clear();
+                self.hosts[host].unannounced.clear();
                 self.answered(host, call, *answer);
             }
-            Effect::TunnelEnds => self.tell_tunnel_ends(host),
+            Effect::TunnelEnds => self.update_encryption(host),
             Effect::Defined(definition) => {
-                let definition = self.planted.tell(definition);
+                let definition = self.planted.mutate_definition(definition);
                 self.stays_deleted(host, definition.id);
                 let held = self.ledger.define(&definition);
                 self.hold(held);
@@ -308,20 +308,20 @@ impl Nodes {
             Effect::Deleted(network) => {
                 self.ledger.tally.deletes += 1;
                 self.process_mut(host).deleted.insert(network);
-                self.note_on(host, format!("hears that {} is deleted", network.short()));
+                self.note_on(host, format!("learns that {} is deleted", network.short()));
             }
             Effect::JoinFailed(refusal) => {
-                self.note_on(host, format!("is not let in: {refusal}"));
+                self.note_on(host, format!("is not admitted: {refusal}"));
                 if !self.hosts[host].is_joined() {
                     self.end_membership(host);
                 }
             }
             Effect::HandedOver(unacknowledged) => {
-                self.note_on(host, format!("handed over, {} owe", unacknowledged.len()));
-                // One that is away may have given it something and told nobody yet.
-                let is_away = |member: &Member| member.state == MemberState::Failed;
-                let any_away = self.node(host).db().members().any(is_away);
-                self.ledger.allowance.ranges_left |= !unacknowledged.is_empty() || any_away;
+                self.note_on(host, format!("handed over, {} unacknowledged", unacknowledged.len()));
+                // A failed member may have transferred a range to this node without announcing it.
+                let is_failed = |member: &Member| member.state == MemberState::Failed;
+                let any_failed = self.node(host).db().members().any(is_failed);
+                self.ledger.allowance.ranges_left |= !unacknowledged.is_empty() || any_failed;
                 let now = self.local(host);
                 self.process_mut(host).node.with_db(now, |db| db.leave(now));
             }
@@ -331,28 +331,28 @@ impl Nodes {
                 self.end_membership(host);
             }
             Effect::Ready => {
-                // On a disk of before it knew anybody it is ready without having asked anybody.
+                // A node restored from a disk that lists no peers becomes ready without asking any.
                 let knows_others = self.node(host).db().members().count() > 1;
                 self.hosts[host].is_stale &= !knows_others;
                 self.publish_routes(host);
                 self.publish_tunnel_end(host);
-                let life = self.hosts[host].life;
+                let generation = self.hosts[host].generation;
                 let at = self.now + TABLES_SETTLE;
-                self.schedule(at, Event::TablesSettled { host, life });
+                self.schedule(at, Event::TablesSettled { host, generation });
             }
             Effect::RolledBack(by) => self.rolled_back(host, by),
             Effect::Member(MemberEvent::Up(member)) => self.stays_gone(host, member.id),
-            Effect::Member(MemberEvent::Failed(_)) => self.parted(),
+            Effect::Member(MemberEvent::Failed(_)) => self.partitioned(),
             Effect::Alarm(alarm) if self.may_alarm(host, &alarm) => self.note_on(host, alarm),
             Effect::Alarm(alarm) => {
-                self.break_off(Invariant::NoFault, format!("host {host} alarms: {alarm}"));
+                self.fail(Invariant::NoFault, format!("host {host} alarms: {alarm}"));
             }
             Effect::Overflow(bound) => {
-                self.break_off(Invariant::QueuesBounded, format!("host {host}: {bound}"));
+                self.fail(Invariant::QueuesBounded, format!("host {host}: {bound}"));
             }
             Effect::Joined => {
                 self.ledger.tally.joined += 1;
-                self.note_on(host, "is let in");
+                self.note_on(host, "is admitted");
             }
             Effect::Member(MemberEvent::Left(node) | MemberEvent::Forgotten(node)) => {
                 self.process_mut(host).gone.insert(node);
@@ -365,28 +365,28 @@ impl Nodes {
         }
     }
 
-    /// A resolver hears what changed.
-    fn tell_resolver(&mut self, host: usize, event: &TableEvent) {
+    /// Passes a table change to the resolver.
+    fn update_resolver(&mut self, host: usize, event: &TableEvent) {
         let forgets = self.planted.is(Mutation::ForgetsGone);
         let process = self.process_mut(host);
-        let told = dns_updates::change(&process.node, event);
-        if let Some(told) =
-            told.filter(|one| !forgets || !matches!(one, Update::ContainerRemoved { .. }))
+        let update = dns_updates::change(&process.node, event);
+        if let Some(update) =
+            update.filter(|one| !forgets || !matches!(one, Update::ContainerRemoved { .. }))
         {
-            process.directory.apply(told);
+            process.directory.apply(update);
         }
     }
 
     fn rolled_back(&mut self, host: usize, by: RolledBackBy) {
         match by {
             RolledBackBy::Forgotten => {
-                self.note_on(host, "hears that it is forgotten");
+                self.note_on(host, "learns that it was forgotten");
                 self.ledger.tally.returned += 1;
             }
             RolledBackBy::Boot(_) | RolledBackBy::Record => {
-                self.note_on(host, format!("hears that it was rolled back: {by:?}"));
+                self.note_on(host, format!("learns that it was rolled back: {by:?}"));
                 self.hold(ensure(self.ledger.allowance.disks_lost, Invariant::NoFault, || {
-                    format!("host {host} was told that it was rolled back, and was not: {by:?}")
+                    format!("host {host} reports a rollback that did not happen: {by:?}")
                 }));
                 self.ledger.tally.rolled_back += 1;
             }
@@ -394,8 +394,8 @@ impl Nodes {
         self.end_membership(host);
     }
 
-    /// An owner that is forgotten and has not heard of it, or whose disk was touched, is told that
-    /// others have what was its. By force also what another was given is taken over.
+    /// Returns whether an alarm is expected. A forgotten node, or one with a stale disk, finds that
+    /// peers own its ranges. A forced forget also takes over ranges that were already transferred.
     fn may_alarm(&self, host: usize, alarm: &str) -> bool {
         let ledger = &self.ledger;
         let is_forgotten = ledger.forgotten.contains(&self.node(host).id());
@@ -413,12 +413,12 @@ impl Nodes {
     fn stays_gone(&mut self, host: usize, node: weft_api::NodeId) {
         let is_gone = self.process(host).gone.contains(&node);
         self.hold(ensure(!is_gone, Invariant::NothingResurrects, || {
-            format!("host {host} holds {} alive, which is gone for good", node.short())
+            format!("host {host} considers {} alive, which left or was forgotten", node.short())
         }));
     }
 }
 
-/// The node that a write says is forgotten.
+/// The node that a write records as forgotten.
 fn forgotten_by(write: &Write) -> Option<weft_api::NodeId> {
     let (kind, subject) = write.key.split_first()?;
     let is_forgotten = write.space == weft_api::Space::Facts && *kind == FactKind::FORGOTTEN.0;

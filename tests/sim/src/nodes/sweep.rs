@@ -1,4 +1,4 @@
-//! Many seeds at once, and what they came to together.
+//! Runs many seeds in parallel, and aggregates the results.
 
 use std::ops::Range;
 use std::sync::Mutex;
@@ -7,31 +7,32 @@ use std::time::{Duration, Instant};
 use super::schedule::{Knobs, Report, run};
 use super::{Failure, Tally};
 
-/// Failures that are kept whole; all are counted.
+/// Maximum number of failure reports kept. All failures are counted.
 const KEPT: usize = 20;
 
-/// What a sweep came to.
+/// The aggregated results of a sweep.
 #[derive(Debug, Default)]
 pub struct Sweep {
-    /// Runs that held.
+    /// Number of successful runs.
     pub held: u64,
-    /// Runs that did not.
+    /// Number of failed runs.
     pub failed: u64,
-    /// The first of those.
+    /// The first failures.
     pub failures: Vec<Failure>,
-    /// All counts together.
+    /// The counters of all successful runs.
     pub tally: Tally,
-    /// Hosts of all runs together, and of the largest.
+    /// The total number of hosts, and the number in the largest run.
     pub hosts: (u64, usize),
-    /// Virtual time of all runs together.
+    /// Total virtual time.
     pub elapsed: Duration,
-    /// How long each took to be quiet after all was mended, ascending.
+    /// Each run's time to converge after all faults ended, in ascending order.
     pub quiet: Vec<Duration>,
-    /// Real time.
+    /// Wall-clock time.
     pub took: Duration,
 }
 
-/// Runs seeds on so many threads; tells of each how many are done, and how it failed if it did.
+/// Runs seeds on `threads` threads. After each seed, passes the number of finished seeds and any
+/// failure to `progress`.
 pub fn sweep(
     seeds: Range<u64>,
     knobs: &Knobs,
@@ -81,14 +82,14 @@ impl Sweep {
         }
     }
 
-    /// Returns the time within which this part of the runs was quiet; part in 0..=1.
+    /// Returns the quantile `part`, in 0..=1, of the convergence times.
     pub fn quiet_within(&self, part: f64) -> Duration {
         let last = self.quiet.len().saturating_sub(1);
         let at = (last as f64 * part).round() as usize;
         self.quiet.get(at).copied().unwrap_or_default()
     }
 
-    /// Returns every number by its name: seconds where the name says so.
+    /// Returns every figure with its name. Names that end in `_s` are in seconds.
     pub fn rows(&self) -> Vec<(String, f64)> {
         let row = |name: &str, value: f64| (name.to_owned(), value);
         let runs = (self.held + self.failed) as f64;

@@ -1,20 +1,20 @@
-//! Counts that show that a run did something, and that a knob has effect.
+//! Counters that show that a run did something, and that each knob has an effect.
 
 macro_rules! tally {
     ($($(#[doc = $doc:literal])+ $field:ident,)+) => {
-        /// What was counted in a run.
+        /// The counters of a run.
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
         pub struct Tally {
             $($(#[doc = $doc])+ pub $field: u64,)+
         }
 
         impl Tally {
-            /// Returns each count by its name.
+            /// Returns each counter with its name.
             pub fn rows(&self) -> Vec<(&'static str, u64)> {
                 vec![$((stringify!($field), self.$field),)+]
             }
 
-            /// Adds the counts of another run; of the greatest ones the greater stays.
+            /// Adds the counters of another run. For maximums, the greater value is kept.
             pub fn add(&mut self, other: &Self) {
                 let most = (self.in_flight_max, self.drift_ms_max);
                 $(self.$field += other.$field;)+
@@ -26,33 +26,33 @@ macro_rules! tally {
 }
 
 tally! {
-    /// Events carried out.
+    /// Events processed.
     events,
     /// Endpoints whose record was committed.
     endpoints,
-    /// Endpoints that named an address which another had before.
+    /// Endpoints that requested an address that another endpoint had used.
     named,
-    /// Endpoints given an address that rested, since their node had no other.
+    /// Endpoints given an address during its reuse delay, because their node had no other.
     reused,
-    /// Pieces of work that a driver took its time for.
+    /// Driver operations that were delayed.
     works_late,
-    /// Works that a driver could not do.
+    /// Driver operations that failed.
     works_refused,
     /// Calls that an engine repeated.
     calls_repeated,
-    /// Calls that an engine forgot to make.
+    /// Calls that an engine omitted.
     forgotten_calls,
     /// Sandboxes that vanished under their endpoints.
     vanished,
-    /// Networks that came into force.
+    /// Networks created.
     networks,
-    /// Networks deleted, on all hosts together.
+    /// Network deletions, summed over all hosts.
     deletes,
     /// Creates of one name begun at once on two hosts.
     concurrent_creates,
     /// Deletes begun while another host attached or deleted.
     concurrent_deletes,
-    /// Claims that the onlooker compared with the disks of those who had to accept them.
+    /// Claims checked against the disks of the nodes that had to accept them.
     claims_checked,
     /// Frames followed from endpoint to endpoint.
     frames,
@@ -62,21 +62,21 @@ tally! {
     lost,
     /// Datagrams that arrived twice.
     duplicated,
-    /// Datagrams that a later one of the same pair overtook.
+    /// Datagrams that were reordered.
     overtaken,
     /// Datagrams that took more than 5 ms.
     delayed,
-    /// Datagrams that a cut stopped.
+    /// Datagrams dropped by a cut.
     cut,
     /// Cuts of one direction between two hosts.
     one_way_cuts,
-    /// Splits into two groups.
+    /// Partitions into two sides.
     splits,
-    /// Times that a flapping host went off or came back.
+    /// Disconnects and reconnects of flapping hosts.
     flaps,
-    /// Events that waited for a host that had stalled.
+    /// Events deferred by a stall.
     stalled,
-    /// The most that a clock was off, in ms.
+    /// The largest clock offset, in ms.
     drift_ms_max,
     /// Agents crashed.
     crashes,
@@ -84,19 +84,19 @@ tally! {
     crashes_between,
     /// Agents crashed before a commit: the writes are lost.
     commits_unwritten,
-    /// Agents crashed in the middle of a commit: what is there of it is not taken up.
+    /// Agents crashed during a commit: the partial commit is discarded.
     commits_torn,
-    /// Agents crashed after a commit, before a word of it.
+    /// Agents crashed after a commit, before any of its outputs.
     commits_untold,
-    /// Agents crashed after a commit and some words of it.
+    /// Agents crashed after a commit and some of its outputs.
     commits_half_told,
-    /// Writes lost by a crash, since nobody had been told.
+    /// Unannounced writes lost in a crash.
     commits_lost,
     /// Restarts of all hosts at once.
     full_restarts,
     /// Hosts that joined.
     joined,
-    /// Joins begun while the network was split.
+    /// Joins begun during a partition.
     joins_in_splits,
     /// Nodes that left.
     left,
@@ -104,7 +104,7 @@ tally! {
     forgotten,
     /// Nodes that were forgotten by force.
     forced,
-    /// Forgotten nodes that came back and were told.
+    /// Forgotten nodes that returned and learned that they were forgotten.
     returned,
     /// Disks lost.
     disks_lost,
@@ -112,8 +112,8 @@ tally! {
     disks_rolled_back,
     /// Disks cloned.
     disks_cloned,
-    /// Nodes that heard that their disk was rolled back or cloned.
+    /// Nodes that detected that their disk was rolled back or cloned.
     rolled_back,
-    /// The most events that waited at once.
+    /// The peak number of queued events.
     in_flight_max,
 }

@@ -1,4 +1,4 @@
-//! A digest of all that was put out: equal for equal runs, in any process.
+//! A digest of all outputs. Equal runs have the same digest in any process.
 
 use std::time::Duration;
 

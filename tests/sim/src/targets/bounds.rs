@@ -1,12 +1,12 @@
-//! What ends the growth of a cluster. Thousands of running nodes fit into no process, so few run
-//! and the others are away: each that runs holds all of them, and tells a joiner of all.
+//! The limits of cluster size. Thousands of running nodes do not fit in one process, so only a few
+//! run. Each running node stores all members, and sends them to a joining node.
 
 use super::tally::{Finding, Tally};
 use super::world::seconds;
 use crate::cluster::Cluster;
 
 const RUNNING: usize = 3;
-/// What a trial is called, its members, and their bound.
+/// Each trial's label, number of members, and raised member limit.
 const TRIALS: [(&str, usize, Option<usize>); 5] = [
     ("one joins 4,095 members", 4_095, None),
     ("one joins 4,096 members", 4_096, None),
@@ -15,7 +15,7 @@ const TRIALS: [(&str, usize, Option<usize>); 5] = [
     ("one joins 30,000 members, their bound raised", 30_000, Some(60_000)),
 ];
 
-/// How many others a joiner knows after two seconds.
+/// Returns the number of peers that a joining node knows after two seconds.
 fn join(seed: u64, members: usize, bound: Option<usize>) -> usize {
     let mut cluster = Cluster::new(seed);
     if let Some(bound) = bound {
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_member_that_has_room_hears_of_all_and_the_next_of_none() {
+    fn join_succeeds_up_to_the_member_limit() {
         assert_eq!([4_095, 4_096].map(|members| join(1, members, None)), [4_095, 0]);
     }
 }

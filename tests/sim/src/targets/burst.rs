@@ -3,12 +3,12 @@
 use rand::RngExt;
 
 use super::tally::{Finding, Tally};
-use super::world::{NET, NODES, TABLE, chance, every, local, millis, seconds, write};
+use super::world::{NET, NODES, TABLE, scenario_rng, every, local, millis, seconds, write};
 
 const SIZES: [(usize, &str); 2] = [(1_000, "1,000"), (10_000, "10,000")];
 
 pub(super) fn run(seed: u64) -> Tally {
-    let mut rng = chance(seed);
+    let mut rng = scenario_rng(seed);
     let mut tally = Tally::default();
     let mut cluster = local(seed, NODES);
     let mut entries = 0;

@@ -1,18 +1,18 @@
-//! NetworkDB's own test of latency: eight writes every 20 ms, and one node that comes and goes.
+//! NetworkDB's own latency test: eight writes every 20 ms, and one flapping node.
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use super::tally::{Finding, Tally, short};
-use super::world::{NET, NODES, Sightings, TABLE, between, chance, copies, local, millis, seconds};
+use super::world::{NET, NODES, Observations, TABLE, between, scenario_rng, copies, local, millis, seconds};
 use crate::cluster::Cluster;
 
-/// The last host is the one that flaps: cut off from all for a while, then back for a while.
+/// Number of stable hosts. The last host is repeatedly disconnected and reconnected.
 const STEADY: usize = NODES - 1;
 const WRITES_A_TICK: u64 = 8;
-/// Keys that each host writes again and again.
+/// Number of keys that each host overwrites repeatedly.
 const KEYS: u64 = 100;
-/// Ticks between two writes that are followed.
+/// Ticks between two measured writes.
 const FOLLOWED: u64 = 25;
 
 pub(super) fn run(seed: u64) -> Tally {
@@ -24,9 +24,9 @@ pub(super) fn brief(seed: u64) -> Tally {
 }
 
 fn churned(seed: u64, ticks: u64) -> Tally {
-    let mut rng = chance(seed);
+    let mut rng = scenario_rng(seed);
     let mut cluster = local(seed, NODES);
-    let (mut tally, mut sightings) = (Tally::default(), Sightings::default());
+    let (mut tally, mut observations) = (Tally::default(), Observations::default());
     let before = copies(&cluster, 0..STEADY);
     let (mut cut, mut turn) = (false, cluster.elapsed());
     for tick in 0..ticks {
@@ -47,14 +47,14 @@ fn churned(seed: u64, ticks: u64) -> Tally {
         }
         if tick % FOLLOWED == 0 {
             let host = rng.random_range(0..STEADY);
-            sightings.write(&mut cluster, host, &format!("key-{tick}"));
+            observations.write(&mut cluster, host, &format!("key-{tick}"));
         }
         cluster.run(millis(20));
-        sightings.look(&mut cluster, 0..STEADY);
+        observations.look(&mut cluster, 0..STEADY);
     }
     cluster.run(seconds(60));
-    sightings.look(&mut cluster, 0..STEADY);
-    sightings.note(&mut tally, "churn", STEADY);
+    observations.look(&mut cluster, 0..STEADY);
+    observations.note(&mut tally, "churn", STEADY);
     tally.count("churn copies", copies(&cluster, 0..STEADY) - before);
     let events = ticks * WRITES_A_TICK + ticks.div_ceil(FOLLOWED);
     tally.count("churn receivers", events * (STEADY as u64 - 1));

@@ -1,7 +1,7 @@
-//! Both halves of a split define networks with one name or overlapping pools; then they merge.
+//! Both sides of a partition define networks with the same name or overlapping pools, then merge.
 //!
-//! The lower stamp keeps name and pool, on all members alike; the other stays there, is reached by
-//! its id, and is frozen.
+//! On all members, the network with the lower stamp keeps the name and pool. The other is frozen,
+//! and remains accessible by its id.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +9,14 @@ use rand::RngExt;
 use weft_api::{Definition, NetworkId, Stamp, Subnet, Vni};
 
 use super::tally::{Finding, Tally};
-use super::world::{NODES, all_alive, chance, every, local, millis, seconds};
+use super::world::{NODES, all_alive, scenario_rng, every, local, millis, seconds};
 use crate::cluster::Cluster;
 
-/// Pairs of definitions that exclude each other, one for each half.
+/// Number of pairs of conflicting definitions. Each side creates one of each pair.
 const PAIRS: u8 = 4;
 
 pub(super) fn run(seed: u64) -> Tally {
-    let mut rng = chance(seed);
+    let mut rng = scenario_rng(seed);
     let mut tally = Tally::default();
     let nodes = rng.random_range(4..=NODES);
     let mut cluster = local(seed, nodes);
@@ -32,7 +32,7 @@ pub(super) fn run(seed: u64) -> Tally {
         for (side, group) in [&left, &right].into_iter().enumerate() {
             let host = group[rng.random_range(0..group.len())];
             let side = u8::try_from(side).expect("two");
-            // One name and two pools, or two names and one pool within the other.
+            // Either the same name with different pools, or different names with nested pools.
             let (name, pool) = match (pair % 2, side) {
                 (0, _) => (format!("net-{pair}"), format!("10.{pair}.{side}.0/24")),
                 (_, 0) => (format!("net-{pair}-0"), format!("10.{pair}.0.0/23")),
@@ -78,7 +78,7 @@ fn definition(number: u8, name: &str, pool: &str) -> Definition {
     }
 }
 
-/// Tells whether a pair ended as it must, on every node.
+/// Returns whether every node resolved a pair's conflict correctly.
 fn settled(cluster: &Cluster, nodes: usize, pair: u8) -> bool {
     let pair = [id(1 + 2 * pair), id(2 + 2 * pair)];
     let known = cluster.db(0);

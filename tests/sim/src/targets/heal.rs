@@ -1,15 +1,15 @@
-//! Partitions of any shape and length, with writes on all sides, and what follows their heal.
+//! Recovery from partitions of any shape and duration, with writes on all sides.
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
-use super::cut::{has_all, mend};
+use super::cut::{has_all, heal_and_wait};
 use super::tally::{Finding, Tally};
-use super::world::{NODES, all_alive, between, chance, local, seconds, write};
+use super::world::{NODES, all_alive, between, scenario_rng, local, seconds, write};
 use crate::cluster::Cluster;
 
 pub(super) fn run(seed: u64) -> Tally {
-    let mut rng = chance(seed);
+    let mut rng = scenario_rng(seed);
     let mut tally = Tally::default();
     let nodes = rng.random_range(2..=NODES);
     let mut cluster = local(seed, nodes);
@@ -20,7 +20,7 @@ pub(super) fn run(seed: u64) -> Tally {
         write(&mut cluster, number % nodes, &format!("key-{number}"));
         cluster.run(lasts / u32::try_from(entries).expect("a few"));
     }
-    let (contact, whole) = mend(&mut cluster, |c| all_alive(c) && has_all(c, entries));
+    let (contact, whole) = heal_and_wait(&mut cluster, |c| all_alive(c) && has_all(c, entries));
     tally.time("contact", contact);
     tally.time("whole", whole);
     tally

@@ -1,13 +1,13 @@
-//! Writes right after a node has joined, by it and by others.
+//! Writes by a new node and by its peers, right after the join.
 
 use rand::RngExt;
 use weft_networkdb::Output;
 
 use super::tally::{Finding, Tally};
-use super::world::{NET, NODES, Sightings, between, chance, every, local, millis, seconds};
+use super::world::{NET, NODES, Observations, between, scenario_rng, every, local, millis, seconds};
 
 const JOINS: usize = 5;
-/// More than an owner pushes to by itself, and more than may greet a new node.
+/// Exceeds both an owner's push fanout and the number of peers that may greet a new node.
 const MANY: usize = 48;
 
 pub(super) fn run(seed: u64) -> Tally {
@@ -19,7 +19,7 @@ pub(super) fn run(seed: u64) -> Tally {
 
 /// The last few nodes of a cluster join one after the other.
 fn grow(seed: u64, nodes: usize, names: [&'static str; 2]) -> Tally {
-    let mut rng = chance(seed);
+    let mut rng = scenario_rng(seed);
     let mut tally = Tally::default();
     let mut cluster = local(seed, nodes - JOINS);
     for joined in nodes - JOINS..nodes {
@@ -31,14 +31,14 @@ fn grow(seed: u64, nodes: usize, names: [&'static str; 2]) -> Tally {
         });
         cluster.act(host, |db, now| db.attach(NET, now)).expect("a host attaches");
         let other = rng.random_range(0..joined);
-        let (mut own, mut others) = (Sightings::default(), Sightings::default());
+        let (mut own, mut others) = (Observations::default(), Observations::default());
         own.write(&mut cluster, host, &format!("own-{host}"));
         others.write(&mut cluster, other, &format!("other-{host}"));
         cluster.run(seconds(5) + between(&mut rng, millis(0), seconds(1)));
-        for (sightings, of) in [&mut own, &mut others].into_iter().zip(names) {
-            // Both look at the same outputs.
-            sightings.peek(&cluster, 0..host + 1);
-            sightings.note(&mut tally, of, host + 1);
+        for (observations, of) in [&mut own, &mut others].into_iter().zip(names) {
+            // Both sets of observations read the same outputs, so do not consume them.
+            observations.peek(&cluster, 0..host + 1);
+            observations.note(&mut tally, of, host + 1);
         }
     }
     tally

@@ -1,9 +1,9 @@
-//! Ten minutes with three of ten packets lost.
+//! Ten minutes at 30 % packet loss.
 
 use rand::RngExt;
 
 use super::tally::{Finding, Tally};
-use super::world::{NODES, Sightings, between, chance, local, millis, seconds};
+use super::world::{NODES, Observations, between, scenario_rng, local, millis, seconds};
 
 pub(super) fn run(seed: u64) -> Tally {
     lossy(seed, seconds(600))
@@ -14,29 +14,29 @@ pub(super) fn brief(seed: u64) -> Tally {
 }
 
 fn lossy(seed: u64, span: std::time::Duration) -> Tally {
-    let mut rng = chance(seed);
+    let mut rng = scenario_rng(seed);
     let mut cluster = local(seed, NODES);
-    let (mut tally, mut sightings) = (Tally::default(), Sightings::default());
+    let (mut tally, mut observations) = (Tally::default(), Observations::default());
     cluster.network.loss = 0.3;
     let end = cluster.elapsed() + span;
     let mut number = 0;
     while cluster.elapsed() < end {
         let host = rng.random_range(0..NODES);
-        sightings.write(&mut cluster, host, &format!("key-{number}"));
+        observations.write(&mut cluster, host, &format!("key-{number}"));
         number += 1;
         cluster.run(between(&mut rng, seconds(1), seconds(5)));
-        sightings.look(&mut cluster, 0..NODES);
+        observations.look(&mut cluster, 0..NODES);
     }
     let late: Vec<_> = (0..50).map(|number| format!("late-{number}")).collect();
     for key in &late {
         let host = rng.random_range(0..NODES);
-        sightings.write(&mut cluster, host, key);
+        observations.write(&mut cluster, host, key);
         cluster.run(millis(20));
     }
     cluster.run(seconds(60));
-    sightings.look(&mut cluster, 0..NODES);
-    sightings.note(&mut tally, "loss", NODES);
-    tally.count("false deaths", sightings.failures.len() as u64);
+    observations.look(&mut cluster, 0..NODES);
+    observations.note(&mut tally, "loss", NODES);
+    tally.count("false deaths", observations.failures.len() as u64);
     tally.count("node minutes", NODES as u64 * span.as_secs() / 60);
     tally
 }

@@ -1,4 +1,4 @@
-//! A cluster of foca as it comes, with its configuration for local networks, for comparison.
+//! A baseline for comparison: unmodified foca with its LAN configuration.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -12,7 +12,7 @@ use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 
 use super::stalls::{SLOW, next};
-use super::world::{NODES, chance, millis, seconds};
+use super::world::{NODES, scenario_rng, millis, seconds};
 use crate::cluster::{Network, StallKind};
 
 /// A member; its generation grows when it finds itself declared down.
@@ -44,63 +44,63 @@ const CODEC: Configuration<bincode::config::LittleEndian, bincode::config::Varin
 struct Codec;
 
 #[derive(Debug)]
-struct Unfit;
+struct CodecError;
 
-impl std::fmt::Display for Unfit {
+impl std::fmt::Display for CodecError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("does not fit")
     }
 }
 
-impl std::error::Error for Unfit {}
+impl std::error::Error for CodecError {}
 
 impl Codec {
-    fn put(value: &impl Serialize, mut buf: impl BufMut) -> Result<(), Unfit> {
-        let bytes = bincode::serde::encode_to_vec(value, CODEC).map_err(|_| Unfit)?;
+    fn put(value: &impl Serialize, mut buf: impl BufMut) -> Result<(), CodecError> {
+        let bytes = bincode::serde::encode_to_vec(value, CODEC).map_err(|_| CodecError)?;
         if bytes.len() > buf.remaining_mut() {
-            return Err(Unfit);
+            return Err(CodecError);
         }
         buf.put_slice(&bytes);
         Ok(())
     }
 
-    fn take<T: serde::de::DeserializeOwned>(mut buf: impl Buf) -> Result<T, Unfit> {
+    fn take<T: serde::de::DeserializeOwned>(mut buf: impl Buf) -> Result<T, CodecError> {
         let read = bincode::serde::decode_from_slice(buf.chunk(), CODEC);
-        let (value, used) = read.map_err(|_| Unfit)?;
+        let (value, used) = read.map_err(|_| CodecError)?;
         buf.advance(used);
         Ok(value)
     }
 }
 
 impl foca::Codec<Id> for Codec {
-    type Error = Unfit;
+    type Error = CodecError;
 
-    fn encode_header(&mut self, header: &Header<Id>, buf: impl BufMut) -> Result<(), Unfit> {
+    fn encode_header(&mut self, header: &Header<Id>, buf: impl BufMut) -> Result<(), CodecError> {
         Self::put(header, buf)
     }
 
-    fn decode_header(&mut self, buf: impl Buf) -> Result<Header<Id>, Unfit> {
+    fn decode_header(&mut self, buf: impl Buf) -> Result<Header<Id>, CodecError> {
         Self::take(buf)
     }
 
-    fn encode_member(&mut self, member: &Member<Id>, buf: impl BufMut) -> Result<(), Unfit> {
+    fn encode_member(&mut self, member: &Member<Id>, buf: impl BufMut) -> Result<(), CodecError> {
         Self::put(member, buf)
     }
 
-    fn decode_member(&mut self, buf: impl Buf) -> Result<Member<Id>, Unfit> {
+    fn decode_member(&mut self, buf: impl Buf) -> Result<Member<Id>, CodecError> {
         Self::take(buf)
     }
 }
 
-/// What one call wants done.
+/// The outputs of one call to foca.
 #[derive(Default)]
-struct Wants {
+struct Outputs {
     packets: Vec<(u16, Vec<u8>)>,
     timers: Vec<(Duration, Timer<Id>)>,
     downs: Vec<u16>,
 }
 
-impl Runtime<Id> for Wants {
+impl Runtime<Id> for Outputs {
     fn notify(&mut self, notification: Notification<'_, Id>) {
         if let Notification::MemberDown(id) = notification {
             self.downs.push(id.host);
@@ -121,8 +121,8 @@ enum Event {
     Timer(Timer<Id>),
 }
 
-/// Hosts, what is under way to them, and the time.
-struct World {
+/// The simulated hosts, pending events and clock.
+struct FocaCluster {
     now: Instant,
     events: BTreeMap<(Instant, u64), (usize, Event)>,
     serial: u64,
@@ -134,11 +134,11 @@ struct World {
     downs: Vec<usize>,
 }
 
-impl World {
+impl FocaCluster {
     fn new(seed: u64) -> Self {
         let now = crate::cluster::Cluster::new(seed).now();
         let config = Config::new_lan(NonZeroU32::new(NODES as u32).expect("some"));
-        let mut rng = chance(seed);
+        let mut rng = scenario_rng(seed);
         let hosts = (0..NODES).map(|host| {
             let id = Id { host: u16::try_from(host).expect("few"), generation: 0 };
             let rng = ChaCha8Rng::from_rng(&mut rng);
@@ -165,21 +165,21 @@ impl World {
     fn act(
         &mut self,
         host: usize,
-        call: impl FnOnce(&mut Foca<Id, Codec, ChaCha8Rng, NoCustomBroadcast>, &mut Wants),
+        call: impl FnOnce(&mut Foca<Id, Codec, ChaCha8Rng, NoCustomBroadcast>, &mut Outputs),
     ) {
-        let mut wants = Wants::default();
-        call(&mut self.hosts[host], &mut wants);
+        let mut outputs = Outputs::default();
+        call(&mut self.hosts[host], &mut outputs);
         let now = self.now;
         let leaves = if host == SLOW { now.max(self.stalled_until) } else { now };
-        for (to, bytes) in wants.packets {
+        for (to, bytes) in outputs.packets {
             for delay in self.network.copies(&mut self.rng) {
                 self.schedule(leaves + delay, usize::from(to), Event::Packet(bytes.clone()));
             }
         }
-        for (after, timer) in wants.timers {
+        for (after, timer) in outputs.timers {
             self.schedule(now + after, host, Event::Timer(timer));
         }
-        self.downs.extend(wants.downs.into_iter().map(usize::from));
+        self.downs.extend(outputs.downs.into_iter().map(usize::from));
     }
 
     fn run(&mut self, span: Duration) {
@@ -192,28 +192,28 @@ impl World {
                 self.schedule(self.stalled_until, host, event);
                 continue;
             }
-            // Errors are packets and timers that it has no use for.
-            self.act(host, |foca, wants| match event {
-                Event::Packet(bytes) => drop(foca.handle_data(&bytes, wants)),
-                Event::Timer(timer) => drop(foca.handle_timer(timer, wants)),
+            // Errors only report packets and timers that foca ignores.
+            self.act(host, |foca, outputs| match event {
+                Event::Packet(bytes) => drop(foca.handle_data(&bytes, outputs)),
+                Event::Timer(timer) => drop(foca.handle_timer(timer, outputs)),
             });
         }
         self.now = end;
     }
 }
 
-/// Runs it with stalls; returns each member that was declared down, once for each observer.
+/// Runs the stall scenario. Returns each member that was declared down, once per observer.
 pub(super) fn deaths(seed: u64, span: Duration) -> Vec<usize> {
-    let mut world = World::new(seed);
+    let mut world = FocaCluster::new(seed);
     for host in 1..NODES {
         let first = *world.hosts[0].identity();
-        world.act(host, |foca, wants| drop(foca.announce(first, wants)));
+        world.act(host, |foca, outputs| drop(foca.announce(first, outputs)));
         world.run(millis(10));
     }
     world.run(seconds(60));
     assert!(world.hosts.iter().all(|foca| foca.num_members() == NODES - 1), "it formed");
     world.downs.clear();
-    let mut rng = chance(seed);
+    let mut rng = scenario_rng(seed);
     let end = world.now + span;
     while world.now < end {
         let (kind, stall, run) = next(&mut rng);

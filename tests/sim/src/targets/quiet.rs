@@ -1,25 +1,25 @@
-//! One write at a time in a cluster at rest.
+//! One write at a time in an idle cluster.
 
 use rand::RngExt;
 
 use super::tally::{Finding, Tally, short};
-use super::world::{NODES, Sightings, between, chance, copies, local, millis, seconds};
+use super::world::{NODES, Observations, between, scenario_rng, copies, local, millis, seconds};
 
 const WRITES: usize = 40;
 
 pub(super) fn run(seed: u64) -> Tally {
-    let mut rng = chance(seed);
+    let mut rng = scenario_rng(seed);
     let mut cluster = local(seed, NODES);
-    let (mut tally, mut sightings) = (Tally::default(), Sightings::default());
+    let (mut tally, mut observations) = (Tally::default(), Observations::default());
     let before = copies(&cluster, 0..NODES);
     for number in 0..WRITES {
         let host = rng.random_range(0..NODES);
-        sightings.write(&mut cluster, host, &format!("key-{number}"));
+        observations.write(&mut cluster, host, &format!("key-{number}"));
         cluster.run(between(&mut rng, millis(400), millis(900)));
     }
     cluster.run(seconds(30));
-    sightings.look(&mut cluster, 0..NODES);
-    sightings.note(&mut tally, "quiet", NODES);
+    observations.look(&mut cluster, 0..NODES);
+    observations.note(&mut tally, "quiet", NODES);
     tally.count("quiet copies", copies(&cluster, 0..NODES) - before);
     tally.count("quiet receivers", (WRITES * (NODES - 1)) as u64);
     tally

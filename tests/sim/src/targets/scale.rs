@@ -1,14 +1,14 @@
-//! What a large cluster costs each of its nodes: how traffic grows with their number.
+//! How per-node traffic grows with the size of the cluster.
 
 use std::time::Duration;
 
 use weft_networkdb::Output;
 
 use super::tally::{Finding, Tally, short};
-use super::world::{Sightings, all_alive, attach, every, millis, seconds};
+use super::world::{Observations, all_alive, attach, every, millis, seconds};
 use crate::cluster::Cluster;
 
-/// Writes that are followed.
+/// Number of measured writes.
 const WRITES: usize = 5;
 
 /// Bytes that each host has sent so far.
@@ -20,15 +20,15 @@ fn sent(cluster: &Cluster) -> Vec<u64> {
     cluster.running().map(bytes).collect()
 }
 
-/// Notes what hosts sent since `before`, all together and the one that sent most.
+/// Records the mean and the maximum of the bytes that hosts sent since `before`.
 fn note(tally: &mut Tally, of: [&'static str; 2], cluster: &Cluster, before: &[u64]) {
     let since: Vec<u64> = sent(cluster).iter().zip(before).map(|(now, then)| now - then).collect();
     tally.count(of[0], since.iter().sum::<u64>() / since.len() as u64);
     tally.count(of[1], since.iter().max().copied().unwrap_or_default());
 }
 
-/// All hosts start at once, from disks that know all; one joins; all attach to one network; some
-/// write there.
+/// Starts all hosts at once from disks that list all members. Then one host joins, all attach to
+/// one network, and some write to it.
 pub(super) fn run<const NODES: usize>(seed: u64) -> Tally {
     let mut tally = Tally::default();
     let mut cluster = Cluster::restored(seed, NODES);
@@ -58,13 +58,13 @@ pub(super) fn run<const NODES: usize>(seed: u64) -> Tally {
     cluster.run(seconds(1));
     note(&mut tally, ["attach mean", "attach most"], &cluster, &before);
 
-    let mut sightings = Sightings::default();
+    let mut observations = Observations::default();
     for number in 0..WRITES {
-        sightings.write(&mut cluster, number * NODES / WRITES, &format!("key-{number}"));
+        observations.write(&mut cluster, number * NODES / WRITES, &format!("key-{number}"));
         cluster.run(millis(500));
-        sightings.look(&mut cluster, 0..NODES);
+        observations.look(&mut cluster, 0..NODES);
     }
-    sightings.note(&mut tally, "write", NODES);
+    observations.note(&mut tally, "write", NODES);
     tally.count("nodes", NODES as u64);
     tally
 }
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_a_common_start_no_member_bears_the_traffic_of_all() {
+    fn simultaneous_start_spreads_traffic_evenly() {
         let tally = run::<60>(1);
         let (mean, most) = (tally.total("start mean"), tally.total("start most"));
         assert!(most < mean * 3, "{most} bytes by one, {mean} by each in the mean");

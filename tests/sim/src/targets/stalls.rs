@@ -1,7 +1,7 @@
-//! One node stalls for 1 to 10 s again and again; whom do nodes declare dead that is not?
+//! Counts false failure detections while one node repeatedly stalls for 1 to 10 s.
 //!
-//! As in Lifeguard's paper, a death is false when it is of a node that is healthy. A node that
-//! answers nobody for ten seconds is not: it is told apart, as what detection costs.
+//! As in the Lifeguard paper, a detection is false if its subject is healthy. The stalling node is
+//! not healthy, so its detections are reported separately.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::plain_foca;
 use super::tally::{Finding, Tally, short};
-use super::world::{NODES, Sightings, between, chance, local, seconds};
+use super::world::{NODES, Observations, between, scenario_rng, local, seconds};
 use crate::cluster::StallKind;
 
 /// The node that stalls.
@@ -39,7 +39,7 @@ fn stalled(seed: u64, span: Duration) -> Tally {
     tally
 }
 
-/// The next stall, and how long the node runs after it: often too short to say a word.
+/// The next stall, and how long the node runs after it, often too briefly to send anything.
 pub(super) fn next(rng: &mut ChaCha8Rng) -> (StallKind, Duration, Duration) {
     let kind = if rng.random() { StallKind::Process } else { StallKind::Links };
     let stall = between(rng, seconds(1), seconds(10));
@@ -48,19 +48,19 @@ pub(super) fn next(rng: &mut ChaCha8Rng) -> (StallKind, Duration, Duration) {
 }
 
 fn weft(seed: u64, span: Duration) -> Vec<usize> {
-    let mut rng = chance(seed);
+    let mut rng = scenario_rng(seed);
     let mut cluster = local(seed, NODES);
-    let mut sightings = Sightings::default();
+    let mut observations = Observations::default();
     let end = cluster.elapsed() + span;
     while cluster.elapsed() < end {
         let (kind, stall, run) = next(&mut rng);
         cluster.stall(SLOW, kind, stall);
         cluster.run(stall + run);
-        sightings.look(&mut cluster, 0..NODES);
+        observations.look(&mut cluster, 0..NODES);
     }
     cluster.run(seconds(30));
-    sightings.look(&mut cluster, 0..NODES);
-    sightings.failures.iter().map(|(_, subject, _)| *subject).collect()
+    observations.look(&mut cluster, 0..NODES);
+    observations.failures.iter().map(|(_, subject, _)| *subject).collect()
 }
 
 pub(super) fn judge(tally: &Tally) -> Vec<Finding> {

@@ -1,4 +1,4 @@
-//! What seeds note, how it is spread, and what it is compared with.
+//! Samples, their percentiles, and the comparison with targets.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-/// What runs noted: times and counts, by what they are of.
+/// The times and counts that runs recorded, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tally {
     times: BTreeMap<&'static str, Vec<Duration>>,
@@ -14,7 +14,7 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// Notes a time.
+    /// Records a time.
     pub fn time(&mut self, of: &'static str, took: Duration) {
         self.times.entry(of).or_default().push(took);
     }
@@ -24,7 +24,7 @@ impl Tally {
         *self.counts.entry(of).or_default() += more;
     }
 
-    /// Takes in the notes of another run.
+    /// Merges the samples of another run.
     pub fn add(&mut self, other: Self) {
         for (of, times) in other.times {
             self.times.entry(of).or_default().extend(times);
@@ -34,7 +34,7 @@ impl Tally {
         }
     }
 
-    /// The times of one kind.
+    /// Returns the distribution of the times with this name.
     pub fn spread(&self, of: &str) -> Spread {
         Spread::of(self.times.get(of).cloned().unwrap_or_default())
     }
@@ -45,18 +45,18 @@ impl Tally {
     }
 }
 
-/// How times are spread, by nearest rank: each figure was seen.
+/// A distribution of times. Percentiles use the nearest rank, so each is an actual sample.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Spread {
-    /// Half of the samples are no greater.
+    /// The median.
     pub p50: Duration,
-    /// Nine of ten are no greater.
+    /// The 90th percentile.
     pub p90: Duration,
-    /// All but one of a hundred are no greater.
+    /// The 99th percentile.
     pub p99: Duration,
-    /// The greatest.
+    /// The maximum.
     pub max: Duration,
-    /// How many there are.
+    /// Number of samples.
     pub samples: usize,
 }
 
@@ -80,7 +80,7 @@ impl fmt::Display for Spread {
     }
 }
 
-/// A figure with three digits that count.
+/// Formats a figure with about three significant digits.
 pub(super) fn short(value: f64) -> String {
     match value {
         value if value >= 100.0 => format!("{value:.0}"),
@@ -93,12 +93,12 @@ pub(super) fn short(value: f64) -> String {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// It is within the target.
+    /// The target is met.
     Met,
-    /// It is not.
+    /// The target is missed.
     Missed,
-    /// There is no target: it is told for comparison.
-    Told,
+    /// The figure has no target, and is reported for comparison.
+    #[serde(rename = "told")] NoTarget,
 }
 
 /// One line of the table.
@@ -108,11 +108,11 @@ pub struct Finding {
     pub what: String,
     /// The target.
     pub target: String,
-    /// What others reach.
+    /// Other systems' results, for comparison.
     pub anchor: String,
-    /// What was seen.
+    /// The measured result.
     pub measured: String,
-    /// How it compares.
+    /// Whether the target is met.
     pub verdict: Verdict,
 }
 
@@ -126,7 +126,7 @@ impl Finding {
     /// A figure without a target.
     pub fn told(what: &str, anchor: &str, measured: String) -> Self {
         let (what, anchor) = (what.into(), anchor.into());
-        Self { what, target: String::new(), anchor, measured, verdict: Verdict::Told }
+        Self { what, target: String::new(), anchor, measured, verdict: Verdict::NoTarget }
     }
 }
 
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_spread_shows_samples_that_were_seen() {
+    fn percentiles_are_actual_samples() {
         let spread = Spread::of((1..=200).rev().map(Duration::from_millis).collect());
         let seen = [spread.p50, spread.p90, spread.p99, spread.max].map(|time| time.as_millis());
         assert_eq!((seen, spread.samples), ([100, 180, 198, 200], 200));

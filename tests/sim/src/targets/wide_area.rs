@@ -3,7 +3,7 @@
 use rand::RngExt;
 
 use super::tally::{Finding, Tally, short};
-use super::world::{Sightings, attach, chance, copies, every, millis, seconds};
+use super::world::{Observations, attach, scenario_rng, copies, every, millis, seconds};
 use crate::cluster::{Cluster, WideArea};
 
 /// Average round trips between ten regions of a public cloud, in milliseconds: Virginia,
@@ -32,19 +32,19 @@ pub(super) fn brief(seed: u64) -> Tally {
 }
 
 fn spread_out(seed: u64, nodes: usize) -> Tally {
-    let mut rng = chance(seed);
-    let (mut tally, mut sightings) = (Tally::default(), Sightings::default());
+    let mut rng = scenario_rng(seed);
+    let (mut tally, mut observations) = (Tally::default(), Observations::default());
     let mut cluster = form(seed, nodes);
     let before = copies(&cluster, 0..nodes);
     for number in 0..WRITES {
         let host = rng.random_range(0..nodes);
-        sightings.write(&mut cluster, host, &format!("key-{number}"));
+        observations.write(&mut cluster, host, &format!("key-{number}"));
         cluster.run(millis(1_500));
-        sightings.look(&mut cluster, 0..nodes);
+        observations.look(&mut cluster, 0..nodes);
     }
     cluster.run(seconds(20));
-    sightings.look(&mut cluster, 0..nodes);
-    sightings.note(&mut tally, "wide", nodes);
+    observations.look(&mut cluster, 0..nodes);
+    observations.note(&mut tally, "wide", nodes);
     tally.count("wide copies", copies(&cluster, 0..nodes) - before);
     tally.count("wide receivers", (WRITES * (nodes - 1)) as u64);
     tally.count("nodes", nodes as u64);

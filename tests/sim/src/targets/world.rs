@@ -1,4 +1,4 @@
-//! What the scenarios share: clusters of a kind, writes, and who saw them when.
+//! Helpers for the scenarios: cluster setup, writes, and observation of their propagation.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,7 +16,7 @@ use crate::cluster::Cluster;
 pub(super) const NET: NetworkId = NetworkId::from_bytes([1; 16]);
 /// Its table.
 pub(super) const TABLE: &str = "peers";
-/// The cluster that NetworkDB's figures are of.
+/// The cluster size of NetworkDB's reference figures.
 pub(super) const NODES: usize = 25;
 /// 1 Gbit/s.
 const RATE: u64 = 125_000_000;
@@ -31,13 +31,13 @@ pub(super) fn millis(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// A scenario's own chance, apart from its cluster's.
-pub(super) fn chance(seed: u64) -> ChaCha8Rng {
+/// A scenario's random number generator, independent of its cluster's.
+pub(super) fn scenario_rng(seed: u64) -> ChaCha8Rng {
     ChaCha8Rng::seed_from_u64(seed ^ 0x7461_7267_6574_7321)
 }
 
-/// A local network: 0.2 to 0.3 ms one way, 1 Gbit/s out of each host. All hosts are attached to
-/// [`NET`], know it of each other, and have come to rest.
+/// Creates an idle LAN cluster: 0.2 to 0.3 ms one way, and 1 Gbit/s per uplink. All hosts are
+/// attached to [`NET`], and know each other's attachments.
 pub(super) fn local(seed: u64, hosts: usize) -> Cluster {
     let mut cluster = Cluster::new(seed);
     cluster.network.rate = Some(RATE);
@@ -47,7 +47,7 @@ pub(super) fn local(seed: u64, hosts: usize) -> Cluster {
     cluster
 }
 
-/// Attaches hosts to [`NET`] and waits until all know of each other there.
+/// Attaches hosts to [`NET`], and waits until all know each other's attachments.
 pub(super) fn attach(cluster: &mut Cluster, hosts: Range<usize>) {
     for host in hosts.clone() {
         cluster.act(host, |db, now| db.attach(NET, now)).expect("a host attaches");
@@ -63,46 +63,46 @@ pub(super) fn write(cluster: &mut Cluster, host: usize, key: &str) {
     cluster.act(host, |db, now| db.create_entry(NET, TABLE, key, value, now)).expect("a new key");
 }
 
-/// Runs until a condition holds, looked at once in a while; returns how long it took.
+/// Runs until a condition holds, checking it every `pause`. Returns the time taken.
 pub(super) fn every(
     cluster: &mut Cluster,
     pause: Duration,
-    patience: Duration,
+    timeout: Duration,
     what: &str,
     holds: impl Fn(&Cluster) -> bool,
 ) -> Duration {
     let begin = cluster.elapsed();
     while !holds(cluster) {
         let took = cluster.elapsed() - begin;
-        assert!(took < patience, "not within {patience:?}: {what}");
+        assert!(took < timeout, "not within {timeout:?}: {what}");
         cluster.run(pause);
     }
     cluster.elapsed() - begin
 }
 
-/// Tells whether all running hosts hold all running hosts alive.
+/// Returns whether all running hosts consider each other alive.
 pub(super) fn all_alive(cluster: &Cluster) -> bool {
     let running = cluster.running().count();
     cluster.running().all(|host| cluster.alive(host).len() == running)
 }
 
-/// Who saw entries appear, and when the last one did.
+/// Tracks how many hosts have received each entry, and when the last one did.
 #[derive(Debug, Default)]
-pub(super) struct Sightings {
+pub(super) struct Observations {
     written: BTreeMap<String, Duration>,
     seen: BTreeMap<String, (usize, Duration)>,
-    /// Members declared failed: by whom, who, when.
+    /// Failure detections, as (observer, subject, time).
     pub(super) failures: Vec<(usize, usize, Duration)>,
 }
 
-impl Sightings {
-    /// Writes an entry whose way is followed.
+impl Observations {
+    /// Writes an entry, and tracks its propagation.
     pub(super) fn write(&mut self, cluster: &mut Cluster, host: usize, key: &str) {
         write(cluster, host, key);
         self.written.insert(key.to_owned(), cluster.elapsed());
     }
 
-    /// Takes what hosts have put out so far.
+    /// Processes and consumes the hosts' outputs.
     pub(super) fn look(&mut self, cluster: &mut Cluster, hosts: Range<usize>) {
         let index: BTreeMap<_, _> = hosts.clone().map(|host| (cluster.node(host), host)).collect();
         for host in hosts {
@@ -112,7 +112,7 @@ impl Sightings {
         }
     }
 
-    /// Looks at what hosts have put out so far, and leaves it there.
+    /// Processes the hosts' outputs without consuming them.
     pub(super) fn peek(&mut self, cluster: &Cluster, hosts: Range<usize>) {
         let index = BTreeMap::new();
         for host in hosts {
@@ -136,7 +136,7 @@ impl Sightings {
         }
     }
 
-    /// Notes of each entry when the last of so many hosts saw it.
+    /// Records each entry's time to reach all `hosts` hosts.
     pub(super) fn note(&self, tally: &mut Tally, of: &'static str, hosts: usize) {
         for (key, written) in &self.written {
             match self.seen.get(key) {
@@ -147,12 +147,12 @@ impl Sightings {
     }
 }
 
-/// Copies of records that hosts got so far, whoever sent them.
+/// The total number of record copies that the hosts have received.
 pub(super) fn copies(cluster: &Cluster, hosts: Range<usize>) -> u64 {
     hosts.map(|host| cluster.db(host).sync_counters().records_in).sum()
 }
 
-/// A time between two, to the microsecond.
+/// A random duration between two bounds, with microsecond resolution.
 pub(super) fn between(rng: &mut ChaCha8Rng, least: Duration, most: Duration) -> Duration {
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     Duration::from_micros(rng.random_range(micros(least)..=micros(most)))

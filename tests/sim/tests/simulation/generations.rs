@@ -1,4 +1,4 @@
-//! Clusters whose machines come and go for years: what stays of a member that left is its id.
+//! Long-lived clusters with many departed members, of which only the ids are kept.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ fn has_seen(cluster: &Cluster, host: usize, output: &Output) -> bool {
     cluster.outputs(host).iter().any(|(_, seen)| seen == output)
 }
 
-/// A host joins, is known to the others, and leaves for good.
+/// Adds a host that joins, becomes known to its peers, and leaves.
 fn pass_through(cluster: &mut Cluster, stay: usize) -> NodeId {
     let host = cluster.add();
     let node = cluster.node(host);
@@ -38,7 +38,7 @@ fn lines_on_disk(cluster: &Cluster, host: usize, space: Space) -> usize {
 }
 
 #[test]
-fn only_those_who_are_there_count_and_of_the_long_gone_the_id_is_left() {
+fn departed_members_keep_only_their_id_and_do_not_count_towards_the_limit() {
     let mut cluster = Cluster::new(31);
     cluster.limits.members = 5;
     cluster.limits.sync.owners = 5;
@@ -52,9 +52,9 @@ fn only_those_who_are_there_count_and_of_the_long_gone_the_id_is_left() {
     cluster.restart(1);
     cluster.run(seconds(5));
     assert_eq!(cluster.db(1).gone().count(), 40);
-    assert!(cluster.db(1).member(gone[0]).is_none(), "its line is let go of");
+    assert!(cluster.db(1).member(gone[0]).is_none(), "its member record is dropped");
 
-    // Its disk is lost, but not its id: it stays out.
+    // A node that left is refused even if it returns with its id and an empty disk.
     let back = cluster.add();
     cluster.crash(back);
     cluster.host_mut(back).disk = Default::default();
@@ -65,7 +65,7 @@ fn only_those_who_are_there_count_and_of_the_long_gone_the_id_is_left() {
     cluster.until(seconds(5), "it is refused", |c| has_seen(c, back, &refused));
     cluster.crash(back);
 
-    // The bound is met by those who are there.
+    // Only current members count towards the limit.
     for _ in 0..2 {
         let host = cluster.add();
         cluster.join(host, &[0]);
@@ -79,7 +79,7 @@ fn only_those_who_are_there_count_and_of_the_long_gone_the_id_is_left() {
 }
 
 #[test]
-fn a_hundred_thousand_who_left_cost_a_joiner_little() {
+fn join_is_fast_with_100_000_departed_members() {
     let mut cluster = Cluster::new(32);
     let founder = cluster.add();
     cluster.crash(founder);

@@ -1,4 +1,4 @@
-//! Bytes from strangers and from broken peers: nothing panics, nothing changes but counters.
+//! Input from unauthenticated senders and broken peers causes no panic, and changes only counters.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,22 +7,22 @@ use proptest::prelude::*;
 use weft_networkdb::{Output, StreamId, StreamInput};
 use weft_sim::cluster::Cluster;
 
-/// A cluster of two, and real datagrams from the second to the first that were delivered.
+/// Returns a two-host cluster, and the datagrams that host 1 has delivered to host 0.
 fn tapped() -> (Cluster, Vec<Vec<u8>>) {
     let mut cluster = Cluster::formed(1, 2);
     cluster.host_mut(1).trace = Some(Vec::new());
     cluster.run(Duration::from_secs(10));
     let trace = cluster.host_mut(1).trace.take().unwrap_or_default();
-    // What is on its way arrives.
+    // Deliver the datagrams in flight.
     cluster.run(Duration::from_millis(5));
     (cluster, trace.into_iter().map(|(_, bytes)| bytes).collect())
 }
 
-fn stranger() -> SocketAddr {
+fn unknown_sender() -> SocketAddr {
     SocketAddr::from(([192, 0, 2, 1], 666))
 }
 
-/// What a host refused so far, by cause.
+/// Host 0's counters of rejected datagrams, by cause.
 fn refused(cluster: &Cluster) -> [u64; 7] {
     let n = cluster.db(0).counters();
     [
@@ -38,7 +38,7 @@ fn refused(cluster: &Cluster) -> [u64; 7] {
 
 fn changes_nothing(cluster: &mut Cluster, bytes: &[u8]) {
     let (before, counted) = (cluster.state(0), refused(cluster));
-    cluster.act(0, |db, now| db.handle_datagram(stranger(), bytes, now));
+    cluster.act(0, |db, now| db.handle_datagram(unknown_sender(), bytes, now));
     assert_eq!(cluster.state(0), before);
     assert_eq!(refused(cluster).iter().sum::<u64>(), counted.iter().sum::<u64>() + 1);
 }
@@ -126,7 +126,7 @@ fn frames_without_a_hello_end_their_stream_and_change_nothing() {
     let mut serial = 1_000_000;
     let shared = std::cell::RefCell::new((&mut cluster, &mut serial));
     let frames = prop::collection::vec(any::<u8>(), 0..300).prop_map(|mut bytes| {
-        // Half of them get past the version.
+        // Give half of the frames a valid version byte.
         if let Some(first) = bytes.first_mut().filter(|first| **first & 1 == 1) {
             *first = 1;
         }
@@ -138,12 +138,12 @@ fn frames_without_a_hello_end_their_stream_and_change_nothing() {
             *shared.1 += 1;
             let stream = StreamId::accepted(*shared.1);
             let ended = shared.0.act(0, |db, now| {
-                db.handle_stream(StreamInput::Accepted { stream, from: stranger() }, now);
+                db.handle_stream(StreamInput::Accepted { stream, from: unknown_sender() }, now);
                 db.handle_stream(StreamInput::Frame { stream, bytes }, now);
                 let mut outputs = std::iter::from_fn(|| db.poll_output());
                 outputs.any(|output| output == Output::CloseStream { stream })
             });
-            assert!(ended, "its stream goes on");
+            assert!(ended, "the stream is still open");
             assert_eq!(shared.0.state(0), before);
             Ok(())
         })

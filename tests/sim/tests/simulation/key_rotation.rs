@@ -1,4 +1,4 @@
-//! Claims about the cluster's key: rotated, retired and stolen, in virtual time.
+//! Tests of rotated, retired and stolen cluster keys, in virtual time.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,8 +12,8 @@ use weft_sim::cluster::{Cluster, Commit, Crash};
 
 const NET: NetworkId = NetworkId::from_bytes([1; 16]);
 const TABLE: &str = "peers";
-/// What the simulator's clusters are founded with.
-const FOUNDERS: Key = Key::from_bytes([7; 32]);
+/// The initial key of simulated clusters.
+const INITIAL_KEY: Key = Key::from_bytes([7; 32]);
 const BOTH: [Commit; 2] = [Commit::Kept, Commit::Lost];
 
 fn seconds(n: u64) -> Duration {
@@ -57,7 +57,7 @@ fn decided(cluster: &mut Cluster, host: usize, claim: ClaimId) -> Outcome {
     outcome(cluster, host, claim).expect("it was waited for")
 }
 
-/// Rotates, and waits until all that run seal with the new key.
+/// Rotates the key, and waits until all running hosts encrypt with the new key.
 fn rotated(cluster: &mut Cluster, host: usize, n: u8, reach: Reach) {
     let claim = rotate(cluster, host, n, reach);
     assert_eq!(decided(cluster, host, claim), Outcome::Rotated(key(n).fingerprint()));
@@ -75,7 +75,7 @@ fn everywhere(cluster: &Cluster, name: &str) -> bool {
     cluster.running().all(|host| cluster.db(host).entry(NET, TABLE, name).is_some())
 }
 
-/// All that run have one ring, nothing is pending, and everybody has said so.
+/// Returns whether all running hosts have the same key ring, with every key confirmed by all.
 fn agree(cluster: &Cluster) -> bool {
     let first = cluster.running().next().expect("one runs");
     let ring = cluster.db(first).keys();
@@ -91,7 +91,7 @@ fn all_alive(cluster: &Cluster, n: usize) -> bool {
     cluster.running().all(|host| cluster.alive(host).len() == n)
 }
 
-fn heard(cluster: &Cluster, host: usize, wanted: &Output) -> bool {
+fn has_output(cluster: &Cluster, host: usize, wanted: &Output) -> bool {
     cluster.outputs(host).iter().any(|(_, output)| output == wanted)
 }
 
@@ -109,7 +109,7 @@ fn a_hundred_rotations_over_a_live_cluster_lose_nothing() {
     let mut written = 0;
     for n in 0..100_u8 {
         let host = usize::from(n) % 5;
-        // A node that has not heard of the last rotation would be told that another was quicker.
+        // A node that has missed the last rotation would lose to it as a concurrent rotation.
         cluster.until(seconds(5), "it knows the last one", |c| {
             c.db(host).keys()[0].rotation == u64::from(n)
         });
@@ -142,7 +142,7 @@ fn a_crash_at_any_durable_step_leaves_one_ring_and_the_next_rotation_goes_throug
     for (who, after) in [0, 1].into_iter().flat_map(|who| (0..6).map(move |after| (who, after))) {
         for commit in BOTH {
             let mut cluster = attached(u64::from(after), 3);
-            // Something to begin with, so that there are keys of all roles.
+            // Rotate once first, so that there are keys in all roles.
             rotated(&mut cluster, 2, 20, Reach::Everyone);
             cluster.run(seconds(3));
             cluster.host_mut(who).crash = Some(Crash { after, commit });
@@ -165,7 +165,7 @@ fn a_crash_at_any_durable_step_leaves_one_ring_and_the_next_rotation_goes_throug
 }
 
 #[test]
-fn a_member_that_is_down_is_waited_for_and_brought_up_when_forced() {
+fn down_member_blocks_a_rotation_and_catches_up_after_a_forced_one() {
     let mut cluster = attached(3, 4);
     let away = cluster.node(3);
     cluster.crash(3);
@@ -177,13 +177,13 @@ fn a_member_that_is_down_is_waited_for_and_brought_up_when_forced() {
     for host in 0..3 {
         let ring: Vec<Key> =
             cluster.db(host).key_ring().iter().map(|(_, key)| key.clone()).collect();
-        assert_eq!(ring, [FOUNDERS], "withdrawn everywhere");
+        assert_eq!(ring, [INITIAL_KEY], "withdrawn everywhere");
     }
     rotated(&mut cluster, 0, 21, Reach::Present);
     create(&mut cluster, 1, "while-away");
     cluster.run(seconds(2));
     assert_eq!(cluster.db(1).keys()[0].missing, [away]);
-    let old = FOUNDERS.fingerprint();
+    let old = INITIAL_KEY.fingerprint();
     let cut_off = Err(RetireError::Unconfirmed(vec![away]));
     let retired = cluster.act(1, |db, now| db.retire_key(old, Reach::Everyone, now));
     assert_eq!(retired, cut_off);
@@ -196,7 +196,7 @@ fn a_member_that_is_down_is_waited_for_and_brought_up_when_forced() {
 }
 
 #[test]
-fn a_member_whose_last_key_is_gone_is_told_and_rejoins_by_token() {
+fn member_with_only_obsolete_keys_detects_it_and_rejoins_by_token() {
     let mut cluster = attached(4, 3);
     let away = cluster.node(2);
     cluster.crash(2);
@@ -207,27 +207,27 @@ fn a_member_whose_last_key_is_gone_is_told_and_rejoins_by_token() {
     cluster.start(2);
     cluster.run(seconds(30));
     assert_eq!(cluster.alive(2), [away], "nobody answers it");
-    let told =
+    let is_outdated =
         |output: &(Duration, Output)| matches!(output.1, Output::Outdated(Outdated::This(_)));
-    assert_eq!(cluster.outputs(2).iter().filter(|output| told(output)).count(), 1);
-    assert!(heard(&cluster, 0, &Output::Outdated(Outdated::Other(away))));
-    // With a token that carries a key that is gone, too, nothing happens.
+    assert_eq!(cluster.outputs(2).iter().filter(|output| is_outdated(output)).count(), 1);
+    assert!(has_output(&cluster, 0, &Output::Outdated(Outdated::Other(away))));
+    // A token with an obsolete key is refused too.
     cluster.act(2, |db, now| db.readmit(key(99), now));
     cluster.join(2, &[0]);
     let refused = Output::JoinFailed { reason: JoinRefusal::WrongKey };
-    cluster.until(seconds(5), "it is told", |c| heard(c, 2, &refused));
+    cluster.until(seconds(5), "the join is refused", |c| has_output(c, 2, &refused));
     cluster.act(2, |db, now| db.end_join(now));
     assert_eq!(cluster.db(2).key_ring().to_call_with().count(), 1);
     cluster.act(2, |db, now| db.readmit(key(21), now));
     cluster.join(2, &[0]);
     cluster.until(seconds(30), "it is back", |c| all_alive(c, 3) && agree(c));
-    assert!(heard(&cluster, 2, &Output::Joined));
+    assert!(has_output(&cluster, 2, &Output::Joined));
     create(&mut cluster, 2, "back");
     cluster.until(seconds(20), "its entries spread", |c| everywhere(c, "back"));
 }
 
 #[test]
-fn of_two_rotations_at_once_one_wins_and_the_other_is_told() {
+fn one_of_two_concurrent_rotations_is_refused() {
     for seed in 0..20 {
         let mut cluster = attached(seed, 4);
         cluster.network.loss = 0.1;
@@ -245,7 +245,7 @@ fn of_two_rotations_at_once_one_wins_and_the_other_is_told() {
 }
 
 #[test]
-fn nodes_join_while_the_key_is_rotated_and_by_the_tokens_in_force_alone() {
+fn nodes_join_during_rotations_but_only_with_valid_tokens() {
     let mut cluster = attached(6, 3);
     for n in 20..24 {
         cluster.run(seconds(3));
@@ -265,20 +265,20 @@ fn nodes_join_while_the_key_is_rotated_and_by_the_tokens_in_force_alone() {
     cluster.join(accepted, &[0]);
     let members = accepted + 1;
     cluster.until(seconds(30), "it is a member", |c| all_alive(c, members) && agree(c));
-    let stranger = cluster.add_with_token(key(21));
-    cluster.join(stranger, &[0]);
+    let outsider = cluster.add_with_token(key(21));
+    cluster.join(outsider, &[0]);
     let refused = Output::JoinFailed { reason: JoinRefusal::WrongKey };
-    cluster.until(seconds(5), "it is told", |c| heard(c, stranger, &refused));
+    cluster.until(seconds(5), "the join is refused", |c| has_output(c, outsider, &refused));
     assert_eq!(cluster.db(0).members().count(), members);
 }
 
-/// Somebody who has all that host 1 had before the key was rotated, its present boot among it.
-struct Thief {
+/// An attacker with a copy of host 1's state from before the rotation, including its current boot.
+struct Attacker {
     db: NetworkDb,
     start: Instant,
 }
 
-impl Thief {
+impl Attacker {
     fn of(cluster: &mut Cluster) -> Self {
         cluster.host_mut(1).trace = Some(Vec::new());
         cluster.run(seconds(2));
@@ -292,7 +292,7 @@ impl Thief {
             boot: member.boot,
             name: member.name,
             advertise: member.addr,
-            keys: KeyRing::new(1, FOUNDERS),
+            keys: KeyRing::new(1, INITIAL_KEY),
             seed: [3; 32],
             joins: BTreeMap::new(),
             limits: Limits::default(),
@@ -303,7 +303,7 @@ impl Thief {
         Self { db, start: cluster.now() }
     }
 
-    /// A datagram that nobody has seen: its counter is above all that host 1 sent.
+    /// Forges a datagram that is not a replay: its counter is above any that host 1 has sent.
     fn datagram(&mut self, to: &Cluster) -> Vec<u8> {
         let victim = to.node(0);
         let mut last = None;
@@ -322,20 +322,20 @@ impl Thief {
 }
 
 #[test]
-fn a_captured_key_is_worth_nothing_once_it_is_removed() {
+fn stolen_key_is_useless_once_retired() {
     let mut cluster = attached(7, 3);
-    let mut thief = Thief::of(&mut cluster);
+    let mut attacker = Attacker::of(&mut cluster);
     let from = cluster.host(1).addr();
     let taken = |cluster: &Cluster| {
         let stolen = |output: &Output| matches!(output, Output::App { channel: 9, .. });
         cluster.outputs(0).iter().filter(|(_, output)| stolen(output)).count()
     };
-    let bytes = thief.datagram(&cluster);
+    let bytes = attacker.datagram(&cluster);
     cluster.act(0, |db, now| db.handle_datagram(from, &bytes, now));
     assert_eq!(taken(&cluster), 1, "the key is worth something before");
     rotated(&mut cluster, 2, 20, Reach::Everyone);
-    cluster.until(seconds(10), "all have said so", agree);
-    let old = FOUNDERS.fingerprint();
+    cluster.until(seconds(10), "all have confirmed the key", agree);
+    let old = INITIAL_KEY.fingerprint();
     let primary = key(20).fingerprint();
     let keep = cluster.act(0, |db, now| db.retire_key(primary, Reach::Everyone, now));
     assert_eq!(keep, Err(RetireError::Primary(primary)));
@@ -346,39 +346,39 @@ fn a_captured_key_is_worth_nothing_once_it_is_removed() {
     cluster.until(seconds(5), "it is retired everywhere", |c| {
         c.running().all(|host| c.db(host).key_ring().iter().count() == 1)
     });
-    let bytes = thief.datagram(&cluster);
+    let bytes = attacker.datagram(&cluster);
     let (before, counted) = (cluster.state(0), cluster.db(0).counters().bad_auth);
     cluster.act(0, |db, now| db.handle_datagram(from, &bytes, now));
     assert_eq!(cluster.state(0), before);
     assert_eq!(cluster.db(0).counters().bad_auth, counted + 1);
     assert_eq!(taken(&cluster), 1);
-    let stranger = cluster.add();
-    cluster.join(stranger, &[0, 1, 2]);
+    let outsider = cluster.add();
+    cluster.join(outsider, &[0, 1, 2]);
     cluster.run(seconds(20));
-    assert!(heard(&cluster, stranger, &Output::JoinFailed { reason: JoinRefusal::WrongKey }));
+    assert!(has_output(&cluster, outsider, &Output::JoinFailed { reason: JoinRefusal::WrongKey }));
     assert!(cluster.refused > 0);
     for host in 0..3 {
-        assert_eq!(cluster.db(host).members().count(), 3, "nobody heard of it");
+        assert_eq!(cluster.db(host).members().count(), 3, "no member knows the refused node");
     }
-    assert_eq!(cluster.db(stranger).members().count(), 1, "nor it of anybody");
+    assert_eq!(cluster.db(outsider).members().count(), 1, "the refused node knows no member");
 }
 
 #[test]
-fn no_stream_made_with_a_retired_key_stands() {
+fn retiring_a_key_closes_its_streams() {
     let mut cluster = attached(8, 2);
     let to = cluster.node(1);
     cluster.act(0, |db, now| db.send(to, 9, vec![0; 5000], now));
     cluster.run(seconds(1));
     rotated(&mut cluster, 0, 20, Reach::Everyone);
-    cluster.until(seconds(10), "all have said so", agree);
-    assert!(cluster.streams_made_with(0, &FOUNDERS) > 0, "they are read on");
-    let old = FOUNDERS.fingerprint();
+    cluster.until(seconds(10), "all have confirmed the key", agree);
+    assert!(cluster.streams_made_with(0, &INITIAL_KEY) > 0, "streams with the old key stay open");
+    let old = INITIAL_KEY.fingerprint();
     cluster
         .act(0, |db, now| db.retire_key(old, Reach::Everyone, now))
         .expect("all have the new one");
     cluster.run(millis(10));
-    // What stands now was made with the new key.
-    assert_eq!(cluster.streams_made_with(0, &FOUNDERS), 0);
+    // Any remaining stream uses the new key.
+    assert_eq!(cluster.streams_made_with(0, &INITIAL_KEY), 0);
     let sent = cluster.outputs(1).len();
     cluster.act(0, |db, now| db.send(to, 9, vec![1; 5000], now));
     cluster.run(seconds(1));
@@ -387,7 +387,7 @@ fn no_stream_made_with_a_retired_key_stands() {
 }
 
 #[test]
-fn halves_that_rotate_apart_find_back_with_one_ring() {
+fn rotations_on_both_sides_of_a_partition_merge_into_one_ring() {
     let mut cluster = attached(9, 4);
     cluster.network.split(&[0, 1], &[2, 3]);
     cluster.run(seconds(30));
@@ -406,14 +406,14 @@ fn halves_that_rotate_apart_find_back_with_one_ring() {
 }
 
 #[test]
-fn a_disk_from_before_a_rotation_is_known_as_one_or_reaches_nobody() {
+fn disk_from_before_a_rotation_is_detected_or_locked_out() {
     let mut cluster = attached(10, 3);
     let disk = cluster.host(2).disk.clone();
     let count = cluster.host(2).boots;
     cluster.restart(2);
     cluster.run(seconds(10));
     rotated(&mut cluster, 0, 20, Reach::Everyone);
-    cluster.until(seconds(10), "all have said so", agree);
+    cluster.until(seconds(10), "all have confirmed the key", agree);
     let restore = |cluster: &mut Cluster| {
         cluster.crash(2);
         cluster.host_mut(2).disk = disk.clone();
@@ -421,12 +421,12 @@ fn a_disk_from_before_a_rotation_is_known_as_one_or_reaches_nobody() {
         cluster.start(2);
         cluster.run(seconds(20));
     };
-    // Its key is still accepted: it hears what it hears without a rotation.
+    // The old key is still accepted, so the rollback is detected as usual.
     restore(&mut cluster);
     let rolled_back =
         |output: &Output| matches!(output, Output::RolledBack { reason: RolledBackBy::Boot(_) });
     assert!(cluster.outputs(2).iter().any(|(_, output)| rolled_back(output)));
-    let old = FOUNDERS.fingerprint();
+    let old = INITIAL_KEY.fingerprint();
     let retired = cluster.act(0, |db, now| db.retire_key(old, Reach::Present, now));
     assert_eq!(retired, Ok(()));
     cluster.run(seconds(5));

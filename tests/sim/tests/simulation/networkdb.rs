@@ -1,4 +1,4 @@
-//! Claims about a whole cluster of databases, in virtual time.
+//! Membership tests on a cluster of databases, in virtual time.
 
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ fn a_joiner_is_not_ready_before_it_has_joined() {
 }
 
 #[test]
-fn a_join_without_an_answer_says_so_and_succeeds_later() {
+fn unanswered_join_reports_failure_and_succeeds_later() {
     let mut cluster = Cluster::new(3);
     cluster.add();
     let joiner = cluster.add();
@@ -80,10 +80,10 @@ fn a_join_without_an_answer_says_so_and_succeeds_later() {
 
 #[test]
 fn a_killed_member_is_found_failed_by_all() {
-    for (n, patience) in [(2, 12), (3, 12), (10, 12), (25, 12)] {
+    for (n, timeout) in [(2, 12), (3, 12), (10, 12), (25, 12)] {
         let mut cluster = Cluster::formed(4, n);
         cluster.crash(n - 1);
-        let took = cluster.until(seconds(patience), "all see the failure", |c| {
+        let took = cluster.until(seconds(timeout), "all see the failure", |c| {
             c.running().all(|host| state(c, host, n - 1) == MemberState::Failed)
         });
         assert!(took > seconds(2), "{n} hosts: too hasty, {took:?}");
@@ -116,7 +116,7 @@ fn a_cluster_forms_under_loss_duplicates_and_reordering() {
 }
 
 #[test]
-fn two_halves_find_back_after_a_split() {
+fn both_sides_merge_after_a_partition() {
     let mut cluster = Cluster::formed(7, 6);
     cluster.network.split(&[0, 1, 2], &[3, 4, 5]);
     cluster.until(seconds(30), "each half holds the other failed", |c| {
@@ -139,9 +139,9 @@ fn a_one_way_cut_ends_without_an_operator() {
     cluster.until(seconds(15), "all hold all alive", everyone_alive);
 }
 
-/// It comes under a new renewal then, and must not stop asking after the others for that.
+/// The node refutes its failure with a new renewal, and must keep contacting its peers.
 #[test]
-fn who_hears_of_its_own_death_is_back_by_itself() {
+fn node_declared_failed_recovers_automatically() {
     for seed in 0..20 {
         let mut cluster = Cluster::formed(seed, 2);
         cluster.network.cut(1, 0);
@@ -150,7 +150,7 @@ fn who_hears_of_its_own_death_is_back_by_itself() {
         cluster.contact = None;
         cluster.network.heal();
         cluster.until(seconds(15), "all hold all alive", everyone_alive);
-        // Without one they met by a stream, and all at once.
+        // If no contact was recorded, the nodes met over a stream and converged immediately.
         let took = cluster.contact.map_or(Duration::ZERO, |contact| cluster.now() - contact);
         assert!(took < seconds(2), "seed {seed}: {took:?} from the first contact");
     }
@@ -188,14 +188,14 @@ fn all_members_restarted_at_once_find_each_other() {
 }
 
 #[test]
-fn a_suspicion_ends_although_whoever_had_it_left() {
+fn suspicion_ends_after_the_suspecting_node_leaves() {
     for seed in 0..12 {
         let mut cluster = Cluster::formed(seed, 3);
         cluster.network.split(&[2], &[0, 1]);
         cluster.until(seconds(10), "somebody suspects it", |c| {
             (0..2).any(|host| state(c, host, 2) == MemberState::Suspect)
         });
-        // Long enough for the other to hear of it, and not for the suspicion to end.
+        // Long enough for the suspicion to reach the other node, but not to expire.
         cluster.run(Duration::from_millis(1500));
         cluster.act(1, |db, now| db.leave(now));
         cluster.run(Duration::from_millis(500));
@@ -208,14 +208,14 @@ fn a_suspicion_ends_although_whoever_had_it_left() {
 }
 
 #[test]
-fn a_suspicion_ends_although_its_holder_hears_of_its_own_death_meanwhile() {
+fn suspicion_ends_although_the_suspecting_node_was_declared_failed() {
     for seed in 0..12 {
         let mut cluster = Cluster::formed(seed, 2);
         cluster.add();
         cluster.network.split(&[0], &[1, 2]);
         cluster
             .until(seconds(60), "it is taken for dead", |c| state(c, 0, 1) == MemberState::Failed);
-        // A newcomer that the other does not know, and that is gone at once.
+        // Add a node that host 0 does not know, and crash it immediately.
         cluster.join(2, &[1]);
         cluster.run(Duration::from_millis(200));
         cluster.crash(2);
@@ -229,7 +229,7 @@ fn a_suspicion_ends_although_its_holder_hears_of_its_own_death_meanwhile() {
 }
 
 #[test]
-fn a_joiner_is_known_to_all_before_it_speaks_to_them() {
+fn joiner_is_known_to_all_before_it_contacts_them() {
     for seed in 0..5 {
         let mut cluster = Cluster::formed(seed, 24);
         let joiner = cluster.add();
@@ -238,7 +238,7 @@ fn a_joiner_is_known_to_all_before_it_speaks_to_them() {
             everyone_alive(c) && c.running().all(|host| c.db(host).is_ready())
         });
         cluster.run(seconds(5));
-        // Whoever did not know it would have said hello, with its member list.
+        // Each peer that did not know the joiner would have sent a hello with its member list.
         let frames = cluster.db(joiner).counters().frames_in;
         assert!(frames <= 6, "{frames} frames (seed {seed})");
     }
@@ -271,7 +271,7 @@ fn a_member_that_left_stays_out() {
 }
 
 #[test]
-fn a_node_that_starts_after_its_leave_says_so() {
+fn node_restarted_after_leaving_reports_that_it_left() {
     let mut cluster = Cluster::formed(17, 3);
     cluster.act(2, |db, now| db.leave(now));
     cluster.run(seconds(4));
@@ -286,26 +286,26 @@ fn a_node_that_starts_after_its_leave_says_so() {
 }
 
 #[test]
-fn two_halves_that_forget_each_other_stay_apart_until_one_joins_the_other() {
+fn sides_that_forget_each_other_stay_separate_until_one_rejoins() {
     let mut cluster = Cluster::formed(18, 4);
     cluster.network.split(&[0, 1, 4], &[2, 3]);
     cluster.until(seconds(60), "each half holds the other dead", |c| {
         (0..4).all(|host| state(c, host, (host + 2) % 4) == MemberState::Failed)
             && (0..4).all(|host| state(c, host, 3 - host) == MemberState::Failed)
     });
-    // The other half never hears of it, so it does not forget it.
+    // The other side never learns of the new node, so it does not forget it.
     let newcomer = cluster.add();
     cluster.join(newcomer, &[0]);
     cluster.until(seconds(20), "a new one is in one half", |c| c.db(newcomer).is_ready());
-    for (heir, victims) in [(0, [2, 3]), (2, [0, 1])] {
+    for (successor, victims) in [(0, [2, 3]), (2, [0, 1])] {
         let victims = victims.map(|victim| cluster.node(victim)).to_vec();
-        let claim = cluster.act(heir, |db, now| db.forget(victims, Reach::Present, now));
+        let claim = cluster.act(successor, |db, now| db.forget(victims, Reach::Present, now));
         let is_forgotten = |output: &Output| {
             let Output::Claim { id, outcome, .. } = output else { return false };
             *id == claim && matches!(outcome, Outcome::Forgotten(_))
         };
         cluster.until(seconds(10), "the other half is forgotten", |c| {
-            c.outputs(heir).iter().any(|(_, output)| is_forgotten(output))
+            c.outputs(successor).iter().any(|(_, output)| is_forgotten(output))
         });
     }
     cluster.until(seconds(5), "all know", |c| {
@@ -323,11 +323,11 @@ fn two_halves_that_forget_each_other_stay_apart_until_one_joins_the_other() {
         assert_eq!(cluster.alive(host).len(), if host < 2 { 3 } else { 2 }, "host {host}");
         assert_eq!(state(&cluster, host, (host + 2) % 4), MemberState::Forgotten);
         let rolled_back = |output: &Output| matches!(output, Output::RolledBack { .. });
-        let told: Vec<_> =
+        let rollback: Vec<_> =
             cluster.outputs(host).iter().filter(|(_, output)| rolled_back(output)).collect();
-        assert!(told.is_empty(), "host {host}: {told:?} by {:?}", cluster.db(host).told_by());
+        assert!(rollback.is_empty(), "host {host}: {rollback:?} by {:?}", cluster.db(host).told_by());
     }
-    // What `weft leave --force` and `weft join` do: a new node, without a disk.
+    // Like `weft leave --force` and `weft join`: each host becomes a new node with an empty disk.
     for host in [2, 3] {
         let spare = cluster.add();
         let id = cluster.node(spare);
@@ -344,14 +344,15 @@ fn two_halves_that_forget_each_other_stay_apart_until_one_joins_the_other() {
 }
 
 #[test]
-fn a_forgotten_node_that_knows_no_member_any_more_is_told() {
+fn forgotten_node_is_notified_by_a_member_it_never_knew() {
     for comes_later in [false, true] {
-        forgotten_by_a_stranger(comes_later);
+        forgotten_node_meets_only_a_newer_member(comes_later);
     }
 }
 
-/// All that the forgotten node knew is gone when it is back; one that came later is there.
-fn forgotten_by_a_stranger(comes_later: bool) {
+/// When the forgotten node returns, all members that it knew are gone, and only a newer one
+/// remains.
+fn forgotten_node_meets_only_a_newer_member(comes_later: bool) {
     let mut cluster = Cluster::formed(19, 2);
     cluster.crash(1);
     cluster.until(seconds(60), "it has failed", |c| state(c, 0, 1) == MemberState::Failed);
@@ -375,9 +376,9 @@ fn forgotten_by_a_stranger(comes_later: bool) {
     cluster.crash(0);
 
     cluster.start(1);
-    cluster.until(seconds(60), "it is told", |c| {
-        let told = Output::RolledBack { reason: RolledBackBy::Forgotten };
-        c.outputs(1).iter().any(|(_, output)| *output == told)
+    cluster.until(seconds(60), "it reports the rollback", |c| {
+        let rollback = Output::RolledBack { reason: RolledBackBy::Forgotten };
+        c.outputs(1).iter().any(|(_, output)| *output == rollback)
     });
     let own = cluster.node(new);
     assert_eq!(cluster.db(1).told_by(), cluster.db(new).member(own).map(|member| member.addr));
@@ -409,7 +410,7 @@ fn a_cloned_disk_is_detected() {
         let host = cluster.host_mut(clone);
         host.impersonate(node);
         host.disk = disk;
-        // Restored from an image taken before this boot: it counts the same number again.
+        // The image predates this boot, so the clone repeats the same boot counter.
         host.boots = boots - 1;
     }
     cluster.start(clone);
@@ -438,7 +439,7 @@ fn a_disk_rolled_back_below_its_boot_is_detected() {
 }
 
 #[test]
-fn a_founder_on_a_disk_of_before_it_knew_anybody_is_told_at_the_first_contact() {
+fn founder_rolled_back_to_a_disk_without_peers_detects_it_at_first_contact() {
     for seed in 0..10 {
         let mut cluster = Cluster::formed(seed, 1);
         let old = cluster.host(0).disk.clone();
@@ -455,13 +456,13 @@ fn a_founder_on_a_disk_of_before_it_knew_anybody_is_told_at_the_first_contact() 
         }
         cluster.host_mut(0).disk = old;
         cluster.start(0);
-        let told = Output::RolledBack { reason: RolledBackBy::Record };
-        cluster.until(seconds(10), "it is told", |c| {
-            c.outputs(0).iter().any(|(_, output)| *output == told)
+        let rollback = Output::RolledBack { reason: RolledBackBy::Record };
+        cluster.until(seconds(10), "it reports the rollback", |c| {
+            c.outputs(0).iter().any(|(_, output)| *output == rollback)
         });
         let mut since = cluster.outputs(0)[before..].iter();
         let met = since.any(|(_, output)| matches!(output, Output::Member(_)));
-        assert!(!met, "it took somebody for a new member (seed {seed})");
+        assert!(!met, "it treated a peer as a new member (seed {seed})");
     }
 }
 
@@ -502,7 +503,7 @@ fn the_same_seed_gives_the_same_bytes() {
 #[test]
 fn a_down_of_an_older_boot_is_ignored() {
     let mut cluster = Cluster::formed(16, 4);
-    // The others declare the old boot failed while the new one is on its way back.
+    // The peers declare the old boot failed while the restarted node is reconnecting.
     cluster.network.split(&[3], &[0, 1]);
     cluster.restart(3);
     cluster.run(seconds(20));

@@ -1,14 +1,14 @@
-//! Claims about the simulator itself: what it does shows, and what it looks at it sees.
+//! Tests of the simulator itself: its faults take effect, and its checks catch bugs.
 
 use std::process::Command;
 
 use weft_sim::nodes::schedule::{Faults, Knobs, run};
 use weft_sim::nodes::{Invariant, Mutation, Tally};
 
-/// Seeds in which a mutation must show.
+/// Number of seeds within which a mutation must be caught.
 const SEEDS: u64 = 40;
 
-/// What the counts come to over a few seeds.
+/// Sums the counters over a few seeds.
 fn sum(knobs: &Knobs) -> Tally {
     let mut sum = Tally::default();
     for seed in 0..8 {
@@ -20,7 +20,7 @@ fn sum(knobs: &Knobs) -> Tally {
     sum
 }
 
-/// A calm schedule but for some knobs.
+/// Fault-free settings, except for the given knobs.
 fn with(knobs: &[(&str, &str)]) -> Knobs {
     let mut calm = Knobs { actions: 60, ..Knobs::CALM };
     for (name, value) in knobs {
@@ -29,11 +29,11 @@ fn with(knobs: &[(&str, &str)]) -> Knobs {
     calm
 }
 
-/// Knobs, the counter that they move, and how it is read.
+/// Knob settings, the name of the counter that they increase, and its accessor.
 type Row = (&'static [(&'static str, &'static str)], &'static str, fn(&Tally) -> u64);
 
-const MORTAL: (&str, &str) = ("crashes", "always");
-/// Few things are forgotten in a short life.
+const CRASHES: (&str, &str) = ("crashes", "always");
+/// Short schedules rarely forget a node.
 const LONG: (&str, &str) = ("actions", "150");
 
 #[test]
@@ -46,20 +46,20 @@ fn each_knob_shows_effect_and_none_without_it() {
         (&[("jitter_ms", "40")], "overtaken", |t| t.overtaken),
         (&[("delay_ms", "60")], "delayed", |t| t.delayed),
         (&[("drift_ppm", "20000")], "drift_ms_max", |t| t.drift_ms_max),
-        (&[MORTAL], "crashes", |t| t.crashes),
-        (&[MORTAL], "crashes_between", |t| t.crashes_between),
-        (&[MORTAL], "commits_unwritten", |t| t.commits_unwritten),
-        (&[MORTAL], "commits_torn", |t| t.commits_torn),
-        (&[MORTAL], "commits_untold", |t| t.commits_untold),
-        (&[MORTAL], "commits_half_told", |t| t.commits_half_told),
+        (&[CRASHES], "crashes", |t| t.crashes),
+        (&[CRASHES], "crashes_between", |t| t.crashes_between),
+        (&[CRASHES], "commits_unwritten", |t| t.commits_unwritten),
+        (&[CRASHES], "commits_torn", |t| t.commits_torn),
+        (&[CRASHES], "commits_untold", |t| t.commits_untold),
+        (&[CRASHES], "commits_half_told", |t| t.commits_half_told),
         (&[("splits", "always")], "splits", |t| t.splits),
         (&[("splits", "always")], "cut", |t| t.cut),
         (&[("one_way", "always")], "one_way_cuts", |t| t.one_way_cuts),
         (&[("flaps", "always")], "flaps", |t| t.flaps),
         (&[("stalls", "always")], "stalled", |t| t.stalled),
         (&[("leaves", "always")], "left", |t| t.left),
-        (&[("forgets", "always"), MORTAL, LONG], "forgotten", |t| t.forgotten),
-        (&[("forgets", "always"), ("force", "always"), MORTAL, LONG], "forced", |t| t.forced),
+        (&[("forgets", "always"), CRASHES, LONG], "forgotten", |t| t.forgotten),
+        (&[("forgets", "always"), ("force", "always"), CRASHES, LONG], "forced", |t| t.forced),
         (&[("lost_disks", "always")], "disks_lost", |t| t.disks_lost),
         (&[("old_disks", "always")], "disks_rolled_back", |t| t.disks_rolled_back),
         (&[("cloned_disks", "always"), ("leaves", "always")], "disks_cloned", |t| t.disks_cloned),
@@ -87,10 +87,10 @@ fn each_knob_shows_effect_and_none_without_it() {
     }
 }
 
-/// What the first schedule that fails with a planted bug reports.
+/// The seed and violation of the first schedule that fails with a planted bug.
 fn first_report(mutation: Mutation) -> Option<(u64, Invariant, String)> {
     let knobs = match mutation {
-        // Nothing else goes wrong, so that nothing else can be to blame.
+        // Enable no other faults, so that only the mutation can cause the failure.
         Mutation::UnseenSplit => with(&[("splits", "always"), ("actions", "60")]),
         Mutation::ForgetsBookings => with(&[("odd_engines", "always")]),
         Mutation::LeavesWithoutHandOver => with(&[("leaves", "always")]),
@@ -160,7 +160,7 @@ fn the_same_seed_gives_the_same_bytes_in_two_processes() {
 }
 
 #[test]
-fn a_wrong_call_of_the_simulator_says_how_it_is_called() {
+fn invalid_arguments_print_the_usage() {
     for wrong in [&["--sed"][..], &["--seeds", "4"], &["--seed", "1", "--knob", "lost=1"], &[]] {
         let (code, _, err) = sim(wrong);
         assert_eq!(code, Some(2), "{wrong:?}");
@@ -169,13 +169,13 @@ fn a_wrong_call_of_the_simulator_says_how_it_is_called() {
 }
 
 #[test]
-fn a_failure_tells_its_seed_what_was_done_and_draws_the_last_events() {
+fn failure_prints_seed_history_and_diagram() {
     let (code, out, _) =
         sim(&["--seed", "1", "--calm", "--knob", "hosts=4", "--mutation", "ForgetsEntry"]);
     assert_eq!(code, Some(1));
     assert!(out.starts_with("seed 1: EntriesWhole: "), "{out}");
     assert!(out.contains("replay: cargo run -p weft-sim --bin sim -- --seed 1"), "{out}");
-    assert!(out.contains("what was done before:"), "{out}");
+    assert!(out.contains("preceding actions:"), "{out}");
     let diagram = out.split("the last events:\n").nth(1).expect("a diagram");
     assert!(diagram.lines().count() > 10, "{diagram}");
     assert!(diagram.contains("->|") && diagram.contains("datagram, "), "{diagram}");

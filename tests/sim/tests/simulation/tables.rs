@@ -1,4 +1,4 @@
-//! Claims about entries, facts and networks in a whole cluster, in virtual time.
+//! Tests of entries, facts and networks across a cluster, in virtual time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ fn millis(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// A cluster whose hosts are all attached to `NET`, and know it of each other.
+/// A cluster whose hosts are all attached to `NET`, and know each other's attachments.
 fn attached(seed: u64, n: usize) -> Cluster {
     let mut cluster = Cluster::formed(seed, n);
     attach_all(&mut cluster, n);
@@ -51,7 +51,7 @@ fn nowhere(cluster: &Cluster, key: &str) -> bool {
     !cluster.running().any(|host| has(cluster, host, key))
 }
 
-/// What a host's tables show, all of it.
+/// All entries in a host's table.
 fn contents(cluster: &Cluster, host: usize) -> Vec<(String, Vec<u8>)> {
     let entries = cluster.db(host).walk(NET, TABLE);
     entries.map(|entry| (entry.key.to_string(), entry.value.to_vec())).collect()
@@ -159,7 +159,7 @@ fn a_member_that_left_takes_its_entries_with_it() {
 }
 
 #[test]
-fn both_halves_write_during_a_split_and_agree_after_it() {
+fn writes_on_both_sides_of_a_partition_converge() {
     let mut cluster = attached(7, 6);
     create(&mut cluster, 0, "old");
     cluster.until(seconds(2), "spread", |c| everywhere(c, "old"));
@@ -178,7 +178,7 @@ fn both_halves_write_during_a_split_and_agree_after_it() {
 }
 
 #[test]
-fn a_member_away_through_deletes_does_not_bring_them_back() {
+fn member_that_missed_deletes_does_not_resurrect_entries() {
     let mut cluster = Cluster::new(8);
     cluster.timing.sync.keep_tombstones = seconds(5);
     cluster.form(3);
@@ -201,7 +201,7 @@ fn a_disk_that_lost_records_of_its_own_is_detected() {
     create(&mut cluster, 2, "a");
     cluster.until(seconds(2), "spread", |c| everywhere(c, "a"));
     cluster.crash(2);
-    // The image is older than the write; the boot counter went on.
+    // The image predates the write, but the boot counter is current.
     cluster.host_mut(2).disk = old;
     cluster.start(2);
     cluster.until(seconds(5), "it stops", |c| {
@@ -268,7 +268,7 @@ fn decided(cluster: &mut Cluster, host: usize, claim: ClaimId) -> Outcome {
 }
 
 #[test]
-fn a_network_defined_on_one_member_is_in_force_on_all() {
+fn network_defined_on_one_member_is_active_on_all() {
     let mut cluster = Cluster::formed(11, 5);
     let claim = define(&mut cluster, 2, network(1, "blue", "10.1.0.0/24"));
     assert!(matches!(decided(&mut cluster, 2, claim), Outcome::Defined(_)));
@@ -284,7 +284,7 @@ fn a_network_defined_on_one_member_is_in_force_on_all() {
 }
 
 #[test]
-fn a_network_outlives_its_maker_although_all_that_told_of_it_was_lost() {
+fn network_outlives_its_creator_despite_lost_announcements() {
     for seed in 0..10 {
         let mut cluster = Cluster::formed(seed, 4);
         let claims = [2, 3].map(|host| {
@@ -293,7 +293,7 @@ fn a_network_outlives_its_maker_although_all_that_told_of_it_was_lost() {
             let claim = define(&mut cluster, host, network(byte, &format!("of-{host}"), &pool));
             (host, claim)
         });
-        // The proposals are under way; of the answers to the acceptances nothing arrives.
+        // The proposals are in flight. All replies to the acceptances are lost.
         for (host, _) in claims {
             cluster.network.cut(host, 0);
             cluster.network.cut(host, 1);
@@ -367,7 +367,7 @@ fn a_network_in_use_is_not_deleted_and_a_free_one_is() {
 }
 
 #[test]
-fn halves_that_define_one_name_freeze_the_higher_after_the_merge() {
+fn duplicate_name_from_a_partition_is_frozen_after_the_merge() {
     let mut cluster = Cluster::formed(14, 4);
     cluster.network.split(&[0, 1], &[2, 3]);
     cluster.run(seconds(30));
@@ -387,13 +387,13 @@ fn halves_that_define_one_name_freeze_the_higher_after_the_merge() {
 }
 
 #[test]
-fn each_reason_to_wake_comes_up_and_its_work_is_done() {
+fn every_timeout_reason_occurs_and_is_handled() {
     let mut cluster = Cluster::formed(30, 3);
     // A stream that goes idle.
     let to = cluster.node(1);
     cluster.act(0, |db, now| db.send(to, 9, vec![0; 5000], now));
     cluster.run(seconds(70));
-    // A claim and a leave that nobody answers, and hellos to the lost.
+    // An unanswered claim and leave, and hellos to unreachable members.
     cluster.network.split(&[0], &[1, 2]);
     define(&mut cluster, 0, network(1, "red", "10.1.0.0/24"));
     cluster.run(seconds(2));

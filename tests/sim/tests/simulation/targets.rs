@@ -1,4 +1,4 @@
-//! The targets of the replicated store as assertions, in virtual time, over few seeds. The whole
+//! Asserts the replicated store's performance targets over a few seeds, in virtual time. The full
 //! sweep is `cargo run --release -p weft-sim --bin targets`.
 
 use weft_sim::targets::{Finding, SCENARIOS, Tally, Verdict};
@@ -9,7 +9,7 @@ fn met(name: &str, seeds: std::ops::Range<u64>) {
     let mut tally = Tally::default();
     seeds.for_each(|seed| tally.add((scenario.brief)(seed)));
     let findings = (scenario.judge)(&tally);
-    let judged = findings.iter().filter(|finding| finding.verdict != Verdict::Told).count();
+    let judged = findings.iter().filter(|finding| finding.verdict != Verdict::NoTarget).count();
     assert!(judged > 0, "{name} has a target");
     let missed: Vec<&Finding> =
         findings.iter().filter(|finding| finding.verdict == Verdict::Missed).collect();
@@ -22,7 +22,7 @@ fn a_quiet_write_is_on_25_nodes_in_100_ms() {
 }
 
 #[test]
-fn a_write_among_many_and_a_flapping_node_is_as_quick() {
+fn writes_stay_fast_under_load_with_a_flapping_node() {
     met("churn", 0..1);
 }
 
@@ -37,17 +37,17 @@ fn a_burst_of_thousands_is_on_25_nodes_in_seconds() {
 }
 
 #[test]
-fn a_node_that_was_cut_off_is_whole_2_s_after_contact() {
+fn isolated_node_converges_2_s_after_contact() {
     met("cut", 0..4);
 }
 
 #[test]
-fn a_write_at_30_percent_loss_is_everywhere_in_5_s_and_nobody_is_falsely_dead() {
+fn writes_spread_in_5_s_at_30_percent_loss_without_false_failures() {
     met("loss", 0..4);
 }
 
 #[test]
-fn a_node_that_stalls_kills_50_times_fewer_than_plain_foca() {
+fn stalls_cause_50_times_fewer_false_failures_than_plain_foca() {
     met("stalls", 0..2);
 }
 
@@ -57,7 +57,7 @@ fn a_healed_partition_has_contact_in_10_s_and_agrees_5_s_later() {
 }
 
 #[test]
-fn networks_that_two_halves_made_end_alike_on_all_nodes() {
+fn network_conflicts_resolve_identically_on_all_nodes() {
     met("halves", 0..4);
 }
 
@@ -67,7 +67,7 @@ fn a_write_crosses_the_world_in_350_ms_with_few_copies() {
 }
 
 #[test]
-fn scenarios_have_names_of_their_own() {
+fn scenario_names_are_unique() {
     let names: std::collections::BTreeSet<_> = SCENARIOS.iter().map(|one| one.name).collect();
     assert_eq!(names.len(), SCENARIOS.len());
 }

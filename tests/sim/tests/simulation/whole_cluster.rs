@@ -1,4 +1,4 @@
-//! Claims about a whole cluster of whole nodes: tables, addresses and kernels together.
+//! Tests of a cluster of complete nodes: tables, addresses and kernels together.
 
 use std::time::Duration;
 
@@ -8,14 +8,14 @@ use weft_sim::nodes::schedule::Knobs;
 use weft_sim::nodes::sweep::sweep;
 use weft_sim::nodes::{Crash, Nodes};
 
-/// Seeds that every run of the tests goes through.
+/// Number of random schedules in every test run.
 const SEEDS: u64 = 1200;
 
 fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)
 }
 
-/// A quiet cluster with one network that all know.
+/// A converged cluster with one network.
 fn with_network(seed: u64, hosts: usize) -> (Nodes, NetworkId) {
     let mut nodes = Nodes::formed(seed, hosts);
     nodes.create(0, "red", None);
@@ -24,7 +24,7 @@ fn with_network(seed: u64, hosts: usize) -> (Nodes, NetworkId) {
     (nodes, network)
 }
 
-/// The same, with one endpoint on each host.
+/// A converged cluster with one network, and one endpoint on each host.
 fn with_endpoints(seed: u64, hosts: usize) -> (Nodes, NetworkId) {
     let (mut nodes, network) = with_network(seed, hosts);
     for host in 0..hosts {
@@ -60,7 +60,7 @@ fn two_creates_of_one_name_at_once_make_one_network() {
 #[test]
 fn a_pool_is_usable_to_its_last_address_from_any_host() {
     let (mut nodes, network) = with_network(3, 3);
-    // A /28: sixteen less network, broadcast and gateway.
+    // A /28 has 16 addresses, minus network, broadcast and gateway.
     for turn in 0..6 {
         for host in 0..3 {
             nodes.attach(host, network);
@@ -83,7 +83,7 @@ fn a_small_pool_serves_any_number_of_short_lived_endpoints() {
         assert_eq!(endpoints.len(), 1, "turn {turn}");
         nodes.detach(host, endpoints[0].0);
     }
-    assert!(nodes.tally().reused > 0, "or nothing is shown");
+    assert!(nodes.tally().reused > 0, "the test must reuse an address");
     nodes.quiet(seconds(60));
 }
 
@@ -128,18 +128,18 @@ fn an_attach_cut_off_between_commit_and_send_is_finished_or_undone() {
     }
 }
 
-/// A story in which host 2 of three does something that is durable, in several steps.
-struct Story {
+/// An operation in which host 2 of three makes several commits.
+struct Scenario {
     name: &'static str,
-    tell: fn(&mut Nodes, NetworkId),
+    run: fn(&mut Nodes, NetworkId),
 }
 
-const STORIES: [Story; 6] = [
-    Story { name: "attach", tell: |nodes, network| nodes.attach(2, network) },
-    Story { name: "create", tell: |nodes, _| nodes.create(2, "blue", None) },
-    Story {
+const SCENARIOS: [Scenario; 6] = [
+    Scenario { name: "attach", run: |nodes, network| nodes.attach(2, network) },
+    Scenario { name: "create", run: |nodes, _| nodes.create(2, "blue", None) },
+    Scenario {
         name: "detach and delete",
-        tell: |nodes, network| {
+        run: |nodes, network| {
             for host in 0..3 {
                 for (endpoint, _) in nodes.endpoints(host) {
                     nodes.detach(host, endpoint);
@@ -151,27 +151,27 @@ const STORIES: [Story; 6] = [
             }
         },
     },
-    Story { name: "accept", tell: |nodes, _| nodes.create(0, "green", None) },
-    Story {
+    Scenario { name: "accept", run: |nodes, _| nodes.create(0, "green", None) },
+    Scenario {
         name: "give away",
-        tell: |nodes, network| {
+        run: |nodes, network| {
             for _ in 0..5 {
                 nodes.attach(0, network);
                 nodes.run(Duration::from_millis(300));
             }
         },
     },
-    Story { name: "leave", tell: |nodes, _| nodes.leave(2) },
+    Scenario { name: "leave", run: |nodes, _| nodes.leave(2) },
 ];
 
-/// Tells a story with host 2 ending in one of its commits; returns how many it makes whole.
-fn story_with_crash(story: &Story, after: u32, how: Option<Crash>) -> u64 {
+/// Runs a scenario, optionally crashing host 2 at a commit. Returns the number of its commits.
+fn run_with_crash(scenario: &Scenario, after: u32, how: Option<Crash>) -> u64 {
     let (mut nodes, network) = with_endpoints(20, 3);
     let before = nodes.commits(2);
     if let Some(how) = how {
         nodes.crash_at(2, after, how);
     }
-    (story.tell)(&mut nodes, network);
+    (scenario.run)(&mut nodes, network);
     nodes.run(seconds(5));
     let commits = nodes.commits(2) - before;
     nodes.mend();
@@ -181,25 +181,25 @@ fn story_with_crash(story: &Story, after: u32, how: Option<Crash>) -> u64 {
 
 #[test]
 fn a_crash_at_any_durable_step_of_anything_is_survived() {
-    for story in &STORIES {
-        let commits = u32::try_from(story_with_crash(story, 0, None)).expect("a few");
-        assert!(commits > 0, "{} is durable", story.name);
+    for scenario in &SCENARIOS {
+        let commits = u32::try_from(run_with_crash(scenario, 0, None)).expect("a few");
+        assert!(commits > 0, "{} is durable", scenario.name);
         let ways = [Crash::BeforeCommit, Crash::Torn, Crash::AfterCommit, Crash::AfterSome(1)];
         for after in 0..commits {
             for how in ways {
-                let upto = story_with_crash(story, after, Some(how));
-                assert!(upto > u64::from(after), "{}: {how:?} in commit {after}", story.name);
+                let upto = run_with_crash(scenario, after, Some(how));
+                assert!(upto > u64::from(after), "{}: {how:?} in commit {after}", scenario.name);
             }
         }
     }
 }
 
 #[test]
-fn a_commit_lost_before_anybody_was_told_is_no_rollback() {
+fn losing_an_unannounced_commit_is_not_a_rollback() {
     let (mut nodes, _) = with_endpoints(8, 3);
     let (endpoint, _) = nodes.endpoints(2)[0];
     nodes.vanish(2, endpoint);
-    // Nobody asked for it, and it is pushed 2 ms later; until then nobody else knows.
+    // No client awaits this change, and it is pushed 2 ms later, so no peer knows it yet.
     nodes.crash(2, Crash::LosingUntold);
     assert!(nodes.tally().commits_lost > 0, "the knob shows effect");
     nodes.restart(2);
@@ -223,7 +223,7 @@ fn all_agents_restarted_at_once_find_everything_again() {
 }
 
 #[test]
-fn halves_that_create_one_name_freeze_one_of_the_two_everywhere() {
+fn duplicate_name_from_a_partition_is_frozen_on_all_nodes() {
     let mut nodes = Nodes::formed(10, 6);
     nodes.split(&[0, 1, 2], &[3, 4, 5]);
     nodes.run(seconds(20));
@@ -239,7 +239,7 @@ fn halves_that_create_one_name_freeze_one_of_the_two_everywhere() {
 }
 
 #[test]
-fn both_halves_attach_during_a_split_and_share_no_address() {
+fn attaches_on_both_sides_of_a_partition_share_no_address() {
     let (mut nodes, network) = with_endpoints(11, 6);
     nodes.split(&[0, 1, 2], &[3, 4, 5]);
     nodes.run(seconds(20));
@@ -278,27 +278,27 @@ fn a_node_that_leaves_takes_its_endpoints_and_leaves_its_ranges() {
     assert_eq!(nodes.endpoints(0).len(), 1);
 }
 
-/// Ends host 3 for good, waits until the others see it, and has it forgotten by one of them.
-fn forget_3(nodes: &mut Nodes, heir: usize) {
+/// Crashes host 3, waits until its peers detect the failure, and forgets it on `successor`.
+fn forget_3(nodes: &mut Nodes, successor: usize) {
     nodes.crash(3, Crash::Now);
     nodes.until(seconds(30), "host 3 is seen as failed", |nodes| {
         (0..3).all(|host| nodes.failed_in(host) == 1)
     });
-    nodes.forget(heir, &[3], Reach::Everyone);
+    nodes.forget(successor, &[3], Reach::Everyone);
     nodes.until(seconds(10), "host 3 is forgotten", |nodes| {
         (0..3).all(|host| nodes.failed_in(host) == 0)
     });
     assert_eq!(nodes.tally().forgotten, 1);
 }
 
-/// Host 3 starts all the same, and is told.
+/// Restarts the forgotten host 3, and waits until it ends its membership.
 fn return_of_3(nodes: &mut Nodes) {
     nodes.restart(3);
-    nodes.until(seconds(30), "host 3 is told", |nodes| !nodes.runs(3));
+    nodes.until(seconds(30), "host 3 learns that it was forgotten", |nodes| !nodes.runs(3));
 }
 
 #[test]
-fn the_share_of_a_forgotten_host_is_its_heirs_to_the_last_address() {
+fn successor_inherits_all_addresses_of_a_forgotten_node() {
     let (mut nodes, network) = with_endpoints(16, 4);
     forget_3(&mut nodes, 0);
     nodes.run(seconds(10));
@@ -332,7 +332,7 @@ fn a_network_that_only_a_forgotten_host_used_can_be_deleted() {
 }
 
 #[test]
-fn a_forgotten_host_that_returns_hears_it_and_joins_as_a_new_one() {
+fn forgotten_node_that_returns_is_notified_and_rejoins_as_a_new_node() {
     let (mut nodes, network) = with_endpoints(18, 4);
     let old = nodes.node(3).id();
     forget_3(&mut nodes, 2);
@@ -387,15 +387,15 @@ fn random_schedules_hold_every_invariant() {
 }
 
 #[test]
-fn a_node_from_an_older_disk_hears_it_and_hands_out_nothing() {
+fn rolled_back_node_detects_it_and_allocates_nothing() {
     let (mut nodes, network) = with_endpoints(21, 4);
     let before = nodes.snapshot(3);
     let old = nodes.node(3).id();
-    // Restarted since, or with a record more: the others know what the older disk does not.
+    // After a restart or one more record, the peers have state that the older disk lacks.
     nodes.attach(3, network);
     nodes.run(seconds(5));
     nodes.roll_back(3, &before);
-    nodes.until(seconds(20), "host 3 hears it", |nodes| !nodes.runs(3));
+    nodes.until(seconds(20), "host 3 detects the rollback", |nodes| !nodes.runs(3));
     assert_eq!(nodes.tally().rolled_back, 1);
     nodes.join(3, &[0]);
     nodes.mend();
@@ -405,7 +405,7 @@ fn a_node_from_an_older_disk_hears_it_and_hands_out_nothing() {
 }
 
 #[test]
-fn of_a_disk_and_its_copy_one_node_goes_on() {
+fn only_one_node_survives_a_disk_clone() {
     let (mut nodes, network) = with_endpoints(22, 3);
     nodes.leave(2);
     nodes.run(seconds(15));
@@ -439,7 +439,7 @@ fn a_node_whose_disk_is_lost_joins_as_a_new_one() {
 }
 
 #[test]
-fn a_host_that_stalls_is_held_for_dead_at_most_and_comes_back() {
+fn stalled_host_recovers() {
     let (mut nodes, network) = with_endpoints(24, 5);
     nodes.stall(2, seconds(9));
     nodes.attach(0, network);
@@ -450,7 +450,7 @@ fn a_host_that_stalls_is_held_for_dead_at_most_and_comes_back() {
 }
 
 #[test]
-fn a_joiner_finds_the_others_though_who_let_it_in_is_gone() {
+fn joiner_finds_its_peers_after_its_seed_is_lost() {
     let mut nodes = Nodes::new(31, 5);
     nodes.init(0);
     for host in 1..4 {
@@ -460,12 +460,12 @@ fn a_joiner_finds_the_others_though_who_let_it_in_is_gone() {
     for host in 0..4 {
         nodes.crash(host, Crash::Now);
     }
-    // Host 0 knows the others from its disk alone, lets host 4 in, and is gone.
+    // Host 0 knows its peers only from its disk. It admits host 4, and then loses its disk.
     nodes.restart(0);
     nodes.run(seconds(5));
     nodes.join(4, &[0]);
     nodes.run(seconds(2));
-    assert!(nodes.members().any(|host| host == 4), "host 4 is let in");
+    assert!(nodes.members().any(|host| host == 4), "host 4 is admitted");
     nodes.lose_disk(0);
     nodes.run(seconds(5));
     nodes.mend();
@@ -474,13 +474,13 @@ fn a_joiner_finds_the_others_though_who_let_it_in_is_gone() {
 }
 
 #[test]
-fn nobody_is_let_in_by_who_is_about_to_join_or_to_leave() {
+fn joining_or_leaving_node_admits_no_other_node() {
     let mut nodes = Nodes::new(32, 5);
     nodes.init(0);
     nodes.join(1, &[0]);
     nodes.join(2, &[0]);
     nodes.quiet(seconds(30));
-    // Host 3 is not let in, since nobody hears it; so it lets nobody in.
+    // Host 3 cannot reach the cluster and is not admitted, so it admits no other node.
     nodes.split(&[0, 1, 2], &[3, 4]);
     nodes.join(3, &[0]);
     nodes.run(Duration::from_millis(500));
@@ -489,7 +489,7 @@ fn nobody_is_let_in_by_who_is_about_to_join_or_to_leave() {
     assert!(!nodes.runs(4), "host 4 was refused");
     nodes.run(seconds(10));
     nodes.heal();
-    // Host 2 hands over to who does not hear it, so its leave takes a while.
+    // Host 2 hands over to unreachable peers, so its leave takes a while.
     nodes.split(&[0, 1], &[2, 3, 4]);
     nodes.leave(2);
     nodes.run(Duration::from_millis(200));

@@ -16,7 +16,7 @@ names: quiet churn join burst cut loss stalls heal halves wide-area
 
 struct Arguments {
     scenarios: Vec<&'static Scenario>,
-    /// In place of each scenario's own.
+    /// Overrides each scenario's own seeds.
     seeds: Option<Range<u64>>,
     jobs: usize,
     json: bool,
@@ -71,7 +71,7 @@ fn arguments(mut given: impl Iterator<Item = String>) -> anyhow::Result<Argument
     Ok(arguments)
 }
 
-/// Runs one scenario's seeds, some at a time.
+/// Runs one scenario's seeds in parallel.
 fn measure(scenario: &Scenario, arguments: &Arguments) -> Vec<Finding> {
     let seeds = arguments.seeds.clone().unwrap_or(0..scenario.seeds);
     let begin = Instant::now();
@@ -94,7 +94,7 @@ fn measure(scenario: &Scenario, arguments: &Arguments) -> Vec<Finding> {
         let workers: Vec<_> = (0..arguments.jobs).map(|_| scope.spawn(worker)).collect();
         let mut all = Tally::default();
         for worker in workers {
-            // A panic names its seed and has been printed; the scenario has no result then.
+            // The panic has already printed its seed. The scenario then has no result.
             match worker.join() {
                 Ok(tally) => all.add(tally),
                 Err(_) => return Tally::default(),
@@ -117,7 +117,7 @@ fn print(findings: &[Finding], json: bool) -> anyhow::Result<()> {
         let verdict = match verdict {
             Verdict::Met => "met",
             Verdict::Missed => "MISSED",
-            Verdict::Told => "",
+            Verdict::NoTarget => "",
         };
         writeln!(out, "| {what} | {target} | {anchor} | {measured} | {verdict} |")?;
     }

@@ -1,4 +1,4 @@
-//! What a schedule may contain.
+//! The settings of a schedule.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -10,32 +10,31 @@ use crate::nodes::Mutation;
 
 macro_rules! knobs {
     ($($(#[doc = $doc:literal])+ $field:ident: $chance:literal,)+) => {
-        /// What a schedule may contain. Each seed draws which kinds of faults it has, and how
-        /// strong.
+        /// The settings of a schedule. Each seed selects its kinds of faults and their strength.
         #[derive(Debug, Clone, PartialEq)]
         pub struct Knobs {
-            /// How many things are done.
+            /// Number of actions.
             pub actions: u32,
-            /// How many hosts there are; drawn from here. None: three to twenty-five, small ones
-            /// more often.
+            /// The range for the number of hosts. `None` means 3 to 25, with small clusters more
+            /// likely.
             pub hosts: Option<RangeInclusive<usize>>,
-            /// Loss of datagrams that a schedule may choose, in 0..=1.
+            /// Maximum fraction of lost datagrams, in 0..=1.
             pub loss: f64,
-            /// Doubled datagrams that a schedule may choose, in 0..=1.
+            /// Maximum fraction of duplicated datagrams, in 0..=1.
             pub duplicate: f64,
-            /// One-way delay that a schedule may choose.
+            /// Maximum one-way delay.
             pub delay: Duration,
-            /// Jitter that a schedule may choose: packets overtake each other.
+            /// Maximum jitter, which reorders packets.
             pub jitter: Duration,
-            /// Drift of clocks that a schedule may choose, in parts in a million.
+            /// Maximum clock drift, in parts per million.
             pub drift_ppm: u32,
             $($(#[doc = $doc])+ pub $field: Faults,)+
-            /// A bug that is planted.
+            /// The bug to plant.
             pub mutation: Option<Mutation>,
         }
 
         impl Knobs {
-            /// Nothing goes wrong.
+            /// Settings without faults.
             pub const CALM: Self = Self {
                 actions: 40,
                 hosts: None,
@@ -48,12 +47,12 @@ macro_rules! knobs {
                 mutation: None,
             };
 
-            /// Every kind of fault by its name.
+            /// Returns the name and setting of every kind of fault.
             pub fn faults(&mut self) -> Vec<(&'static str, &mut Faults)> {
                 vec![$((stringify!($field), &mut self.$field),)+]
             }
 
-            /// Draws which of the faults one seed has.
+            /// Selects the faults for one seed.
             pub(super) fn draw(&self, rng: &mut ChaCha8Rng) -> Self {
                 let mut drawn = self.clone();
                 drawn.loss *= rng.random::<f64>();
@@ -76,7 +75,7 @@ macro_rules! knobs {
 knobs! {
     /// Whether agents crash between two inputs, or at any durable step.
     crashes: 0.7,
-    /// Whether the network splits into two halves.
+    /// Whether the network is partitioned into two sides.
     splits: 0.6,
     /// Whether one direction between two hosts is cut.
     one_way: 0.6,
@@ -86,9 +85,9 @@ knobs! {
     stalls: 0.4,
     /// Whether nodes leave.
     leaves: 0.6,
-    /// Whether crashed nodes are forgotten; some return all the same.
+    /// Whether crashed nodes are forgotten. Some of them restart anyway.
     forgets: 0.6,
-    /// Whether some of these are forgotten by force.
+    /// Whether some nodes are forgotten by force.
     force: 0.1,
     /// Whether disks are lost.
     lost_disks: 0.25,
@@ -98,13 +97,13 @@ knobs! {
     cloned_disks: 0.15,
     /// Whether all agents restart at once.
     power_cuts: 0.3,
-    /// Whether nodes join while the network is split.
+    /// Whether nodes join during a partition.
     joins_in_splits: 0.7,
-    /// Whether the same name or network is worked on by several hosts at once.
+    /// Whether several hosts operate on the same name or network at once.
     concurrent: 0.8,
-    /// Whether drivers take their time, and cannot do now and then what they are asked for.
+    /// Whether driver operations are sometimes slow or fail.
     odd_drivers: 0.6,
-    /// Whether engines repeat calls, and forget others.
+    /// Whether engines repeat some calls and omit others.
     odd_engines: 0.6,
     /// Whether sandboxes vanish.
     vanishing: 0.6,
@@ -113,11 +112,11 @@ knobs! {
 /// Whether a kind of fault happens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Faults {
-    /// It does not.
+    /// In no seed.
     Never,
-    /// In some seeds, now and then.
+    /// Occasionally, in some seeds.
     Sometimes,
-    /// In each seed, now and then.
+    /// Occasionally, in every seed.
     Always,
 }
 
@@ -140,7 +139,7 @@ impl Knobs {
     /// Sets a knob by its name, as the command line does.
     ///
     /// # Errors
-    /// What is wrong with the name or the value.
+    /// The name is unknown, or the value is invalid.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
         let bad = || format!("knob `{name}` cannot be `{value}`");
         let part = || value.parse().ok().filter(|part| (0.0..=1.0).contains(part)).ok_or_else(bad);
@@ -173,7 +172,7 @@ impl Knobs {
         Ok(())
     }
 
-    /// How many hosts one seed has.
+    /// Selects the number of hosts for one seed.
     pub(super) fn hosts(&self, rng: &mut ChaCha8Rng) -> usize {
         match &self.hosts {
             Some(hosts) => rng.random_range(hosts.clone()),

@@ -1,4 +1,4 @@
-//! One thing that is done, or goes wrong.
+//! Selects and performs the actions and faults of a schedule.
 
 use std::time::Duration;
 
@@ -13,24 +13,24 @@ use super::knobs::{Faults, Knobs};
 use crate::nodes::disk::Snapshot;
 use crate::nodes::{Crash, Nodes};
 
-/// Names that creates choose from: few, so that they meet.
+/// Network names. There are few, so that they collide.
 const NAMES: [&str; 5] = ["red", "green", "blue", "grey", "pink"];
-/// Pools that creates may ask for: some overlap.
+/// Pools that creates may request. Some overlap.
 const POOLS: [&str; 3] = ["10.9.0.0/24", "10.9.0.128/25", "10.8.0.0/28"];
-/// What a rolled-back or cloned node is given to hear of it.
-const HEARS: Duration = Duration::from_secs(60);
-/// Disks that are remembered to be rolled back to.
+/// The time allowed for a node to detect that it was rolled back or cloned.
+const DETECTION_TIME: Duration = Duration::from_secs(60);
+/// Maximum number of snapshots kept for rollbacks.
 const SNAPSHOTS: usize = 4;
 
-/// A schedule under way.
-pub(super) struct Turn<'a> {
+/// The state of a running schedule.
+pub(super) struct Scheduler<'a> {
     pub(super) nodes: &'a mut Nodes,
     pub(super) rng: &'a mut ChaCha8Rng,
     pub(super) knobs: &'a Knobs,
     pub(super) snapshots: Vec<(usize, NodeId, Snapshot)>,
 }
 
-impl Turn<'_> {
+impl Scheduler<'_> {
     pub(super) fn act(&mut self) {
         match self.rng.random_range(0..100) {
             0..12 => self.join(),
@@ -47,13 +47,13 @@ impl Turn<'_> {
             88..91 => self.leave(),
             91..93 => self.forget(),
             93..95 => self.lose_disk(),
-            95..98 => self.touch_disk(),
+            95..98 => self.roll_back_or_clone_disk(),
             98..99 => self.power_cut(),
             _ => self.attach(),
         }
     }
 
-    /// A host whose agent runs as a member, and listens.
+    /// Picks a running member that is not stalled.
     fn member(&mut self) -> Option<usize> {
         let nodes = &self.nodes;
         let members: Vec<usize> = nodes.members().filter(|host| !nodes.is_stalled(*host)).collect();
@@ -82,7 +82,7 @@ impl Turn<'_> {
         }
         let near: Vec<usize> =
             self.nodes.members().filter(|member| self.nodes.reaches(host, *member)).collect();
-        // Mostly through somebody that can be reached, sometimes through anybody.
+        // Usually join through a reachable member, and sometimes through any member.
         let seed = match near.choose(self.rng) {
             Some(seed) if self.rng.random_bool(0.9) => Some(*seed),
             _ => self.member(),
@@ -97,7 +97,7 @@ impl Turn<'_> {
         let name = NAMES.choose(self.rng).copied().unwrap_or("red");
         let pool = self.pool();
         self.nodes.create(host, name, pool);
-        // The same name or pool elsewhere at the same time.
+        // Create the same name or pool on another host at the same time.
         if self.has(self.knobs.concurrent)
             && self.rng.random_bool(0.4)
             && let Some(other) = self.member().filter(|other| *other != host)
@@ -173,14 +173,14 @@ impl Turn<'_> {
             return;
         }
         let Some(host) = self.member() else { return };
-        let told = self.rng.random_range(0..6);
+        let count = self.rng.random_range(0..6);
         let ways = [
             Crash::Now,
             Crash::LosingUntold,
             Crash::BeforeCommit,
             Crash::Torn,
             Crash::AfterCommit,
-            Crash::AfterSome(told),
+            Crash::AfterSome(count),
         ];
         let how = ways.choose(self.rng).copied().unwrap_or(Crash::Now);
         let after = if self.rng.random_bool(0.5) { 0 } else { self.rng.random_range(0..8) };
@@ -227,7 +227,7 @@ impl Turn<'_> {
         }
     }
 
-    /// Whoever is down is said to be so for good; half of the hosts at once is not believed.
+    /// Forgets all crashed and lost nodes. The claim is refused for half of the hosts at once.
     fn forget(&mut self) {
         if !self.has(self.knobs.forgets) {
             return;
@@ -255,7 +255,7 @@ impl Turn<'_> {
         }
     }
 
-    /// A disk is lost, of one that is not the only one to know who owns what: that ends a cluster.
+    /// Wipes a disk, but never the only one with the range ownership, which would end the cluster.
     fn lose_disk(&mut self) {
         if self.has(self.knobs.lost_disks)
             && self.nodes.members().count() > 2
@@ -268,7 +268,7 @@ impl Turn<'_> {
         }
     }
 
-    /// Remembers a disk, to be rolled back to.
+    /// Sometimes takes a snapshot for a later rollback.
     pub(super) fn remember_disk(&mut self) {
         if self.has(self.knobs.old_disks)
             && self.snapshots.len() < SNAPSHOTS
@@ -280,19 +280,19 @@ impl Turn<'_> {
         }
     }
 
-    /// A disk is rolled back or cloned. A witness must be there: what is promised ends where the
-    /// only one is away.
-    fn touch_disk(&mut self) {
+    /// Rolls back or clones a disk. Detection is guaranteed only if a peer that knows the newer
+    /// state is reachable.
+    fn roll_back_or_clone_disk(&mut self) {
         let Some(host) = self.member() else { return };
         let (olds, clones) = (self.has(self.knobs.old_disks), self.has(self.knobs.cloned_disks));
         let roll_back = olds && (!clones || self.rng.random_bool(0.5));
-        if !self.everybody_is_there() || !(roll_back || clones) {
+        if !self.all_members_are_up() || !(roll_back || clones) {
             return;
         }
         self.nodes.heal();
         self.nodes.steady();
-        self.nodes.run(HEARS);
-        if !self.everybody_is_there() {
+        self.nodes.run(DETECTION_TIME);
+        if !self.all_members_are_up() {
             return;
         }
         if roll_back {
@@ -310,10 +310,10 @@ impl Turn<'_> {
         {
             self.nodes.clone_disk(host, to);
         }
-        self.nodes.run(HEARS);
+        self.nodes.run(DETECTION_TIME);
     }
 
-    fn everybody_is_there(&self) -> bool {
+    fn all_members_are_up(&self) -> bool {
         let nodes = &self.nodes;
         let is_there = |host: usize| {
             let idle = !nodes.runs(host) && !nodes.is_down(host);
