@@ -1,4 +1,4 @@
-//! Agents that serve as plugins, and the calls of engines that are not there.
+//! Starts agents as Docker plugins, and calls them as an engine would.
 
 use std::path::PathBuf;
 
@@ -7,8 +7,7 @@ use serde_json::{Value, json};
 use crate::testbed::{Testbed, Underlay};
 use crate::transcript::{Caller, Reply};
 
-/// Hosts with agents that are plugins of this scope, each with this configuration, all in one
-/// cluster.
+/// Creates a cluster of agents that are Docker plugins with this scope and configuration.
 ///
 /// # Panics
 /// Without root.
@@ -33,10 +32,10 @@ pub async fn plugins(hosts: usize, scope: &str, config: &str) -> (Testbed, Vec<C
     (testbed, callers)
 }
 
-/// Starts the agent of a host again.
+/// Restarts a host's agent.
 ///
 /// # Panics
-/// When it does not start.
+/// The agent does not start.
 pub async fn start_again(testbed: &mut Testbed, host: usize, scope: &str) {
     start(testbed, host, scope);
     testbed.hosts[host].answers().await;
@@ -46,14 +45,14 @@ pub async fn start_again(testbed: &mut Testbed, host: usize, scope: &str) {
 /// Starts the agent of a host as a plugin.
 ///
 /// # Panics
-/// When it cannot be started.
+/// The agent cannot be started.
 pub fn start(testbed: &mut Testbed, host: usize, scope: &str) {
     let socket = socket(testbed, host);
     let text = socket.to_str().expect("a path of ours").to_owned();
     testbed.hosts[host].start(&["--docker-socket", &text, "--docker-scope", scope]);
 }
 
-/// Where the plugin of a host listens.
+/// The path of a host's plugin socket.
 pub fn socket(testbed: &Testbed, host: usize) -> PathBuf {
     testbed.hosts[host].run_dir().join("plugins/weft.sock")
 }
@@ -62,64 +61,64 @@ pub fn socket(testbed: &Testbed, host: usize) -> PathBuf {
 const SPACE: &str = "weft-local";
 
 impl Caller {
-    /// Calls, and returns the answer.
+    /// Calls the plugin and returns the response body.
     ///
     /// # Panics
-    /// When the plugin refuses.
+    /// The plugin returns an error.
     pub fn call(&self, path: &str, body: Value) -> Value {
         let reply = self.post(path, &body);
         assert_eq!((reply.status, reply.error()), (200, None), "{path} {body}");
         reply.body
     }
 
-    /// Calls what is to be refused with words.
+    /// Calls the plugin and expects an error that contains all of `words`.
     ///
     /// # Panics
-    /// When it is not.
+    /// There is no such error.
     pub fn refused(&self, path: &str, body: Value, words: &[&str]) {
         let reply = self.post(path, &body);
-        let told = reply.error().unwrap_or_default();
+        let message = reply.error().unwrap_or_default();
         for word in words {
-            assert!(told.contains(word), "`{word}` is not in {reply:?} to {path} {body}");
+            assert!(message.contains(word), "`{word}` is not in {reply:?} to {path} {body}");
         }
     }
 
-    /// Asks for a pool of the cluster's network of a name, and returns its id.
+    /// Requests a pool of the named cluster network, and returns the pool's id.
     pub fn pool(&self, network: &str, subnet: &str) -> Value {
         let options = json!({"network": network});
         let body = json!({"AddressSpace": SPACE, "Pool": subnet, "Options": options});
         self.call("IpamDriver.RequestPool", body)["PoolID"].clone()
     }
 
-    /// Asks for the gateway, this one or any, and returns it.
+    /// Requests and returns the gateway address. An empty `address` requests any address.
     pub fn gateway(&self, pool: &Value, address: &str) -> Value {
         let options = json!({"RequestAddressType": "com.docker.network.gateway"});
         let body = json!({"PoolID": pool, "Address": address, "Options": options});
         self.call("IpamDriver.RequestAddress", body)["Address"].clone()
     }
 
-    /// Asks for an endpoint's address, this one or any.
+    /// Requests an endpoint address. An empty `address` requests any address.
     pub fn ask_address(&self, pool: &Value, address: &str, mac: &str) -> Reply {
         let options = json!({"com.docker.network.endpoint.macaddress": mac});
         let body = json!({"PoolID": pool, "Address": address, "Options": options});
         self.post("IpamDriver.RequestAddress", &body)
     }
 
-    /// Takes an endpoint's address.
+    /// Allocates an endpoint address, and asserts success.
     pub fn address(&self, pool: &Value, address: &str, mac: &str) -> Value {
         let reply = self.ask_address(pool, address, mac);
         assert_eq!((reply.status, reply.error()), (200, None), "{address} {mac}");
         reply.body["Address"].clone()
     }
 
-    /// Makes a network of one subnet.
+    /// Creates a network with one subnet.
     pub fn network(&self, id: &str, subnet: &str, gateway: &Value, options: Value) {
         let data = json!([{"AddressSpace": SPACE, "Pool": subnet, "Gateway": gateway}]);
         let body = json!({"NetworkID": id, "IPv4Data": data, "IPv6Data": [], "Options": options});
         self.call("NetworkDriver.CreateNetwork", body);
     }
 
-    /// Asks for a pool and its gateway, and makes the network; returns the pool.
+    /// Requests a pool and its gateway, and creates the network. Returns the pool's id.
     pub fn whole_network(&self, id: &str, name: &str, subnet: &str) -> Value {
         let pool = self.pool(name, subnet);
         let gateway = self.gateway(&pool, "");
@@ -127,7 +126,7 @@ impl Caller {
         pool
     }
 
-    /// Removes a network as an engine does, with the addresses it took for it.
+    /// Deletes a network as an engine does, and releases its addresses and pool.
     pub fn remove_network(&self, id: &str, pool: &Value, addresses: &[&str]) {
         self.call("NetworkDriver.DeleteNetwork", json!({"NetworkID": id}));
         for address in addresses {
@@ -137,7 +136,7 @@ impl Caller {
         self.call("IpamDriver.ReleasePool", json!({"PoolID": pool}));
     }
 
-    /// Makes an endpoint that is in no sandbox yet.
+    /// Creates an endpoint without joining it to a sandbox.
     pub fn endpoint(&self, network: &str, endpoint: &str, address: &Value, mac: &str) {
         let interface = json!({"Address": address, "MacAddress": mac});
         let body = json!({"NetworkID": network, "EndpointID": endpoint, "Interface": interface});
@@ -145,7 +144,7 @@ impl Caller {
     }
 }
 
-/// An engine's id of a network or an endpoint.
+/// A network or endpoint id in the engine's format.
 pub fn engine_id(number: u32) -> String {
     format!("{number:064x}")
 }

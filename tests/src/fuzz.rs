@@ -1,5 +1,5 @@
-//! What fuzzers do with bytes. A target takes any bytes and panics when something does not hold;
-//! `fuzz/` hands them to libFuzzer, and a test replays its corpus.
+//! Fuzz targets. A target takes arbitrary bytes and panics if an invariant is violated. `fuzz/`
+//! runs the targets under libFuzzer, and a test replays their corpora.
 
 mod formats;
 mod lookup;
@@ -13,10 +13,10 @@ pub use member::member;
 pub use messages::{datagram, frame, state};
 pub use operations::{nodes, tables};
 
-/// A target.
+/// A fuzz target.
 pub type Target = fn(&[u8]);
 
-/// Every target by its name, which is that of its corpus.
+/// All targets by name. A target's corpus has the same name.
 pub const TARGETS: [(&str, Target); 13] = [
     ("cni", cni),
     ("config", config),

@@ -1,4 +1,4 @@
-//! What somebody without the key can send to the gossip port.
+//! Generates datagrams that a sender without the cluster key can send to the gossip port.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -8,21 +8,21 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use weft_api::ClusterId;
 
-/// Bytes of a datagram, as large as gossip's usually are.
+/// Datagram size in bytes, typical of gossip.
 const LENGTH: usize = 300;
-/// The version and the kind that an envelope begins with.
+/// The version and kind bytes at the start of an envelope.
 const BEGIN: [u8; 2] = [1, 1];
 
-/// How far a datagram looks like a real one.
+/// How closely a datagram resembles a real one.
 #[derive(Debug, Clone, Copy)]
 pub enum Kind {
-    /// Not at all.
+    /// Random bytes.
     Noise,
-    /// Its header is one of this cluster; only the seal tells.
+    /// Has a valid header for this cluster, and fails only authentication.
     Forged(ClusterId),
 }
 
-/// Makes datagrams, from a seed.
+/// Generates datagrams from a fixed seed.
 #[derive(Debug)]
 pub struct Junk {
     kind: Kind,
@@ -31,7 +31,7 @@ pub struct Junk {
 }
 
 impl Junk {
-    /// Begins anew.
+    /// Creates a generator.
     pub fn new(kind: Kind) -> Self {
         Self { kind, rng: ChaCha8Rng::seed_from_u64(1), bytes: [0; LENGTH] }
     }
@@ -49,10 +49,10 @@ impl Junk {
         &self.bytes
     }
 
-    /// Sends as fast as the socket takes it; returns how many left.
+    /// Sends as fast as possible for `time`, and returns the number of datagrams sent.
     ///
     /// # Errors
-    /// When the socket refuses for another reason than that it is full.
+    /// Sending fails for a reason other than a full buffer.
     pub fn flood(&mut self, socket: &UdpSocket, to: SocketAddr, time: Duration) -> io::Result<u64> {
         let end = Instant::now() + time;
         let mut sent = 0;

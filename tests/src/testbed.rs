@@ -1,8 +1,8 @@
-//! Several hosts on one machine, each a network namespace with a real `weft agent` in it, on one
-//! underlay. Whatever ends a test, all of it goes with the [`Testbed`].
+//! Several hosts on one machine and one underlay. Each host is a network namespace that runs a real
+//! `weft agent`. Dropping the [`Testbed`] removes everything, however the test ends.
 //!
-//! Agents are started by a thread inside the namespace. `ip netns exec` would give them a mount
-//! namespace of their own, and the networks they pin would end with them.
+//! Agents are spawned by a thread inside the namespace. `ip netns exec` would give them their own
+//! mount namespace, and the network namespaces that they pin would vanish when they exit.
 
 mod agent;
 mod browser;
@@ -60,16 +60,16 @@ pub use runtime::{Runtime, of, pod};
 pub use sandbox::{Sandbox, SteadyPing, addresses};
 pub use systemd::Systemd;
 
-use ground::Ground;
+use ground::UnderlayBridge;
 
-/// How long anything may take that a test waits for: far more than it needs on a busy machine.
+/// The timeout for anything that a test waits for, with a wide margin for a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(40);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Hosts on one underlay.
 #[derive(Debug)]
 pub struct Testbed {
-    ground: Ground,
+    ground: UnderlayBridge,
     /// The hosts, in the order they were added.
     pub hosts: Vec<Host>,
     directory: TempDir,
@@ -83,23 +83,23 @@ impl Testbed {
     pub async fn new(underlay: Underlay) -> Self {
         assert!(
             nix::unistd::geteuid().is_root(),
-            "these tests make network namespaces: run them as root"
+            "these tests create network namespaces: run them as root"
         );
         Self::new_in(underlay, "weft-e2e-").await
     }
 
-    /// An underlay without hosts, in a directory whose name begins like this.
+    /// Creates an underlay without hosts, in a temporary directory with this name prefix.
     async fn new_in(underlay: Underlay, prefix: &str) -> Self {
         let directory = tempfile::Builder::new().prefix(prefix).tempdir().expect("a directory");
-        Self { ground: Ground::lay(underlay).await, hosts: Vec::new(), directory }
+        Self { ground: UnderlayBridge::lay(underlay).await, hosts: Vec::new(), directory }
     }
 
-    /// Hosts with agents, all in one cluster and settled, on an IPv4 underlay.
+    /// Creates a converged cluster on an IPv4 underlay.
     pub async fn cluster(hosts: usize) -> Self {
         Self::cluster_on(Underlay::V4, hosts).await
     }
 
-    /// Hosts with agents, all in one cluster and settled.
+    /// Creates a converged cluster on the given underlay.
     pub async fn cluster_on(underlay: Underlay, hosts: usize) -> Self {
         let mut testbed = Self::new(underlay).await;
         for _ in 0..hosts {
@@ -109,12 +109,13 @@ impl Testbed {
         testbed
     }
 
-    /// The same, on an IPv4 underlay; each agent reads its configuration from [`Self::config`].
+    /// Creates a converged cluster on IPv4, whose agents read their configuration from
+    /// [`Self::config`].
     pub async fn configured(hosts: usize, config: &str) -> Self {
         Self::configured_on(Underlay::V4, hosts, config).await
     }
 
-    /// The same, on either underlay.
+    /// Like `configured`, on the given underlay.
     pub async fn configured_on(underlay: Underlay, hosts: usize, config: &str) -> Self {
         let mut testbed = Self::new(underlay).await;
         std::fs::write(testbed.path("weft.toml"), config).expect("a file");
@@ -131,10 +132,10 @@ impl Testbed {
         self.path("weft.toml").display().to_string()
     }
 
-    /// Starts all agents, with `more` arguments, and makes one cluster of them.
+    /// Starts all agents with the extra arguments `more`, and forms a cluster.
     ///
     /// # Panics
-    /// When they do not come together.
+    /// The cluster does not form.
     pub async fn found(&mut self, more: &[&str]) {
         for host in &mut self.hosts {
             host.start(more);
@@ -149,7 +150,7 @@ impl Testbed {
         self.settled().await;
     }
 
-    /// Adds a host without an agent, and returns its number.
+    /// Adds a host without an agent, and returns its index.
     pub async fn add_host(&mut self) -> usize {
         let number = self.hosts.len();
         let (namespace, addresses) = self.ground.add_host(number + 1).await;
@@ -158,19 +159,20 @@ impl Testbed {
         number
     }
 
-    /// Lets a host join the cluster of the first.
+    /// Joins a host to the first host's cluster.
     pub async fn join(&self, host: usize) {
         self.hosts[host].client.join(&self.invitation().await).await.expect("join");
     }
 
-    /// What the first host's cluster lets others in by.
+    /// Returns a join request for the first host's cluster.
     pub async fn invitation(&self) -> JoinRequest {
         let first = &self.hosts[0];
         let token = first.client.token().await.expect("token").token;
         JoinRequest { token, seeds: vec![SocketAddr::new(first.address(), GOSSIP_PORT)] }
     }
 
-    /// Waits until each agent that runs is ready and knows exactly the others that run as alive.
+    /// Waits until every running agent is ready and counts as many alive members as there are
+    /// running agents.
     pub async fn settled(&self) {
         let running: Vec<&Host> = self.hosts.iter().filter(|host| host.runs()).collect();
         let count = running.len() as u64;
@@ -189,22 +191,22 @@ impl Testbed {
         }
     }
 
-    /// Makes a network namespace to attach.
+    /// Creates a network namespace to attach.
     pub fn sandbox(&self, name: &str) -> Sandbox {
         Sandbox::make(self.directory.path().join(format!("ns-{name}")))
     }
 
-    /// Returns a path of this testbed's own.
+    /// Returns a path in the testbed's directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
-    /// Cuts a host off the underlay, for good.
+    /// Disconnects a host from the underlay permanently.
     pub async fn cut_off(&mut self, host: usize) {
         self.ground.cut_off(host + 1).await;
     }
 
-    /// Makes a sandbox and attaches it to a network on a host.
+    /// Creates a sandbox and attaches it to a network on a host.
     pub async fn attach(
         &self,
         host: usize,
@@ -222,11 +224,11 @@ impl Drop for Testbed {
         for host in &mut self.hosts {
             host.end();
         }
-        // Mounts can be stacked: a network's pin on a shared directory, once for each start.
+        // Mounts can be stacked: each start mounts a network's pin on a shared directory again.
         for _ in 0..100 {
             let mounts = mounts_below(self.directory.path());
             for path in mounts.iter().rev() {
-                // A drop has nobody to tell; what stays is tried again.
+                // `drop` cannot report errors. The next pass retries the remaining mounts.
                 let _ = umount2(path, MntFlags::MNT_DETACH);
             }
             if mounts.is_empty() {
@@ -246,30 +248,30 @@ fn mounts_below(directory: &Path) -> BTreeSet<PathBuf> {
         .collect()
 }
 
-/// Asks again and again until there is an answer.
+/// Polls `look` until it returns a value.
 ///
 /// # Panics
-/// When there is none in time.
+/// The wait times out.
 pub async fn eventually<T>(what: &str, look: impl AsyncFnMut() -> Option<T>) -> T {
     eventually_within(PATIENCE, what, look).await
 }
 
-/// Asks again and again until there is an answer, where others than Weft take their time.
+/// Like `eventually`, with a custom timeout, for waits on software other than Weft.
 ///
 /// # Panics
-/// When there is none in this time.
+/// The wait times out.
 pub async fn eventually_within<T>(
-    patience: Duration,
+    timeout: Duration,
     what: &str,
     mut look: impl AsyncFnMut() -> Option<T>,
 ) -> T {
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     loop {
         if let Some(found) = look().await {
             return found;
         }
-        assert!(Instant::now() < deadline, "not within {patience:?}: {what}");
-        sleep(LOOK_EVERY).await;
+        assert!(Instant::now() < deadline, "not within {timeout:?}: {what}");
+        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -1,6 +1,6 @@
-//! A third party's plugin, for tests: an IPAM driver and a network driver in one, which speak
-//! Docker's plugin protocol by themselves (no line of it is the agent's). It can be told to
-//! misbehave, and to be away.
+//! A mock third-party plugin that is both an IPAM driver and a network driver. It implements
+//! Docker's plugin protocol without any of the agent's code. Tests can make it misbehave or become
+//! unreachable.
 
 mod http;
 mod links;
@@ -18,22 +18,22 @@ use weft_overlay::netlink::Namespace;
 
 pub use http::Manner;
 
-/// What the plugin knows and was asked.
+/// The plugin's state and call history.
 #[derive(Debug)]
 pub struct State {
-    /// How it answers from now on.
+    /// How the plugin responds to further calls.
     pub manner: Manner,
-    /// Answers given in place of its own, by path.
+    /// Responses that override the plugin's own, by path.
     pub canned: BTreeMap<String, Value>,
-    /// Paths it does not know.
+    /// Paths for which the plugin returns 404.
     pub unknown: BTreeSet<String>,
     /// All calls so far, path and body.
     pub calls: Vec<(String, Value)>,
-    /// Pools it gave, and the addresses taken in each.
+    /// The allocated pools, and the allocated addresses in each.
     pub pools: BTreeMap<String, (IpNetwork, BTreeSet<IpAddr>)>,
-    /// Networks it was told of.
+    /// The ids of the created networks.
     pub networks: BTreeSet<String>,
-    /// Endpoints it was told of; true while joined.
+    /// The created endpoints. The value is true while the endpoint is joined.
     pub endpoints: BTreeMap<String, bool>,
     scope: &'static str,
     pools_made: u8,
@@ -49,8 +49,8 @@ pub struct ThirdParty {
 }
 
 impl ThirdParty {
-    /// A plugin that nobody reaches yet. Its networks are of `scope`; its interfaces are made in
-    /// `host`.
+    /// Creates a plugin that is not listening yet. Its networks have `scope`, and it creates
+    /// interfaces in `host`.
     pub fn new(scope: &'static str, host: Option<Namespace>) -> Self {
         let state = State {
             manner: Manner::Well,
@@ -67,12 +67,12 @@ impl ThirdParty {
         Self { state: Arc::new(Mutex::new(state)), served: Vec::new(), sockets: Vec::new() }
     }
 
-    /// Its state, for a look or a change.
+    /// Locks the plugin's state.
     ///
     /// # Panics
-    /// When another holder did.
+    /// The lock is poisoned.
     pub fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("nobody panics with it")
+        self.state.lock().expect("the lock is not poisoned")
     }
 
     /// Counts the calls of a path.
@@ -80,13 +80,13 @@ impl ThirdParty {
         self.state().calls.iter().filter(|(called, _)| called == path).count()
     }
 
-    /// Serves at a unix socket.
+    /// Listens on a Unix socket.
     ///
     /// # Panics
-    /// When it cannot be bound.
+    /// The socket cannot be bound.
     pub fn listen(&mut self, path: &Path) {
         std::fs::create_dir_all(path.parent().expect("a directory")).expect("a directory");
-        // Of an earlier life; absent most often.
+        // Remove the socket of an earlier run, if any.
         let _ = std::fs::remove_file(path);
         let listener = UnixListener::bind(path).expect("a socket");
         self.sockets.push(path.to_owned());
@@ -98,10 +98,10 @@ impl ThirdParty {
         }));
     }
 
-    /// Serves at a port of the loopback address, and returns it.
+    /// Listens on a loopback TCP port, and returns the port.
     ///
     /// # Panics
-    /// When none can be bound.
+    /// No port can be bound.
     pub async fn listen_tcp(&mut self) -> u16 {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
@@ -114,11 +114,11 @@ impl ThirdParty {
         port
     }
 
-    /// Dies: its sockets are gone; what it knows stays, as on a disk.
+    /// Simulates a crash: removes the sockets, but keeps the state as if it were on disk.
     pub async fn die(&mut self) {
         for served in self.served.drain(..) {
             served.abort();
-            // Its listener is closed once it has ended.
+            // The listener is closed only when the task has ended.
             let _ = served.await;
         }
         for socket in &self.sockets {
@@ -126,7 +126,7 @@ impl ThirdParty {
         }
     }
 
-    /// Comes back where it was.
+    /// Listens on the same Unix sockets again.
     pub fn revive(&mut self) {
         for socket in std::mem::take(&mut self.sockets) {
             self.listen(&socket);
@@ -144,7 +144,7 @@ impl Drop for ThirdParty {
 
 /// Answers a call as a well-behaved plugin does.
 async fn answer(state: &Mutex<State>, path: &str, body: &Value) -> Option<Value> {
-    let locked = || state.lock().expect("nobody panics with it");
+    let locked = || state.lock().expect("the lock is not poisoned");
     {
         let mut state = locked();
         state.calls.push((path.to_owned(), body.clone()));
@@ -220,8 +220,8 @@ async fn answer(state: &Mutex<State>, path: &str, body: &Value) -> Option<Value>
 }
 
 impl State {
-    /// An IPAM driver that gives the lowest free address, and any pool of 198.18.0.0/15 where
-    /// none is named.
+    /// An IPAM driver that allocates the lowest free address. Unspecified IPv4 pools come from
+    /// 198.18.0.0/15.
     fn ipam(&mut self, path: &str, body: &Value) -> Option<Value> {
         let text = |key: &str| body[key].as_str().unwrap_or_default().to_owned();
         let pool_id = text("PoolID");
@@ -272,13 +272,13 @@ impl State {
         }
     }
 
-    /// Forgets pools and addresses, as one does that has them in memory alone and is restarted.
+    /// Clears pools and addresses, like a restarted plugin that kept them only in memory.
     pub fn forget_pools(&mut self) {
         self.pools.clear();
         self.pools_made = 0;
     }
 
-    /// Returns every address that is taken.
+    /// Returns all allocated addresses.
     pub fn addresses(&self) -> BTreeSet<IpAddr> {
         self.pools.values().flat_map(|(_, taken)| taken.iter().copied()).collect()
     }

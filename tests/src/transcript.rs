@@ -1,4 +1,4 @@
-//! Recorded plugin traffic of a real engine, and an engine's end of the plugin's socket.
+//! Plugin calls recorded from a real engine, and a client that calls the plugin as an engine does.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -9,41 +9,41 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-/// How long an answer may take.
+/// Timeout for a response.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// One recorded call.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Call {
-    /// `NetworkDriver.Join` and the like.
+    /// The method, such as `NetworkDriver.Join`.
     pub path: String,
-    /// What the engine sent.
+    /// The engine's request.
     pub req: Value,
-    /// What a stub answered, with a pool and options of its own.
+    /// The response of the stub plugin used for the recording, with its own pool and options.
     pub resp: Value,
 }
 
 /// Reads a transcript of `tests/fixtures/docker`.
 ///
 /// # Panics
-/// When it is not there or does not parse.
+/// The transcript is missing or does not parse.
 pub fn read(name: &str) -> Vec<Call> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/docker").join(name);
     let text = std::fs::read_to_string(&path).expect("a transcript");
     text.lines().map(|line| serde_json::from_str(line).expect("a recorded call")).collect()
 }
 
-/// What came back.
+/// The plugin's response.
 #[derive(Debug, Clone)]
 pub struct Reply {
-    /// HTTP status; 0 when the connection broke off.
+    /// HTTP status, or 0 if the connection broke.
     pub status: u16,
-    /// The body, or null where it is not JSON.
+    /// The body, or null if it is not JSON.
     pub body: Value,
 }
 
 impl Reply {
-    /// The words for the engine's user, if the call failed.
+    /// The error message, if the call failed.
     pub fn error(&self) -> Option<&str> {
         ["Err", "Error"]
             .iter()
@@ -52,25 +52,26 @@ impl Reply {
     }
 }
 
-/// An engine as the plugin meets it.
+/// A simulated engine that calls the plugin.
 #[derive(Debug)]
 pub struct Caller {
     socket: PathBuf,
-    /// What the stub answered, and what the plugin answers in its place.
+    /// Maps values in the stub's responses to the real plugin's values.
     learnt: BTreeMap<String, String>,
-    /// What the plugin added to a network's options.
+    /// The network options that the plugin returned.
     options: Map<String, Value>,
 }
 
 impl Caller {
-    /// An engine that looks for its plugin here.
+    /// Creates an engine that calls the plugin at `socket`.
     pub fn new(socket: PathBuf) -> Self {
         let spaces = [("weftlocal", "weft-local"), ("weftglobal", "weft-global")];
         let learnt = spaces.map(|(stub, ours)| (stub.to_owned(), ours.to_owned())).into();
         Self { socket, learnt, options: Map::new() }
     }
 
-    /// Learns what another engine learnt of networks they share, as a Swarm tells its nodes.
+    /// Copies another engine's values for shared networks, as a Swarm distributes them to its
+    /// nodes.
     pub fn learn_from(&mut self, other: &Self) {
         let is_pool_id = |stub: &str| stub.contains('/') && stub.starts_with("weftglobal");
         let shared = other.learnt.iter().filter(|(stub, _)| !is_pool_id(stub));
@@ -78,12 +79,12 @@ impl Caller {
         self.options = other.options.clone();
     }
 
-    /// What the plugin answered where the stub answered this.
+    /// Returns the real plugin's value for a value of the stub.
     pub fn learnt_as(&self, stub: &str) -> Option<String> {
         self.learnt.get(stub).cloned()
     }
 
-    /// Sends a request as an engine does and returns what comes back.
+    /// Sends a request as an engine does, and returns the response.
     pub fn post(&self, path: &str, body: &Value) -> Reply {
         let body = serde_json::to_vec(body).expect("JSON");
         let head = format!(
@@ -94,14 +95,14 @@ impl Caller {
         self.send(&[head.as_bytes(), &body].concat())
     }
 
-    /// Sends bytes and reads the answer to its end.
+    /// Sends raw bytes and reads the whole response.
     ///
     /// # Panics
-    /// When nobody listens on the socket.
+    /// The connection to the socket fails.
     pub fn send(&self, bytes: &[u8]) -> Reply {
         let mut stream = UnixStream::connect(&self.socket).expect("the plugin's socket");
         stream.set_read_timeout(Some(ANSWER_TIMEOUT)).expect("a timeout");
-        // A plugin that refuses a request early need not read it to its end.
+        // A plugin that rejects a request early may not read all of it.
         let _ = stream.write_all(bytes);
         let _ = stream.shutdown(std::net::Shutdown::Write);
         let mut answer = Vec::new();
@@ -109,22 +110,22 @@ impl Caller {
         parse(&answer)
     }
 
-    /// Replays a recorded call with what the plugin answered so far in place of what the stub did,
-    /// and learns from the answer.
+    /// Replays a recorded call, with the stub's values replaced by those that the plugin has
+    /// returned so far, and records the values in the new response.
     ///
     /// # Panics
-    /// When the plugin refuses, or leaves out a member that the stub answered.
+    /// The plugin returns an error, or omits a field that the stub returned.
     pub fn replay(&mut self, call: &Call) -> Value {
         let mut request = call.req.clone();
         self.translate(&mut request);
         let reply = self.post(&call.path, &request);
-        let told = format!("{} {request} answered {reply:?}", call.path);
-        assert_eq!((reply.status, reply.error()), (200, None), "{told}");
+        let exchange = format!("{} {request} answered {reply:?}", call.path);
+        assert_eq!((reply.status, reply.error()), (200, None), "{exchange}");
         for (member, stub) in call.resp.as_object().expect("an object") {
             let ours = &reply.body[member];
-            // An empty set and a missing one are the same to an engine.
+            // An engine treats an empty object and a missing one alike.
             let is_empty = stub.as_object().is_some_and(Map::is_empty);
-            assert!(is_empty || !ours.is_null(), "`{member}` is missing: {told}");
+            assert!(is_empty || !ours.is_null(), "`{member}` is missing: {exchange}");
             if let (Some(stub), Some(ours)) = (stub.as_str(), ours.as_str()) {
                 self.learn(stub, ours);
             }
@@ -155,7 +156,7 @@ impl Caller {
             Value::Array(values) => values.iter_mut().for_each(|value| self.translate(value)),
             Value::Object(map) => {
                 map.values_mut().for_each(|value| self.translate(value));
-                // What the leader's plugin answered comes back to every node.
+                // Every node receives the options that the leader's plugin returned.
                 if map.remove("weft.vni").is_some() {
                     map.extend(self.options.clone());
                 }

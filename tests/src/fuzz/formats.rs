@@ -1,4 +1,4 @@
-//! Formats that are read from outside: what is read can be written, and is read again the same.
+//! Fuzzes the parsers of external input. A parsed value must survive a round trip.
 
 use std::path::Path;
 
@@ -22,23 +22,23 @@ pub fn record(bytes: &[u8]) {
     }
 }
 
-/// A join token, as somebody typed it.
+/// A join token, as typed by a user.
 pub fn token(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     if let Ok(token) = text.parse::<Token>() {
-        let again = token.to_text().parse::<Token>().map(|again| again.to_text());
-        assert_eq!(again.ok(), Some(token.to_text()));
+        let round_trip = token.to_text().parse::<Token>().map(|round_trip| round_trip.to_text());
+        assert_eq!(round_trip.ok(), Some(token.to_text()));
     }
 }
 
-/// Two values of one fact about ranges or an allocation: they join to the same in any order.
+/// Two values of a range or allocation fact. Joining them must be commutative and idempotent.
 pub fn facts(bytes: &[u8]) {
     let _space = Space::from_subject(bytes);
     let Some((cut, bytes)) = bytes.split_first() else { return };
     let (one, other) = bytes.split_at(usize::from(*cut).min(bytes.len()));
     for join in [join_ranges, join_allocations] {
         let joined = |first: &[u8], second: &[u8]| {
-            // What is there is what was joined before: its own form, not that of a peer.
+            // A stored value is always the result of a join, so normalise the first value.
             let first = join(None, first).ok().flatten()?;
             let changed = join(Some(&first), second).ok()?;
             Some(changed.unwrap_or(first))
@@ -59,7 +59,7 @@ pub fn config(bytes: &[u8]) {
     let _either = Layer::from_toml(Path::new("weft.toml"), &text);
 }
 
-/// What CNI runtimes and plugins say, and what the cache holds.
+/// CNI configurations, arguments, plugin results and cache contents.
 pub fn cni(bytes: &[u8]) {
     let _either = (conf_list_from_bytes(bytes), conf_from_bytes(bytes), PluginInfo::decode(bytes));
     let _either = (NetConf::decode(bytes), CniResult::from_plugin("1.0.0", bytes));
@@ -72,21 +72,21 @@ pub fn cni(bytes: &[u8]) {
     }
 }
 
-/// Bodies of requests on the plugin's socket and on the control socket.
+/// Request bodies of the plugin socket and the control socket.
 pub fn plugin(bytes: &[u8]) {
-    again::<network::CreateNetworkRequest>(bytes);
-    again::<network::CreateEndpointRequest>(bytes);
-    again::<network::JoinRequest>(bytes);
-    again::<network::AllocateNetworkRequest>(bytes);
-    again::<ipam::RequestPoolRequest>(bytes);
-    again::<ipam::RequestAddressRequest>(bytes);
-    again::<ipam::RequestAddressResponse>(bytes);
-    again::<control::NetworkCreate>(bytes);
-    again::<control::AttachRequest>(bytes);
-    again::<control::AttachmentAdd>(bytes);
+    round_trip::<network::CreateNetworkRequest>(bytes);
+    round_trip::<network::CreateEndpointRequest>(bytes);
+    round_trip::<network::JoinRequest>(bytes);
+    round_trip::<network::AllocateNetworkRequest>(bytes);
+    round_trip::<ipam::RequestPoolRequest>(bytes);
+    round_trip::<ipam::RequestAddressRequest>(bytes);
+    round_trip::<ipam::RequestAddressResponse>(bytes);
+    round_trip::<control::NetworkCreate>(bytes);
+    round_trip::<control::AttachRequest>(bytes);
+    round_trip::<control::AttachmentAdd>(bytes);
 }
 
-fn again<T: Serialize + DeserializeOwned>(bytes: &[u8]) {
+fn round_trip<T: Serialize + DeserializeOwned>(bytes: &[u8]) {
     let Ok(read) = serde_json::from_slice::<T>(bytes) else { return };
     let written = serde_json::to_value(&read).expect("text keys only");
     let read: T = serde_json::from_value(written.clone()).expect("what is written can be read");

@@ -1,4 +1,4 @@
-//! Queries of containers.
+//! Fuzzes DNS queries from containers.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use simple_dns::{Packet, PacketFlag};
 use weft_api::{EndpointId, NetworkId};
 use weft_names::{ContainerRecord, Directory, InNetwork, Sandbox, Transport, Update, Upstream};
 
-/// Bytes that cross any network in one piece.
+/// The largest response that is not fragmented on any network.
 const UDP_BYTES_MAX: usize = 1232;
 const SANDBOX: &str = "/run/netns/app";
 
@@ -46,10 +46,10 @@ fn directory() -> Directory {
     directory
 }
 
-/// A query is answered in a form that its sender can read, or left to others.
+/// A query either gets a well-formed response or is left for forwarding.
 ///
 /// # Panics
-/// When the answer is none to this query.
+/// The response is malformed or does not match the query.
 pub fn lookup(query: &[u8]) {
     thread_local!(static DIRECTORY: Directory = directory());
     DIRECTORY.with(|directory| {

@@ -1,5 +1,5 @@
-//! What a member says: any frames on streams that have the cluster's key, after a true hello or
-//! before any.
+//! Fuzzes input from an authenticated member: arbitrary frames on streams that have the cluster
+//! key, after a valid hello or before any hello.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -13,9 +13,9 @@ use crate::nodes::Nodes;
 
 const NET: NetworkId = NetworkId::from_bytes([1; 16]);
 const STREAM: StreamId = StreamId::accepted(1);
-/// What one frame may make a node do.
+/// The most outputs that one frame may cause.
 const OUTPUTS_MAX: usize = 20_000;
-/// How often a node is woken after each frame that says so, and at the end.
+/// Timeouts to fire after each frame that has the `PASSES` flag, and at the end.
 const WAKES: usize = 40;
 
 fn addr(of: u8) -> SocketAddr {
@@ -56,7 +56,7 @@ impl Listener {
         listener
     }
 
-    fn hear(&mut self, input: StreamInput) {
+    fn receive(&mut self, input: StreamInput) {
         self.node.handle_stream(input, self.now);
         self.drain();
     }
@@ -65,7 +65,7 @@ impl Listener {
         let mut outputs = 0;
         while let Some(output) = self.node.poll_effect() {
             outputs += 1;
-            assert!(outputs <= OUTPUTS_MAX, "it does not come to rest");
+            assert!(outputs <= OUTPUTS_MAX, "the node emits outputs without end");
             if let Effect::Persist(write) = output {
                 self.disk.apply(write);
             }
@@ -82,7 +82,7 @@ impl Listener {
     }
 }
 
-/// The first frame of another node that joins.
+/// Returns the first frame that a joining node sends.
 fn hello(now: Instant) -> Vec<u8> {
     let mut node = Node::new(config(2, 1), Vec::new(), now).expect("nothing on disk");
     node.with_db(now, |db| db.join(&[addr(1)], now));
@@ -94,21 +94,21 @@ fn hello(now: Instant) -> Vec<u8> {
             hello = Some(bytes);
         }
     }
-    hello.expect("whoever dials says hello")
+    hello.expect("a joining node sends a hello")
 }
 
-/// Two bytes before a frame say how long it is, and these whether time passes after it,
+/// Flag in a frame's two-byte length prefix: time advances after the frame.
 const PASSES: u16 = 0x8000;
-/// and whether it is the first of a stream of its own.
+/// Flag in the length prefix: the frame is the first of a new stream.
 const FIRST: u16 = 0x4000;
 
-/// Frames of a member. Whatever it says, the node goes on, and starts again from what it wrote.
+/// Frames from a member. The node must keep running, and be able to restart from its stored state.
 pub fn member(bytes: &[u8]) {
     let now = Instant::now();
     let mut listener = Listener::new(now);
-    listener.hear(StreamInput::Accepted { stream: STREAM, from: addr(2) });
+    listener.receive(StreamInput::Accepted { stream: STREAM, from: addr(2) });
     let hello = hello(now);
-    listener.hear(StreamInput::Frame { stream: STREAM, bytes: hello.clone() });
+    listener.receive(StreamInput::Frame { stream: STREAM, bytes: hello.clone() });
     assert_eq!(listener.node.db().members().count(), 2, "the other is a member now");
     let version = hello[0];
     let (mut rest, mut opened) = (bytes, 1);
@@ -121,9 +121,9 @@ pub fn member(bytes: &[u8]) {
         if head & FIRST != 0 {
             opened += 1;
             stream = StreamId::accepted(opened);
-            listener.hear(StreamInput::Accepted { stream, from: addr(3) });
+            listener.receive(StreamInput::Accepted { stream, from: addr(3) });
         }
-        listener.hear(StreamInput::Frame { stream, bytes });
+        listener.receive(StreamInput::Frame { stream, bytes });
         if head & PASSES != 0 {
             listener.wake();
         }
@@ -132,6 +132,6 @@ pub fn member(bytes: &[u8]) {
     listener.wake();
     let (records, now) = (listener.disk.records(), listener.now);
     if let Err(error) = Node::new(config(1, 2), records, now) {
-        panic!("what it wrote it does not take back: {error}");
+        panic!("the node cannot load its own state: {error}");
     }
 }

@@ -1,4 +1,4 @@
-//! Messages from strangers, and what a disk gives back.
+//! Fuzzes messages from unauthenticated senders, and corrupted state on disk.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -9,8 +9,8 @@ use weft_networkdb::{StreamId, StreamInput};
 
 use crate::cluster::{Cluster, Disk};
 
-/// A cluster that stays for many inputs, since none of them changes it, and real datagrams to its
-/// first host.
+/// A cluster, and real datagrams captured on the way to its first host. It is reused across inputs,
+/// because no input may change it.
 struct Tapped {
     cluster: Cluster,
     datagrams: Vec<Vec<u8>>,
@@ -22,7 +22,7 @@ thread_local! {
     static TAPPED: RefCell<Tapped> = RefCell::new(tap());
 }
 
-/// Streams of the cluster itself have lower numbers.
+/// The cluster's own streams have lower ids.
 const FIRST_STREAM: u64 = 1_000_000;
 
 fn tap() -> Tapped {
@@ -30,18 +30,18 @@ fn tap() -> Tapped {
     cluster.host_mut(1).trace = Some(Vec::new());
     cluster.run(Duration::from_secs(10));
     let trace = cluster.host_mut(1).trace.take().unwrap_or_default();
-    // What is on its way arrives.
+    // Deliver the packets in flight.
     cluster.run(Duration::from_millis(5));
     let state = cluster.state(0);
     let datagrams = trace.into_iter().map(|(_, bytes)| bytes).collect();
     Tapped { cluster, datagrams, state, streams: FIRST_STREAM }
 }
 
-fn stranger() -> SocketAddr {
+fn outsider() -> SocketAddr {
     SocketAddr::from(([192, 0, 2, 1], 666))
 }
 
-/// Changes a message as the input says: pairs of a place and what it is changed by.
+/// Mutates a message. Each change is a two-byte offset and a byte to XOR at that offset.
 fn changed(mut message: Vec<u8>, changes: &[u8]) -> Vec<u8> {
     for change in changes.chunks_exact(3) {
         let place = usize::from(u16::from_be_bytes([change[0], change[1]]));
@@ -52,24 +52,24 @@ fn changed(mut message: Vec<u8>, changes: &[u8]) -> Vec<u8> {
     message
 }
 
-/// A datagram: the input itself, or a real one with changes. Nothing but counters changes.
+/// A datagram: the input itself, or a mutated real datagram. Only counters may change.
 pub fn datagram(bytes: &[u8]) {
     let Some((which, rest)) = bytes.split_first() else { return };
     TAPPED.with_borrow_mut(|tapped| {
         let real = tapped.datagrams.get(usize::from(*which) % (tapped.datagrams.len() * 2));
         let message = real.map_or_else(|| rest.to_vec(), |real| changed(real.clone(), rest));
-        tapped.cluster.act(0, |db, now| db.handle_datagram(stranger(), &message, now));
+        tapped.cluster.act(0, |db, now| db.handle_datagram(outsider(), &message, now));
         assert_eq!(tapped.cluster.state(0), tapped.state);
     });
 }
 
-/// Frames of a stream that a stranger opened: the first byte of each says how long it is.
+/// Frames on an unauthenticated stream, each with a one-byte length prefix.
 pub fn frame(bytes: &[u8]) {
     TAPPED.with_borrow_mut(|tapped| {
         tapped.streams += 1;
         let stream = StreamId::accepted(tapped.streams);
         tapped.cluster.act(0, |db, now| {
-            db.handle_stream(StreamInput::Accepted { stream, from: stranger() }, now);
+            db.handle_stream(StreamInput::Accepted { stream, from: outsider() }, now);
             let mut rest = bytes;
             while let Some((length, after)) = rest.split_first() {
                 let (frame, after) = after.split_at(usize::from(*length).min(after.len()));
@@ -82,7 +82,7 @@ pub fn frame(bytes: &[u8]) {
     });
 }
 
-/// The records of a member's disk, changed or lost: it starts, or refuses to.
+/// Corrupts or drops a member's stored records. The member must start or return an error.
 pub fn state(bytes: &[u8]) {
     let mut cluster = Cluster::formed(2, 2);
     cluster.crash(1);
@@ -96,7 +96,7 @@ pub fn state(bytes: &[u8]) {
             Some((0, _)) => continue,
             // Torn.
             Some((1, rest)) => value[..value.len().min(rest.len())].to_vec(),
-            // Something else in its place.
+            // Replaced with other bytes.
             Some((2, rest)) => rest.to_vec(),
             Some((_, rest)) => changed(value, rest),
             None => value,

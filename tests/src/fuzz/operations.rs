@@ -1,4 +1,4 @@
-//! Calls and faults in any order, then peace: what is left equals a model.
+//! Runs operations and faults in arbitrary order, heals the faults, and checks the converged state.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,14 +8,15 @@ use weft_api::NetworkId;
 use crate::cluster::Cluster;
 use crate::nodes::{Crash, Nodes};
 
-/// Things done in one run, at most: what comes after is left out.
+/// The most steps in one run. The remaining input is ignored.
 const STEPS_MAX: usize = 60;
 const HOSTS: usize = 3;
 const NETWORK: NetworkId = NetworkId::from_bytes([1; 16]);
 const TABLE: &str = "names";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The tables of three hosts: what each wrote, all have, whatever was lost meanwhile.
+/// Table writes on three hosts. All hosts must converge on the written entries, despite packet
+/// loss.
 pub fn tables(bytes: &[u8]) {
     let mut cluster = Cluster::formed(3, HOSTS);
     for host in 0..HOSTS {
@@ -60,7 +61,7 @@ pub fn tables(bytes: &[u8]) {
         let entries = cluster.db(host).walk(NETWORK, TABLE);
         entries.map(|entry| (entry.key.to_string(), entry.value.to_vec())).collect()
     };
-    cluster.until(PATIENCE, "all hosts have what was written", |cluster| {
+    cluster.until(TIMEOUT, "all hosts have the written entries", |cluster| {
         (0..HOSTS).all(|host| is(cluster, host) == must)
     });
 }
@@ -69,8 +70,8 @@ fn others(host: usize) -> Vec<usize> {
     (0..HOSTS).filter(|other| *other != host).collect()
 }
 
-/// Whole nodes: networks, endpoints and their addresses, on fake kernels. The simulator's own
-/// checks find an address that two have, a range without an owner, and an entry that is lost.
+/// Complete nodes with networks, endpoints and addresses, on fake kernels. The simulator's checks
+/// detect duplicate addresses, ranges without an owner, and lost entries.
 pub fn nodes(bytes: &[u8]) {
     let mut nodes = Nodes::formed(4, HOSTS);
     for pair in bytes.chunks_exact(2).take(STEPS_MAX) {
@@ -107,7 +108,7 @@ pub fn nodes(bytes: &[u8]) {
         }
     }
     nodes.mend();
-    nodes.quiet(PATIENCE);
+    nodes.quiet(TIMEOUT);
 }
 
 fn nth<T>(all: impl Iterator<Item = T>, choice: usize) -> Option<T> {

@@ -1,4 +1,4 @@
-//! A host, and the agent process in it.
+//! A test host and its agent process.
 
 use std::fs::{self, File};
 use std::net::IpAddr;
@@ -21,30 +21,30 @@ use super::kernel::Kernel;
 use super::process::Process;
 use super::program::{self, Ran};
 use super::sandbox::Sandbox;
-use super::world::{Entrance, World};
+use super::world::{Entrance, HostNamespaces};
 use super::{PATIENCE, eventually};
 
 /// The agent's control socket in its run directory.
 const SOCKET: &str = "weft.sock";
 /// Lines of an agent's log that a failed test shows.
 const LOG_LINES: usize = 30;
-/// Between two looks of `weft doctor`, which tries what the kernel can.
-const ASK_EVERY: Duration = Duration::from_millis(250);
+/// Pause between runs of `weft doctor`, which probes the kernel's features each time.
+const DOCTOR_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A host on the underlay; its agent, when it runs.
+/// A host on the underlay, and its agent if one is running.
 #[derive(Debug)]
 pub struct Host {
     /// `h1`, `h2` and so on.
     pub name: String,
-    /// Speaks to its agent.
+    /// A client for the agent's control socket.
     pub client: Client,
-    /// Its network namespace.
+    /// The host's network namespace.
     pub namespace: Namespace,
     addresses: [IpAddr; 2],
     directory: PathBuf,
     run_dir: PathBuf,
     process: Option<Process>,
-    world: Option<World>,
+    world: Option<HostNamespaces>,
     environment: Vec<(String, PathBuf)>,
     weft: PathBuf,
     detects_address: bool,
@@ -76,49 +76,50 @@ impl Host {
         }
     }
 
-    /// Gives it process and mount namespaces of its own, and a /run; where they are entered.
-    pub(super) fn make_world(&mut self) -> Entrance {
+    /// Gives the host its own PID and mount namespaces and `/run`. Returns the handle to enter
+    /// them.
+    pub(super) fn isolate(&mut self) -> Entrance {
         self.run_dir = self.directory.join("host-run/weft");
         self.client = Client::new(self.run_dir.join(SOCKET));
-        let world = World::make(&self.namespace, &self.directory);
+        let world = HostNamespaces::make(&self.namespace, &self.directory);
         self.world.insert(world).entrance()
     }
 
-    /// What is its own on disk.
+    /// The host's directory.
     pub(super) fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// The address its agent advertises.
+    /// The address that the agent advertises.
     pub fn address(&self) -> IpAddr {
         self.addresses[0]
     }
 
-    /// Its addresses on the underlay, of both families.
+    /// The host's IPv4 and IPv6 underlay addresses, the advertised one first.
     pub fn addresses(&self) -> [IpAddr; 2] {
         self.addresses
     }
 
-    /// Where its agent keeps state.
+    /// The agent's state directory.
     pub fn data_dir(&self) -> PathBuf {
         self.directory.join("data")
     }
 
-    /// Where its agent has its socket and pins.
+    /// The directory of the agent's socket and namespace pins.
     pub fn run_dir(&self) -> PathBuf {
         self.run_dir.clone()
     }
 
-    /// What its agent wrote to standard output and standard error, over all starts.
+    /// The agent's standard output and standard error, across all starts.
     pub fn log(&self) -> String {
         fs::read_to_string(self.directory.join("log")).unwrap_or_default()
     }
 
-    /// The agent's command line, with `more` arguments; they go over the usual ones.
+    /// The agent's command line. Arguments in `more` override the defaults.
     pub fn agent_command(&self, more: &[&str]) -> Command {
         let config = self.directory.join("weft.toml");
         if !config.exists() {
-            // The machine's own configuration is not the test's.
+            // Keep the agent from reading the machine's configuration.
             fs::write(&config, "").expect("a file");
         }
         let text = |path: PathBuf| path.to_str().expect("a path of ours").to_owned();
@@ -137,10 +138,10 @@ impl Host {
                 command.args([flag, &value]);
             }
         }
-        // The machine's own engine is not the test's.
+        // Keep the agent from using the machine's Docker engine.
         command.env("WEFT_DOCKER_ENGINE", self.directory.join("docker/docker.sock"));
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
-        // A group of its own: Ctrl-C ends the test, and the test ends the agents.
+        // Use a separate process group, so that Ctrl-C stops the test, which then stops the agents.
         command.args(more).stdin(Stdio::null()).process_group(0);
         command
     }
@@ -150,21 +151,21 @@ impl Host {
         self.detects_address = true;
     }
 
-    /// Installs another `weft` here: for agents and commands that are started from now on.
+    /// Uses another `weft` binary for agents and commands started from now on.
     pub fn install(&mut self, weft: &Path) {
         self.weft = weft.to_owned();
     }
 
-    /// Lets agents that are started from now on have this clock.
+    /// Uses this wall clock for agents started from now on.
     pub fn set_clock(&mut self, clock: &Clock) {
         let variables = clock.environment().into_iter();
         self.environment = variables.map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
     }
 
-    /// Starts the agent; `more` are arguments beside the usual ones.
+    /// Starts the agent with the extra arguments `more`.
     ///
     /// # Panics
-    /// When it cannot be started.
+    /// The agent cannot be started.
     pub fn start(&mut self, more: &[&str]) {
         let log = File::options()
             .create(true)
@@ -182,28 +183,28 @@ impl Host {
         });
     }
 
-    /// Runs a program that has to succeed, such as `ip` or `nft`, in this host's namespace.
+    /// Runs a program such as `ip` or `nft` in this host's namespace.
     ///
     /// # Panics
-    /// When it fails.
+    /// The program fails.
     pub fn run(&self, program: &str, arguments: &[&str]) {
         let ran = self.run_agent(Command::new(program).args(arguments));
         assert_eq!(ran.code, 0, "{program} {arguments:?}: {ran:?}");
     }
 
-    /// Runs an agent that ends by itself, in this host's namespace.
+    /// Runs an agent command in this host's namespace, and waits for it to exit.
     ///
     /// # Panics
-    /// When it cannot be started.
+    /// The command cannot be started.
     pub fn run_agent(&self, command: &mut Command) -> Ran {
         let output = run_in(&self.namespace, || command.output()).expect("the namespace");
         Ran::of(&output.expect("the agent starts"))
     }
 
-    /// Waits until the agent is ready and knows so many members as alive, itself included.
+    /// Waits until the agent is ready and sees `count` alive members, including itself.
     ///
     /// # Panics
-    /// When it does not in time.
+    /// The wait times out.
     pub async fn is_one_of(&self, count: u64) {
         eventually(&format!("{} knows {count} members", self.name), async || {
             let status = self.client.status().await.ok()?;
@@ -212,10 +213,10 @@ impl Host {
         .await;
     }
 
-    /// Waits until the agent answers.
+    /// Waits until the agent responds.
     ///
     /// # Panics
-    /// When it ends, or does not answer in time.
+    /// The agent exits, or the wait times out.
     pub async fn answers(&mut self) {
         let process = self.process.as_mut().expect("an agent that was started");
         let (client, name) = (&self.client, &self.name);
@@ -227,7 +228,7 @@ impl Host {
         .await;
     }
 
-    /// True while the agent was started and not stopped.
+    /// Returns true if the agent was started and has not been stopped.
     pub fn runs(&self) -> bool {
         self.process.is_some()
     }
@@ -237,41 +238,41 @@ impl Host {
         self.signal(Signal::SIGKILL);
     }
 
-    /// Kills the resolver beside the agent with SIGKILL. For a host with a world of its own.
+    /// Kills the resolver process with SIGKILL. The host must have its own PID namespace.
     ///
     /// # Panics
-    /// When none runs.
+    /// No resolver is running.
     pub fn kill_resolver(&self) {
-        let world = self.world.as_ref().expect("a world to find it in");
+        let world = self.world.as_ref().expect("a host with its own PID namespace");
         world.entrance().kill_by_name("weft-resolver");
     }
 
-    /// Stops the agent with SIGTERM, and checks that it ends well.
+    /// Stops the agent with SIGTERM, and checks that it exits with code 0.
     pub fn stop(&mut self) {
         let code = self.signal(Signal::SIGTERM);
-        assert_eq!(code, Some(0), "the agent of {} stops in good order", self.name);
+        assert_eq!(code, Some(0), "the agent of {} exits cleanly", self.name);
     }
 
-    /// Lets the agent stand still with SIGSTOP: it answers nobody, and nobody knows why.
+    /// Freezes the agent with SIGSTOP, so that it stops responding without closing its sockets.
     ///
     /// # Panics
-    /// When it does not run.
+    /// The agent is not running.
     pub fn freeze(&mut self) {
         self.process.as_mut().expect("an agent that runs").signal(Signal::SIGSTOP);
     }
 
-    /// Lets a frozen agent go on, with SIGCONT.
+    /// Resumes a frozen agent with SIGCONT.
     ///
     /// # Panics
-    /// When it does not run.
+    /// The agent is not running.
     pub fn thaw(&mut self) {
         self.process.as_mut().expect("an agent that runs").signal(Signal::SIGCONT);
     }
 
-    /// Waits until the agent ends by itself; its exit code.
+    /// Waits for the agent to exit, and returns its exit code.
     ///
     /// # Panics
-    /// When it goes on.
+    /// The wait times out.
     pub async fn ends(&mut self) -> Option<i32> {
         let process = self.process.as_mut().expect("an agent that was started");
         let what = format!("the agent of {} ends", self.name);
@@ -280,23 +281,23 @@ impl Host {
         ended.code()
     }
 
-    /// How the agent ended by itself, if it did.
+    /// Returns the agent's exit status, if it has exited.
     ///
     /// # Panics
-    /// When it was not started.
+    /// The agent was not started.
     pub fn ended(&mut self) -> Option<std::process::ExitStatus> {
         self.process.as_mut().expect("an agent that was started").ended()
     }
 
-    /// The process of its agent.
+    /// The agent's PID.
     ///
     /// # Panics
-    /// When it does not run.
+    /// The agent is not running.
     pub fn process_id(&self) -> i32 {
         self.process.as_ref().expect("an agent that runs").id()
     }
 
-    /// How many files the resolver beside the agent has open; none where there is none.
+    /// Counts the resolver process's open files. Returns 0 if no resolver is running.
     pub fn resolvers_files(&self) -> usize {
         let socket = self.run_dir.join("dns.sock");
         let is_its = |process: &PathBuf| {
@@ -308,19 +309,19 @@ impl Host {
         its.filter_map(|process| Some(fs::read_dir(process.join("fd")).ok()?.count())).sum()
     }
 
-    /// What `weft doctor` says, whatever its exit code.
+    /// Returns the report of `weft doctor`, regardless of its exit code.
     ///
     /// # Panics
-    /// When it says nothing that can be read.
+    /// The output cannot be parsed.
     pub fn doctor(&self) -> DoctorReport {
         let ran = self.weft(&["doctor", "--json"]);
         serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}"))
     }
 
-    /// Waits until `weft doctor` finds this wrong: a check of this name, with these words.
+    /// Waits until `weft doctor` reports a problem in `check`, with `words` in its detail.
     ///
     /// # Panics
-    /// When it does not.
+    /// The wait times out.
     pub async fn finds(&self, check: &str, words: &str) {
         let what = format!("`weft doctor` on {} finds `{check}`: {words}", self.name);
         let deadline = Instant::now() + PATIENCE;
@@ -335,17 +336,17 @@ impl Host {
                 return;
             }
             assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}: {report:#?}");
-            sleep(ASK_EVERY).await;
+            sleep(DOCTOR_INTERVAL).await;
         }
     }
 
-    /// Waits until `weft doctor` finds nothing wrong with this any more.
+    /// Waits until `weft doctor` reports no problem in `check`.
     ///
     /// # Panics
-    /// When it does.
+    /// The wait times out.
     pub async fn finds_well(&self, check: &str) {
-        eventually(&format!("`weft doctor` on {} finds `{check}` well", self.name), async || {
-            sleep(ASK_EVERY).await;
+        eventually(&format!("`weft doctor` on {} passes `{check}`", self.name), async || {
+            sleep(DOCTOR_INTERVAL).await;
             let is_wrong = |found: &Check| found.check == check && found.status != CheckStatus::Ok;
             (!self.doctor().checks.iter().any(is_wrong)).then_some(())
         })
@@ -356,7 +357,7 @@ impl Host {
         self.process.take().expect("an agent that runs").end_by(signal).code()
     }
 
-    /// Ends whatever runs; for the end of a test.
+    /// Kills the host's processes at the end of a test. Prints the log's tail if the test failed.
     pub(super) fn end(&mut self) {
         if let Some(process) = &mut self.process {
             process.end_by(Signal::SIGKILL);
@@ -371,25 +372,25 @@ impl Host {
         drop(self.world.take());
     }
 
-    /// A command of `weft` against this host's agent.
+    /// Builds a `weft` command for this host's agent.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = program::command_of(&self.weft);
         command.args(arguments).env("WEFT_SOCKET", self.client.socket()).stdin(Stdio::null());
         command
     }
 
-    /// Runs a command of `weft` against this host's agent.
+    /// Runs a `weft` command against this host's agent.
     ///
     /// # Panics
-    /// When the program cannot be started.
+    /// The program cannot be started.
     pub fn weft(&self, arguments: &[&str]) -> Ran {
         Ran::of(&self.command(arguments).output().expect("weft starts"))
     }
 
-    /// The same in the host's own namespaces, for commands that look at the kernel.
+    /// Runs a `weft` command in the host's namespaces, for commands that inspect the kernel.
     ///
     /// # Panics
-    /// When it cannot be started.
+    /// The program cannot be started.
     pub fn weft_there(&self, arguments: &[&str]) -> Ran {
         let mut command = self.command(arguments);
         if let Some(world) = &self.world {
@@ -413,21 +414,21 @@ impl Host {
         let attached = self.client.attach(&request).await;
         let endpoint =
             attached.unwrap_or_else(|error| panic!("attach {name} on {}: {error}", self.name));
-        sandbox.ask_soon();
+        sandbox.shorten_neighbour_retries();
         endpoint
     }
 
-    /// Takes an endpoint off its network.
+    /// Detaches an endpoint.
     ///
     /// # Panics
-    /// When the agent refuses.
+    /// The agent returns an error.
     pub async fn detach(&self, endpoint: &str) {
         let request = DetachRequest { endpoint: endpoint.to_owned() };
         let detached = self.client.detach(&request).await;
         detached.unwrap_or_else(|error| panic!("detach {endpoint} on {}: {error}", self.name));
     }
 
-    /// Reads what the kernel holds of Weft's on this host.
+    /// Reads Weft's kernel state on this host.
     pub async fn kernel(&self) -> Kernel {
         Kernel::read(&self.namespace, &self.run_dir()).await
     }

@@ -1,4 +1,4 @@
-//! A real browser: headless Chromium, led by its DevTools protocol through two pipes.
+//! Headless Chromium, driven by the DevTools protocol over two pipes.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
@@ -12,12 +12,12 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{LOOK_EVERY, PATIENCE};
+use super::{POLL_INTERVAL, PATIENCE};
 
-/// It reads calls from descriptor 3 and answers on 4.
+/// Chromium reads requests from descriptor 3 and writes responses to descriptor 4.
 const START: &str = r#"exec chromium --remote-debugging-pipe "$@" 3<&0 4>&1 </dev/null >&2"#;
-/// It speaks to nobody but this machine.
-const SHUT_IN: [&str; 3] = [
+/// Flags that keep the browser from contacting other machines.
+const OFFLINE_FLAGS: [&str; 3] = [
     "--disable-background-networking",
     "--no-proxy-server",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
@@ -34,12 +34,12 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts one, with an empty tab.
+    /// Starts a browser with an empty tab.
     pub fn start() -> Self {
         let profile = tempfile::tempdir().expect("a directory");
         let mut program = Command::new("sh")
             .args(["-c", START, "sh", "--headless=new", "--no-sandbox", "--disable-gpu"])
-            .args(SHUT_IN)
+            .args(OFFLINE_FLAGS)
             .arg(format!("--user-data-dir={}", profile.path().display()))
             .env("TMPDIR", profile.path())
             .stdin(Stdio::piped())
@@ -62,7 +62,7 @@ impl Browser {
         browser
     }
 
-    /// Calls a method of the protocol, and returns its result: null where it is refused.
+    /// Calls a DevTools method and returns its result, or null on an error.
     pub fn call(&mut self, method: &str, parameters: Value) -> Value {
         self.calls += 1;
         let mut call = json!({ "id": self.calls, "method": method, "params": parameters });
@@ -80,14 +80,14 @@ impl Browser {
         }
     }
 
-    /// Loads a page anew.
+    /// Loads a page from scratch.
     pub fn open(&mut self, address: &str) {
         for url in ["about:blank", address] {
             self.call("Page.navigate", json!({ "url": url }));
         }
     }
 
-    /// What an expression of JavaScript comes to in the page: null where it fails.
+    /// Evaluates a JavaScript expression in the page. Returns null on an error.
     pub fn value(&mut self, expression: &str) -> Value {
         let asked =
             json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
@@ -101,16 +101,16 @@ impl Browser {
             if begin.elapsed() > PATIENCE {
                 panic!("not `{expression}` in {}", self.value("document.body.innerText"));
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Waits until a person can read these words.
+    /// Waits until the page's visible text contains `words`.
     pub fn shows(&mut self, words: &str) {
         self.until(&format!("document.body.innerText.includes({})", json!(words)));
     }
 
-    /// Types; `\t` is the key Tab, and `\r` Enter.
+    /// Types `text`. `\t` presses Tab, and `\r` presses Enter.
     pub fn types(&mut self, text: &str) {
         for key in text.chars() {
             let code = u32::from(key);
@@ -129,7 +129,7 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // A drop has nobody to tell.
+        // `drop` cannot report errors.
         let _ = killpg(Pid::from_raw(self.program.id().cast_signed()), Signal::SIGKILL);
         let _ = self.program.wait();
     }

@@ -1,4 +1,4 @@
-//! Connections to servers in containers, which say who they are and whom they see.
+//! An HTTP client for servers in containers that return their host name and the client's address.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
@@ -11,31 +11,31 @@ use std::time::Duration;
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 
-/// What a container runs to serve [`Caller`]s on port 80, by its shell.
+/// The shell command with which a container serves [`Caller`]s on port 80.
 pub const SERVER: &str = "mkdir -p /www/cgi-bin && cd /www/cgi-bin && \
     printf '#!/bin/sh\\necho; echo $(hostname) $REMOTE_ADDR' >who && chmod +x who && \
     exec httpd -f -h /www";
 const PORT: u16 = 80;
-/// How long a connection may take. A packet that is lost is sent again after a second.
-const PATIENCE: Duration = Duration::from_millis(900);
-/// How long the server may take, on a busy machine.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
-/// Calls that are made at least: fewer tell nothing.
+/// Connect timeout, below the one second after which a lost SYN is retransmitted.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
+/// Response timeout, with a margin for a busy machine.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The fewest calls that give a meaningful result.
 const CALLS_MIN: usize = 50;
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Somebody who connects from a namespace.
+/// A client that connects from a namespace.
 #[derive(Debug)]
 pub struct Caller(Namespace);
 
-/// Who answered, and the addresses that they saw.
+/// The host names of the servers that responded, and the client addresses that they saw.
 pub type Seen = (BTreeSet<String>, BTreeSet<String>);
 
 impl Caller {
-    /// One in a namespace, which lives as long.
+    /// Creates a client in a namespace, and keeps the namespace alive.
     ///
     /// # Panics
-    /// When it cannot be held.
+    /// The namespace's descriptor cannot be duplicated.
     pub fn inside(namespace: &Namespace) -> Self {
         Self(namespace.try_clone().expect("a namespace"))
     }
@@ -43,21 +43,21 @@ impl Caller {
     /// Connects once.
     ///
     /// # Errors
-    /// Nobody serves in time.
+    /// No server responds in time.
     pub fn call(&self, to: IpAddr) -> io::Result<(String, String)> {
         run_in(&self.0, || call(to)).map_err(io::Error::other)?
     }
 
-    /// Connects some times.
+    /// Connects `times` times.
     ///
     /// # Errors
-    /// Nobody serves in time.
+    /// No server responds in time.
     pub fn calls(&self, to: IpAddr, times: usize) -> io::Result<Seen> {
         let calls = || (0..times).map(|_| call(to)).collect::<io::Result<Seen>>();
         run_in(&self.0, calls).map_err(io::Error::other)?
     }
 
-    /// Connects again and again until told to end.
+    /// Connects repeatedly in the background until stopped.
     pub fn goes_on(self, to: IpAddr) -> Calls {
         let ends = Arc::new(AtomicBool::new(false));
         let ended = ends.clone();
@@ -75,7 +75,7 @@ impl Caller {
     }
 }
 
-/// Connections under way.
+/// A running series of connections.
 #[derive(Debug)]
 pub struct Calls {
     ends: Arc<AtomicBool>,
@@ -83,10 +83,10 @@ pub struct Calls {
 }
 
 impl Calls {
-    /// Ends them, and checks that each was answered.
+    /// Stops connecting, and checks that every call got a response.
     ///
     /// # Panics
-    /// When one was not.
+    /// A call failed.
     pub fn all_succeeded(self) {
         self.ends.store(true, Ordering::Relaxed);
         let (made, failed) = self.work.join().expect("calls");
@@ -95,14 +95,14 @@ impl Calls {
 }
 
 fn call(to: IpAddr) -> io::Result<(String, String)> {
-    let mut stream = TcpStream::connect_timeout(&SocketAddr::new(to, PORT), PATIENCE)?;
-    stream.set_read_timeout(Some(ANSWER_MAX))?;
+    let mut stream = TcpStream::connect_timeout(&SocketAddr::new(to, PORT), CONNECT_TIMEOUT)?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     stream.write_all(b"GET /cgi-bin/who HTTP/1.0\r\n\r\n")?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
     let said = answer.lines().last().and_then(|line| line.split_once(' '));
-    let (by, seen) = said.ok_or_else(|| io::Error::other(format!("an odd answer: {answer:?}")))?;
-    // A server for both families writes `[::ffff:10.1.0.2]`.
+    let (by, seen) = said.ok_or_else(|| io::Error::other(format!("unexpected response: {answer:?}")))?;
+    // A dual-stack server reports `[::ffff:10.1.0.2]`.
     let seen = seen.trim_matches(['[', ']']).trim_start_matches("::ffff:");
     Ok((by.to_owned(), seen.to_owned()))
 }

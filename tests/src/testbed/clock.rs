@@ -1,12 +1,12 @@
-//! The wall clock of a host's agent, which can be set.
+//! An adjustable wall clock for a host's agent.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const SOURCE: &str = include_str!("clock/clock.c");
 
-/// A wall clock that is the machine's but for an offset. It counts for agents that are started
-/// afterwards; it is set while they run, too.
+/// The machine's wall clock plus an offset. It applies to agents started afterwards, and the offset
+/// can change while they run.
 #[derive(Debug)]
 pub struct Clock {
     offset: PathBuf,
@@ -14,10 +14,10 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Makes one; its files are in this directory.
+    /// Creates a clock whose files are in `directory`.
     ///
     /// # Panics
-    /// Without a compiler of C, which whatever links Rust has.
+    /// There is no C compiler. Any machine that links Rust has one.
     pub fn make(directory: &Path) -> Self {
         std::fs::create_dir_all(directory).expect("a directory");
         let [source, library] = ["clock.c", "clock.so"].map(|name| directory.join(name));
@@ -31,18 +31,18 @@ impl Clock {
         clock
     }
 
-    /// Sets it so many seconds before the machine's, or behind it.
+    /// Sets the offset from the machine's clock, in seconds. A positive offset is in the future.
     ///
     /// # Panics
-    /// When its file cannot be written.
+    /// The offset file cannot be written.
     pub fn set(&self, offset_s: i64) {
-        // In place of the old one at once: it is read at any time.
+        // Replace the file atomically, because it can be read at any time.
         let new = self.offset.with_extension("new");
         std::fs::write(&new, offset_s.to_string()).expect("a file");
         std::fs::rename(&new, &self.offset).expect("a file");
     }
 
-    /// What a program needs in its environment to see it; one without shared libraries does not.
+    /// The environment that makes a program use this clock. It has no effect on static binaries.
     pub fn environment(&self) -> [(&'static str, &Path); 2] {
         [("LD_PRELOAD", &self.library), ("TEST_CLOCK_OFFSET", &self.offset)]
     }

@@ -1,4 +1,4 @@
-//! A container of an engine.
+//! A Docker container.
 
 use std::net::IpAddr;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::engine::Cli;
 use super::sandbox::Sandbox;
 
-/// A container by its name or id, whether it runs or not.
+/// A running or stopped container, identified by name or id.
 #[derive(Debug, Clone)]
 pub struct Container {
     /// Name or id.
@@ -20,27 +20,27 @@ impl Container {
         Self { id: id.to_owned(), cli }
     }
 
-    /// What the engine says about it.
+    /// Returns the output of `docker container inspect`.
     ///
     /// # Panics
-    /// When there is no such container.
+    /// The container does not exist.
     pub fn inspect(&self) -> Value {
         let mut found: Vec<Value> = self.cli.run(&["container", "inspect", &self.id]).json();
-        found.pop().expect("what was asked for")
+        found.pop().expect("the inspected container")
     }
 
-    /// True while it runs; one that is removed does not.
+    /// Returns true if the container exists and is running.
     pub fn runs(&self) -> bool {
         let format = "{{.State.Running}}";
         let ran = self.cli.run(&["container", "inspect", "--format", format, &self.id]);
         ran.stdout.trim() == "true"
     }
 
-    /// Its network namespace of now, to ping from. It lives as long as it is held, and what is in
-    /// it too: drop it before looking for leftovers.
+    /// Opens the container's current network namespace. The handle keeps the namespace and its
+    /// devices alive, so drop it before checking for leftovers.
     ///
     /// # Panics
-    /// When the container does not run.
+    /// The container is not running.
     pub fn sandbox(&self) -> Sandbox {
         let process = self.inspect()["State"]["Pid"].as_u64().unwrap_or_default();
         assert_ne!(process, 0, "container {} does not run", self.id);
@@ -48,10 +48,10 @@ impl Container {
         Sandbox::open(self.cli.entrance().namespace_of(process))
     }
 
-    /// Its addresses on a network of the engine, IPv4 first.
+    /// The container's addresses on a Docker network, IPv4 first.
     ///
     /// # Panics
-    /// When it is not on that network.
+    /// The container is not on that network.
     pub fn addresses(&self, network: &str) -> Vec<IpAddr> {
         let all = &self.inspect()["NetworkSettings"]["Networks"];
         let found = all.get(network).unwrap_or_else(|| panic!("no `{network}` among {all}"));
@@ -62,20 +62,20 @@ impl Container {
             .collect()
     }
 
-    /// Runs a program in it and returns the standard output.
+    /// Runs a program in the container, and returns its standard output.
     ///
     /// # Panics
-    /// When the program fails.
+    /// The program fails.
     pub fn exec(&self, program: &[&str]) -> String {
         let ran = self.cli.run(&[&["exec", &self.id], program].concat());
         assert_eq!(ran.code, 0, "{program:?} in {}: {ran:?}", self.id);
         ran.stdout
     }
 
-    /// Stops and removes it.
+    /// Stops and removes the container.
     ///
     /// # Panics
-    /// When the engine refuses.
+    /// The engine returns an error.
     pub fn remove(&self) {
         self.cli.run(&["rm", "--force", "--volumes", &self.id]).line();
     }

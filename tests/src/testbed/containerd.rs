@@ -1,4 +1,4 @@
-//! Hosts with a real containerd each, beside an agent, and its command line `ctr`.
+//! Hosts that each run a real containerd and an agent, and the `ctr` command line.
 
 use std::fs::{self, File};
 use std::ops::Deref;
@@ -11,13 +11,13 @@ use super::sandbox::Sandbox;
 use super::world::{self, Entrance};
 use super::{Testbed, docker, eventually};
 
-/// Where it listens, in a host's own /run.
+/// containerd's socket, in the host's own `/run`.
 const SOCKET: &str = "/run/ctr.sock";
-/// How long a command may take before it is killed, in seconds.
+/// Timeout in seconds, after which a command is killed.
 const COMMAND_SECONDS: &str = "60";
-/// Puts places of the host's own where CNI has fixed ones: configurations, the cache, and plugins,
-/// which begin as links to the machine's.
-const PLACES: &str = r#"set -eu
+/// Mounts per-host directories over CNI's fixed paths for configurations, the cache and plugins.
+/// The plugin directories start with links to the machine's plugins.
+const MOUNT_CNI_DIRS: &str = r#"set -eu
 mkdir -p /run/cni-plugins /usr/lib/cni /opt/cni/bin /etc/cni /var/lib/cni
 mount --bind /usr/lib/cni /run/cni-plugins
 for place in /usr/lib/cni /opt/cni/bin /etc/cni /var/lib/cni; do
@@ -28,7 +28,7 @@ ln -s /run/cni-plugins/* /opt/cni/bin/
 mkdir /etc/cni/net.d
 "#;
 
-/// Hosts with a containerd each. The agents beside them are one cluster.
+/// Hosts with one containerd each, whose agents form a cluster.
 #[derive(Debug)]
 pub struct Containerds {
     /// The runtimes, in the order of the hosts.
@@ -37,7 +37,7 @@ pub struct Containerds {
     pub testbed: Testbed,
 }
 
-/// A real `containerd` that runs.
+/// A running `containerd`.
 #[derive(Debug)]
 pub struct Containerd {
     entrance: Entrance,
@@ -47,12 +47,12 @@ pub struct Containerd {
 }
 
 impl Containerds {
-    /// Hosts with runtimes and agents that run and are settled.
+    /// Starts the runtimes and a converged cluster.
     ///
     /// # Panics
     /// Without root, or without containerd.
     pub async fn cluster(hosts: usize) -> Self {
-        let (mut testbed, entrances) = docker::hosts_with_worlds(hosts).await;
+        let (mut testbed, entrances) = docker::isolated_hosts(hosts).await;
         testbed.found(&[]).await;
         let image = testbed.path("image");
         docker::make_root(&image);
@@ -66,13 +66,13 @@ impl Containerds {
     /// Runs a container that sleeps until it is killed, attached by the host's CNI configuration.
     ///
     /// # Panics
-    /// When the runtime refuses.
+    /// The runtime returns an error.
     pub fn run(&self, host: usize, name: &str) -> Sandbox {
         self.start(host, name, &["--detach"], &["/bin/sleep", "inf"]).done();
         self.runtimes[host].sandbox(name)
     }
 
-    /// Runs a program in a container to its end.
+    /// Runs a program in a container, and waits for it to exit.
     ///
     /// # Panics
     /// When `ctr` cannot be started.
@@ -100,9 +100,9 @@ impl Containerd {
         );
         fs::write(&settings, text).expect("a file");
         let mut places = Command::new("bash");
-        places.args(["-c", PLACES]);
+        places.args(["-c", MOUNT_CNI_DIRS]);
         let made = entrance.enter(&places).status().expect("nsenter starts");
-        assert!(made.success(), "the places of CNI: {made}");
+        assert!(made.success(), "cannot mount the CNI directories: {made}");
 
         let log = File::create(directory.join("log")).expect("a log file");
         let mut command = Command::new("containerd");
@@ -119,7 +119,7 @@ impl Containerd {
         containerd
     }
 
-    /// Runs `ctr` against it.
+    /// Runs `ctr` against this containerd.
     ///
     /// # Panics
     /// When the program cannot be started.
@@ -127,13 +127,13 @@ impl Containerd {
         let mut command = Command::new("timeout");
         command
             .args(["--kill-after=5", COMMAND_SECONDS, "ctr", "--address", SOCKET])
-            // Cgroups are called by it, and are the host's own so.
+            // Cgroups are named after this namespace, which keeps them unique per host.
             .args(["--namespace", &self.group])
             .args(arguments);
         self.inside(&command)
     }
 
-    /// Runs `weft` where the runtime runs, and finds the same plugins and configurations.
+    /// Runs `weft` in the runtime's namespaces, where it sees the same plugins and configurations.
     ///
     /// # Panics
     /// When the program cannot be started.
@@ -143,19 +143,19 @@ impl Containerd {
         self.inside(&command)
     }
 
-    /// The id CNI knows a container by.
+    /// The container's CNI id.
     pub fn container_id(&self, name: &str) -> String {
         format!("{}-{name}", self.group)
     }
 
-    /// Kills a container and removes it. `ctr` leaves what CNI made.
+    /// Kills and removes a container. `ctr` does not remove its CNI attachment.
     ///
     /// # Panics
-    /// When the runtime refuses.
+    /// The runtime returns an error.
     pub async fn remove(&self, name: &str) {
         self.ctr(&["task", "kill", "--signal", "KILL", name]).done();
         eventually("the container has ended", async || {
-            // It says so with the code of what was killed.
+            // `ctr` confirms the removal by reporting the killed task's exit code.
             let removed = self.ctr(&["task", "rm", name]);
             removed.stderr.contains("exit with non-zero exit code").then_some(())
         })
@@ -163,7 +163,7 @@ impl Containerd {
         self.ctr(&["container", "rm", name]).done();
     }
 
-    /// What it wrote to standard output and standard error.
+    /// containerd's standard output and standard error.
     fn log(&self) -> String {
         fs::read_to_string(self.directory.join("log")).unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! Many hosts on one machine.
+//! Support for many hosts on one machine.
 
 use std::net::IpAddr;
 
@@ -9,12 +9,12 @@ use super::Testbed;
 use super::ground::UPLINK;
 
 impl Testbed {
-    /// Lets all hosts know the MACs of all others on the underlay for good. What hosts learn by
-    /// asking is bounded for all namespaces of a machine together (`gc_thresh3` of arp(7)): some
-    /// thirty hosts that all talk to each other meet it, and lose packets.
+    /// Adds permanent neighbour entries for all other hosts to each host. Dynamic entries share one
+    /// limit across all namespaces (`gc_thresh3` in arp(7)), which a full mesh of about thirty
+    /// hosts reaches, causing packet loss.
     ///
     /// # Panics
-    /// When the kernel refuses.
+    /// A netlink request fails.
     pub async fn acquaint(&self) {
         let mut doors = Vec::new();
         let mut all = Vec::new();

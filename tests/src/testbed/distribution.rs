@@ -1,34 +1,34 @@
-//! Whose programs a host has, and with them which engine: the machine's, or another release's.
+//! Selects a host's programs, and so its Docker engine: the machine's or another release's.
 
 use std::path::{Path, PathBuf};
 
 use super::world::Entrance;
 
-/// Names the engine that the tests run against, by its major version: one of [`MADE`]. Without it
-/// that is the machine's.
+/// Environment variable with the major version of the engine under test, one of [`MADE`]. The
+/// default is the machine's engine.
 const UNDER_TEST: &str = "WEFT_TEST_ENGINE";
-/// The engines that `scripts/engines` makes, the oldest first.
+/// The engines that `scripts/engines` installs, oldest first.
 const MADE: [&str; 2] = ["26", "28"];
-/// Where it makes them.
+/// The directory in which it installs them.
 const ROOTS: &str = "/var/cache/weft/engines";
 const INSTALL: &str = include_str!("distribution/install.sh");
 
-/// The programs of a host. Its disk and all else is its own.
+/// The programs that a host runs. The host's disk and other state are separate.
 #[derive(Debug, Clone)]
 pub struct Distribution {
     root: Option<PathBuf>,
 }
 
 impl Distribution {
-    /// The machine's own.
+    /// The machine's own programs.
     pub fn of_machine() -> Self {
         Self { root: None }
     }
 
-    /// The one whose engine the tests run against.
+    /// The distribution of the engine under test.
     ///
     /// # Panics
-    /// When it is not there.
+    /// The distribution is not installed.
     pub fn under_test() -> Self {
         under_test().map_or_else(Self::of_machine, |number| Self::made(MADE[number]))
     }
@@ -36,7 +36,7 @@ impl Distribution {
     /// An upgrade path from the machine's engine to the one under test, with at least one upgrade.
     ///
     /// # Panics
-    /// When one is not there.
+    /// A distribution is not installed.
     pub fn up_to_the_one_under_test() -> Vec<Self> {
         let made = &MADE[..=under_test().unwrap_or(0)];
         let made = made.iter().map(|version| Self::made(version));
@@ -53,7 +53,7 @@ impl Distribution {
         Self { root: Some(root) }
     }
 
-    /// Gives them to a host, in whose world they are what is started from now on.
+    /// Installs the programs on a host. Processes started there from now on use them.
     pub(super) fn install(&self, entrance: Entrance) {
         if let Some(root) = &self.root {
             entrance.run_script(INSTALL, &[root.as_os_str()]);
@@ -61,7 +61,7 @@ impl Distribution {
     }
 }
 
-/// The number of the one under test among [`MADE`]; none when it is the machine's.
+/// The index in [`MADE`] of the engine under test, or `None` for the machine's engine.
 fn under_test() -> Option<usize> {
     let version = std::env::var(UNDER_TEST).ok().filter(|version| !version.is_empty())?;
     let found = MADE.iter().position(|made| *made == version);

@@ -1,4 +1,4 @@
-//! Hosts with a real Docker engine each, beside an agent.
+//! Hosts that each run a real Docker engine and an agent.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,16 +14,16 @@ use super::ground::UPLINK;
 use super::world::Entrance;
 use super::{Host, Testbed, Underlay, mounts_below};
 
-/// Where the image's one program comes from: Debian's busybox-static.
+/// The image's only program, from Debian's busybox-static.
 const BUSYBOX: &str = "/bin/busybox";
-/// Beginning of the name of a testbed's directory; the process id follows.
+/// Name prefix of a testbed's directory. The process id follows it.
 const PREFIX: &str = "weft-docker-";
-/// Hosts of the testbed that the tests of one program share.
+/// Number of hosts in the testbed that the tests of one binary share.
 const SHARED_HOSTS: usize = 3;
-/// Where an agent serves its engine; each host has its own /run/docker.
+/// The agent's plugin socket. Each host has its own `/run/docker`.
 const PLUGIN: &str = "/run/docker/plugins/weft.sock";
 
-/// Hosts with an engine each. The agents beside them are one cluster and serve their engines.
+/// Hosts with one engine each. Their agents form a cluster, and are the engines' plugins.
 #[derive(Debug)]
 pub struct Docker {
     /// The engines, in the order of the hosts.
@@ -33,7 +33,7 @@ pub struct Docker {
     pub(super) mode: Mode,
 }
 
-/// How the engines stand to each other.
+/// Whether the engines form a Swarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
     Standalone,
@@ -41,7 +41,7 @@ pub(super) enum Mode {
 }
 
 impl Docker {
-    /// Hosts with engines and agents that run and are settled.
+    /// Starts the engines and a converged cluster.
     ///
     /// # Panics
     /// Without root, or without Docker.
@@ -49,7 +49,7 @@ impl Docker {
         Self::cluster_with(hosts, &[]).await
     }
 
-    /// As [`Docker::cluster`], with arguments for the engines: `--live-restore` say.
+    /// As [`Docker::cluster`], with extra engine arguments such as `--live-restore`.
     ///
     /// # Panics
     /// Without root, or without Docker.
@@ -68,8 +68,7 @@ impl Docker {
         docker
     }
 
-    /// Hosts with engines that do not run yet, and without agents. The engines are those under
-    /// test.
+    /// Creates hosts with the engine under test, without starting engines or agents.
     ///
     /// # Panics
     /// Without root, or without Docker.
@@ -79,7 +78,7 @@ impl Docker {
 
     /// As [`Docker::hosts`], with the engines of a distribution.
     pub(super) async fn hosts_with(hosts: usize, distribution: &Distribution) -> Self {
-        let (testbed, entrances) = hosts_with_worlds(hosts).await;
+        let (testbed, entrances) = isolated_hosts(hosts).await;
         for entrance in &entrances {
             distribution.install(*entrance);
         }
@@ -89,10 +88,10 @@ impl Docker {
         Self { engines, testbed, mode: Mode::Standalone }
     }
 
-    /// Starts all engines, `more` as for [`Engine::start`], and gives each the image.
+    /// Starts all engines, with `more` as for [`Engine::start`], and imports the test image.
     ///
     /// # Panics
-    /// When one does not start.
+    /// An engine does not start.
     pub async fn start(&mut self, more: &[&str]) {
         for engine in &mut self.engines {
             engine.start(more);
@@ -109,17 +108,17 @@ impl Docker {
     /// Starts one agent, as [`Docker::cluster`] does, and waits for it.
     ///
     /// # Panics
-    /// When it does not start.
+    /// The agent does not start.
     pub async fn start_agent(&mut self, host: usize) {
         self.testbed.hosts[host].start(&["--docker-socket", PLUGIN]);
         self.testbed.hosts[host].answers().await;
     }
 
-    /// Takes the power from a host whose engine and agent run, and boots it: what is on its disk is
-    /// there, all else is not. The agent starts before its engine, as the unit file has it.
+    /// Simulates a power failure and reboot of a host whose engine and agent are running. Only its
+    /// disk survives. The agent starts before the engine, as in the unit file.
     ///
     /// # Panics
-    /// When something outlives it, or does not start.
+    /// Something survives the reboot, or does not start.
     pub async fn reboot(&mut self, host: usize) {
         self.engines[host].kill();
         self.testbed.hosts[host].kill();
@@ -130,10 +129,10 @@ impl Docker {
         self.engines[host].answers().await;
     }
 
-    /// Starts the engine of a distribution on a host whose own has ended, with what that left.
+    /// Starts a distribution's engine on the data of the host's stopped engine.
     ///
     /// # Panics
-    /// When it does not start.
+    /// The engine does not start.
     pub async fn upgrade(&mut self, host: usize, distribution: &Distribution) {
         let engine = &mut self.engines[host];
         distribution.install(engine.cli.entrance());
@@ -156,20 +155,20 @@ impl Drop for Docker {
     }
 }
 
-/// The testbed of all tests of one program that leave engines and agents running: three hosts.
-/// Names of networks and containers are the test's own, and it removes them.
+/// A three-host testbed, shared by the tests of one binary that leave engines and agents running.
+/// Each test uses unique network and container names, and removes its own objects.
 #[derive(Debug)]
 pub struct Shared(&'static Docker);
 
 impl Shared {
-    /// Returns it, made by the first that asks. It lasts until the program ends.
+    /// Returns the testbed, which is created on first use and lasts until the process exits.
     ///
     /// # Panics
     /// Without root, or without Docker.
     pub async fn docker() -> Self {
         static MADE: OnceLock<(Docker, Runtime)> = OnceLock::new();
         let make = || {
-            // Each test has a runtime of its own; what all share needs one that lasts.
+            // Each test has its own runtime, so the shared testbed needs one that outlives them.
             let runtime = Runtime::new().expect("a runtime");
             (runtime.block_on(Docker::cluster(SHARED_HOSTS)), runtime)
         };
@@ -194,20 +193,20 @@ impl Drop for Shared {
     }
 }
 
-/// Hosts with a world each, and the ways in.
-pub(super) async fn hosts_with_worlds(hosts: usize) -> (Testbed, Vec<Entrance>) {
+/// Creates hosts with their own PID and mount namespaces, and the handles to enter them.
+pub(super) async fn isolated_hosts(hosts: usize) -> (Testbed, Vec<Entrance>) {
     sweep();
     let prefix = format!("{PREFIX}{}-", std::process::id());
     let mut testbed = Testbed::new_in(Underlay::V4, &prefix).await;
     let mut entrances = Vec::new();
     for _ in 0..hosts {
         let number = testbed.add_host().await;
-        entrances.push(testbed.hosts[number].make_world());
+        entrances.push(testbed.hosts[number].isolate());
     }
     (testbed, entrances)
 }
 
-/// Makes a container's root directory: busybox and a link for each of its programs.
+/// Creates a container's root directory, with busybox and a link for each of its programs.
 pub(super) fn make_root(directory: &Path) {
     let bin = directory.join("bin");
     fs::create_dir_all(&bin).expect("a directory");
@@ -223,7 +222,7 @@ pub(super) fn make_root(directory: &Path) {
     }
 }
 
-/// Packs such a directory.
+/// Creates a root directory and packs it as an image layer.
 fn make_layer(directory: &Path, layer: &Path) {
     make_root(directory);
     let packed =
@@ -231,7 +230,7 @@ fn make_layer(directory: &Path, layer: &Path) {
     assert!(packed.expect("tar runs").success(), "tar packs the image");
 }
 
-/// Removes what runs left behind that were killed together with the keepers of their worlds.
+/// Removes the directories of earlier runs that were killed together with their cleanup scripts.
 fn sweep() {
     for entry in fs::read_dir(std::env::temp_dir()).expect("a directory").flatten() {
         let name = entry.file_name();
@@ -242,7 +241,7 @@ fn sweep() {
         }
         let directory: PathBuf = entry.path();
         for point in mounts_below(&directory).iter().rev() {
-            // Another run may sweep too; what stays is swept by the next.
+            // Another run may be sweeping too. The next run removes any remainder.
             let _ = umount2(point, MntFlags::MNT_DETACH);
         }
         if mounts_below(&directory).is_empty() {

@@ -1,4 +1,4 @@
-//! A Docker engine in a host's world, and its command line.
+//! A Docker engine in a test host's namespaces, and its command line.
 
 use std::fs::{self, File};
 use std::os::unix::net::UnixStream;
@@ -13,22 +13,22 @@ use super::process::Process;
 use super::program::Ran;
 use super::world::{self, Entrance};
 
-/// The image that each engine has: a static busybox, which sleeps unless told otherwise.
+/// The test image on every engine: a static busybox that sleeps by default.
 pub const IMAGE: &str = "weft-test:1";
 /// Lines of an engine's log that a failed test shows.
 const LOG_LINES: usize = 30;
-/// How long a command may take before it is killed, in seconds: an engine that waits for a plugin
-/// waits for 30 each time.
+/// Timeout in seconds, after which a command is killed. An engine waits 30 seconds for each call to
+/// an unresponsive plugin.
 const COMMAND_SECONDS: &str = "120";
-/// An engine's settings: each container has a first process that ends when told to.
+/// The engine's settings. Each container gets an init process, so that it exits on SIGTERM.
 const SETTINGS: &str = r#"{"init": true}"#;
 
-/// A real `dockerd`, when it runs, with a containerd of its own.
+/// A real `dockerd`, running or stopped, with its own containerd.
 #[derive(Debug)]
 pub struct Engine {
-    /// That of its host: `h1`, `h2` and so on.
+    /// The host's name: `h1`, `h2` and so on.
     pub name: String,
-    /// Its command line.
+    /// The `docker` client for this engine.
     pub cli: Cli,
     entrance: Entrance,
     directory: PathBuf,
@@ -44,7 +44,7 @@ pub struct Cli {
 }
 
 impl Engine {
-    /// `host` is the directory of the host, in whose world the engine is to run.
+    /// `host` is the directory of the host in whose namespaces the engine runs.
     pub(super) fn new(name: &str, entrance: Entrance, host: &Path) -> Self {
         let directory = host.join("docker");
         fs::write(directory.join("daemon.json"), SETTINGS).expect("a file");
@@ -53,10 +53,10 @@ impl Engine {
         Self { name: name.to_owned(), cli, entrance, directory, cgroup, process: None }
     }
 
-    /// Starts it; `more` are arguments beside the usual ones, `--live-restore` say.
+    /// Starts the engine with the extra arguments `more`, such as `--live-restore`.
     ///
     /// # Panics
-    /// When it cannot be started.
+    /// The engine cannot be started.
     pub fn start(&mut self, more: &[&str]) {
         let place =
             |flag: &str, name: &str| format!("{flag}{}", self.directory.join(name).display());
@@ -64,7 +64,7 @@ impl Engine {
         command
             .args([
                 place("--host=unix://", "docker.sock"),
-                // Where engines listen, and a managed plugin looks for its own.
+                // The default socket, where a managed plugin expects its engine.
                 "--host=unix:///run/docker.sock".to_owned(),
                 place("--data-root=", "data"),
                 "--pidfile=/run/docker.pid".to_owned(),
@@ -81,44 +81,44 @@ impl Engine {
         self.process = Some(Process::spawn_in(self.entrance, &command, log.expect("a log file")));
     }
 
-    /// Waits until it answers.
+    /// Waits until the engine responds.
     ///
     /// # Panics
-    /// When it ends, or does not answer in time.
+    /// The engine exits, or the wait times out.
     pub async fn answers(&mut self) {
         let process = self.process.as_mut().expect("an engine that was started");
         let (cli, name) = (&self.cli, &self.name);
         eventually(&format!("the engine of {name} answers"), async || {
             let ended = process.ended();
             assert!(ended.is_none(), "the engine of {name} ended: {ended:?}");
-            // A request waits until the engine is done with its start.
+            // A request blocks until the engine has finished starting.
             UnixStream::connect(cli.directory.join("docker.sock")).ok()?;
             (cli.run(&["version"]).code == 0).then_some(())
         })
         .await;
     }
 
-    /// True while it was started and not stopped.
+    /// Returns true if the engine was started and has not been stopped.
     pub fn runs(&self) -> bool {
         self.process.is_some()
     }
 
-    /// Kills it with SIGKILL. Its containerd goes with it, its containers and shims stay.
+    /// Kills the engine with SIGKILL. Its containerd exits too; containers and shims keep running.
     pub fn kill(&mut self) {
         self.process.take().expect("an engine that runs").end_by(Signal::SIGKILL);
     }
 
-    /// Stops it with SIGTERM, and checks that it ends well. Its containers stop too unless it was
-    /// started with `--live-restore`.
+    /// Stops the engine with SIGTERM, and checks that it exits cleanly. Its containers stop too,
+    /// unless it was started with `--live-restore`.
     pub fn stop(&mut self) {
         let ended = self.process.take().expect("an engine that runs").end_by(Signal::SIGTERM);
-        assert!(ended.success(), "the engine of {} stops in good order: {ended}", self.name);
+        assert!(ended.success(), "the engine of {} exits cleanly: {ended}", self.name);
     }
 
-    /// Gives it other settings, which it reads while it runs.
+    /// Replaces the settings, and makes the running engine reload them.
     ///
     /// # Panics
-    /// When it does not run.
+    /// The engine is not running.
     pub fn reload(&mut self, settings: &str) {
         fs::write(self.directory.join("daemon.json"), settings).expect("a file");
         self.process.as_mut().expect("an engine that runs").signal(Signal::SIGHUP);
@@ -129,29 +129,29 @@ impl Engine {
         self.cli.run(arguments)
     }
 
-    /// Runs a container of the test's image that sleeps, with arguments of `docker run`.
+    /// Runs a sleeping container of the test image. `arguments` go to `docker run`.
     ///
     /// # Panics
-    /// When the engine refuses.
+    /// The engine returns an error.
     pub fn run(&self, arguments: &[&str]) -> Container {
         self.run_program(arguments, &[])
     }
 
-    /// Runs a container of the test's image, with arguments of `docker run` and a program.
+    /// Runs `program` in a container of the test image. `arguments` go to `docker run`.
     ///
     /// # Panics
-    /// When the engine refuses.
+    /// The engine returns an error.
     pub fn run_program(&self, arguments: &[&str], program: &[&str]) -> Container {
         let run = ["run", "--detach", "--pull", "never"];
         let id = self.docker(&[&run, arguments, &[IMAGE], program].concat()).line();
         self.container(&id)
     }
 
-    /// Makes the engine's network of a name from the cluster's network of the same name; `more`
-    /// are arguments of `docker network create`.
+    /// Creates a Docker network for the cluster network of the same name. `more` goes to `docker
+    /// network create`.
     ///
     /// # Panics
-    /// When the engine refuses.
+    /// The engine returns an error.
     pub fn create_network(&self, name: &str, more: &[&str]) {
         let option = format!("network={name}");
         let create = ["network", "create", "--driver", "weft"];
@@ -162,7 +162,7 @@ impl Engine {
     /// Removes the engine's network.
     ///
     /// # Panics
-    /// When the engine refuses.
+    /// The engine returns an error.
     pub fn remove_network(&self, name: &str) {
         self.docker(&["network", "rm", name]).line();
     }
@@ -172,12 +172,12 @@ impl Engine {
         Container::new(name, self.cli.clone())
     }
 
-    /// What it wrote to standard output and standard error, over all starts.
+    /// The engine's standard output and standard error, across all starts.
     pub fn log(&self) -> String {
         fs::read_to_string(self.directory.join("log")).unwrap_or_default()
     }
 
-    /// Shows the end of its log; for a test that failed.
+    /// Prints the tail of the log, for a failed test.
     pub(super) fn show_log(&self) {
         let log = self.log();
         let lines: Vec<&str> = log.lines().rev().take(LOG_LINES).collect();
@@ -187,19 +187,20 @@ impl Engine {
     }
 }
 
-/// The client that came with the engine, where it did: a newer one refuses what the engine can.
+/// Prefers the client packaged with the engine, because a newer client rejects some commands that
+/// the engine supports.
 fn client() -> &'static str {
     let beside_engine = "/usr/bin/docker";
     if Path::new(beside_engine).exists() { beside_engine } else { "docker" }
 }
 
 impl Cli {
-    /// A command of `docker` against this engine.
+    /// Builds a `docker` command for this engine.
     pub fn command(&self, arguments: &[&str]) -> Command {
         self.bounded(client(), arguments)
     }
 
-    /// Runs a command of `docker` against this engine.
+    /// Runs a `docker` command against this engine.
     ///
     /// # Panics
     /// When the program cannot be started.

@@ -1,4 +1,4 @@
-//! What goes wrong with an underlay and with disks.
+//! Fault injection for the underlay and for disks.
 
 use std::fs::File;
 use std::io::Write;
@@ -16,26 +16,26 @@ use weft_overlay::op::Route;
 use super::Testbed;
 use super::ground::{BRIDGE, GOSSIP_PORT, UPLINK, port};
 
-/// What is wrong with the underlay. Hosts go by their numbers, as in [`Testbed::hosts`].
+/// An underlay fault. Hosts are identified by their index in [`Testbed::hosts`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cut {
-    /// Nothing passes from and to a host.
+    /// Drops all packets from and to a host.
     Both(usize),
-    /// Nothing passes from a host. What is for it passes.
+    /// Drops all packets from a host. Packets to it still pass.
     From(usize),
-    /// What the agent of a host sends does not pass; all else does, so that it is heard by nobody
-    /// and hears all.
+    /// Drops the packets that a host's agent sends on the gossip port. All other packets pass,
+    /// including those to the agent.
     Mute(usize),
-    /// This share of all packets is lost, in percent, by chance.
+    /// Drops this percentage of all packets at random.
     Loss(u32),
-    /// What is longer than this does not pass to and from a host, in bytes of the IP packet.
+    /// Drops packets from and to a host whose IP length exceeds this many bytes.
     Longer(usize, u32),
-    /// Nothing passes to this UDP port of any host.
+    /// Drops all packets to this UDP port of any host.
     Port(u16),
 }
 
 impl Cut {
-    /// The rules of nftables that do it, on the underlay's bridge.
+    /// The nftables rules that cause the fault on the underlay's bridge.
     fn rules(self) -> String {
         match self {
             Self::Both(host) => {
@@ -66,13 +66,13 @@ impl Cut {
 }
 
 impl Testbed {
-    /// Lets the underlay be wrong in these ways and in no other; of none it is whole again.
+    /// Replaces the underlay's faults with `cuts`. An empty list heals the underlay.
     ///
     /// # Panics
-    /// When nftables refuses.
+    /// `nft` fails.
     pub fn cut(&self, cuts: &[Cut]) {
         let rules: String = cuts.iter().map(|cut| cut.rules()).collect();
-        // Made first, so that it can be deleted.
+        // Declare the table first, so that deleting it cannot fail.
         let text = format!(
             "table bridge faults {{}}\ndelete table bridge faults\ntable bridge faults {{ chain \
              forward {{ type filter hook forward priority 0; {rules}\n}}\n}}\n"
@@ -81,16 +81,15 @@ impl Testbed {
     }
 }
 
-/// The network of hosts behind a translated address, and their router there.
+/// The private subnet of hosts behind NAT, and the last octet of their router.
 const INSIDE: [u8; 3] = [192, 168, 77];
 const ROUTER: u8 = 254;
 
 impl Testbed {
-    /// Puts a host behind a router that translates its IPv4 address, as clouds do. Returns the one
-    /// that it has itself from now on.
+    /// Puts a host behind one-to-one IPv4 NAT, as clouds do. Returns its new private address.
     ///
     /// # Panics
-    /// When the kernel or nftables refuses.
+    /// A netlink request or `nft` fails.
     pub async fn translate(&self, host: usize) -> IpAddr {
         let outer = self.hosts[host].addresses().into_iter().find(IpAddr::is_ipv4);
         let outer = outer.expect("an IPv4 address");
@@ -134,14 +133,14 @@ fn load(namespace: &Namespace, rules: &str) {
     assert!(done.status.success(), "{rules}: {}", String::from_utf8_lossy(&done.stderr));
 }
 
-/// A small file system in memory, which can be filled. It goes with the testbed.
+/// A small tmpfs that a test can fill. The testbed unmounts it when dropped.
 #[derive(Debug)]
 pub struct SmallDisk {
     directory: PathBuf,
 }
 
 impl SmallDisk {
-    /// Mounts one of so many MiB.
+    /// Mounts a tmpfs of the given size.
     ///
     /// # Panics
     /// Without root.
@@ -153,13 +152,13 @@ impl SmallDisk {
         Self { directory: directory.to_owned() }
     }
 
-    /// Takes all the room there is.
+    /// Fills all free space.
     ///
     /// # Panics
-    /// When something but the lack of room ends it.
+    /// Writing fails for a reason other than a full disk.
     pub fn fill(&self) {
         let mut file = File::create(self.filler()).expect("a file");
-        // Whole pages first, then what is left.
+        // Write large blocks first, then fill the remainder.
         for block in [1 << 20, 4096, 1] {
             while file.write_all(&vec![0; block]).is_ok() {}
         }
@@ -167,10 +166,10 @@ impl SmallDisk {
         assert_eq!(more.kind(), std::io::ErrorKind::StorageFull);
     }
 
-    /// Gives the room back.
+    /// Frees the space again.
     ///
     /// # Panics
-    /// When it was not taken.
+    /// The disk was not filled.
     pub fn empty(&self) {
         std::fs::remove_file(self.filler()).expect("what filled the disk");
     }

@@ -1,4 +1,4 @@
-//! The underlay: a bridge in a namespace of its own, where no firewall of the machine's reaches.
+//! The underlay: a bridge in its own namespace, unaffected by the machine's firewall.
 
 use std::net::IpAddr;
 use std::sync::Mutex;
@@ -23,27 +23,27 @@ pub enum Underlay {
 }
 
 #[derive(Debug)]
-pub(super) struct Ground {
+pub(super) struct UnderlayBridge {
     underlay: Underlay,
-    // Never contended: what is locked can be shared between tests.
+    // Never contended. The mutex only allows tests to share the testbed.
     connection: Mutex<Connection>,
     // The bridge lives as long as its namespace is held open.
     namespace: Namespace,
 }
 
-impl Ground {
+impl UnderlayBridge {
     pub(super) async fn lay(underlay: Underlay) -> Self {
         let namespace = make_anonymous().expect("a namespace");
         let mut connection = Connection::open(&namespace).await.expect("netlink");
         bridge::ensure_plain(&mut connection, BRIDGE).await.expect("a bridge");
-        // A switch has no packet filter, and nothing passes it at its cost.
+        // Like a real switch, the bridge must not filter packets or spend CPU time on netfilter.
         let filters = ["iptables", "ip6tables", "arptables"]
             .map(|filter| (format!("bridge/bridge-nf-call-{filter}"), "0"));
         sysctl::write_all(&namespace, &filters).expect("settings");
         Self { underlay, connection: Mutex::new(connection), namespace }
     }
 
-    /// Makes a host's namespace and its addresses, that to advertise first.
+    /// Creates a host's namespace. Returns it with its addresses, the advertised one first.
     pub(super) async fn add_host(&mut self, number: usize) -> (Namespace, [IpAddr; 2]) {
         let namespace = make_anonymous().expect("a namespace");
         let near = veth::End::named(port(number));
@@ -68,7 +68,7 @@ impl Ground {
         (namespace, addresses)
     }
 
-    /// Where the bridge is.
+    /// The bridge's namespace.
     pub(super) fn namespace(&self) -> &Namespace {
         &self.namespace
     }
@@ -79,7 +79,7 @@ impl Ground {
     }
 }
 
-/// The bridge's port of a host, by the host's number from 1.
+/// The name of a host's bridge port. Hosts are numbered from 1.
 pub(super) fn port(number: usize) -> String {
     format!("h{number}")
 }

@@ -1,4 +1,4 @@
-//! What of Weft's is in a host's kernel.
+//! Reads Weft's kernel state on a host.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,20 +10,20 @@ use weft_overlay::netlink::namespace::{list_pinned, run_in};
 use weft_overlay::netlink::{Connection, Executor, Namespace, egress, link, route, rule};
 use weft_overlay::observed::Observed;
 
-/// What of Weft's is in a host's kernel.
+/// Weft's kernel state on a host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Kernel {
-    /// Links of the host beside `lo` and its uplink, with their numbers.
+    /// The index and name of each link other than `lo` and the uplink.
     pub links: BTreeSet<(u32, String)>,
     /// Routes to pools.
     pub routes: BTreeSet<IpNetwork>,
-    /// Rules that lead there.
+    /// The destinations of Weft's routing rules.
     pub rules: BTreeSet<IpNetwork>,
     /// nftables tables, by name.
     pub tables: BTreeSet<String>,
     /// Pinned network namespaces.
     pub pins: Vec<String>,
-    /// What is in those.
+    /// The state inside the pinned namespaces.
     pub observed: Observed,
 }
 
@@ -39,12 +39,12 @@ impl Kernel {
         let tables = run_in(host, nft_tables).expect("the namespace");
         let pins = list_pinned(run_dir.join("netns")).expect("pins");
         let observed = if pins.is_empty() {
-            // An executor makes the directory; a look must not.
+            // An executor would create the directory, and reading must have no side effects.
             Observed::default()
         } else {
             let host = host.try_clone().expect("a descriptor");
             let mut executor = Executor::new_in(host, run_dir).expect("an executor");
-            // The agent may remove a namespace between the list and the look, each of them once.
+            // The agent can remove a namespace between listing and reading, so retry once per pin.
             let mut observed = executor.observe().await;
             for _ in &pins {
                 if observed.is_err() {
@@ -54,7 +54,7 @@ impl Kernel {
             observed.expect("the kernel can be read")
         };
         Self {
-            // Each agent makes the shortcut's passages anew.
+            // Ignore the indexes of the fast path's transit veths, which each agent recreates.
             links: links
                 .map(|link| (if link.group == GROUP { 0 } else { link.index }, link.name))
                 .collect(),
@@ -66,7 +66,7 @@ impl Kernel {
         }
     }
 
-    /// True when nothing of Weft's is there.
+    /// Returns true if no Weft state remains.
     pub fn is_clean(&self) -> bool {
         self.links.is_empty()
             && self.routes.is_empty()

@@ -1,4 +1,4 @@
-//! What is left of Weft's networks on hosts, in words.
+//! Checks that deleted networks leave nothing on the hosts, and describes any leftovers.
 
 use std::process::Command;
 
@@ -10,19 +10,19 @@ use weft_overlay::names;
 use weft_overlay::netlink::namespace::run_in;
 
 use super::docker::{Docker, Mode};
-use super::{Host, LOOK_EVERY, PATIENCE, Testbed, eventually};
+use super::{Host, POLL_INTERVAL, PATIENCE, Testbed, eventually};
 
-/// Links that a host has of its engine's without any container.
-const ENGINES_LINKS: [&str; 2] = ["docker0", "docker_gwbridge"];
-/// How further ones begin in a Swarm: its own network for what comes in has a leg on the bridge.
-const SWARMS_LINKS: &str = "veth";
+/// Links that the engine keeps even without containers.
+const ENGINE_LINKS: [&str; 2] = ["docker0", "docker_gwbridge"];
+/// Name prefix of further links in a Swarm, whose ingress network has a veth on the bridge.
+const SWARM_LINK_PREFIX: &str = "veth";
 
 impl Testbed {
-    /// Detaches every endpoint, deletes every network, and waits until nothing of Weft's is on any
-    /// host; all agents run. For hosts without engines.
+    /// Detaches every endpoint, deletes every network, and waits until no host has any Weft state.
+    /// All agents must be running, and the hosts must have no engines.
     ///
     /// # Panics
-    /// When something stays.
+    /// Some state remains.
     pub async fn ends_clean(&self) {
         for host in &self.hosts {
             let all = ListFilter::default();
@@ -38,7 +38,7 @@ impl Testbed {
             })
             .await;
         }
-        gone("something of Weft's is left", async || {
+        gone("Weft state remains", async || {
             let mut left = Vec::new();
             for host in &self.hosts {
                 left.extend(all_of(host, |_| false).await);
@@ -50,13 +50,13 @@ impl Testbed {
 }
 
 impl Docker {
-    /// Waits until no host has anything of Weft's: neither links, namespaces, routes and rules,
-    /// nor networks, endpoints and addresses. For a testbed of one test, without containers.
+    /// Waits until no host has any Weft links, namespaces, routes, rules, networks, endpoints or
+    /// addresses. The testbed must belong to one test and have no containers.
     ///
     /// # Panics
-    /// When something stays.
+    /// Some state remains.
     pub async fn nothing_is_left(&self) {
-        gone("something of Weft's is left", async || {
+        gone("Weft state remains", async || {
             let mut left = Vec::new();
             for host in &self.testbed.hosts {
                 left.extend(all_of(host, self.engines_links()).await);
@@ -66,19 +66,19 @@ impl Docker {
         .await;
     }
 
-    fn engines_links(&self) -> IsEngines {
+    fn engines_links(&self) -> IsEngineLink {
         match self.mode {
-            Mode::Standalone => |link| ENGINES_LINKS.contains(&link),
-            Mode::Swarm => |link| ENGINES_LINKS.contains(&link) || link.starts_with(SWARMS_LINKS),
+            Mode::Standalone => |link| ENGINE_LINKS.contains(&link),
+            Mode::Swarm => |link| ENGINE_LINKS.contains(&link) || link.starts_with(SWARM_LINK_PREFIX),
         }
     }
 
-    /// Waits until no host has anything of this network.
+    /// Waits until no host has any state of this network.
     ///
     /// # Panics
-    /// When something stays.
+    /// Some state remains.
     pub async fn nothing_is_left_of(&self, network: &NetworkResource) {
-        gone(&format!("something of network `{}` is left", network.name), async || {
+        gone(&format!("state of network `{}` remains", network.name), async || {
             let mut left = Vec::new();
             for host in &self.testbed.hosts {
                 left.extend(part_of(host, network).await);
@@ -97,14 +97,14 @@ async fn gone(what: &str, mut look: impl AsyncFnMut() -> Vec<String>) {
             return;
         }
         assert!(Instant::now() < deadline, "{what}:\n  {}", left.join("\n  "));
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Tells whether a link is an engine's, by its name.
-type IsEngines = fn(&str) -> bool;
+/// Returns whether the link with this name belongs to the engine.
+type IsEngineLink = fn(&str) -> bool;
 
-async fn all_of(host: &Host, is_engines: IsEngines) -> Vec<String> {
+async fn all_of(host: &Host, is_engines: IsEngineLink) -> Vec<String> {
     let kernel = host.kernel().await;
     let mut left = Vec::new();
     for (_, link) in kernel.links {
@@ -156,7 +156,7 @@ async fn part_of(host: &Host, network: &NetworkResource) -> Vec<String> {
     on(host, left)
 }
 
-/// The lines of all firewall rules that hold a word: in Weft's table, and in the engine's chains.
+/// Returns the ruleset's lines that contain `word`, from Weft's table and the engine's chains.
 fn rules_with(host: &Host, word: &str) -> Vec<String> {
     let list = || Command::new("nft").args(["list", "ruleset"]).output().expect("nft starts");
     let listed = run_in(&host.namespace, list).expect("the namespace");

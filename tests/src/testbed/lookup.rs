@@ -1,4 +1,4 @@
-//! Lookups as programs in a container make them.
+//! A DNS client that queries as a program in a container does.
 
 use std::cell::Cell;
 use std::io;
@@ -11,30 +11,31 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 
-/// Where containers ask.
+/// The DNS server address inside containers.
 pub const SERVER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
 
-/// An answer.
+/// A DNS response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
-    /// What came of it.
+    /// The response code.
     pub code: RCODE,
-    /// The addresses, in the order they came.
+    /// The addresses, in response order.
     pub addresses: Vec<IpAddr>,
-    /// How long it took.
+    /// The round-trip time.
     pub took: Duration,
 }
 
-/// Somebody who looks names up, by one socket.
+/// A DNS client with one UDP socket.
 #[derive(Debug)]
 pub struct Client {
     socket: UdpSocket,
-    /// Names each query: the answer to an earlier one may come late.
+    /// The id of the last query. Ids identify late responses to earlier queries.
     asked: Cell<u16>,
 }
 
 impl Client {
-    /// One in a namespace. A resolver's mark leads past it, to who is behind.
+    /// Creates a client in a namespace. With the resolver's `mark`, queries bypass the resolver and
+    /// reach the server behind it.
     ///
     /// # Errors
     /// The namespace cannot be entered.
@@ -55,18 +56,18 @@ impl Client {
         Ok(Self { socket, asked: Cell::new(0) })
     }
 
-    /// Asks for IPv4 addresses; none where no answer comes in time.
+    /// Queries A records. Returns `None` on timeout.
     ///
     /// # Errors
     /// The query cannot be sent.
-    pub fn ask(&self, name: &str, patience: Duration) -> io::Result<Option<Answer>> {
+    pub fn ask(&self, name: &str, timeout: Duration) -> io::Result<Option<Answer>> {
         self.asked.set(self.asked.get().wrapping_add(1));
         let mut query = Packet::new_query(self.asked.get());
         query.set_flags(PacketFlag::RECURSION_DESIRED);
         let name = Name::new(name).map_err(io::Error::other)?;
         query.questions.push(Question::new(name, TYPE::A.into(), CLASS::IN.into(), false));
         let query = query.build_bytes_vec().map_err(io::Error::other)?;
-        self.socket.set_read_timeout(Some(patience))?;
+        self.socket.set_read_timeout(Some(timeout))?;
         let begin = Instant::now();
         self.socket.send(&query)?;
         let mut answer = [0; 4096];

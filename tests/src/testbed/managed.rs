@@ -1,4 +1,4 @@
-//! Engines with Weft as their managed plugin, in no Swarm.
+//! Standalone engines with Weft as their managed plugin.
 
 use weft_api::control::{ClusterState, Secret};
 
@@ -8,13 +8,13 @@ use super::engine::Engine;
 use super::eventually;
 use super::program::built;
 
-/// The plugin's name with the engines.
+/// The plugin's name in the engines.
 const PLUGIN: &str = "weft";
-/// What an engine that is in no Swarm needs.
+/// The setting that a standalone engine needs.
 const LOCAL: &str = "WEFT_DOCKER_SCOPE=local";
 
 impl Docker {
-    /// Engines in no Swarm with the managed plugin on each; the plugins' agents are one cluster.
+    /// Starts standalone engines with the managed plugin. The plugins' agents form a cluster.
     ///
     /// # Panics
     /// Without root, Docker or the plugin that `make plugin` builds.
@@ -30,7 +30,7 @@ impl Docker {
         docker
     }
 
-    /// Engines with the managed plugin on each, disabled.
+    /// Starts engines with the managed plugin installed but disabled.
     pub(super) async fn with_plugin(hosts: usize, distribution: &Distribution) -> Self {
         let mut docker = Self::hosts_with(hosts, distribution).await;
         docker.start(&[]).await;
@@ -42,7 +42,7 @@ impl Docker {
         docker
     }
 
-    /// Sets and enables the plugin of an engine.
+    /// Configures and enables an engine's plugin.
     pub(super) fn enable_plugin(&self, host: usize, settings: &[&str]) {
         let engine = &self.engines[host];
         let address = format!("WEFT_ADVERTISE={}", self.testbed.hosts[host].address());
@@ -52,7 +52,7 @@ impl Docker {
         engine.docker(&["plugin", "enable", PLUGIN]).done();
     }
 
-    /// Waits until the first agent has founded a cluster, and returns what lets others in.
+    /// Waits until the first agent has created a cluster, and returns the join token.
     pub(super) async fn first_token(&self) -> Secret {
         let first = &self.testbed.hosts[0];
         let token =
@@ -60,17 +60,17 @@ impl Docker {
         token.await.token
     }
 
-    /// Writes the token where a host's plugin reads it; the setting that says so.
+    /// Writes the token to a file, and returns the plugin setting that points to the file.
     pub(super) fn token_source(&self, host: usize, token: &Secret) -> String {
         let file = self.testbed.path(&format!("h{}/token", host + 1));
         std::fs::write(&file, token.reveal()).expect("a file");
         format!("token.source={}", file.display())
     }
 
-    /// Waits until all agents are ready and each knows so many members as alive.
+    /// Waits until every agent is ready and sees `members` alive members.
     ///
     /// # Panics
-    /// When that does not happen.
+    /// The wait times out.
     pub async fn agents_know(&self, members: usize) {
         for host in &self.testbed.hosts {
             eventually(&format!("{} knows {members} members", host.name), async || {
@@ -84,7 +84,7 @@ impl Docker {
 }
 
 impl Engine {
-    /// Kills the plugin's agent with SIGKILL; the engine, if it runs, starts it again.
+    /// Kills the plugin's agent with SIGKILL. A running engine restarts it.
     pub fn kill_plugin(&self) {
         self.cli.entrance().kill_by_name("weft");
     }

@@ -1,4 +1,4 @@
-//! The server of the page.
+//! Runs the web UI's server.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -6,18 +6,18 @@ use std::process::{Child, Command, Stdio};
 
 use super::{Host, weft_binary};
 
-/// `weft ui`, while it runs.
+/// A running `weft ui`.
 #[derive(Debug)]
 pub struct Page {
     program: Child,
     /// `127.0.0.1:PORT`
     pub at: String,
-    /// What it asks for.
+    /// The bearer token that the server requires.
     pub token: String,
 }
 
 impl Page {
-    /// Starts it beside a host's agent, on this machine's loopback.
+    /// Starts the server for a host's agent, on this machine's loopback interface.
     pub fn of(host: &Host) -> Self {
         let mut program = Command::new(weft_binary())
             .arg("ui")
@@ -34,7 +34,7 @@ impl Page {
         Self { program, at, token: token.to_owned() }
     }
 
-    /// What a program gets that asks by this name and with this token.
+    /// Sends a GET request with this `Host` header and token, and returns the raw response.
     pub fn asked(&self, path: &str, host: &str, token: &str) -> String {
         let mut stream = TcpStream::connect(&self.at).expect("it listens");
         let request = format!(
@@ -47,7 +47,7 @@ impl Page {
         answer
     }
 
-    /// The address that it printed.
+    /// The URL that the server printed.
     pub fn address(&self) -> String {
         format!("http://{}/#token={}", self.at, self.token)
     }
@@ -55,7 +55,7 @@ impl Page {
 
 impl Drop for Page {
     fn drop(&mut self) {
-        // A drop has nobody to tell.
+        // `drop` cannot report errors.
         let _ = self.program.kill();
         let _ = self.program.wait();
     }

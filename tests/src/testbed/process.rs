@@ -11,9 +11,9 @@ use nix::unistd::Pid;
 
 use super::world::Entrance;
 
-const LOOK_EVERY: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// A child that runs, or a child's only child that does.
+/// A running child process, or the only child of an `nsenter` child.
 #[derive(Debug)]
 pub(super) struct Process {
     child: Child,
@@ -21,33 +21,33 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// The child itself.
+    /// Wraps a direct child.
     pub(super) fn plain(child: Child) -> Self {
         let target = pid(child.id());
         Self { child, target }
     }
 
-    /// Starts a command in a host's world; what it writes goes to a log.
+    /// Starts a command in a host's namespaces, with its output going to `log`.
     pub(super) fn spawn_in(entrance: Entrance, inner: &Command, log: File) -> Self {
         let mut command = entrance.enter(inner);
         command.stdout(log.try_clone().expect("a descriptor")).stderr(log);
         Self::entered(command.spawn().expect("nsenter starts"))
     }
 
-    /// What `nsenter` started: it has one child and ends as that ends, but passes no signal on.
+    /// Finds the only child of `nsenter`, which exits with that child but does not forward signals.
     fn entered(mut child: Child) -> Self {
         let target = loop {
             if let Some(target) = only_child_of(child.id()) {
                 break target;
             }
             let ended = child.try_wait().expect("our own child");
-            assert!(ended.is_none(), "what was to run in a host's world ended at once: {ended:?}");
-            sleep(LOOK_EVERY);
+            assert!(ended.is_none(), "the command in the test host exited immediately: {ended:?}");
+            sleep(POLL_INTERVAL);
         };
         Self { child, target }
     }
 
-    /// Sends a signal, and waits for the end.
+    /// Sends a signal, and waits for the process to exit.
     pub(super) fn end_by(&mut self, signal: Signal) -> ExitStatus {
         self.signal(signal);
         if self.ended().is_none() {
@@ -57,24 +57,24 @@ impl Process {
         self.child.wait().expect("our own child")
     }
 
-    /// Sends a signal; one that ended already needs none.
+    /// Sends a signal, unless the process has already exited.
     pub(super) fn signal(&mut self, signal: Signal) {
         if self.ended().is_some() {
             return;
         }
         match kill(self.target, signal) {
-            // It ended a moment ago, and `nsenter` is about to.
+            // The process has just exited, and `nsenter` is about to.
             Ok(()) | Err(Errno::ESRCH) => (),
             Err(error) => panic!("{signal} for our own child {}: {error}", self.target),
         }
     }
 
-    /// Its process id.
+    /// The process id.
     pub(super) fn id(&self) -> i32 {
         self.target.as_raw()
     }
 
-    /// How it ended, if it did.
+    /// The exit status, if the process has exited.
     pub(super) fn ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("our own child")
     }
@@ -84,8 +84,8 @@ fn pid(id: u32) -> Pid {
     Pid::from_raw(i32::try_from(id).expect("a process id"))
 }
 
-/// Finds a process by its parent: /proc/PID/stat has the parent second after the name, which ends
-/// with the last parenthesis (proc(5)).
+/// Finds a process by its parent. In /proc/PID/stat, the parent is the second field after the name,
+/// which ends at the last parenthesis (proc(5)).
 fn only_child_of(parent: u32) -> Option<Pid> {
     let parent = parent.to_string();
     fs::read_dir("/proc").expect("/proc").find_map(|entry| {

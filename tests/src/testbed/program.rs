@@ -1,15 +1,14 @@
-//! The program `weft`, run as a user runs it.
+//! Runs the `weft` binary as a user does.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use serde::de::DeserializeOwned;
 
-/// Returns the program under test: `WEFT_BIN`, or what stands next to the executable that runs, a
-/// test's or a program's.
+/// Returns the binary under test: `WEFT_BIN`, or the `weft` next to the running executable.
 ///
 /// # Panics
-/// When it was not built.
+/// The binary has not been built.
 pub fn weft_binary() -> PathBuf {
     if let Some(path) = std::env::var_os("WEFT_BIN") {
         return path.into();
@@ -25,16 +24,16 @@ pub fn weft_binary() -> PathBuf {
     })
 }
 
-/// Returns the previous release's program, which `WEFT_BEFORE` names. Without that variable it is
-/// today's program, and an upgrade is a plain restart.
+/// Returns the previous release's binary, from `WEFT_BEFORE`. Without that variable, it returns the
+/// current binary, and an upgrade is just a restart.
 pub fn released_binary() -> PathBuf {
     std::env::var_os("WEFT_BEFORE").map_or_else(weft_binary, Into::into)
 }
 
-/// Returns a directory that a script filled beside the test's own executable.
+/// Returns a directory that a script created in the target directory.
 ///
 /// # Panics
-/// When it is not there; the message says to run `how`.
+/// The directory is missing. The message says to run `how`.
 pub fn built(name: &str, how: &str) -> PathBuf {
     let test = std::env::current_exe().expect("a test has an executable");
     // target/debug/deps/test-0123, and target/plugin
@@ -44,12 +43,12 @@ pub fn built(name: &str, how: &str) -> PathBuf {
     directory
 }
 
-/// A command of the program under test, with no variable of this process that it would read.
+/// Builds a command for the binary under test, without this process's `WEFT_*` variables.
 pub(super) fn command() -> Command {
     command_of(&weft_binary())
 }
 
-/// A command of this `weft`, likewise.
+/// Like `command`, for the given binary.
 pub(super) fn command_of(weft: &Path) -> Command {
     let mut command = Command::new(weft);
     for (name, _) in std::env::vars_os() {
@@ -60,10 +59,10 @@ pub(super) fn command_of(weft: &Path) -> Command {
     command
 }
 
-/// What a command came to.
+/// The result of a command.
 #[derive(Debug)]
 pub struct Ran {
-    /// Exit code; -1 when it was killed.
+    /// Exit code, or -1 if a signal killed the command.
     pub code: i32,
     /// Standard output.
     pub stdout: String,
@@ -84,7 +83,7 @@ impl Ran {
     /// Returns the first line of standard output of a command that succeeded.
     ///
     /// # Panics
-    /// When it failed.
+    /// The command failed.
     pub fn line(&self) -> String {
         assert_eq!(self.code, 0, "{self:?}");
         self.stdout.lines().next().unwrap_or_default().to_owned()
@@ -93,24 +92,24 @@ impl Ran {
     /// Checks that a command succeeded.
     ///
     /// # Panics
-    /// When it failed.
+    /// The command failed.
     pub fn done(&self) {
         assert_eq!(self.code, 0, "{self:?}");
     }
 
-    /// Reads standard output of a command that succeeded.
+    /// Parses the standard output of a successful command as JSON.
     ///
     /// # Panics
-    /// When it failed, or wrote something else.
+    /// The command failed, or its output does not parse.
     pub fn json<T: DeserializeOwned>(&self) -> T {
         assert_eq!(self.code, 0, "{self:?}");
         serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    /// Checks that a command failed, and said all of these words on standard error.
+    /// Checks that a command failed, with all of `words` on standard error.
     ///
     /// # Panics
-    /// When it did not.
+    /// The command succeeded, or a text is missing.
     pub fn refuses(&self, words: &[&str]) {
         assert_ne!(self.code, 0, "{self:?}");
         for word in words {
@@ -118,10 +117,10 @@ impl Ran {
         }
     }
 
-    /// Checks that a command failed in the house's form: a sentence with `words`, then a hint.
+    /// Checks that a command failed with `code`, an error that contains `words`, and a hint.
     ///
     /// # Panics
-    /// When it did not.
+    /// The exit code or output differs.
     pub fn fails(&self, code: i32, words: &str) {
         assert_eq!(self.code, code, "{self:?}");
         assert!(self.stdout.is_empty(), "{self:?}");

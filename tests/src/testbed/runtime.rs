@@ -1,4 +1,4 @@
-//! A runtime of containers on a host: libcni with the plugin `weft-cni` and the reference plugins.
+//! A minimal container runtime on a host: libcni with `weft-cni` and the reference plugins.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -17,26 +17,26 @@ use weft_overlay::netlink::namespace::run_in;
 
 use super::{Sandbox, Testbed, weft_binary};
 
-/// Where the reference plugins are.
+/// The directory of the reference plugins.
 const REFERENCE: &str = "/usr/lib/cni";
 
-/// A runtime of containers on a host.
+/// A container runtime on a host.
 #[derive(Debug)]
 pub struct Runtime {
     /// The control socket of the host's agent.
     pub socket: PathBuf,
-    /// Where its plugins are.
+    /// The plugin directories.
     pub bin_dirs: Vec<PathBuf>,
-    /// Where it remembers attachments.
+    /// The directory in which libcni caches attachments.
     pub cache: PathBuf,
     namespace: Namespace,
 }
 
 impl Runtime {
-    /// One on this host, with a cache of its own.
+    /// Creates a runtime on a host, with its own cache.
     ///
     /// # Panics
-    /// When its directories cannot be made.
+    /// The runtime's directories cannot be created.
     pub fn on(testbed: &Testbed, host: usize) -> Self {
         let host = &testbed.hosts[host];
         let bin = testbed.path(&format!("{}-bin", host.name));
@@ -52,10 +52,11 @@ impl Runtime {
         }
     }
 
-    /// A configuration: `own` for `weft-cni`, then plugins after it.
+    /// Builds a configuration list: `weft-cni` with the fields of `own`, then the plugins in
+    /// `more`.
     ///
     /// # Panics
-    /// When it is none.
+    /// The configuration is invalid.
     pub fn list(&self, name: &str, version: &str, own: Value, more: &[Value]) -> NetworkConfigList {
         let mut weft = json!({"type": NAME, "socket": self.socket});
         let own = own.as_object().cloned().expect("members");
@@ -65,10 +66,10 @@ impl Runtime {
         conf_list_from_bytes(list.to_string().as_bytes()).expect("a configuration")
     }
 
-    /// Calls libcni on the host, where the plugins run.
+    /// Calls libcni in the host's namespace, where the plugins run.
     ///
     /// # Errors
-    /// Those of the call.
+    /// `call` fails.
     pub fn call<T: Send>(
         &self,
         call: impl FnOnce(&CniConfig) -> Result<T, Error> + Send,
@@ -77,15 +78,15 @@ impl Runtime {
         run_in(&self.namespace, || call(&cni)).expect("the host's namespace")
     }
 
-    /// ADD.
+    /// Runs ADD.
     ///
     /// # Errors
-    /// A plugin's.
+    /// A plugin fails.
     pub fn add(&self, list: &NetworkConfigList, pod: &RuntimeConf) -> Result<CniResult, Error> {
         self.call(|cni| cni.add_network_list(list, pod))
     }
 
-    /// ADD that succeeds, and its result in the newest shape.
+    /// Runs ADD, and returns its result in the latest format.
     ///
     /// # Panics
     /// When a plugin fails.
@@ -94,15 +95,15 @@ impl Runtime {
         result.to_current().expect("a result")
     }
 
-    /// CHECK.
+    /// Runs CHECK.
     ///
     /// # Errors
-    /// A plugin's.
+    /// A plugin fails.
     pub fn check(&self, list: &NetworkConfigList, pod: &RuntimeConf) -> Result<(), Error> {
         self.call(|cni| cni.check_network_list(list, pod))
     }
 
-    /// DEL that succeeds.
+    /// Runs DEL.
     ///
     /// # Panics
     /// When a plugin fails.
@@ -111,18 +112,18 @@ impl Runtime {
         deleted.unwrap_or_else(|error| panic!("{}: {error}", pod.container_id));
     }
 
-    /// STATUS.
+    /// Runs STATUS.
     ///
     /// # Errors
-    /// A plugin's.
+    /// A plugin fails.
     pub fn status(&self, list: &NetworkConfigList) -> Result<(), Error> {
         self.call(|cni| cni.get_status_network_list(list))
     }
 
-    /// GC: only these are in use.
+    /// Runs GC, keeping only the attachments in `valid`.
     ///
     /// # Errors
-    /// A plugin's.
+    /// A plugin fails.
     pub fn gc(&self, list: &NetworkConfigList, valid: &[&RuntimeConf]) -> Result<(), Error> {
         let valid = valid.iter().map(|pod| GcAttachment {
             container_id: pod.container_id.clone(),
@@ -132,18 +133,18 @@ impl Runtime {
         self.call(|cni| cni.gc_network_list(list, Some(&args)))
     }
 
-    /// The plugin as a process, called as a runtime calls it; standard input is to be written.
+    /// Spawns `weft-cni` as a runtime does. The caller must write its standard input.
     ///
     /// # Panics
-    /// When it cannot be started.
+    /// The plugin cannot be started.
     pub fn plugin(&self, command: &str, pod: &RuntimeConf) -> Child {
         self.started(&self.bin_dirs[0].join(NAME), command, pod)
     }
 
-    /// A reference plugin, likewise.
+    /// Like `plugin`, for a reference plugin.
     ///
     /// # Panics
-    /// When it cannot be started.
+    /// The plugin cannot be started.
     pub fn reference(&self, name: &str, command: &str, pod: &RuntimeConf) -> Child {
         self.started(&Path::new(REFERENCE).join(name), command, pod)
     }
@@ -170,7 +171,7 @@ pub fn pod(container: &str, sandbox: &Sandbox) -> RuntimeConf {
     RuntimeConf::new(container, sandbox.text(), "eth0")
 }
 
-/// A container's attachment to a network, of whatever configuration.
+/// Refers to a container's attachment to a network, under any configuration.
 pub fn of(network: &str, pod: &RuntimeConf) -> AttachmentRef {
     let key = AttachmentKey { container_id: pod.container_id.clone(), ifname: pod.if_name.clone() };
     AttachmentRef { network: network.to_owned(), configuration: String::new(), key }

@@ -1,4 +1,4 @@
-//! Network namespaces as containers have them, and pings from inside.
+//! Container network namespaces, and pings from inside them.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -18,15 +18,15 @@ use super::PATIENCE;
 const PINGS: u16 = 1;
 /// Each stream has its own ICMP identifier, because a raw socket receives all replies.
 static NEXT_STREAM: AtomicU16 = AtomicU16::new(2);
-/// How long a ping that must not be answered is tried.
+/// How long to ping an address that must not reply.
 const SILENCE: Duration = Duration::from_millis(700);
 const PING_EVERY: Duration = Duration::from_millis(50);
 const STREAM_EVERY: Duration = Duration::from_millis(10);
 const STREAM_GRACE: Duration = Duration::from_secs(3);
-/// So many pings tell something.
-const ENOUGH: u32 = 30;
+/// The fewest pings that give a meaningful result.
+const PINGS_MIN: u32 = 30;
 
-/// The network namespace of a container, or as one has it.
+/// The network namespace of a real or simulated container.
 #[derive(Debug)]
 pub struct Sandbox {
     path: PathBuf,
@@ -34,57 +34,57 @@ pub struct Sandbox {
 }
 
 impl Sandbox {
-    /// Makes one, pinned there.
+    /// Creates a namespace, pinned at `path`.
     pub fn make(path: PathBuf) -> Self {
         let namespace = make_pinned(&path).expect("a namespace");
         Self { path, namespace }
     }
 
-    /// One that somebody else made.
+    /// Opens an existing namespace.
     pub(super) fn open(path: PathBuf) -> Self {
         let namespace = Namespace::open(&path).expect("a namespace");
         Self { path, namespace }
     }
 
-    /// Where it is found.
+    /// The namespace's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The path as a command's argument.
+    /// The path as a string, for command arguments.
     pub fn text(&self) -> &str {
         self.path.to_str().expect("a path of ours")
     }
 
-    /// Its namespace.
+    /// The namespace handle.
     pub fn namespace(&self) -> &Namespace {
         &self.namespace
     }
 
-    /// Takes the namespace away, as the end of a container does.
+    /// Removes the namespace, as when a container exits.
     pub fn vanish(self) {
         unpin(&self.path).expect("a pin to remove");
     }
 
-    /// Its links.
+    /// Lists the namespace's links.
     pub async fn links(&self) -> Vec<Link> {
         let mut connection = Connection::open(&self.namespace).await.expect("netlink");
         link::list(&mut connection).await.expect("links")
     }
 
-    /// Its link of this name.
+    /// Returns the link with this name.
     ///
     /// # Panics
-    /// When there is none.
+    /// The link does not exist.
     pub async fn link(&self, name: &str) -> Link {
         let links = self.links().await;
         let found = links.iter().find(|link| link.name == name).cloned();
         found.unwrap_or_else(|| panic!("no {name} among {links:?}"))
     }
 
-    /// Asks anew for a neighbour that did not answer after 50 ms in place of the kernel's second:
-    /// a ping may be earlier than the news of its target.
-    pub(super) fn ask_soon(&self) {
+    /// Lowers the neighbour retransmission time from 1 s to 50 ms, because a ping can be sent
+    /// before its target's entry has propagated.
+    pub(super) fn shorten_neighbour_retries(&self) {
         let settings: Vec<_> = ["eth0", "eth1"]
             .iter()
             .flat_map(|link| ["ipv4", "ipv6"].map(|f| format!("{f}/neigh/{link}/retrans_time_ms")))
@@ -97,47 +97,47 @@ impl Sandbox {
         Source::open(&self.namespace, Families::Both, identifier).expect("raw sockets")
     }
 
-    /// Returns those that do not answer, though there is time enough.
+    /// Returns the addresses that do not reply within the timeout.
     pub async fn silent(&self, probes: &[Probe]) -> Vec<IpAddr> {
         let pace = Pace { every: PING_EVERY, give_up: PATIENCE };
         let answers = self.source(PINGS).round(probes, pace).await;
         probes.iter().zip(answers).filter(|(_, a)| a.is_none()).map(|(p, _)| p.to).collect()
     }
 
-    /// Checks that all addresses answer.
+    /// Checks that all addresses reply to pings.
     ///
     /// # Panics
-    /// When one does not.
+    /// An address does not reply.
     pub async fn reaches(&self, addresses: &[IpAddr]) {
         let probes: Vec<_> = addresses.iter().map(|to| Probe::small(*to)).collect();
         let silent = self.silent(&probes).await;
         assert!(silent.is_empty(), "{} does not reach {silent:?}", self.path.display());
     }
 
-    /// Checks that full packets of `mtu` bytes are answered.
+    /// Checks that all addresses reply to pings of `mtu` bytes.
     ///
     /// # Panics
-    /// When one is not.
+    /// An address does not reply.
     pub async fn reaches_in_full(&self, addresses: &[IpAddr], mtu: u32) {
         let probes: Vec<_> = addresses.iter().map(|to| Probe::full(*to, mtu)).collect();
         let silent = self.silent(&probes).await;
         assert!(silent.is_empty(), "{}: no full packets to {silent:?}", self.path.display());
     }
 
-    /// How long an address takes to answer, from the first packet on.
+    /// Returns the round-trip time of a single ping, without retries.
     ///
     /// # Panics
-    /// When it does not.
+    /// The address does not reply.
     pub async fn round_trip(&self, to: IpAddr) -> Duration {
         let pace = Pace { every: PATIENCE, give_up: PATIENCE };
         let answers = self.source(PINGS).round(&[Probe::small(to)], pace).await;
         answers[0].unwrap_or_else(|| panic!("{to} does not answer")).round_trip
     }
 
-    /// Checks that none of the addresses answers.
+    /// Checks that none of the addresses replies.
     ///
     /// # Panics
-    /// When one does.
+    /// An address replies.
     pub async fn reaches_none_of(&self, addresses: &[IpAddr]) {
         let probes: Vec<_> = addresses.iter().map(|to| Probe::small(*to)).collect();
         let pace = Pace { every: PING_EVERY, give_up: SILENCE };
@@ -147,7 +147,7 @@ impl Sandbox {
         assert!(leaks.is_empty(), "{} reaches {leaks:?}", self.path.display());
     }
 
-    /// Pings an address steadily until told to end.
+    /// Pings an address continuously until stopped.
     pub fn stream_to(&self, to: IpAddr) -> SteadyPing {
         let source = self.source(NEXT_STREAM.fetch_add(1, Ordering::Relaxed));
         let (end, ended) = oneshot::channel::<()>();
@@ -159,7 +159,7 @@ impl Sandbox {
     }
 }
 
-/// Pings under way.
+/// A running stream of pings.
 #[derive(Debug)]
 pub struct SteadyPing {
     end: oneshot::Sender<()>,
@@ -167,24 +167,24 @@ pub struct SteadyPing {
 }
 
 impl SteadyPing {
-    /// Ends it and returns what it met.
+    /// Stops pinging, and returns the statistics.
     ///
     /// # Panics
-    /// When it broke down.
+    /// The ping task panicked.
     pub async fn end(self) -> Stream {
         drop(self.end);
         self.work.await.expect("pings")
     }
 
-    /// Pings on for a moment, so that what was done meanwhile shows however fast it was, and checks
-    /// that every single ping was answered.
+    /// Keeps pinging briefly, so that even a very fast change is covered, and checks that every
+    /// ping got a reply.
     ///
     /// # Panics
-    /// When one was not.
+    /// A ping was lost.
     pub async fn lost_nothing(self) {
-        tokio::time::sleep(STREAM_EVERY * ENOUGH).await;
+        tokio::time::sleep(STREAM_EVERY * PINGS_MIN).await;
         let seen = self.end().await;
-        assert!(seen.sent >= u64::from(ENOUGH), "too few pings to tell: {seen:?}");
+        assert!(seen.sent >= u64::from(PINGS_MIN), "too few pings were sent: {seen:?}");
         assert_eq!(seen.sent, seen.answered, "pings were lost: {seen:?}");
     }
 }

@@ -6,7 +6,7 @@ use super::docker::{Docker, Mode};
 use super::engine::{Engine, IMAGE};
 
 impl Docker {
-    /// Engines in one Swarm with the managed plugin on each, all of them managers; the first leads.
+    /// Starts a Swarm of managers, each with the managed plugin. The first engine is the leader.
     ///
     /// # Panics
     /// Without root, Docker or the plugin that `make plugin` builds.
@@ -36,7 +36,7 @@ impl Docker {
         docker
     }
 
-    /// The running tasks of a service, with the number of their engine.
+    /// The running tasks of a service, each with the index of its engine.
     pub fn tasks(&self, service: &str) -> Vec<(usize, Container)> {
         let running = self.engines.iter().enumerate().filter(|(_, engine)| engine.runs());
         running
@@ -57,11 +57,11 @@ impl Engine {
         listed.stdout.lines().map(|id| self.container(id)).collect()
     }
 
-    /// Makes a service of the test's image whose tasks sleep, and waits until they run; `more` are
-    /// arguments of `docker service create`.
+    /// Creates a service of sleeping tasks from the test image, and waits until they run. `more`
+    /// goes to `docker service create`.
     ///
     /// # Panics
-    /// When the engine refuses, or they do not run.
+    /// The engine returns an error, or the tasks do not start.
     pub fn create_service(&self, more: &[&str]) {
         let create = ["service", "create", "--quiet", "--no-resolve-image"];
         let mode = ["--endpoint-mode", "dnsrr", "--stop-grace-period", "1s"];

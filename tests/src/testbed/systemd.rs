@@ -1,4 +1,4 @@
-//! A host whose first process is a real systemd, which runs the agent by its unit file.
+//! A host whose init process is a real systemd, which runs the agent from its unit file.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -14,12 +14,12 @@ use super::world::cgroup;
 
 const OUTSIDE: &str = include_str!("systemd/outside.sh");
 const INSIDE: &str = include_str!("systemd/inside.sh");
-/// The unit that is shipped, word by word.
+/// The shipped unit file, unmodified.
 const UNIT: &str = include_str!("../../../dist/weft.service");
-/// Targets that it names, or that systemd wants by itself. A real host's do far more.
+/// The targets that the unit or systemd itself needs. The test provides empty stubs.
 const TARGETS: [&str; 5] = ["basic", "multi-user", "network-online", "shutdown", "sysinit"];
 
-/// The systemd of a host. It ends with this, and so does all that it started.
+/// A host's systemd. Dropping it kills systemd and all its services.
 #[derive(Debug)]
 pub struct Systemd {
     keeper: Child,
@@ -28,8 +28,8 @@ pub struct Systemd {
 }
 
 impl Systemd {
-    /// Boots it on a host whose agent was not started otherwise. Network namespaces that it is to
-    /// see have to be there already.
+    /// Boots systemd on a host whose agent has not been started. Network namespaces that the agent
+    /// needs to see must already exist.
     ///
     /// # Panics
     /// Without root, or without systemd.
@@ -41,8 +41,8 @@ impl Systemd {
         Self::start(host, &units, Some(&weft_binary()))
     }
 
-    /// Boots it on a host that has no agent yet, and is the machine otherwise: its packages are
-    /// installed, and what is written stays in memory.
+    /// Boots systemd on a host without an agent, for installing packages. The host sees the
+    /// machine's files through an in-memory overlay.
     ///
     /// # Panics
     /// Without root, or without systemd.
@@ -62,7 +62,7 @@ impl Systemd {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(log)
-            // Ctrl-C ends the test, and then this.
+            // Ctrl-C stops the test, which then stops this process.
             .process_group(0);
         let spawned = run_in(&host.namespace, || command.spawn()).expect("the namespace");
         let mut keeper = spawned.expect("bash starts");
@@ -75,18 +75,18 @@ impl Systemd {
         Self { keeper, lifeline, init }
     }
 
-    /// Runs `systemctl` on it.
+    /// Runs `systemctl` on the host.
     ///
     /// # Panics
-    /// When it cannot be started.
+    /// The command cannot be started.
     pub fn systemctl(&self, arguments: &[&str]) -> Ran {
         self.run(&[&["systemctl"], arguments].concat())
     }
 
-    /// Runs a command line on it.
+    /// Runs a command on the host.
     ///
     /// # Panics
-    /// When it cannot be started.
+    /// The command cannot be started.
     pub fn run(&self, line: &[&str]) -> Ran {
         let mut command = Command::new("timeout");
         command
@@ -100,7 +100,7 @@ impl Systemd {
     /// A property of the agent's unit.
     ///
     /// # Panics
-    /// When systemd does not answer.
+    /// systemd does not respond.
     pub fn property(&self, name: &str) -> String {
         self.systemctl(&["show", "--value", "--property", name, "weft.service"]).line()
     }
@@ -109,12 +109,12 @@ impl Systemd {
 impl Drop for Systemd {
     fn drop(&mut self) {
         drop(self.lifeline.take());
-        // A drop has nobody to tell.
+        // `drop` cannot report errors.
         let _ = self.keeper.wait();
     }
 }
 
-/// What a host has beside the agent's unit: targets, and what an operator sets by `systemctl edit`.
+/// Writes the stub targets, and a drop-in for the agent's unit as `systemctl edit` would.
 fn write_units(host: &Host) -> PathBuf {
     let units = host.directory().join("units");
     let own = units.join("weft.service.d");

@@ -1,4 +1,4 @@
-//! What is on the wire of a host, as an onlooker records it.
+//! Packet capture in a network namespace.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -13,7 +13,7 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 
-/// Longer than any packet, also one that the kernel cuts later.
+/// Larger than any packet, including those that the kernel segments later.
 const PACKET_MAX: usize = 70_000;
 const ETHERNET: usize = 14;
 const IPV4: [u8; 2] = [0x08, 0x00];
@@ -23,26 +23,26 @@ const UDP: u8 = 17;
 /// Which protocol carried a payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Carrier {
-    /// A segment of a stream, and where in it.
+    /// A TCP segment, with its sequence number.
     Tcp(u32),
     /// A datagram.
     Udp,
 }
 
-/// What one packet carried.
+/// A captured packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Overheard {
-    /// By which protocol.
+    /// The transport protocol.
     pub carrier: Carrier,
-    /// Who sent it.
+    /// The source address.
     pub from: SocketAddr,
-    /// Whom to.
+    /// The destination address.
     pub to: SocketAddr,
-    /// The bytes.
+    /// The transport payload.
     pub payload: Vec<u8>,
 }
 
-/// A recording under way.
+/// A running capture.
 #[derive(Debug)]
 pub struct Tap {
     ends: Arc<AtomicBool>,
@@ -50,15 +50,15 @@ pub struct Tap {
 }
 
 impl Tap {
-    /// Records what leaves and enters a namespace, on all of its links.
+    /// Captures the packets on all links of a namespace, in both directions.
     ///
     /// # Panics
-    /// Without the right to.
+    /// The process may not open a packet socket.
     pub fn on(namespace: &Namespace) -> Self {
         let flags = SockFlag::SOCK_CLOEXEC;
         let open = || socket(AddressFamily::Packet, SockType::Raw, flags, SockProtocol::EthAll);
         let socket = run_in(namespace, open).expect("the namespace").expect("a packet socket");
-        // So that the end is seen, also when nothing comes.
+        // The timeout lets the thread see the stop flag when no packets arrive.
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::milliseconds(50))
             .expect("an option");
         let ends = Arc::new(AtomicBool::new(false));
@@ -69,10 +69,10 @@ impl Tap {
         Self { ends, work }
     }
 
-    /// Ends, and returns what was overheard.
+    /// Stops the capture, and returns the packets.
     ///
     /// # Panics
-    /// When the recording failed.
+    /// The capture failed.
     pub fn end(self) -> Vec<Overheard> {
         self.ends.store(true, Ordering::Relaxed);
         self.work.join().expect("the recording")
@@ -92,7 +92,7 @@ fn record(socket: &OwnedFd, ends: &AtomicBool) -> Vec<Overheard> {
     all
 }
 
-/// Reads a frame; `None` when it carries no bytes by UDP or TCP over IPv4.
+/// Parses a frame. Returns `None` unless it has a UDP or TCP payload over IPv4.
 fn read(frame: &[u8]) -> Option<Overheard> {
     let packet = frame.get(ETHERNET..).filter(|_| frame[12..14] == IPV4)?;
     let header = usize::from(packet.first()? & 0x0f) * 4;
@@ -114,7 +114,7 @@ fn read(frame: &[u8]) -> Option<Overheard> {
     Some(Overheard { carrier, from, to, payload })
 }
 
-/// What one end sent in each of its streams to another, in order and without repeats.
+/// Reassembles each TCP stream sent to `to`, in order and without retransmissions.
 pub fn streams(overheard: &[Overheard], to: SocketAddr) -> Vec<Vec<u8>> {
     let mut senders: Vec<SocketAddr> = Vec::new();
     for packet in overheard.iter().filter(|packet| packet.to == to) {

@@ -1,4 +1,4 @@
-//! A host's own process and mount namespaces, in which a Docker engine believes to be alone.
+//! A test host's own PID and mount namespaces, which isolate its Docker engine.
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader};
@@ -13,24 +13,24 @@ const OUTSIDE: &str = include_str!("world/outside.sh");
 const INSIDE: &str = include_str!("world/inside.sh");
 const REBOOT: &str = include_str!("world/reboot.sh");
 
-/// The namespaces. All processes in them, all mounts, the host's directory and its cgroups go when
-/// this goes, and also when the test dies without a chance to clean up.
+/// The namespaces of one host. Their processes and mounts, and the host's directory and cgroups,
+/// are removed on drop, and also if the test dies without cleaning up.
 #[derive(Debug)]
-pub(super) struct World {
+pub(super) struct HostNamespaces {
     entrance: Entrance,
     keeper: Child,
     lifeline: Option<ChildStdin>,
 }
 
-/// How to get in.
+/// A handle for entering a host's namespaces.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Entrance {
     init: u32,
 }
 
-impl World {
-    /// Makes a host's world in its network namespace. `directory` is the host's own: it goes with
-    /// the world.
+impl HostNamespaces {
+    /// Creates the namespaces inside the host's network namespace. `directory` belongs to the host,
+    /// and is removed with them.
     pub(super) fn make(namespace: &Namespace, directory: &Path) -> Self {
         let mut command = Command::new("bash");
         command
@@ -39,7 +39,7 @@ impl World {
             .args([&cgroup(directory), INSIDE])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            // Ctrl-C ends the test, and then this.
+            // Ctrl-C stops the test, which then stops this process.
             .process_group(0);
         let spawned = run_in(namespace, || command.spawn()).expect("the namespace");
         let mut keeper = spawned.expect("bash starts");
@@ -47,7 +47,7 @@ impl World {
         let mut line = String::new();
         let stdout = keeper.stdout.take().expect("a pipe");
         BufReader::new(stdout).read_line(&mut line).expect("a line");
-        let init = line.trim().parse().expect("the world comes to be and says its process id");
+        let init = line.trim().parse().expect("the host's init process prints its PID");
         Self { entrance: Entrance { init }, keeper, lifeline }
     }
 
@@ -56,16 +56,16 @@ impl World {
     }
 }
 
-impl Drop for World {
+impl Drop for HostNamespaces {
     fn drop(&mut self) {
         drop(self.lifeline.take());
-        // A drop has nobody to tell.
+        // `drop` cannot report errors.
         let _ = self.keeper.wait();
     }
 }
 
 impl Entrance {
-    /// Returns a command that runs another one inside.
+    /// Wraps a command so that it runs in the host's namespaces.
     pub(super) fn enter(self, inner: &Command) -> Command {
         let mut command = Command::new("nsenter");
         command
@@ -83,45 +83,45 @@ impl Entrance {
         command
     }
 
-    /// Kills what runs inside under this name, with SIGKILL.
+    /// Kills the host's processes that have this name, with SIGKILL.
     ///
     /// # Panics
-    /// When nothing does.
+    /// No such process is running.
     pub(super) fn kill_by_name(self, name: &str) {
-        // Processes of other worlds cannot be seen from there.
+        // Other hosts' processes are not visible in this PID namespace.
         let mut kill = Command::new("bash");
         kill.args(["-c", r#"kill -KILL $(pidof "$1")"#, "kill", name]);
         let killed = self.enter(&kill).status().expect("nsenter starts");
         assert!(killed.success(), "`{name}` runs and is killed");
     }
 
-    /// Ends all processes and empties the memory and the kernel of the host, whose own `directory`
-    /// and `uplink` stay.
+    /// Kills the host's processes and clears its in-memory and kernel state. Keeps `directory` and
+    /// `uplink`.
     ///
     /// # Panics
-    /// When something stays.
+    /// Some state remains.
     pub(super) fn reboot(self, directory: &Path, uplink: &str) {
         self.run_script(REBOOT, &[directory.as_os_str(), uplink.as_ref()]);
     }
 
-    /// Runs a script of the testbed's own inside.
+    /// Runs a testbed script in the host's namespaces.
     ///
     /// # Panics
-    /// When it fails.
+    /// The script fails.
     pub(super) fn run_script(self, script: &str, arguments: &[&OsStr]) {
         let mut command = Command::new("bash");
         command.args(["-c", script, "world"]).args(arguments);
         let done = self.enter(&command).status().expect("nsenter starts");
-        assert!(done.success(), "a host's world with {arguments:?}: {done}");
+        assert!(done.success(), "a test host script with {arguments:?} failed: {done}");
     }
 
-    /// Where the network namespace of a process is found, by its id inside.
+    /// The path of a process's network namespace, given its PID inside the host.
     pub(super) fn namespace_of(self, process: u32) -> PathBuf {
         format!("/proc/{}/root/proc/{process}/ns/net", self.init).into()
     }
 }
 
-/// The name of a host's cgroups: that of its directory in one word.
+/// The name of a host's cgroups: the last two components of its directory, joined by a dash.
 pub(super) fn cgroup(directory: &Path) -> String {
     let names: Vec<_> = directory.iter().map(|name| name.to_string_lossy()).collect();
     names[names.len().saturating_sub(2)..].join("-")

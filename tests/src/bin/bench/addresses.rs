@@ -1,4 +1,4 @@
-//! How soon an address is allocated, on disk before it is told, and whether a pool can be filled.
+//! Measures the latency of durable address allocation, and checks that a pool can be filled.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -24,20 +24,20 @@ use weft_api::{Definition, EndpointId, NetworkId, Stamp, Subnet, Vni};
 use weft_ipam::{BlockPool, ClusterPools, Granted, Purpose, Request, Space, Want};
 use weft_networkdb::Outcome;
 
-use crate::bed::{Beds, settle};
+use crate::bed::{Fixtures, settle};
 use crate::table::{Row, short, spread};
 
 const SINGLE: usize = 1_000;
-/// Requests under way at a time while the pool is filled.
+/// Concurrent requests while the pool is filled.
 const AT_ONCE: usize = 256;
 const CREATES: usize = 200;
-/// Bytes of the plain write that a commit is compared with.
+/// Size in bytes of the baseline write that a commit is compared with.
 const PAGE: usize = 4_096;
 const POOL: Ipv4Addr = Ipv4Addr::new(10, 131, 0, 0);
-/// All but the network's and the broadcast address, and the gateway's.
+/// Excludes the network, broadcast and gateway addresses.
 const USABLE: usize = 65_536 - 3;
 
-pub(crate) async fn measure(beds: &Beds) -> anyhow::Result<Vec<Row>> {
+pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
     let directory = tempfile::tempdir()?;
     let core = OneCore::start(&directory.path().join("weft.redb")).await?;
     let network = core.define().await?;
@@ -48,7 +48,7 @@ pub(crate) async fn measure(beds: &Beds) -> anyhow::Result<Vec<Row>> {
         let begin = Instant::now();
         let address = request(&core.handle, network).await?.context("the pool is not full")?;
         single.push(begin.elapsed());
-        anyhow::ensure!(given.insert(address), "{address} was given twice");
+        anyhow::ensure!(given.insert(address), "{address} was allocated twice");
         plain.push(tokio::task::block_in_place(|| write_page(&mut file))?);
     }
     let begin = Instant::now();
@@ -73,11 +73,11 @@ pub(crate) async fn measure(beds: &Beds) -> anyhow::Result<Vec<Row>> {
             whole,
         )
         .against(format!("{} /s, 256 at a time", short(filled as f64 / took.as_secs_f64()))),
-        Row::told("endpoint create through the control socket", spread(&creates)),
+        Row::informational("endpoint create through the control socket", spread(&creates)),
     ])
 }
 
-/// Writes 4 KiB at the start of a file, and waits until they are on disk.
+/// Writes 4 KiB at the start of a file and syncs it to disk.
 pub(crate) fn write_page(file: &mut File) -> std::io::Result<Duration> {
     let begin = Instant::now();
     file.rewind()?;
@@ -86,7 +86,7 @@ pub(crate) fn write_page(file: &mut File) -> std::io::Result<Duration> {
     Ok(begin.elapsed())
 }
 
-/// The agent's core by itself: its store on disk, a cluster of one.
+/// The agent's core task alone, with an on-disk store, in a single-node cluster.
 struct OneCore {
     handle: CoreHandle,
     stop: CancellationToken,
@@ -176,7 +176,7 @@ fn definition() -> anyhow::Result<Definition> {
     })
 }
 
-/// Asks for an address; none when there is none left.
+/// Requests an address. Returns `None` if the pool is exhausted.
 async fn request(core: &CoreHandle, network: NetworkId) -> anyhow::Result<Option<IpAddr>> {
     let request = Request {
         space: Space::Subnet { network, pool: pool()? },
@@ -192,7 +192,7 @@ async fn request(core: &CoreHandle, network: NetworkId) -> anyhow::Result<Option
     }
 }
 
-/// Asks until there is none left; returns how many there were.
+/// Requests addresses until the pool is exhausted, and returns their count.
 async fn fill(
     core: &CoreHandle,
     network: NetworkId,
@@ -203,14 +203,14 @@ async fn fill(
     let mut count = 0;
     while let Some(answer) = requests.next().await {
         let Some(address) = answer? else { return Ok(count) };
-        anyhow::ensure!(given.insert(address), "{address} was given twice");
+        anyhow::ensure!(given.insert(address), "{address} was allocated twice");
         count += 1;
     }
     anyhow::bail!("the pool never filled up")
 }
 
-/// Makes endpoints through the control socket of a real agent.
-async fn creates(beds: &Beds) -> anyhow::Result<Vec<Duration>> {
+/// Times endpoint creation through a real agent's control socket.
+async fn creates(beds: &Fixtures) -> anyhow::Result<Vec<Duration>> {
     let bed = beds.make(2).await?;
     settle(Duration::from_secs(1)).await;
     let request = EndpointCreate {

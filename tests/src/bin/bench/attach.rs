@@ -1,4 +1,4 @@
-//! From the attach of an endpoint on one host to its first answer to a host far away.
+//! Measures the time from attaching an endpoint to its first ping reply to another host.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -13,30 +13,30 @@ use weft_overlay::names;
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::{make_pinned, unpin};
 
-use crate::bed::{Bed, Beds, settle};
+use crate::bed::{Fixture, Fixtures, settle};
 use crate::kernel_watch::KernelWatch;
 use crate::table::{Row, spread};
 
 const ATTACHES: usize = 60;
-/// Often, so that the pause between two requests is no part of the result.
+/// Pings often, so that the interval does not affect the result.
 const EAGER: Pace = Pace { every: Duration::from_millis(1), give_up: Duration::from_secs(10) };
 const QUICK: Pace = Pace { every: Duration::from_millis(250), give_up: Duration::from_secs(1) };
 const PINGS: u16 = 77;
 
-/// Longest wait for the entries of a peer whose endpoint answers already.
+/// Timeout for the kernel entries of a peer whose endpoint already replies.
 const ENTRY_MAX: Duration = Duration::from_secs(2);
 
-/// Times since the attach was asked for.
+/// Times since the attach request.
 struct Times {
     /// The call returned.
     call: Duration,
-    /// The other host's kernel had the peer's entries.
+    /// The other host's kernel had the endpoint's FDB and neighbour entries.
     entries: Duration,
     /// The first ping was answered.
     ping: Duration,
 }
 
-pub(crate) async fn measure(beds: &Beds) -> anyhow::Result<Vec<Row>> {
+pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
     let bed = beds.make(3).await?;
     settle(Duration::from_secs(2)).await;
     let network = bed.clients[0].network(bed.network(), Detail::Plain).await?.id;
@@ -62,18 +62,18 @@ pub(crate) async fn measure(beds: &Beds) -> anyhow::Result<Vec<Row>> {
             spread(&pings),
             Quantiles::of(pings.clone()).p50 <= 60.0,
         ),
-        Row::told("  of it, until the attach call returns", spread(&each(|times| times.call))),
-        Row::told(
+        Row::informational("  of it, until the attach call returns", spread(&each(|times| times.call))),
+        Row::informational(
             "  of it, until host B's kernel has the entries",
             spread(&each(|times| times.entries)),
         ),
-        Row::told("round trip between endpoints on two hosts", spread(&trips)),
+        Row::informational("round trip between endpoints on two hosts", spread(&trips)),
     ])
 }
 
 /// Attaches an endpoint and pings it from host `far`, whose kernel is watched.
 async fn one(
-    bed: &Bed,
+    bed: &Fixture,
     number: usize,
     far: usize,
     watch: &mut KernelWatch,
@@ -104,7 +104,7 @@ async fn one(
     Ok(Times { call, entries: entries - begin, ping: answer.at.into_std() - begin })
 }
 
-async fn round_trips(bed: &Bed) -> anyhow::Result<Vec<Duration>> {
+async fn round_trips(bed: &Fixture) -> anyhow::Result<Vec<Duration>> {
     let (from, to) = (bed.source(0, PINGS)?, bed.address(1)?);
     let mut trips = Vec::new();
     for _ in 0..200 {

@@ -1,4 +1,4 @@
-//! Labs to measure in: made, used, removed.
+//! Creates and removes the labs in which benchmarks run.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -14,37 +14,37 @@ use weft_overlay::netlink::Namespace;
 
 use crate::process;
 
-/// Makes labs, and knows which it made.
+/// Creates labs and tracks them for removal.
 #[derive(Debug, Clone)]
-pub(crate) struct Beds {
+pub(crate) struct Fixtures {
     weft: PathBuf,
     made: Arc<AtomicUsize>,
     removed: Arc<AtomicUsize>,
 }
 
-/// A lab that stands, with one network.
+/// A running lab with one network.
 #[derive(Debug)]
-pub(crate) struct Bed {
+pub(crate) struct Fixture {
     pub(crate) standing: Standing,
     pub(crate) clients: Vec<Client>,
 }
 
-impl Beds {
+impl Fixtures {
     pub(crate) fn new(weft: PathBuf) -> Self {
         Self { weft, made: Arc::default(), removed: Arc::default() }
     }
 
-    /// Makes a lab of so many hosts, one network, and one endpoint of it on each.
-    pub(crate) async fn make(&self, nodes: u32) -> anyhow::Result<Bed> {
+    /// Creates a lab of `nodes` hosts, with one network and one endpoint per host.
+    pub(crate) async fn make(&self, nodes: u32) -> anyhow::Result<Fixture> {
         let number = self.made.fetch_add(1, Ordering::Relaxed);
         let size = Size { nodes, networks: 1, endpoints: 1, inside: Inside::V4, ..Size::default() };
         let options = Options { size, weft: self.weft.clone(), progress: Progress::Quiet };
         let standing = lab::up(&name(number)?, options).await?;
         let clients = standing.hosts.iter().map(|host| Client::new(&host.socket)).collect();
-        Ok(Bed { standing, clients })
+        Ok(Fixture { standing, clients })
     }
 
-    /// Removes whatever was made and is still there.
+    /// Removes all remaining labs.
     pub(crate) async fn sweep(&self) {
         let made = self.made.load(Ordering::Relaxed);
         for number in self.removed.load(Ordering::Relaxed)..made {
@@ -63,7 +63,7 @@ fn name(number: usize) -> anyhow::Result<Name> {
     Ok(Name::new(&format!("weft-bench-{}-{number}", std::process::id()))?)
 }
 
-impl Bed {
+impl Fixture {
     pub(crate) fn network(&self) -> &str {
         &self.standing.networks[0]
     }
@@ -80,20 +80,20 @@ impl Bed {
         self.endpoint(host)?.addresses.first().copied().context("each endpoint has an address")
     }
 
-    /// Where pings of a host's endpoint come from.
+    /// Opens a ping source in a host's endpoint.
     pub(crate) fn source(&self, host: usize, identifier: u16) -> anyhow::Result<Source> {
         let namespace = Namespace::open(&self.endpoint(host)?.netns)?;
         Ok(Source::open(&namespace, Families::V4, identifier)?)
     }
 
-    /// The processes of the agents, in the order of the hosts.
+    /// The agents' PIDs, in host order.
     pub(crate) fn agents(&self) -> anyhow::Result<Vec<i32>> {
         let one = |netns: &Path| process::agent_in(Namespace::open(netns)?.inode());
         self.standing.hosts.iter().map(|host| one(&host.netns)).collect()
     }
 }
 
-/// Lets what building a lab set in motion come to rest.
+/// Waits for background activity to subside.
 pub(crate) async fn settle(time: Duration) {
     tokio::time::sleep(time).await;
 }

@@ -1,5 +1,5 @@
-//! The CNI plugin: how soon it speaks to the agent, and what ADD and DEL take beside the reference
-//! plugins, driven by the same libcni on the same host.
+//! Measures the CNI plugin's startup time, and compares its ADD and DEL with the reference plugins,
+//! using the same libcni on the same host.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixListener;
@@ -17,13 +17,13 @@ use crate::table::{Row, short, spread};
 
 const STARTS: usize = 200;
 const ROUNDS: usize = 60;
-/// Of the reference plugins' time, at most.
+/// Maximum ratio to the reference plugins' time.
 const SHARE_MAX: f64 = 0.7;
 const START_MS_MAX: f64 = 3.0;
 const VERSION_MS_MAX: f64 = 2.0;
 const LIBRARY_MS_MAX: f64 = 1.0;
 
-/// On a thread of its own: plugins are waited for there.
+/// Runs on its own thread, because it blocks on plugins.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     let work = || tokio::runtime::Runtime::new()?.block_on(with_an_agent());
     tokio::task::spawn_blocking(work).await?
@@ -65,7 +65,7 @@ async fn with_an_agent() -> anyhow::Result<Vec<Row>> {
             share <= SHARE_MAX,
         )
         .against(format!("bridge and host-local {theirs_spread}")),
-        Row::told("  of it, by the medians", parts(&ours)).against(parts(&theirs)),
+        Row::informational("  of it, by the medians", parts(&ours)).against(parts(&theirs)),
         Row::judged(
             "libcni adds to ADD and to DEL of a plugin",
             &format!("<= {LIBRARY_MS_MAX} ms each, by the medians"),
@@ -91,7 +91,7 @@ fn version(runtime: &Runtime) -> anyhow::Result<Duration> {
     Ok(took)
 }
 
-/// An agent is played, to see the plugin's first byte.
+/// Times the plugin's first byte to a mock agent.
 fn first_bytes(testbed: &Testbed, runtime: &Runtime) -> anyhow::Result<Vec<Duration>> {
     let socket = testbed.path("played.sock");
     let listener = UnixListener::bind(&socket)?;
@@ -115,7 +115,7 @@ fn write(plugin: &mut Child, conf: &[u8]) -> anyhow::Result<()> {
     Ok(plugin.stdin.take().context("a pipe")?.write_all(conf)?)
 }
 
-/// ADD and DEL of the reference's `loopback`, by libcni and by hand, by turns.
+/// Times ADD and DEL of the reference `loopback` plugin, alternately through libcni and directly.
 fn around_a_plugin(testbed: &Testbed, runtime: &Runtime) -> anyhow::Result<(Times, Times)> {
     let own = json!({"cniVersion": "1.0.0", "name": "lo", "type": "loopback"});
     let list = json!({"cniVersion": "1.0.0", "name": "lo", "plugins": [{"type": "loopback"}]});
@@ -142,7 +142,8 @@ fn around_a_plugin(testbed: &Testbed, runtime: &Runtime) -> anyhow::Result<(Time
 
 type Times = Vec<[Duration; 2]>;
 
-/// ADD and DEL of one container after the other, with one that stays, by turns.
+/// Times ADD and DEL, alternately with Weft and the reference plugins. One container stays attached
+/// to each network.
 fn beside_reference(testbed: &Testbed, runtime: &Runtime) -> anyhow::Result<(Times, Times)> {
     let ours = runtime.list("pods", "1.0.0", json!({}), &[]);
     let bridge = json!({
@@ -161,7 +162,7 @@ fn beside_reference(testbed: &Testbed, runtime: &Runtime) -> anyhow::Result<(Tim
     for number in 0..ROUNDS {
         by_us.push(add_and_del(runtime, &ours, &testbed.sandbox(&format!("us-{number}")))?);
         by_them.push(add_and_del(runtime, &theirs, &testbed.sandbox(&format!("they-{number}")))?);
-        // What runs on behind an answer is not to weigh on the next.
+        // Keep background work from one call out of the next measurement.
         thread::sleep(Duration::from_millis(20));
     }
     Ok((by_us, by_them))

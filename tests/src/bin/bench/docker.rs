@@ -1,4 +1,4 @@
-//! Weft as a Docker engine's plugin: `docker run`, the first ping after it, and the plugin's calls.
+//! Measures Weft as a Docker plugin: `docker run`, the first ping after it, and the plugin calls.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -15,24 +15,24 @@ use weft_tests::transcript::Caller;
 
 use crate::table::{Row, short, spread};
 
-/// Turns; each runs a container on every kind of network.
+/// Number of rounds. Each runs one container on every kind of network.
 const RUNS: usize = 12;
-/// The kinds, by the names of their networks.
+/// The network name of each kind.
 const KINDS: [&str; 4] = ["none", "bridge", OVERLAY, WEFT];
-/// Docker's own network across hosts, as containers outside of services use it.
+/// Docker's attachable overlay network, for standalone containers.
 const OVERLAY: &str = "bench-overlay";
 const WEFT: &str = "bench-weft";
-/// Containers whose first answer is waited for.
+/// Containers whose first ping reply is timed.
 const PINGS: u8 = 12;
-/// Endpoints that come and go through the plugin's socket.
+/// Endpoints created and deleted through the plugin socket.
 const ENDPOINTS: u32 = 100;
-/// Often, so that the pause between two requests is no part of the result.
+/// Pings often, so that the interval does not affect the result.
 const EAGER: Pace = Pace { every: Duration::from_millis(1), give_up: Duration::from_secs(10) };
 const IDENTIFIER: u16 = 78;
-/// Calls that wait for the kernel: devices are made in one and removed in the other.
+/// Calls that wait for the kernel to create or delete devices.
 const WAITING: [&str; 2] = ["NetworkDriver.Join", "NetworkDriver.Leave"];
 
-/// On a thread of its own: commands of `docker` are waited for there.
+/// Runs on its own thread, because it blocks on `docker` commands.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     let work = || Runtime::new()?.block_on(on_engines());
     tokio::task::spawn_blocking(work).await?
@@ -56,7 +56,7 @@ async fn on_engines() -> anyhow::Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Runs a container and waits for it, as a user at a terminal does; returns when `docker` ended.
+/// Runs `docker run --detach`, and returns the time at which the command exited.
 pub(crate) fn run(engine: &Engine, name: &str, arguments: &[&str]) -> anyhow::Result<Instant> {
     let run = ["run", "--detach", "--pull", "never", "--name", name];
     let mut command = engine.cli.command(&[&run, arguments, &[IMAGE]].concat());
@@ -66,9 +66,9 @@ pub(crate) fn run(engine: &Engine, name: &str, arguments: &[&str]) -> anyhow::Re
     Ok(end)
 }
 
-/// Every kind in turn, so that all meet the same load.
+/// Interleaves the network kinds, so that all see the same load.
 fn runs(engine: &Engine) -> anyhow::Result<Vec<Row>> {
-    // Docker makes its overlay with the first container in it: one stays.
+    // Docker creates its overlay for the first container, so keep one running.
     for kind in [OVERLAY, WEFT] {
         run(engine, &format!("stays-{kind}"), &["--network", kind])?;
     }
@@ -94,11 +94,11 @@ fn runs(engine: &Engine) -> anyhow::Result<Vec<Row>> {
     let others = format!("none: {}; bridge: {} ms", short(p50("none")), short(p50("bridge")));
     Ok(vec![
         judged.against(overlay),
-        Row::told("  docker run on Weft", spread(&times[WEFT])).against(others),
+        Row::informational("  docker run on Weft", spread(&times[WEFT])).against(others),
     ])
 }
 
-/// From the return of `docker run` on one host to the first answer to a container of another.
+/// Times the first ping reply to another host's container, from the return of `docker run`.
 async fn first_pings(docker: &Docker) -> anyhow::Result<Row> {
     let far = docker.engines[1].run(&["--network", WEFT]);
     let sandbox = far.sandbox();
@@ -121,7 +121,7 @@ async fn first_pings(docker: &Docker) -> anyhow::Result<Row> {
     Ok(Row::judged(metric, "<= 20 ms", spread(&times), max <= 20.0))
 }
 
-/// The calls of an engine, one connection each, over a network of their own.
+/// Times an engine's plugin calls on a separate network, with one connection per call.
 fn calls(caller: &Caller) -> anyhow::Result<Vec<Row>> {
     let mut times: BTreeMap<&'static str, Vec<Duration>> = BTreeMap::new();
     let mut call = |path: &'static str, body: Value| -> anyhow::Result<Value> {
@@ -166,10 +166,10 @@ fn calls(caller: &Caller) -> anyhow::Result<Vec<Row>> {
         call("IpamDriver.ReleaseAddress", json!({ "PoolID": pool, "Address": plain }))?;
     }
     call("NetworkDriver.DeleteNetwork", json!({ "NetworkID": network }))?;
-    Ok(told(&times))
+    Ok(call_rows(&times))
 }
 
-fn told(times: &BTreeMap<&'static str, Vec<Duration>>) -> Vec<Row> {
+fn call_rows(times: &BTreeMap<&'static str, Vec<Duration>>) -> Vec<Row> {
     let repeated = times.iter().filter(|(_, all)| all.len() >= ENDPOINTS as usize);
     let (waiting, plain): (Vec<_>, Vec<_>) = repeated.partition(|(path, _)| WAITING.contains(path));
     let each = plain.iter().map(|(path, all)| (*path, Quantiles::of((*all).clone())));
@@ -185,6 +185,6 @@ fn told(times: &BTreeMap<&'static str, Vec<Duration>>) -> Vec<Row> {
         )
         .against(worst_of)
     });
-    let waits = waiting.iter().map(|(path, all)| Row::told(&format!("  {path}"), spread(all)));
+    let waits = waiting.iter().map(|(path, all)| Row::informational(&format!("  {path}"), spread(all)));
     judged.into_iter().chain(waits).collect()
 }

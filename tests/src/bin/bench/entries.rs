@@ -1,4 +1,4 @@
-//! From a write on one node to its sight on the others, and what many entries weigh.
+//! Measures the propagation latency of table entries, and the memory that many entries use.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,7 +13,7 @@ use weft_agent::client::Client;
 use weft_api::control::{EntryCreate, TableValue, WatchQuery};
 
 use crate::addresses::write_page;
-use crate::bed::{Bed, Beds, settle};
+use crate::bed::{Fixture, Fixtures, settle};
 use crate::joining;
 use crate::process::Usage;
 use crate::table::{Row, short, spread};
@@ -22,30 +22,30 @@ const NODES: u32 = 3;
 pub(crate) const TABLE: &str = "bench";
 /// Writes measured one at a time.
 const SINGLE: usize = 400;
-/// Pause between two of them, so that each is one of its own.
+/// Pause between single writes, so that they are not batched.
 const PAUSE: Duration = Duration::from_millis(15);
 /// Entries written at once.
 const BURST: usize = 1_000;
-/// Until they are everywhere.
+/// Target for a burst to reach all nodes.
 const BURST_MAX: Duration = Duration::from_millis(150);
-/// Bursts.
+/// Number of bursts.
 const BURSTS: usize = 3;
-/// Entries the agents hold in the end.
+/// Final table size.
 const MANY: usize = 10_000;
-/// Calls under way at a time; the control socket takes 256.
+/// Concurrent calls; the control socket allows 256.
 const AT_ONCE: usize = 128;
-/// Bytes of a value: about those of a peer record.
+/// About the size of a peer record.
 const VALUE_BYTES: usize = 64;
-/// Longest wait for one entry, or for the next of many.
-const SIGHT_MAX: Duration = Duration::from_secs(30);
+/// Timeout for each watch event.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An entry came into sight.
-struct Seen {
+/// The arrival of an entry on a watching node.
+struct Arrival {
     at: Instant,
     key: String,
 }
 
-pub(crate) async fn measure(beds: &Beds) -> anyhow::Result<Vec<Row>> {
+pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
     let bed = beds.make(NODES).await?;
     settle(Duration::from_secs(2)).await;
     let (mut seen, watchers) = watch(&bed).await?;
@@ -58,7 +58,7 @@ pub(crate) async fn measure(beds: &Beds) -> anyhow::Result<Vec<Row>> {
             is_within(&single, 2.0, 100.0),
         )
         .against("Docker Swarm about 130 ms [1]".to_owned()),
-        Row::told("  of it, until the writer's own call returns", spread(&calls))
+        Row::informational("  of it, until the writer's own call returns", spread(&calls))
             .against(format!("4 KiB write and fdatasync: {}", spread(&plain))),
     ];
     rows.extend(bursts(&bed, &mut seen).await?);
@@ -74,8 +74,8 @@ fn is_within(times: &[Duration], p50: f64, p99: f64) -> bool {
     spread.p50 <= p50 && spread.p99 <= p99
 }
 
-/// Follows the table on all nodes but the first.
-async fn watch(bed: &Bed) -> anyhow::Result<(mpsc::UnboundedReceiver<Seen>, JoinSet<()>)> {
+/// Watches the table on all nodes but the first.
+async fn watch(bed: &Fixture) -> anyhow::Result<(mpsc::UnboundedReceiver<Arrival>, JoinSet<()>)> {
     #[expect(clippy::disallowed_methods, reason = "a full queue would delay the measurement")]
     let (sender, seen) = mpsc::unbounded_channel();
     let mut watchers = JoinSet::new();
@@ -85,8 +85,8 @@ async fn watch(bed: &Bed) -> anyhow::Result<(mpsc::UnboundedReceiver<Seen>, Join
         let sender = sender.clone();
         watchers.spawn(async move {
             while let Ok(Some(event)) = events.next().await {
-                // The bench is done when nobody listens.
-                let _ = sender.send(Seen { at: Instant::now(), key: event.key });
+                // The receiver is dropped when the benchmark ends.
+                let _ = sender.send(Arrival { at: Instant::now(), key: event.key });
             }
         });
     }
@@ -97,18 +97,18 @@ pub(crate) fn entry(key: String) -> EntryCreate {
     EntryCreate { key, value: TableValue::Text("v".repeat(VALUE_BYTES)) }
 }
 
-/// Times of writes one by one.
+/// Timings of single writes.
 #[derive(Default)]
 struct Single {
-    /// Until the last node saw it.
+    /// Until the entry was visible on the last node.
     visible: Vec<Duration>,
     /// Until the writer's call returned.
     calls: Vec<Duration>,
-    /// What the disk takes for a plain write, in turn with them.
+    /// Baseline disk writes, interleaved with the entry writes.
     plain: Vec<Duration>,
 }
 
-async fn one_by_one(bed: &Bed, seen: &mut mpsc::UnboundedReceiver<Seen>) -> anyhow::Result<Single> {
+async fn one_by_one(bed: &Fixture, seen: &mut mpsc::UnboundedReceiver<Arrival>) -> anyhow::Result<Single> {
     let others = bed.clients.len() - 1;
     let mut times = Single::default();
     let mut file = File::create(bed.standing.directory.join("plain"))?;
@@ -119,7 +119,7 @@ async fn one_by_one(bed: &Bed, seen: &mut mpsc::UnboundedReceiver<Seen>) -> anyh
         times.calls.push(begin.elapsed());
         let mut last = begin;
         for _ in 0..others {
-            let event = timeout(SIGHT_MAX, seen.recv()).await?.context("the watches ended")?;
+            let event = timeout(EVENT_TIMEOUT, seen.recv()).await?.context("the watches ended")?;
             anyhow::ensure!(event.key == key, "`{}` in place of `{key}`", event.key);
             last = last.max(event.at);
         }
@@ -131,7 +131,7 @@ async fn one_by_one(bed: &Bed, seen: &mut mpsc::UnboundedReceiver<Seen>) -> anyh
     Ok(times)
 }
 
-async fn bursts(bed: &Bed, seen: &mut mpsc::UnboundedReceiver<Seen>) -> anyhow::Result<Vec<Row>> {
+async fn bursts(bed: &Fixture, seen: &mut mpsc::UnboundedReceiver<Arrival>) -> anyhow::Result<Vec<Row>> {
     let others = bed.clients.len() - 1;
     let (mut visible, mut calls) = (Vec::new(), Vec::new());
     for round in 0..BURSTS {
@@ -142,7 +142,7 @@ async fn bursts(bed: &Bed, seen: &mut mpsc::UnboundedReceiver<Seen>) -> anyhow::
         let mut sights: BTreeMap<String, usize> = BTreeMap::new();
         let mut last = begin;
         for _ in 0..BURST * others {
-            let event = timeout(SIGHT_MAX, seen.recv()).await?.context("the watches ended")?;
+            let event = timeout(EVENT_TIMEOUT, seen.recv()).await?.context("the watches ended")?;
             *sights.entry(event.key).or_default() += 1;
             last = last.max(event.at);
         }
@@ -160,11 +160,11 @@ async fn bursts(bed: &Bed, seen: &mut mpsc::UnboundedReceiver<Seen>) -> anyhow::
             worst <= BURST_MAX,
         )
         .against("Docker Swarm about 12,000 ms [1]".to_owned()),
-        Row::told("  of it, until the writer's 1,000 calls have returned", spread(&calls)),
+        Row::informational("  of it, until the writer's 1,000 calls have returned", spread(&calls)),
     ])
 }
 
-/// Writes all keys, many calls at a time; returns when the last was answered.
+/// Writes all keys concurrently, and returns the time of the last response.
 pub(crate) async fn write_all(
     client: Client,
     network: String,
@@ -181,8 +181,8 @@ pub(crate) async fn write_all(
     Ok(Instant::now())
 }
 
-/// Fills the table up to [`MANY`] entries and weighs the agents.
-async fn many(bed: &Bed) -> anyhow::Result<Row> {
+/// Fills the table to [`MANY`] entries and measures the agents' memory.
+async fn many(bed: &Fixture) -> anyhow::Result<Row> {
     let agents = bed.agents()?;
     let resident = || -> anyhow::Result<Vec<u64>> {
         agents.iter().map(|&pid| Ok(Usage::of(pid)?.resident_kib)).collect()
@@ -198,7 +198,7 @@ async fn many(bed: &Bed) -> anyhow::Result<Row> {
     for written in futures_util::future::join_all(writing).await {
         written?;
     }
-    let deadline = Instant::now() + SIGHT_MAX;
+    let deadline = Instant::now() + EVENT_TIMEOUT;
     for client in &bed.clients {
         loop {
             let tables = client.tables(bed.network()).await?;

@@ -1,19 +1,19 @@
-//! What an agent costs that has nothing to do, in a cluster of 25.
+//! Measures the resource usage of an idle agent in a 25-node cluster.
 
 use std::time::Duration;
 
-use crate::bed::{Beds, settle};
+use crate::bed::{Fixtures, settle};
 use crate::process::Usage;
 use crate::table::{Row, short};
 
 const NODES: u32 = 25;
-/// After the last attach, until what it set in motion is at rest.
-const REST: Duration = Duration::from_secs(15);
+/// Wait after the last attach, for background activity to subside.
+const SETTLE_TIME: Duration = Duration::from_secs(15);
 const WATCH: Duration = Duration::from_secs(45);
 
-pub(crate) async fn measure(beds: &Beds) -> anyhow::Result<Vec<Row>> {
+pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
     let bed = beds.make(NODES).await?;
-    settle(REST).await;
+    settle(SETTLE_TIME).await;
     let agents = bed.agents()?;
     let read = || agents.iter().map(|&pid| Usage::of(pid)).collect::<anyhow::Result<Vec<_>>>();
     let before = read()?;

@@ -1,5 +1,5 @@
-//! What it costs an idle agent to be looked at: two equal clusters side by side, of which one has
-//! been traced and asked for events, and is scraped.
+//! Measures the overhead of observability on an idle agent. Of two identical clusters, one has
+//! served trace and event requests and is scraped for metrics.
 
 use std::time::{Duration, Instant};
 
@@ -13,12 +13,12 @@ use crate::process::Usage;
 use crate::table::{Row, short};
 
 const HOSTS: usize = 5;
-const REST: Duration = Duration::from_secs(5);
-/// A watch is a minute, in which the page asks for everything at least once.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// A measurement lasts a minute, in which the web UI polls all its data at least once.
 const SCRAPE_EVERY: Duration = Duration::from_secs(15);
 const SCRAPES: usize = 4;
 
-/// On a thread of its own: the browser is waited for there.
+/// Runs on its own thread, because it blocks on the browser.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     tokio::task::spawn_blocking(|| Runtime::new()?.block_on(side_by_side())).await?
 }
@@ -33,7 +33,7 @@ async fn side_by_side() -> anyhow::Result<Vec<Row>> {
             sandboxes.push(testbed.attach(host, "bench", &format!("on-{host}")).await);
         }
     }
-    settle(REST).await;
+    settle(SETTLE_TIME).await;
     for line in [&["trace", "on-0", "on-1"][..], &["events"], &["traffic"]] {
         seen.hosts[0].weft(line).done();
     }
@@ -41,7 +41,7 @@ async fn side_by_side() -> anyhow::Result<Vec<Row>> {
     let mut browser = Browser::start();
     browser.open(&page.address());
     browser.shows("on-0 joined");
-    settle(REST).await;
+    settle(SETTLE_TIME).await;
     let (open, _) = watch(&unseen, &seen).await?;
     drop(browser);
     let (closed, memory) = watch(&unseen, &seen).await?;
@@ -62,7 +62,7 @@ async fn side_by_side() -> anyhow::Result<Vec<Row>> {
     ])
 }
 
-/// Returns per cent of a core and MB, each of the first agent of both clusters.
+/// Returns the CPU usage (percent of a core) and the memory (MB) of each cluster's first agent.
 async fn watch(unseen: &Testbed, seen: &Testbed) -> anyhow::Result<([f64; 2], [f64; 2])> {
     let of = |testbed: &Testbed| Usage::of(testbed.hosts[0].process_id());
     let (begin, before) = (Instant::now(), [of(unseen)?, of(seen)?]);

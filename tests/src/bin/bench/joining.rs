@@ -1,24 +1,24 @@
-//! How soon a node that joins has what the cluster has.
+//! Measures how long a joining node takes to receive the cluster's entries.
 
 use std::time::{Duration, Instant};
 
 use weft_agent::client::Client;
 use weft_api::control::{JoinRequest, LeaveRequest, TokenResponse};
 
-use crate::bed::{Bed, Beds, settle};
+use crate::bed::{Fixture, Fixtures, settle};
 use crate::entries::{self, TABLE, write_all};
 use crate::table::{Row, spread};
 
 /// Two hosts write, the third one joins.
 const NODES: u32 = 3;
-/// Entries that the cluster has.
+/// Entries in the cluster before the join.
 const ENTRIES: usize = 10_000;
 const JOINS: usize = 5;
 const JOIN_MAX: Duration = Duration::from_secs(1);
-/// Longest wait for all entries.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for receiving all entries.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) async fn measure(beds: &Beds) -> anyhow::Result<Vec<Row>> {
+pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
     let bed = beds.make(NODES).await?;
     let (joiner, members) = bed.clients.split_last().expect("the lab has hosts");
     joiner.leave(&LeaveRequest { force: true }).await?;
@@ -43,14 +43,14 @@ pub(crate) async fn measure(beds: &Beds) -> anyhow::Result<Vec<Row>> {
             spread(&whole),
             worst <= JOIN_MAX,
         ),
-        Row::told("  of it, until the join call returns", spread(&calls)),
+        Row::informational("  of it, until the join call returns", spread(&calls)),
     ])
 }
 
-/// Joins and takes part in the network by an entry of its own; returns the times until the join
-/// was answered and until all entries are there.
+/// Joins the cluster, and joins the network by writing an entry. Returns the times until the join
+/// call returned and until all entries arrived.
 async fn join(
-    bed: &Bed,
+    bed: &Fixture,
     joiner: &Client,
     token: &TokenResponse,
 ) -> anyhow::Result<(Duration, Duration)> {
@@ -64,7 +64,7 @@ async fn join(
         if tables.iter().any(|table| table.name == TABLE && table.entries > ENTRIES as u64) {
             return Ok((joined, begin.elapsed()));
         }
-        anyhow::ensure!(begin.elapsed() < PATIENCE, "it does not have all entries");
+        anyhow::ensure!(begin.elapsed() < SYNC_TIMEOUT, "the joining node still lacks entries");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Hears from the kernel itself when a forwarding or neighbour entry is in it.
+//! Watches netlink notifications for new FDB and neighbour entries.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -25,11 +25,11 @@ const AF_BRIDGE: u8 = 7;
 /// Octets of `nlmsghdr` and of `ndmsg`.
 const HEADER: usize = 16;
 const NDMSG: usize = 12;
-/// Octets the kernel may hold for us: all of 10,000 peers at once.
+/// Large enough for the notifications of 10,000 peers at once.
 const RECEIVE_BUFFER: usize = 64 << 20;
-const LOOK_EVERY_MS: i64 = 50;
+const POLL_INTERVAL_MS: i64 = 50;
 
-/// Which of its tables an entry is in.
+/// The kernel table of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// A VXLAN or bridge forwarding entry.
@@ -70,7 +70,7 @@ impl KernelWatch {
             )
         })??;
         setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER)?;
-        setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::new(0, LOOK_EVERY_MS * 1000))?;
+        setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::new(0, POLL_INTERVAL_MS * 1000))?;
         bind(socket.as_raw_fd(), &NetlinkAddr::new(0, NEIGHBOURS))?;
         #[expect(clippy::disallowed_methods, reason = "a full queue would delay the measurement")]
         let (sender, entries) = mpsc::unbounded_channel();
@@ -86,7 +86,7 @@ impl KernelWatch {
         entry.ok_or_else(|| anyhow::anyhow!("the kernel lost notifications"))
     }
 
-    /// Waits until both entries of a peer are there; returns when the later one was.
+    /// Waits for both entries of a peer, and returns the time of the later one.
     pub(crate) async fn both_of(&mut self, mac: Mac, limit: Duration) -> anyhow::Result<Instant> {
         let (mut forwarding, mut neighbour) = (None, None);
         loop {
@@ -102,13 +102,13 @@ impl KernelWatch {
         }
     }
 
-    /// Forgets what came until now.
+    /// Discards the notifications received so far.
     pub(crate) fn skip(&mut self) {
         while self.entries.try_recv().is_ok() {}
     }
 }
 
-/// Ends when told to, or when the kernel had more than it could hold for us.
+/// Runs until `stop` is set or the receive buffer overflows.
 fn listen(socket: &OwnedFd, stop: &AtomicBool, sender: &mpsc::UnboundedSender<Entry>) {
     let mut buffer = vec![0; 65_536];
     while !stop.load(Ordering::Relaxed) {
@@ -122,13 +122,13 @@ fn listen(socket: &OwnedFd, stop: &AtomicBool, sender: &mpsc::UnboundedSender<En
         };
         let at = Instant::now();
         for (kind, mac) in entries(&buffer[..length]) {
-            // The bench is done when nobody listens.
+            // The receiver is dropped when the benchmark ends.
             let _ = sender.send(Entry { at, kind, mac });
         }
     }
 }
 
-/// Reads RTM_NEWNEIGH messages out of a datagram.
+/// Parses the RTM_NEWNEIGH messages in a datagram.
 fn entries(mut bytes: &[u8]) -> Vec<(Kind, Mac)> {
     let mut found = Vec::new();
     while let Some((length, kind)) = u32_at(bytes, 0).zip(u16_at(bytes, 4)) {

@@ -1,7 +1,7 @@
 //! Measures Weft with real agents and a real kernel, and prints one table. Needs root.
 //!
-//! Every host is a network namespace of a lab that this program makes and removes; nothing outside
-//! of them is touched. Each part is bounded in time: what takes longer is reported as not measured.
+//! Every host is a network namespace in a lab that this program creates and removes; nothing
+//! outside the labs is changed. A part that exceeds its time limit is reported as not measured.
 
 mod addresses;
 mod attach;
@@ -31,10 +31,10 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use bed::Beds;
+use bed::Fixtures;
 use table::{Row, Table};
 
-/// Time any one part may take, its lab included.
+/// Time limit for one part, including its lab setup.
 const PART_MAX: Duration = Duration::from_secs(240);
 
 const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...
@@ -129,12 +129,12 @@ fn arguments(mut given: impl Iterator<Item = String>) -> anyhow::Result<Argument
 fn run(arguments: Arguments) -> anyhow::Result<()> {
     anyhow::ensure!(
         nix::unistd::geteuid().is_root(),
-        "it makes network namespaces and needs root\nhint: run it with sudo"
+        "creating network namespaces requires root\nhint: run it with sudo"
     );
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let table = runtime.block_on(async {
-        let beds = Beds::new(arguments.weft.clone());
+        let beds = Fixtures::new(arguments.weft.clone());
         tokio::select! {
             table = measure(&beds, &arguments.parts) => {
                 beds.sweep().await;
@@ -146,21 +146,21 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
             }
         }
     })?;
-    std::io::stdout().write_all(table.text().as_bytes()).context("the table was not printed")?;
+    std::io::stdout().write_all(table.text().as_bytes()).context("cannot print the table")?;
     if let Some(path) = arguments.markdown {
         std::fs::write(&path, table.markdown())
-            .with_context(|| format!("`{}` cannot be written", path.display()))?;
+            .with_context(|| format!("cannot write `{}`", path.display()))?;
     }
     Ok(())
 }
 
-async fn measure(beds: &Beds, parts: &[(&'static str, Part)]) -> Table {
+async fn measure(beds: &Fixtures, parts: &[(&'static str, Part)]) -> Table {
     let mut table = Table::default();
     for (name, part) in parts {
         eprintln!("bench: {name} ...");
         table.note_load();
         let begin = Instant::now();
-        // A task of its own, so that a panic ends one part and not the clean-up of the others.
+        // Use a separate task, so that a panic fails only this part and cleanup still runs.
         let work = tokio::spawn(one(*part, beds.clone()));
         let abort = work.abort_handle();
         let rows = match tokio::time::timeout(PART_MAX, work).await {
@@ -179,7 +179,7 @@ async fn measure(beds: &Beds, parts: &[(&'static str, Part)]) -> Table {
     table
 }
 
-async fn one(part: Part, beds: Beds) -> anyhow::Result<Vec<Row>> {
+async fn one(part: Part, beds: Fixtures) -> anyhow::Result<Vec<Row>> {
     match part {
         Part::Entries => entries::measure(&beds).await,
         Part::Attach => attach::measure(&beds).await,

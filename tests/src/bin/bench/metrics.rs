@@ -1,4 +1,4 @@
-//! What it costs to be asked for metrics, with as many endpoints as a host will ever have.
+//! Measures the cost of a metrics scrape, with more endpoints than a host is likely to have.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -17,18 +17,18 @@ use crate::process::Usage;
 use crate::table::{Row, short, spread};
 
 const ENDPOINTS: usize = 10_000;
-/// Of these so many are in a container.
+/// How many of the endpoints are joined to a sandbox.
 const JOINED: usize = 50;
-/// Calls under way at a time.
+/// Concurrent calls.
 const AT_ONCE: usize = 64;
 const SCRAPES: usize = 200;
 pub(crate) const AT: &str = "127.0.0.1:9464";
-/// Until what a start set in motion is at rest.
-const REST: Duration = Duration::from_secs(10);
-/// How often Prometheus asks where it is not told otherwise, in seconds.
+/// Wait after a start, for background activity to subside.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
+/// Prometheus's default scrape interval, in seconds.
 const INTERVAL_S: f64 = 60.0;
 
-/// On a thread of its own: answers are waited for there.
+/// Runs on its own thread, because it blocks on HTTP responses.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     tokio::task::spawn_blocking(|| Runtime::new()?.block_on(on_one_host())).await?
 }
@@ -55,19 +55,19 @@ async fn on_one_host() -> anyhow::Result<Vec<Row>> {
         sandboxes.push(testbed.attach(0, "bench", &format!("joined-{number}")).await);
     }
     let host = &mut testbed.hosts[number];
-    // Each time after a start, which leaves the same behind it.
+    // Restart before each measurement, so that both start from the same state.
     let without = restarted(host, &[]).await?;
     let with = restarted(host, &["--metrics", AT]).await?;
     let begin = Instant::now();
-    settle(REST).await;
+    settle(SETTLE_TIME).await;
     let before = Usage::of(host.process_id())?;
-    // What it uses anyway: the kernel is compared with the plan every few seconds.
+    // Baseline CPU usage: the reconciler runs every few seconds.
     let anyway = (before.cpu - with.cpu).div_duration_f64(begin.elapsed());
     let begin = Instant::now();
     let mut times = Vec::new();
     for _ in 0..SCRAPES {
         times.push(scrape(host, ENDPOINTS)?);
-        // Each by itself, as they come.
+        // Space the scrapes out, as in production.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let after = Usage::of(host.process_id())?;
@@ -109,11 +109,11 @@ async fn restarted(host: &mut Host, more: &[&str]) -> anyhow::Result<Usage> {
     host.stop();
     host.start(more);
     host.answers().await;
-    settle(REST).await;
+    settle(SETTLE_TIME).await;
     Usage::of(host.process_id())
 }
 
-/// Asks as Prometheus does, and returns how long the whole answer took.
+/// Scrapes the metrics as Prometheus does, and returns the time for the full response.
 pub(crate) fn scrape(host: &Host, endpoints: usize) -> anyhow::Result<Duration> {
     let ask = || {
         let begin = Instant::now();
@@ -127,6 +127,6 @@ pub(crate) fn scrape(host: &Host, endpoints: usize) -> anyhow::Result<Duration> 
     let is_there = page.lines().filter(|line| line.starts_with("weft_endpoints{"));
     let counts = is_there.filter_map(|line| line.rsplit(' ').next()?.parse::<usize>().ok());
     let all: usize = counts.sum();
-    anyhow::ensure!(all == endpoints, "{all} endpoints were told");
-    page.starts_with("HTTP/1.1 200 ").then_some(took).context("it was refused")
+    anyhow::ensure!(all == endpoints, "the metrics report {all} endpoints");
+    page.starts_with("HTTP/1.1 200 ").then_some(took).context("the scrape was refused")
 }

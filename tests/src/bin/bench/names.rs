@@ -1,4 +1,4 @@
-//! Names in containers: how long a lookup takes, and how soon a new container is found.
+//! Measures DNS in containers: query latency, and the time until a new container resolves.
 
 use std::time::{Duration, Instant};
 
@@ -17,20 +17,20 @@ use crate::docker::run;
 use crate::process::resident_with_resolver_kib;
 use crate::table::{Row, short, spread};
 
-/// Lookups of each kind.
+/// Queries of each kind.
 const LOOKUPS: usize = 1000;
-/// Containers that are waited for.
+/// New containers whose first resolution is timed.
 const RUNS: usize = 12;
-/// How long an answer is waited for, and a name.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// After which time a name that is not known yet is asked for again.
-const AGAIN: Duration = Duration::from_millis(2);
+/// Timeout for a response, and for a new name to resolve.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Retry interval for a name that does not resolve yet.
+const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 const NETWORK: &str = "bench-names";
-/// Names that a large network has, and how many of them are one container's.
+/// Names in a large network, and names per container.
 const MANY: usize = 10_000;
 const NAMES_EACH: usize = 50;
 
-/// On a thread of its own: commands of `docker` are waited for there.
+/// Runs on its own thread, because it blocks on `docker` commands.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     let work = || Runtime::new()?.block_on(on_engines());
     tokio::task::spawn_blocking(work).await?
@@ -49,7 +49,7 @@ async fn on_engines() -> anyhow::Result<Vec<Row>> {
     finds(&asks, "there")?;
     let (mut ours, mut engines) = (Vec::new(), Vec::new());
     for _ in 0..LOOKUPS {
-        // In turn, so that both meet the same load. An engine knows its own containers only.
+        // Interleaved, so that both see the same load. An engine resolves only its own containers.
         ours.push(ask(&asks, "there")?);
         engines.push(ask(&asks_engine, "here")?);
     }
@@ -78,13 +78,13 @@ async fn on_engines() -> anyhow::Result<Vec<Row>> {
     Ok([vec![lookup.against(ratio), found], many].concat())
 }
 
-/// Gives the network very many names, by a third host, and looks at another's agent and lookups.
+/// Adds many names on a third host, and measures another host's memory and query latency.
 async fn with_many(docker: &mut Docker, asks: &Client) -> anyhow::Result<Vec<Row>> {
-    let told = docker.testbed.add_host().await;
-    docker.testbed.hosts[told].start(&[]);
-    docker.testbed.hosts[told].answers().await;
-    docker.testbed.join(told).await;
-    let told = &docker.testbed.hosts[told].client;
+    let third = docker.testbed.add_host().await;
+    docker.testbed.hosts[third].start(&[]);
+    docker.testbed.hosts[third].answers().await;
+    docker.testbed.join(third).await;
+    let third = &docker.testbed.hosts[third].client;
     let resident = || resident_with_resolver_kib(docker.testbed.hosts[1].namespace.inode());
     let before = resident()?;
     let mut sandboxes = Vec::new();
@@ -102,7 +102,7 @@ async fn with_many(docker: &mut Docker, asks: &Client) -> anyhow::Result<Vec<Row
             bandwidth: None,
         };
         let request = NamedAttachmentAdd { attachment, names: names.collect() };
-        told.add_named_attachment(&request).await?;
+        third.add_named_attachment(&request).await?;
         sandboxes.push((sandbox, key));
     }
     finds(asks, &many(MANY - 1))?;
@@ -112,7 +112,7 @@ async fn with_many(docker: &mut Docker, asks: &Client) -> anyhow::Result<Vec<Row
     let p50 = Quantiles::of(times.clone()).p50;
     for (_, key) in sandboxes {
         let (network, configuration) = (NETWORK.to_owned(), String::new());
-        told.delete_attachment(&AttachmentRef { network, configuration, key }).await?;
+        third.delete_attachment(&AttachmentRef { network, configuration, key }).await?;
     }
     let more = after.saturating_sub(before).div_ceil(1024);
     let metric = "10,000 names in a network: agent and resolver of another host";
@@ -128,15 +128,16 @@ fn many(number: usize) -> String {
 }
 
 fn ask(client: &Client, name: &str) -> anyhow::Result<Duration> {
-    let answer = client.ask(name, PATIENCE)?.with_context(|| format!("no answer for `{name}`"))?;
+    let answer = client.ask(name, TIMEOUT)?.with_context(|| format!("no answer for `{name}`"))?;
     anyhow::ensure!(!answer.addresses.is_empty(), "`{name}` has no address");
     Ok(answer.took)
 }
 
-/// Asks until a name is known. Until then the engine asks others, who may never answer.
+/// Retries until a name resolves. Until then the engine forwards the query to upstream servers,
+/// which may never respond.
 fn finds(client: &Client, name: &str) -> anyhow::Result<()> {
-    let deadline = Instant::now() + PATIENCE;
-    while client.ask(name, AGAIN)?.is_none_or(|answer| answer.addresses.is_empty()) {
+    let deadline = Instant::now() + TIMEOUT;
+    while client.ask(name, RETRY_INTERVAL)?.is_none_or(|answer| answer.addresses.is_empty()) {
         anyhow::ensure!(Instant::now() < deadline, "`{name}` was not found");
     }
     Ok(())

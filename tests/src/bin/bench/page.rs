@@ -1,4 +1,4 @@
-//! How soon a real browser shows the page of `weft ui`, and what happens at another host.
+//! Measures how fast a real browser shows the web UI, and shows an event from another host.
 
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ use crate::table::{Row, spread};
 const HOSTS: usize = 100;
 const TIMES: usize = 10;
 const PAINT: &str = "performance.getEntriesByName('first-contentful-paint')";
-/// From the time of the next event of an endpoint to the frame that has its line.
+/// Measures from the next endpoint event's timestamp to the frame that shows it.
 const WATCH: &str = "void (window.next = new Promise((done) => new MutationObserver(() => {
     const line = document.querySelector('#events li');
     const at = Date.parse(line.querySelector('time').dateTime);
     if (line.textContent.includes('joined')) requestAnimationFrame(() => done(Date.now() - at));
 }).observe(document.getElementById('events'), { childList: true })))";
 
-/// On a thread of its own: the browser is waited for there.
+/// Runs on its own thread, because it blocks on the browser.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     tokio::task::spawn_blocking(|| Runtime::new()?.block_on(of_a_hundred())).await?
 }
@@ -37,7 +37,7 @@ async fn of_a_hundred() -> anyhow::Result<Vec<Row>> {
     let mut sandboxes = vec![testbed.attach(0, "bench", "first").await];
     let page = Page::of(&testbed.hosts[0]);
     let mut browser = Browser::start();
-    let (mut painted, mut told) = (Vec::new(), Vec::new());
+    let (mut painted, mut event_delays) = (Vec::new(), Vec::new());
     for _ in 0..TIMES {
         settle(Duration::from_secs(2)).await;
         browser.open(&page.address());
@@ -49,7 +49,7 @@ async fn of_a_hundred() -> anyhow::Result<Vec<Row>> {
         settle(Duration::from_millis(700)).await;
         browser.value(WATCH);
         sandboxes.push(testbed.attach(host, "bench", &format!("on-{host}")).await);
-        told.push(time(&browser.value("window.next"))?);
+        event_delays.push(time(&browser.value("window.next"))?);
     }
     let row = |what, target_ms: u128, times: &[Duration]| {
         let met = times.iter().all(|time| time.as_millis() <= target_ms);
@@ -57,10 +57,10 @@ async fn of_a_hundred() -> anyhow::Result<Vec<Row>> {
     };
     Ok(vec![
         row("first paint of the page, 100 hosts", 300, &painted),
-        row("  an event of another host until it is on the page", 200, &told),
+        row("  an event of another host until it is on the page", 200, &event_delays),
     ])
 }
 
 fn time(ms: &Value) -> anyhow::Result<Duration> {
-    Ok(Duration::try_from_secs_f64(ms.as_f64().context("the browser tells no time")? / 1000.0)?)
+    Ok(Duration::try_from_secs_f64(ms.as_f64().context("the browser returned no time")? / 1000.0)?)
 }

@@ -1,5 +1,5 @@
-//! How soon peers are in the kernel: the overlay driver as the agent composes it (its task, the
-//! planner, the real executor), in a namespace of its own.
+//! Measures how fast peers are programmed into the kernel. Runs the overlay driver as the agent
+//! does (task, planner and real executor), in its own namespace.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
@@ -24,15 +24,15 @@ use crate::table::{Row, spread};
 const PEERS: u32 = 10_000;
 const ROUNDS: usize = 7;
 const SINGLE: u32 = 3_000;
-/// The agent's own pace.
+/// The same interval as in the agent.
 const RECONCILE_EVERY: Duration = Duration::from_secs(5);
-/// Longest wait for an entry.
+/// Timeout for a kernel entry.
 const ENTRY_MAX: Duration = Duration::from_secs(10);
 const NETWORK: NetworkId = NetworkId::from_bytes([0xbe; 16]);
 const OWN: EndpointId = EndpointId::from_bytes([0xff; 16]);
 
-/// The driver of one network, and its end.
-struct Bed {
+/// A running overlay driver for one network.
+struct Fixture {
     driver: OverlayDriver,
     run_dir: tempfile::TempDir,
     sandbox: std::path::PathBuf,
@@ -41,13 +41,13 @@ struct Bed {
 }
 
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
-    let bed = Bed::make().await?;
+    let bed = Fixture::make().await?;
     let measured = bed.measure().await;
     bed.remove().await?;
     measured
 }
 
-impl Bed {
+impl Fixture {
     async fn make() -> anyhow::Result<Self> {
         let run_dir = tempfile::tempdir()?;
         let host = make_anonymous()?;
@@ -108,7 +108,7 @@ impl Bed {
                 judged.p50 <= 150.0,
             )
             .against("rtnetlink one by one: see below".to_owned()),
-            Row::told("  a network built with 10,000 known peers", spread(&full))
+            Row::informational("  a network built with 10,000 known peers", spread(&full))
                 .against(format!("with none: {}", spread(&empty))),
             Row::judged(
                 "one peer event to its kernel entries, beside 10,000",
@@ -130,7 +130,7 @@ impl Bed {
         Ok(self.driver.leave(NETWORK, OWN).await?)
     }
 
-    /// Builds the network of what is known and takes it away again, some times.
+    /// Times several joins, each of which builds the network with all known peers.
     async fn joins(&self) -> anyhow::Result<Vec<Duration>> {
         let mut times = Vec::new();
         for _ in 0..ROUNDS {
@@ -142,25 +142,25 @@ impl Bed {
         Ok(times)
     }
 
-    async fn tell(&self, event: EventType, number: u32) -> anyhow::Result<Mac> {
+    async fn notify(&self, event: EventType, number: u32) -> anyhow::Result<Mac> {
         let (key, record) = peer(number)?;
         let value = record.encode();
         self.driver.event_notify(event, NETWORK, PEER_TABLE, &key, &value).await;
         Ok(record.mac)
     }
 
-    /// Takes all peers away and tells of them anew; returns the time of the latter.
+    /// Deletes all peers and adds them again. Returns the time for adding them.
     async fn storm(&self, watch: &mut KernelWatch) -> anyhow::Result<Duration> {
         for number in 0..PEERS {
-            self.tell(EventType::Delete, number).await?;
+            self.notify(EventType::Delete, number).await?;
         }
-        // What this asks comes after what was told.
+        // The status request is queued behind the events.
         self.driver.status().await.context("the driver's task ended")?;
         tokio::time::sleep(Duration::from_millis(300)).await;
         watch.skip();
         let begin = Instant::now();
         for number in 0..PEERS {
-            self.tell(EventType::Create, number).await?;
+            self.notify(EventType::Create, number).await?;
         }
         let mut last = begin;
         for _ in 0..PEERS * 2 {
@@ -174,9 +174,9 @@ impl Bed {
         for number in PEERS..PEERS + SINGLE {
             watch.skip();
             let begin = Instant::now();
-            let mac = self.tell(EventType::Create, number).await?;
+            let mac = self.notify(EventType::Create, number).await?;
             times.push(watch.both_of(mac, ENTRY_MAX).await? - begin);
-            // Over several of the reconciler's periods, and not in step with them.
+            // Span several reconciler periods, without being in phase with them.
             tokio::time::sleep(Duration::from_millis(4 + u64::from(number * 7 % 3))).await;
         }
         Ok(times)

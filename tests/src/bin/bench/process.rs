@@ -1,4 +1,4 @@
-//! What a process has used, as the kernel counts it.
+//! Reads a process's resource usage from the kernel.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -8,20 +8,20 @@ use anyhow::Context;
 use nix::time::clock_getcpuclockid;
 use nix::unistd::Pid;
 
-/// What a process has used so far, and what it holds.
+/// A process's cumulative usage and current memory.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Usage {
-    /// Time on a processor, of all threads that ever were.
+    /// CPU time of all threads, including those that have exited.
     pub(crate) cpu: Duration,
     /// Resident memory, in KiB.
     pub(crate) resident_kib: u64,
-    /// The part of it that no file backs, in KiB.
+    /// Anonymous resident memory, in KiB.
     pub(crate) anonymous_kib: u64,
-    /// Bytes that left its network namespace by other ways than loopback, headers included.
+    /// Bytes sent on `eth0` of the process's network namespace, including headers.
     pub(crate) sent_bytes: u64,
-    /// Packets of them.
+    /// Packets sent on `eth0`.
     pub(crate) sent_packets: u64,
-    /// Times a thread of it (of those that are there) went to sleep of its own accord.
+    /// Voluntary context switches of the live threads.
     pub(crate) sleeps: u64,
 }
 
@@ -30,13 +30,13 @@ pub(crate) fn agent_in(inode: u64) -> anyhow::Result<i32> {
     named_in(inode, "weft")
 }
 
-/// Finds the process of a name in a network namespace.
+/// Finds a process by name in a network namespace.
 fn named_in(inode: u64, wanted: &str) -> anyhow::Result<i32> {
     for entry in fs::read_dir("/proc")?.flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else {
             continue;
         };
-        // Processes end while we look.
+        // Processes can exit during the scan.
         let in_it = fs::metadata(entry.path().join("ns/net")).is_ok_and(|ns| ns.ino() == inode);
         let name = fs::read_to_string(entry.path().join("comm")).unwrap_or_default();
         if in_it && name.trim() == wanted {
@@ -46,7 +46,7 @@ fn named_in(inode: u64, wanted: &str) -> anyhow::Result<i32> {
     anyhow::bail!("no `{wanted}` runs in namespace {inode}")
 }
 
-/// Resident memory of an agent and of the resolver beside it, in KiB.
+/// Resident memory of an agent and its resolver process, in KiB.
 pub(crate) fn resident_with_resolver_kib(inode: u64) -> anyhow::Result<u64> {
     let resident = |name: &str| {
         let status = fs::read_to_string(format!("/proc/{}/status", named_in(inode, name)?))?;
@@ -56,7 +56,7 @@ pub(crate) fn resident_with_resolver_kib(inode: u64) -> anyhow::Result<u64> {
 }
 
 impl Usage {
-    /// Reads a process's.
+    /// Reads the usage of process `pid`.
     pub(crate) fn of(pid: i32) -> anyhow::Result<Self> {
         let now = clock_getcpuclockid(Pid::from_raw(pid))?.now()?;
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;

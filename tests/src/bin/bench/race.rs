@@ -1,7 +1,8 @@
-//! Weft beside what else joins containers of two hosts, and beside the hosts themselves.
+//! The comparison benchmark: Weft, other ways to connect containers on two hosts, and the host
+//! network as the baseline.
 //!
-//! All run on one machine, turn by turn, and ratios are taken within a round: so what slows the
-//! machine down slows all.
+//! All setups run interleaved on one machine, and ratios are taken within a round, so that a
+//! slowdown of the machine affects all of them equally.
 
 mod contenders;
 mod courses;
@@ -12,58 +13,58 @@ mod ratios;
 use std::path::PathBuf;
 
 use anyhow::Context;
-use courses::{Course, Lane};
+use courses::{Workload, NamespacePair};
 use picture::Group;
 use ratios::{Quartiles, order};
 
 use crate::table::{Row, short, spread};
 
 const ROUNDS: usize = 15;
-/// Names the file that gets the picture, where one is wanted.
+/// Environment variable with the path of the optional SVG chart.
 const PICTURE: &str = "WEFT_RACE_PICTURE";
 
-/// A course, and what Weft is to reach there, of the hosts themselves.
-struct Discipline {
-    course: Course,
+/// A workload, and Weft's target as a ratio to the host network.
+struct Benchmark {
+    workload: Workload,
     metric: &'static str,
     unit: &'static str,
     target: f64,
 }
 
-const DISCIPLINES: [Discipline; 5] = [
-    Discipline {
-        course: Course::Datagram,
+const BENCHMARKS: [Benchmark; 5] = [
+    Benchmark {
+        workload: Workload::Datagram,
         metric: "a UDP datagram: processor",
         unit: "us",
         target: 1.30,
     },
-    Discipline {
-        course: Course::Request,
+    Benchmark {
+        workload: Workload::Request,
         metric: "a request and its answer: processor",
         unit: "us",
         target: 1.25,
     },
-    Discipline {
-        course: Course::Connection,
+    Benchmark {
+        workload: Workload::Connection,
         metric: "a connect with its close: processor",
         unit: "us",
         target: 1.35,
     },
-    Discipline {
-        course: Course::Streams(1),
+    Benchmark {
+        workload: Workload::Streams(1),
         metric: "one TCP stream: rate",
         unit: "Gbit/s",
         target: 0.85,
     },
-    Discipline {
-        course: Course::Streams(4),
+    Benchmark {
+        workload: Workload::Streams(4),
         metric: "four TCP streams: rate",
         unit: "Gbit/s",
         target: 0.85,
     },
 ];
 
-/// On a thread of its own: the race keeps it busy.
+/// Runs on its own thread, which the benchmark keeps busy.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     let work = || tokio::runtime::Runtime::new()?.block_on(race());
     tokio::task::spawn_blocking(work).await?
@@ -75,7 +76,7 @@ async fn race() -> anyhow::Result<Vec<Row>> {
     let (mut docker, overlay) = contenders::docker().await?;
     let (_plain_hosts, plain) = contenders::weft(&["--shortcut", "false"]).await?;
     let (weft_hosts, weft) = contenders::weft(&[]).await?;
-    // The first is what all are compared with, the last what is judged.
+    // The first is the baseline, and the last is checked against the targets.
     let lanes = [
         ("the hosts themselves", bare),
         ("bridge and VXLAN by hand", by_hand),
@@ -86,33 +87,33 @@ async fn race() -> anyhow::Result<Vec<Row>> {
     for (name, lane) in &lanes {
         lane.answers().with_context(|| format!("{name}: the far end does not answer"))?;
     }
-    let groups = DISCIPLINES.iter().map(|discipline| run(discipline, &lanes));
+    let groups = BENCHMARKS.iter().map(|benchmark| run(benchmark, &lanes));
     let (mut rows, groups): (Vec<_>, Vec<_>) =
         groups.collect::<anyhow::Result<Vec<_>>>()?.into_iter().unzip();
     if let Some(path) = std::env::var_os(PICTURE).map(PathBuf::from) {
         std::fs::write(&path, picture::draw(&groups))
-            .with_context(|| format!("`{}` cannot be written", path.display()))?;
+            .with_context(|| format!("cannot write `{}`", path.display()))?;
     }
-    let of_weft = news::of_weft(&weft_hosts).await.context("news of Weft")?;
-    let of_docker = news::of_docker(&mut docker).await.context("news of Docker")?;
-    let of_serf = news::of_serf(&bare_hosts).await.context("news of serf")?;
+    let of_weft = news::of_weft(&weft_hosts).await.context("Weft's propagation latency")?;
+    let of_docker = news::of_docker(&mut docker).await.context("Docker's propagation latency")?;
+    let of_serf = news::of_serf(&bare_hosts).await.context("serf's propagation latency")?;
     let serf = of_serf.map_or("serf is not installed".to_owned(), |of| {
         format!("serf, an event and no kernel: {}", spread(&of))
     });
     let metric = "a container on host A until host B's kernel leads there";
     let docker = spread(&of_docker);
-    rows.push(Row::told(metric, spread(&of_weft)).against(format!("NetworkDB {docker}; {serf}")));
+    rows.push(Row::informational(metric, spread(&of_weft)).against(format!("NetworkDB {docker}; {serf}")));
     Ok(rows)
 }
 
-/// All rounds of one discipline.
-fn run(discipline: &Discipline, lanes: &[(&str, Lane)]) -> anyhow::Result<(Row, Group)> {
+/// Runs all rounds of one benchmark.
+fn run(benchmark: &Benchmark, lanes: &[(&str, NamespacePair)]) -> anyhow::Result<(Row, Group)> {
     let mut figures = vec![Vec::new(); lanes.len()];
     for round in 0..ROUNDS {
         for number in order(lanes.len(), round) {
             let (name, lane) = &lanes[number];
-            let figure = discipline.course.run(lane, round);
-            figures[number].push(figure.with_context(|| format!("{}, {name}", discipline.metric))?);
+            let figure = benchmark.workload.run(lane, round);
+            figures[number].push(figure.with_context(|| format!("{}, {name}", benchmark.metric))?);
         }
     }
     let ratio = |of: &[f64]| Quartiles::of_ratios(of, &figures[0]).context("there are rounds");
@@ -120,11 +121,11 @@ fn run(discipline: &Discipline, lanes: &[(&str, Lane)]) -> anyhow::Result<(Row, 
     for ((name, _), figures) in lanes.iter().zip(&figures).skip(1) {
         bars.push(((*name).to_owned(), ratio(figures)?));
     }
-    let (weft, others) = bars.split_last().context("somebody races")?;
-    let Discipline { metric, unit, target, course } = discipline;
-    let (bound, met, better) = match course {
-        Course::Streams(_) => (">=", weft.1.median >= *target, "more"),
-        Course::Datagram | Course::Request | Course::Connection => {
+    let (weft, others) = bars.split_last().context("there are contenders")?;
+    let Benchmark { metric, unit, target, workload } = benchmark;
+    let (bound, met, better) = match workload {
+        Workload::Streams(_) => (">=", weft.1.median >= *target, "more"),
+        Workload::Datagram | Workload::Request | Workload::Connection => {
             ("<=", weft.1.median <= *target, "less")
         }
     };

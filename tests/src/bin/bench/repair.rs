@@ -14,7 +14,7 @@ const TIMES: usize = 3;
 const TARGET: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// On a thread of its own: commands are waited for there.
+/// Runs on its own thread, because it blocks on commands.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     let both = async || {
         let mut rows = on_host("100 networks", 100, 1).await?;

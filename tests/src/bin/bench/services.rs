@@ -1,5 +1,5 @@
-//! Virtual addresses: what a connection to one costs, and how soon all containers of a host know
-//! who stands behind it.
+//! Measures virtual IPs: the cost of a connection, and how fast a backend change reaches all
+//! containers of a host.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -21,28 +21,28 @@ use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::{make_pinned, run_in};
 use weft_overlay::netlink::nft::services::{ServiceBackends, Services};
 
-use crate::bed::{Bed, Beds, settle};
+use crate::bed::{Fixture, Fixtures, settle};
 use crate::table::{Row, short, spread};
 
-/// Containers behind a virtual address.
+/// Backends per virtual IP.
 const FEW: usize = 2;
 const MANY: usize = 200;
-/// Connections of one kind in a row, and how often all kinds take their turn.
+/// Consecutive connections of one kind, and the number of rounds over all kinds.
 const CONNECTIONS: usize = 250;
 const ROUNDS: usize = 21;
 const PORT: u16 = 80;
-/// Containers of one host that hear of changes.
+/// Containers on one host that receive backend changes.
 const CONTAINERS: usize = 500;
-/// One of so many is watched.
+/// Only one container in this many is watched.
 const WATCHED_EVERY: usize = 20;
 const CHANGES: usize = 10;
 const SERVICE: &str = "web";
-/// How long a change may take to count at all.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// The group that hears of changed rules (NFNLGRP_NFTABLES), as a bit.
+/// Timeout for a connection or a backend change.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The bit of the netlink group for ruleset changes (NFNLGRP_NFTABLES).
 const RULES: u32 = 1 << 6;
 
-pub(crate) async fn measure(beds: &Beds) -> anyhow::Result<Vec<Row>> {
+pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
     let bed = beds.make(2).await?;
     settle(Duration::from_secs(1)).await;
     let mut rows = connections(&bed).await?;
@@ -50,9 +50,9 @@ pub(crate) async fn measure(beds: &Beds) -> anyhow::Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Attaches a container of a name, in a namespace of its own.
+/// Attaches a new namespace as a container with this DNS name.
 async fn attach(
-    bed: &Bed,
+    bed: &Fixture,
     host: usize,
     id: &str,
     name: &str,
@@ -74,15 +74,15 @@ async fn attach(
     Ok((namespace, address))
 }
 
-/// The processor time of connects with their closes, by one thread that has both ends.
-async fn connections(bed: &Bed) -> anyhow::Result<Vec<Row>> {
+/// Measures the CPU time to connect and close, with one thread holding both ends.
+async fn connections(bed: &Fixture) -> anyhow::Result<Vec<Row>> {
     let (client, _) = attach(bed, 0, "client", "client").await?;
     let (mut servers, mut addresses) = (Vec::new(), Vec::new());
     for number in 0..MANY {
         let (sandbox, address) = attach(bed, 1, &format!("server-{number}"), "server").await?;
         let listener = run_in(&sandbox, || TcpListener::bind(("0.0.0.0", PORT)))??;
         listener.set_nonblocking(true)?;
-        // None is taken while it is measured.
+        // No connection is accepted during a measurement.
         SockRef::from(&listener).listen(4096)?;
         servers.push(listener);
         addresses.push(address);
@@ -107,7 +107,7 @@ async fn connections(bed: &Bed) -> anyhow::Result<Vec<Row>> {
                     connect(to(number))?;
                 }
                 let after = Duration::from(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID)?);
-                // The first round finds neighbours.
+                // The first round only fills the neighbour caches.
                 if round > 0 {
                     costs[kind].push((after - before).as_secs_f64() * 1e6 / CONNECTIONS as f64);
                 }
@@ -127,9 +127,9 @@ async fn connections(bed: &Bed) -> anyhow::Result<Vec<Row>> {
     Ok(vec![row(FEW, few, plain_few), row(MANY, many, plain_many)])
 }
 
-/// Ends at once: what is left of connections would fill the tables.
+/// Connects and resets, because normally closed connections would fill the kernel's tables.
 fn connect(to: IpAddr) -> anyhow::Result<()> {
-    let stream = TcpStream::connect_timeout(&SocketAddr::new(to, PORT), PATIENCE)?;
+    let stream = TcpStream::connect_timeout(&SocketAddr::new(to, PORT), TIMEOUT)?;
     SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
     Ok(())
 }
@@ -139,12 +139,13 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-/// From the moment a container comes, on one host, until all containers of another lead there.
-async fn changes(bed: &Bed) -> anyhow::Result<Row> {
+/// Adds backends on one host, and times each rule update from the first to the last container of
+/// another host.
+async fn changes(bed: &Fixture) -> anyhow::Result<Row> {
     let mut watches = Vec::new();
     for number in 0..CONTAINERS {
         let (sandbox, _) = attach(bed, 0, &format!("many-{number}"), "many").await?;
-        // The kernel looks through all that listen for each thing that it tells.
+        // Each listener makes every kernel notification more expensive.
         if number % WATCHED_EVERY == 0 {
             watches.push(watch(&sandbox)?);
         }
@@ -158,9 +159,9 @@ async fn changes(bed: &Bed) -> anyhow::Result<Row> {
         attach(bed, 1, &name, SERVICE).await?;
         let watches: Vec<OwnedFd> =
             watches.iter().map(OwnedFd::try_clone).collect::<std::io::Result<_>>()?;
-        let heard = tokio::task::spawn_blocking(move || all_hear(&watches)).await??;
-        // With the first one the table comes to be.
-        times.extend((number > 0).then_some(heard));
+        let took = tokio::task::spawn_blocking(move || wait_for_all(&watches)).await??;
+        // Skip the first backend, which also creates the table.
+        times.extend((number > 0).then_some(took));
         settle(Duration::from_millis(200)).await;
     }
     let p50 = Quantiles::of(times.clone()).p50;
@@ -171,7 +172,7 @@ async fn changes(bed: &Bed) -> anyhow::Result<Row> {
     Ok(Row::judged(&metric, "p50 <= 100 ms", spread(&times), p50 <= 100.0))
 }
 
-/// Hears of changed rules in a namespace.
+/// Subscribes to nftables changes in a namespace.
 fn watch(namespace: &Namespace) -> anyhow::Result<OwnedFd> {
     let open = || {
         let (kind, flags) = (SockType::Raw, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK);
@@ -182,22 +183,22 @@ fn watch(namespace: &Namespace) -> anyhow::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Waits until each has heard something; how long that took from the first on.
-fn all_hear(watches: &[OwnedFd]) -> anyhow::Result<Duration> {
+/// Waits for a notification on every socket. Returns the time from the first to the last.
+fn wait_for_all(watches: &[OwnedFd]) -> anyhow::Result<Duration> {
     let begin = Instant::now();
     let mut first = None;
     let mut waiting: Vec<&OwnedFd> = watches.iter().collect();
     while !waiting.is_empty() {
-        anyhow::ensure!(begin.elapsed() < PATIENCE, "{} have heard nothing", waiting.len());
+        anyhow::ensure!(begin.elapsed() < TIMEOUT, "{} containers were not updated", waiting.len());
         waiting.retain(|watch| {
-            let mut heard = false;
+            let mut notified = false;
             while recv(watch.as_raw_fd(), &mut [0; 8192], MsgFlags::empty()).is_ok() {
-                heard = true;
+                notified = true;
             }
-            if heard {
+            if notified {
                 first.get_or_insert_with(Instant::now);
             }
-            !heard
+            !notified
         });
         std::thread::sleep(Duration::from_micros(500));
     }

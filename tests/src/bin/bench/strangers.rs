@@ -1,4 +1,4 @@
-//! What an agent costs that somebody without the key floods.
+//! Measures an agent's CPU usage during a flood from an unauthenticated sender.
 
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
@@ -8,13 +8,13 @@ use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::junk::{Junk, Kind};
 
-use crate::bed::{Beds, settle};
+use crate::bed::{Fixtures, settle};
 use crate::process::Usage;
 use crate::table::Row;
 
 const FLOOD: Duration = Duration::from_secs(5);
 
-pub(crate) async fn measure(beds: &Beds) -> anyhow::Result<Vec<Row>> {
+pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
     let bed = beds.make(2).await?;
     let agent = bed.agents()?[0];
     let status = bed.clients[0].status().await?;

@@ -1,4 +1,4 @@
-//! The table that a run ends in.
+//! The result table of a benchmark run.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -10,17 +10,17 @@ const HEAD: [&str; 5] = ["metric", "target", "measured", "against", "verdict"];
 /// Whether a target is met.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// It is.
+    /// The target is met.
     Met,
-    /// It is not.
+    /// The target is missed.
     Missed,
-    /// There is no target: the figure explains another.
-    Told,
-    /// There is no figure.
+    /// There is no target; the value gives context for another row.
+    Informational,
+    /// The measurement failed.
     Broken,
 }
 
-/// One line.
+/// One row of the table.
 #[derive(Debug, Clone)]
 pub(crate) struct Row {
     cells: [String; 4],
@@ -28,25 +28,25 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// A figure that is judged.
+    /// A value that is checked against a target.
     pub(crate) fn judged(metric: &str, target: &str, measured: String, met: bool) -> Self {
         let verdict = if met { Verdict::Met } else { Verdict::Missed };
         Self { cells: [metric.to_owned(), target.to_owned(), measured, String::new()], verdict }
     }
 
-    /// A figure beside the judged ones.
-    pub(crate) fn told(metric: &str, measured: String) -> Self {
+    /// A value without a target.
+    pub(crate) fn informational(metric: &str, measured: String) -> Self {
         let cells = [metric.to_owned(), String::new(), measured, String::new()];
-        Self { cells, verdict: Verdict::Told }
+        Self { cells, verdict: Verdict::Informational }
     }
 
-    /// A part without figures.
+    /// A part that could not be measured.
     pub(crate) fn broken(part: &str, why: &str) -> Self {
         let cells = [part.to_owned(), String::new(), format!("not measured: {why}"), String::new()];
         Self { cells, verdict: Verdict::Broken }
     }
 
-    /// Adds what was measured in the same minute for comparison.
+    /// Adds a reference value, measured in the same minute.
     pub(crate) fn against(mut self, text: String) -> Self {
         self.cells[3] = text;
         self
@@ -56,7 +56,7 @@ impl Row {
         let verdict = match self.verdict {
             Verdict::Met => "met",
             Verdict::Missed => "MISSED",
-            Verdict::Told => "",
+            Verdict::Informational => "",
             Verdict::Broken => "BROKEN",
         };
         let [metric, target, measured, against] = &self.cells;
@@ -64,7 +64,7 @@ impl Row {
     }
 }
 
-/// All lines.
+/// All rows, and the load averages during the run.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     rows: Vec<Row>,
@@ -72,13 +72,13 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Notes how busy the machine is, ourselves included.
+    /// Records the machine's load average, which includes this benchmark.
     pub(crate) fn note_load(&mut self) {
         let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
         self.loads.extend(load.split_whitespace().next().map(str::to_owned));
     }
 
-    /// Says where and under what load this was measured.
+    /// Describes the machine and its load.
     fn conditions(&self) -> String {
         let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         let cores = std::thread::available_parallelism().map_or(0, usize::from);
@@ -90,7 +90,7 @@ impl Table {
         self.rows.extend(rows);
     }
 
-    /// For a terminal.
+    /// Formats the table for a terminal.
     pub(crate) fn text(&self) -> String {
         let rows: Vec<_> = std::iter::once(HEAD).chain(self.rows.iter().map(Row::texts)).collect();
         let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
@@ -106,7 +106,7 @@ impl Table {
         text
     }
 
-    /// For docs/design/performance.md.
+    /// Formats the table for docs/design/performance.md.
     pub(crate) fn markdown(&self) -> String {
         let mut text = format!("| {} |\n|{}\n", HEAD.join(" | "), " --- |".repeat(HEAD.len()));
         for row in &self.rows {
@@ -117,13 +117,13 @@ impl Table {
     }
 }
 
-/// Says how times are spread.
+/// Formats the median, 99th percentile and maximum of `times`.
 pub(crate) fn spread(times: &[Duration]) -> String {
     let Quantiles { p50, p99, max, samples } = Quantiles::of(times.to_vec());
     format!("p50 {} / p99 {} / max {} ms ({samples})", short(p50), short(p99), short(max))
 }
 
-/// Says a figure with three digits that count.
+/// Formats a value with about three significant digits.
 pub(crate) fn short(value: f64) -> String {
     match value {
         value if value >= 100.0 => format!("{value:.0}"),

@@ -1,4 +1,4 @@
-//! How long `weft trace` takes where it has to wait for what does not come.
+//! Measures how long `weft trace` takes when a fault makes it wait for timeouts.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use crate::table::{Row, spread};
 const TIMES: usize = 3;
 const TARGET: Duration = Duration::from_secs(2);
 
-/// On a thread of its own: commands are waited for there.
+/// Runs on its own thread, because it blocks on commands.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     tokio::task::spawn_blocking(|| Runtime::new()?.block_on(fault_by_fault())).await?
 }

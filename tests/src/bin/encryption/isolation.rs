@@ -25,7 +25,7 @@ pub(crate) async fn cluster() -> Testbed {
     testbed
 }
 
-/// Adds a machine without an agent as the first host's default router, and returns its number.
+/// Adds a host without an agent as the first host's default router, and returns its index.
 async fn add_router(testbed: &mut Testbed) -> usize {
     let router = testbed.add_host().await;
     let address = testbed.hosts[router].address().to_string();

@@ -1,8 +1,8 @@
-//! Tries encrypted networks with real agents, on a kernel that has WireGuard: `scripts/guest
-//! encryption` runs it in a guest. Needs root, and no other program than itself and `weft`.
+//! Tests encrypted networks with real agents, on a kernel that has WireGuard. `scripts/guest
+//! encryption` runs it in a guest. Needs root, `weft` and `nft`.
 //!
-//! An onlooker records each host's wire, and a plain network beside the encrypted one shows that he
-//! would see what leaks.
+//! The checks capture a host's underlay traffic. An unencrypted network next to the encrypted one
+//! shows that the capture would detect a leak.
 //!
 //! Usage: `encryption [--long] [--set-clock] [CHECK...]`. `--long` keeps the agents down until
 //! session keys have been renewed. `--set-clock` adds the check that changes the system clock, and
@@ -31,12 +31,12 @@ use weft_overlay::wireguard::{DEVICE, Encryption, NAMESPACE, Peer, PublicKey, Se
 use weft_tests::testbed::{
     Cut, Host, Sandbox, Testbed, Underlay, addresses, eventually, with_subnets,
 };
-use wire::{Onlooker, WIREGUARD_PORT};
+use wire::{Capture, WIREGUARD_PORT};
 
-/// A container on each of two hosts, and what they are called by.
+/// The names of the encrypted and the unencrypted network.
 const SECRET: &str = "secret";
 const PLAIN: &str = "plain";
-/// How long traffic goes on while the agent is dead; keys are renewed every 120 seconds.
+/// How long traffic runs without agents. Session keys are renewed every 120 seconds.
 const LONG: Duration = Duration::from_secs(200);
 
 /// Two containers of one network, on the first two hosts.
@@ -60,9 +60,9 @@ impl Pair {
         self.near.0.reaches(&self.far()).await;
     }
 
-    /// How long the first packet to the other container took, and the next.
+    /// Returns the round-trip times of the first and second packet to the far container.
     async fn answers_within(&self) -> [Duration; 2] {
-        // By then the near host knows where the far container is.
+        // Wait until the near host has the far container's entry.
         tokio::time::sleep(Duration::from_secs(1)).await;
         let mut took = [Duration::ZERO; 2];
         for took in &mut took {
@@ -124,31 +124,31 @@ async fn lifecycle(is_long: bool) {
     let made = first.client.create_network(&encrypted(SECRET, &["10.61.0.0/24"])).await;
     made.expect("an encrypted network");
     let made = first.client.create_network(&with_subnets(PLAIN, &["10.62.0.0/24"])).await;
-    made.expect("a plain network");
+    made.expect("an unencrypted network");
     let secret = Pair::attach(&testbed, SECRET).await;
     let plain = Pair::attach(&testbed, PLAIN).await;
     let [first, next] = secret.answers_within().await;
     said(&format!(
-        "the first packet across took {first:?}, with keys agreed on, and the next {next:?}"
+        "the first packet took {first:?}, including the handshake, and the next {next:?}"
     ));
     only_ciphertext_is_on_the_wire(&testbed, &secret, &plain).await;
     said("only ciphertext is on the wire, in full packets");
-    what_is_encrypted_is_shown(&testbed).await;
-    said("members, networks and the doctor tell of it");
-    the_way_is_followed(&testbed).await;
-    said("the way of a packet is followed, and missing keys are named");
+    tunnels_are_reported(&testbed).await;
+    said("members, networks and doctor report the tunnels");
+    trace_reports_encryption(&testbed).await;
+    said("trace follows the path and reports a failed handshake");
     forged_packets_do_not_arrive(&testbed, &secret, &plain).await;
     said("forged packets do not arrive");
-    without_the_device_nothing_leaves(&mut testbed, &secret, &plain).await;
-    said("without its device nothing leaves, and it comes back");
+    nothing_leaks_without_the_device(&mut testbed, &secret, &plain).await;
+    said("nothing leaks without the WireGuard device, and the device is repaired");
     traffic_outlives_agents(&mut testbed, &secret, if is_long { LONG } else { SHORT }).await;
     said("traffic outlives agents");
     hosts_move(&mut testbed, &secret).await;
-    said("hosts get other addresses and other keys, and one is behind a translated address");
+    said("hosts change addresses and keys, and one is behind NAT");
     keys_are_rotated(&mut testbed, &secret).await;
-    said("keys are rotated without a loss, and who is forgotten hears nothing");
+    said("key rotation loses no packets, and a forgotten node is cut off");
     uplinks_change(&testbed, &secret).await;
-    said("endpoints follow their uplink");
+    said("endpoints follow the uplink's MTU");
     drop((secret, plain, testbed));
     it_works_over_ipv6().await;
     said("it works over IPv6");
@@ -156,7 +156,7 @@ async fn lifecycle(is_long: bool) {
     said(&format!("a thousand peers are set in {} ms, over IPv6", took.as_millis()));
 }
 
-/// Sets as many peers as a large cluster has, reads them back, and returns how long the first took.
+/// Configures the peers of a large cluster and reads them back. Returns the time to configure them.
 async fn a_thousand_peers_are_set() -> Duration {
     let directory = tempfile::tempdir().expect("a directory");
     let host = namespace::make_anonymous().expect("a namespace");
@@ -169,7 +169,7 @@ async fn a_thousand_peers_are_set() -> Duration {
         let preshared = Secret::from_bytes([5; 32]);
         (PublicKey::from_bytes(key), Peer { vtep, endpoint, preshared })
     };
-    // As the kernel keeps it.
+    // Already clamped, as the kernel stores it.
     let private = Secret::from_bytes([0x40; 32]);
     let encryption = Encryption { private, port: 51820, peers: (0..1000).map(peer).collect() };
     let vtep = IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, 1]);
@@ -186,24 +186,24 @@ async fn a_thousand_peers_are_set() -> Duration {
     took
 }
 
-/// How long traffic goes on while the agent is dead where there is no time for more.
+/// How long traffic runs without agents, unless `--long` is given.
 const SHORT: Duration = Duration::from_secs(3);
 
 async fn only_ciphertext_is_on_the_wire(testbed: &Testbed, secret: &Pair, plain: &Pair) {
-    let onlooker = Onlooker::on(&testbed.hosts[0]);
+    let capture = Capture::on(&testbed.hosts[0]);
     secret.talk().await;
     secret.near.0.reaches_in_full(&secret.far(), 1390).await;
-    let seen = onlooker.end();
-    assert_eq!(seen.plain, 0, "plain packets of an encrypted network");
+    let seen = capture.end();
+    assert_eq!(seen.plain, 0, "cleartext packets of an encrypted network");
     assert!(seen.encrypted > 0);
     assert_eq!(secret.near.0.link("eth0").await.mtu, 1390);
-    let onlooker = Onlooker::on(&testbed.hosts[0]);
+    let capture = Capture::on(&testbed.hosts[0]);
     plain.talk().await;
     plain.near.0.reaches_in_full(&plain.far(), 1450).await;
-    assert!(onlooker.end().plain > 0, "the onlooker sees plain packets");
+    assert!(capture.end().plain > 0, "the capture contains cleartext packets");
 }
 
-async fn what_is_encrypted_is_shown(testbed: &Testbed) {
+async fn tunnels_are_reported(testbed: &Testbed) {
     let members = testbed.hosts[0].client.members().await.expect("members");
     let tunnel = members.into_iter().find(|one| one.name == "h2").and_then(|one| one.encrypted);
     let tunnel = tunnel.expect("a tunnel to the second host");
@@ -211,7 +211,7 @@ async fn what_is_encrypted_is_shown(testbed: &Testbed) {
     let shown = testbed.hosts[0].client.network(SECRET, Detail::Verbose).await.expect("a network");
     let mut nodes = shown.detail.expect("details").nodes.into_iter();
     assert!(nodes.any(|node| node.encrypted.as_ref().is_some_and(|one| one.sent_bytes > 0)));
-    // A host that comes while the port is closed agrees on no keys, and says with whom.
+    // A host that attaches while the port is blocked fails the handshake, and reports the peer.
     testbed.cut(&[Cut::Port(WIREGUARD_PORT)]);
     let (_late, _) = testbed.attach(2, SECRET, "late").await;
     testbed.hosts[2].finds("encrypted tunnel h1", "UDP port 51820").await;
@@ -220,7 +220,7 @@ async fn what_is_encrypted_is_shown(testbed: &Testbed) {
     testbed.hosts[2].detach("late").await;
 }
 
-async fn the_way_is_followed(testbed: &Testbed) {
+async fn trace_reports_encryption(testbed: &Testbed) {
     let trace = async |host: usize, to: &str| {
         let request = TraceRequest { from: "secret-near".to_owned(), to: to.to_owned() };
         let known = async || testbed.hosts[host].client.trace(&request).await.ok();
@@ -231,7 +231,8 @@ async fn the_way_is_followed(testbed: &Testbed) {
         assert_eq!((report.passes, &report.fault), (Some(true), &None), "{report:#?}");
         assert!(report.hops.iter().any(|hop| hop.hop == "encryption"), "{report:#?}");
     }
-    // Who comes while the port is closed agrees on no keys; the others have some, in vain.
+    // A host that attaches while the port is blocked has no session; existing sessions carry
+    // nothing.
     testbed.cut(&[Cut::Port(WIREGUARD_PORT)]);
     let (_late, _) = testbed.attach(2, SECRET, "late").await;
     for (host, to) in [(0, "late"), (2, "late"), (0, "secret-far")] {
@@ -251,7 +252,7 @@ async fn forged_packets_do_not_arrive(testbed: &Testbed, secret: &Pair, plain: &
         let (sandbox, endpoint) = &pair.near;
         let arrived =
             wire::forge(&testbed.hosts[2], victim, known.subnets[0].vni, endpoint, sandbox);
-        assert_eq!(arrived, arrives, "what a stranger sends to {network}");
+        assert_eq!(arrived, arrives, "a forged packet to {network}");
     }
 }
 
@@ -260,11 +261,11 @@ fn place(host: &Host) -> Namespace {
     Namespace::open(host.run_dir().join("netns").join(NAMESPACE)).expect("the device's namespace")
 }
 
-async fn without_the_device_nothing_leaves(testbed: &mut Testbed, secret: &Pair, plain: &Pair) {
+async fn nothing_leaks_without_the_device(testbed: &mut Testbed, secret: &Pair, plain: &Pair) {
     let host = &mut testbed.hosts[0];
     for fault in ["down", "gone", "without its namespace"] {
-        let onlooker = Onlooker::on(host);
-        // It would mend that at any moment.
+        let capture = Capture::on(host);
+        // Otherwise the agent could repair the fault at any moment.
         host.freeze();
         {
             let place = place(host);
@@ -283,9 +284,9 @@ async fn without_the_device_nothing_leaves(testbed: &mut Testbed, secret: &Pair,
         host.thaw();
         plain.talk().await;
         secret.talk().await;
-        let seen = onlooker.end();
+        let seen = capture.end();
         assert_eq!(seen.plain_of(&secret.far()), 0, "with the device {fault}");
-        assert!(seen.plain > 0, "the onlooker sees plain packets");
+        assert!(seen.plain > 0, "the capture contains cleartext packets");
     }
 }
 
@@ -304,7 +305,7 @@ async fn traffic_outlives_agents(testbed: &mut Testbed, secret: &Pair, time: Dur
 }
 
 async fn hosts_move(testbed: &mut Testbed, secret: &Pair) {
-    // Another address, to which the agent is started again.
+    // Restart the agent with another address.
     let (host, moved) = (&mut testbed.hosts[1], "198.18.7.102");
     let mut connection = Connection::open(&host.namespace).await.expect("netlink");
     let uplink = link::get(&mut connection, "eth0").await.expect("an uplink").index;
@@ -314,7 +315,7 @@ async fn hosts_move(testbed: &mut Testbed, secret: &Pair) {
     host.start(&["--advertise", moved]);
     host.answers().await;
     secret.talk().await;
-    // A new node on the same host, with keys of its own.
+    // Rejoin as a new node on the same host, with new keys.
     testbed.hosts[2].client.leave(&LeaveRequest::default()).await.expect("a leave");
     testbed.join(2).await;
     let (third, _) = testbed.attach(2, SECRET, "third").await;
@@ -340,7 +341,7 @@ async fn keys_are_rotated(testbed: &mut Testbed, secret: &Pair) {
     let ping = secret.near.0.stream_to(secret.far()[0]);
     testbed.hosts[0].client.rotate_key(&RotateRequest::default()).await.expect("a new key");
     ping.lost_nothing().await;
-    // Who is gone for good, and goes on all the same.
+    // Forget a node whose kernel keeps its tunnel and container running.
     let forgotten = testbed.hosts[2].client.status().await.expect("a status").node;
     testbed.hosts[2].kill();
     let request = ForgetRequest {

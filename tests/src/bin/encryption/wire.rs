@@ -1,4 +1,4 @@
-//! What is on a host's wire, and what a stranger puts there.
+//! Captures a host's underlay traffic, and injects forged VXLAN packets.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -11,38 +11,38 @@ use weft_tests::testbed::{Host, Sandbox};
 
 const VXLAN_PORT: u16 = 4789;
 pub(crate) const WIREGUARD_PORT: u16 = 51820;
-/// Octets of the headers of VXLAN and Ethernet, before the inner packet.
+/// Length of the VXLAN and Ethernet headers before the inner packet.
 const INNER: usize = 8 + 14;
-/// What a forged packet says.
-const WORDS: &[u8] = b"a stranger was here";
-/// How long a forged packet may be on its way.
-const WAY: Duration = Duration::from_millis(500);
+/// The payload of a forged packet.
+const PAYLOAD: &[u8] = b"a stranger was here";
+/// How long to wait for a forged packet to arrive.
+const DELIVERY_WAIT: Duration = Duration::from_millis(500);
 
-/// A recording of a host's wire.
-pub(crate) struct Onlooker(Tap);
+/// A running packet capture on a host.
+pub(crate) struct Capture(Tap);
 
-/// What was on it.
-pub(crate) struct Seen {
+/// The result of a capture.
+pub(crate) struct Captured {
     pub(crate) plain: usize,
     pub(crate) encrypted: usize,
     vxlan: Vec<Overheard>,
 }
 
-impl Onlooker {
+impl Capture {
     pub(crate) fn on(host: &Host) -> Self {
         Self(Tap::on(&host.namespace))
     }
 
-    pub(crate) fn end(self) -> Seen {
+    pub(crate) fn end(self) -> Captured {
         let (vxlan, others): (Vec<_>, Vec<_>) =
             self.0.end().into_iter().partition(|packet| packet.to.port() == VXLAN_PORT);
         let encrypted = others.iter().filter(|packet| packet.to.port() == WIREGUARD_PORT).count();
-        Seen { plain: vxlan.len(), encrypted, vxlan }
+        Captured { plain: vxlan.len(), encrypted, vxlan }
     }
 }
 
-impl Seen {
-    /// Counts the plain packets to and from these addresses.
+impl Captured {
+    /// Counts the cleartext packets to and from these addresses.
     pub(crate) fn plain_of(&self, addresses: &[IpAddr]) -> usize {
         let is_of = |packet: &&Overheard| {
             let ends = packet.payload.get(INNER + 12..INNER + 20).unwrap_or_default();
@@ -57,10 +57,10 @@ impl Seen {
     }
 }
 
-/// Sends a packet for an endpoint to its host, as whoever knows its network's number and its MAC
-/// can. Returns whether it arrived in the container.
+/// Sends an endpoint's host a forged VXLAN packet, which requires only the VNI and the endpoint's
+/// MAC address. Returns whether the packet reached the container.
 pub(crate) fn forge(
-    stranger: &Host,
+    sender: &Host,
     victim: &Host,
     vni: Vni,
     endpoint: &EndpointResource,
@@ -75,21 +75,21 @@ pub(crate) fn forge(
     packet.push(0);
     packet.extend(mac.octets());
     packet.extend([2, 0, 0, 0, 0, 0x99, 0x08, 0x00]);
-    let udp = 8 + WORDS.len();
+    let udp = 8 + PAYLOAD.len();
     let length = u16::try_from(20 + udp).expect("a short packet").to_be_bytes();
     packet.extend([0x45, 0, length[0], length[1], 0, 1, 0, 0, 64, 17, 0, 0]);
     packet.extend([10, 0, 0, 99]);
     packet.extend(to.octets());
     let length = u16::try_from(udp).expect("a short packet").to_be_bytes();
     packet.extend([0, 9, 0, 9, length[0], length[1], 0, 0]);
-    packet.extend(WORDS);
+    packet.extend(PAYLOAD);
     let tap = Tap::on(sandbox.namespace());
     let at = SocketAddr::new(victim.address(), VXLAN_PORT);
-    let sent = run_in(&stranger.namespace, || {
+    let sent = run_in(&sender.namespace, || {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         (0..3).try_for_each(|_| socket.send_to(&packet, at).map(drop))
     });
     sent.expect("the namespace").expect("packets are sent");
-    std::thread::sleep(WAY);
-    tap.end().iter().any(|packet| packet.payload == WORDS)
+    std::thread::sleep(DELIVERY_WAIT);
+    tap.end().iter().any(|packet| packet.payload == PAYLOAD)
 }

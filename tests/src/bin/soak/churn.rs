@@ -1,5 +1,5 @@
-//! What happens in a soak: networks and endpoints come and go, sandboxes vanish, agents end and
-//! stand still, hosts are cut off.
+//! The soak test's workload: it creates and deletes networks and endpoints, removes sandboxes,
+//! restarts and freezes agents, and partitions hosts.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,37 +11,37 @@ use weft_agent::lab::ping::Stream;
 use weft_api::control::{AttachRequest, DetachRequest, EndpointResource, NetworkCreate};
 use weft_tests::testbed::{Cut, Sandbox, SteadyPing, Testbed, addresses, eventually, knows};
 
-/// The network that is left alone, on the first two hosts.
+/// The network on the first two hosts that the churn never changes.
 const STEADY: &str = "steady";
-/// Between two changes.
+/// Pause between two changes.
 const PAUSE: Duration = Duration::from_millis(150);
-/// How long a change may take; while a member stands still a claim waits for it.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// Timeout for one change. A claim waits for a frozen member.
+const TIMEOUT: Duration = Duration::from_secs(15);
 const NETWORKS_MAX: usize = 4;
 const SANDBOXES_MAX: usize = 16;
 
-/// What is wrong at the moment.
+/// The currently injected fault.
 #[derive(Debug, Clone, Copy)]
-enum Trouble {
+enum Fault {
     Frozen(usize),
     Cut,
 }
 
-/// Makes changes, and faults one at a time.
+/// Makes random changes, and injects one fault at a time.
 #[derive(Debug)]
 pub(crate) struct Churn {
     rng: ChaCha8Rng,
-    /// Names are not used twice.
+    /// Counter that keeps names unique.
     made: u64,
     sandboxes: Vec<Sandbox>,
-    trouble: Option<(Trouble, Instant)>,
+    fault: Option<(Fault, Instant)>,
     tally: BTreeMap<&'static str, u64>,
     _steady: [Sandbox; 2],
     pings: Vec<SteadyPing>,
 }
 
 impl Churn {
-    /// Lets traffic run that nothing may disturb.
+    /// Starts steady traffic, which must lose no packets.
     pub(crate) async fn begin(testbed: &Testbed, seed: u64) -> Self {
         let network = NetworkCreate { ipv6: true, ..NetworkCreate::named(STEADY) };
         testbed.hosts[0].client.create_network(&network).await.expect("a network");
@@ -54,15 +54,15 @@ impl Churn {
         let pings = vec![near.stream_to(two[0]), far.stream_to(one[1])];
         let rng = ChaCha8Rng::seed_from_u64(seed);
         let (sandboxes, tally) = (Vec::new(), BTreeMap::new());
-        Self { rng, made: 0, sandboxes, trouble: None, tally, _steady: [near, far], pings }
+        Self { rng, made: 0, sandboxes, fault: None, tally, _steady: [near, far], pings }
     }
 
-    /// What was done, by kind.
+    /// Counts of the actions performed, by kind.
     pub(crate) fn tally(&self) -> BTreeMap<&'static str, u64> {
         self.tally.clone()
     }
 
-    /// Ends the steady traffic; what both directions met.
+    /// Stops the steady traffic, and returns the statistics of both directions.
     pub(crate) async fn end(&mut self) -> Vec<Stream> {
         let mut seen = Vec::new();
         for ping in self.pings.drain(..) {
@@ -75,12 +75,12 @@ impl Churn {
         *self.tally.entry(what).or_default() += 1;
     }
 
-    /// Changes things for so long.
+    /// Makes random changes for `time`.
     pub(crate) async fn round(&mut self, testbed: &mut Testbed, time: Duration) {
         let end = Instant::now() + time;
         while Instant::now() < end {
-            if self.trouble.is_some_and(|(_, until)| until <= Instant::now()) {
-                self.mend(testbed);
+            if self.fault.is_some_and(|(_, until)| until <= Instant::now()) {
+                self.clear_fault(testbed);
             }
             match self.rng.random_range(0..100) {
                 0..12 => self.create(testbed).await,
@@ -88,18 +88,18 @@ impl Churn {
                 20..60 => self.attach(testbed).await,
                 60..85 => self.detach(testbed).await,
                 85..92 => self.vanish(),
-                92..95 if self.trouble.is_none() => self.restart(testbed).await,
-                95..97 if self.trouble.is_none() => self.freeze(testbed),
-                97..100 if self.trouble.is_none() => self.cut(testbed),
+                92..95 if self.fault.is_none() => self.restart(testbed).await,
+                95..97 if self.fault.is_none() => self.freeze(testbed),
+                97..100 if self.fault.is_none() => self.cut(testbed),
                 _ => {}
             }
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    /// Takes everything back: no fault, no network but the steady one, all agents together.
+    /// Clears the fault, waits for the cluster to converge, and deletes all but the steady network.
     pub(crate) async fn calm(&mut self, testbed: &mut Testbed) {
-        self.mend(testbed);
+        self.clear_fault(testbed);
         testbed.settled().await;
         for host in 0..testbed.hosts.len() {
             for endpoint in self.endpoints(testbed, host).await {
@@ -129,11 +129,11 @@ impl Churn {
         all
     }
 
-    /// A host whose agent goes about its work.
+    /// Picks a host whose agent is not frozen.
     fn host(&mut self, testbed: &Testbed) -> usize {
         loop {
             let host = self.rng.random_range(0..testbed.hosts.len());
-            if !matches!(self.trouble, Some((Trouble::Frozen(frozen), _)) if frozen == host) {
+            if !matches!(self.fault, Some((Fault::Frozen(frozen), _)) if frozen == host) {
                 return host;
             }
         }
@@ -163,7 +163,7 @@ impl Churn {
         }
         let (ipv6, internal) = (self.rng.random_bool(0.5), self.rng.random_bool(0.3));
         let network = NetworkCreate { ipv6, internal, ..NetworkCreate::named(&name) };
-        let done = tokio::time::timeout(PATIENCE, client.create_network(&network)).await;
+        let done = tokio::time::timeout(TIMEOUT, client.create_network(&network)).await;
         self.count(if matches!(done, Ok(Ok(_))) { "networks created" } else { "refused" });
     }
 
@@ -172,7 +172,7 @@ impl Churn {
         let Ok(network) = self.a_network(testbed, host).await else { return };
         let client = &testbed.hosts[host].client;
         let deleted = client.delete_network(&network, HeldByEngine::Refuse);
-        let done = tokio::time::timeout(PATIENCE, deleted).await;
+        let done = tokio::time::timeout(TIMEOUT, deleted).await;
         self.count(if matches!(done, Ok(Ok(()))) { "networks deleted" } else { "refused" });
     }
 
@@ -195,7 +195,7 @@ impl Churn {
         };
         self.sandboxes.push(sandbox);
         let done = testbed.hosts[host].client.attach(&request);
-        let done = tokio::time::timeout(PATIENCE, done).await;
+        let done = tokio::time::timeout(TIMEOUT, done).await;
         self.count(if matches!(done, Ok(Ok(_))) { "endpoints attached" } else { "refused" });
     }
 
@@ -208,7 +208,7 @@ impl Churn {
         let endpoint = all.swap_remove(self.rng.random_range(0..all.len()));
         let request = DetachRequest { endpoint: endpoint.id.to_string() };
         let done = testbed.hosts[host].client.detach(&request);
-        let done = tokio::time::timeout(PATIENCE, done).await;
+        let done = tokio::time::timeout(TIMEOUT, done).await;
         self.count(if matches!(done, Ok(Ok(()))) { "endpoints detached" } else { "refused" });
         let key = endpoint.sandbox.map(|sandbox| sandbox.key);
         let left = self.sandboxes.iter().position(|s| Some(s.text()) == key.as_deref());
@@ -217,7 +217,7 @@ impl Churn {
         }
     }
 
-    /// A container ends, and nobody says so.
+    /// Removes a sandbox without notifying the agent.
     fn vanish(&mut self) {
         if !self.sandboxes.is_empty() {
             let any = self.rng.random_range(0..self.sandboxes.len());
@@ -226,7 +226,7 @@ impl Churn {
         }
     }
 
-    /// Any agent but the first one's, which lives from the beginning to the end.
+    /// Picks any host but the first, whose agent runs for the whole test.
     fn other(&mut self, testbed: &Testbed) -> usize {
         self.rng.random_range(1..testbed.hosts.len())
     }
@@ -249,7 +249,7 @@ impl Churn {
         testbed.hosts[host].freeze();
         self.count("agents frozen");
         let until = Instant::now() + Duration::from_millis(self.rng.random_range(500..6000));
-        self.trouble = Some((Trouble::Frozen(host), until));
+        self.fault = Some((Fault::Frozen(host), until));
     }
 
     fn cut(&mut self, testbed: &Testbed) {
@@ -258,13 +258,13 @@ impl Churn {
         testbed.cut(&[cuts[self.rng.random_range(0..cuts.len())]]);
         self.count("hosts cut off");
         let until = Instant::now() + Duration::from_millis(self.rng.random_range(500..10_000));
-        self.trouble = Some((Trouble::Cut, until));
+        self.fault = Some((Fault::Cut, until));
     }
 
-    fn mend(&mut self, testbed: &mut Testbed) {
-        match self.trouble.take() {
-            Some((Trouble::Frozen(host), _)) => testbed.hosts[host].thaw(),
-            Some((Trouble::Cut, _)) => testbed.cut(&[]),
+    fn clear_fault(&mut self, testbed: &mut Testbed) {
+        match self.fault.take() {
+            Some((Fault::Frozen(host), _)) => testbed.hosts[host].thaw(),
+            Some((Fault::Cut, _)) => testbed.cut(&[]),
             None => {}
         }
     }

@@ -1,8 +1,8 @@
-//! Lets real agents live through hours of changes and faults, and looks whether what they hold
-//! stays the same. Needs root. docs/contributing/testing.md says what is done and what came out.
+//! Soak test: runs real agents through hours of changes and faults, and checks that their resource
+//! usage stays flat. Needs root. docs/contributing/testing.md describes the test and its results.
 //!
-//! It goes in rounds: a time of changes and faults, then all of it is taken back and all is looked
-//! at. So what is held at two looks can be compared, however wild it was in between.
+//! Each round applies changes and faults, undoes them all, and then takes a sample. Samples are
+//! therefore comparable, regardless of the changes between them.
 
 mod churn;
 mod sample;
@@ -19,8 +19,8 @@ use verdict::Report;
 use weft_tests::testbed::Testbed;
 
 const USAGE: &str = "usage: soak [--minutes N] [--hosts N] [--round SECONDS] [--seed N] [--json]
-  an hour with four hosts and rounds of 20 s, unless told otherwise; `WEFT_BIN` is the agent";
-/// The first two carry the traffic that nothing may disturb, the last two are cut off.
+  defaults: one hour, four hosts, rounds of 20 s; `WEFT_BIN` is the agent";
+/// The first two hosts carry the steady traffic, and the others get partitioned.
 const HOSTS_MIN: usize = 4;
 
 struct Arguments {
@@ -58,7 +58,7 @@ fn arguments(mut given: impl Iterator<Item = String>) -> anyhow::Result<Argument
             continue;
         }
         let value = given.next().with_context(|| format!("`{flag}` needs a value"))?;
-        let wrong = || format!("`{flag} {value}` is no number");
+        let wrong = || format!("`{flag} {value}` is not a number");
         match flag.as_str() {
             "--minutes" => arguments.minutes = value.parse().with_context(wrong)?,
             "--hosts" => arguments.hosts = value.parse().with_context(wrong)?,
@@ -67,28 +67,28 @@ fn arguments(mut given: impl Iterator<Item = String>) -> anyhow::Result<Argument
             _ => anyhow::bail!("`{flag}` is unknown"),
         }
     }
-    anyhow::ensure!(arguments.hosts >= HOSTS_MIN, "`--hosts` is {HOSTS_MIN} at least");
+    anyhow::ensure!(arguments.hosts >= HOSTS_MIN, "`--hosts` must be at least {HOSTS_MIN}");
     anyhow::ensure!((0.0..1e5).contains(&arguments.minutes), "`--minutes` is out of bounds");
     Ok(arguments)
 }
 
-/// Returns whether all stayed flat.
+/// Returns whether all usage stayed flat.
 fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     anyhow::ensure!(
         nix::unistd::geteuid().is_root(),
-        "it makes network namespaces and needs root\nhint: run it with sudo"
+        "creating network namespaces requires root\nhint: run it with sudo"
     );
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let report = runtime.block_on(async {
         tokio::select! {
             report = soak(arguments) => report,
-            // What was made goes with the testbed, which is dropped here.
+            // Dropping the testbed here removes everything that the test created.
             _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("stopped by Ctrl-C")),
         }
     })?;
     let text = if arguments.json { report.json() } else { report.text() };
-    writeln!(std::io::stdout(), "{text}").context("the report was not printed")?;
+    writeln!(std::io::stdout(), "{text}").context("cannot print the report")?;
     Ok(report.is_flat())
 }
 

@@ -1,4 +1,4 @@
-//! What agents and their hosts hold at one moment.
+//! Samples the resource usage of the agents and their hosts.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,30 +10,30 @@ use weft_overlay::netlink::namespace::{list_pinned, run_in};
 use weft_overlay::netlink::{Connection, Namespace, link};
 use weft_tests::testbed::{Host, Testbed};
 
-/// How long what was taken back may take to be gone from the kernel.
-const REST: Duration = Duration::from_secs(20);
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// How long deleted objects may take to disappear from the kernel.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What one agent's process holds.
+/// The resource usage of one agent process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Process {
     /// Resident memory, in KiB.
     pub(crate) resident_kib: u64,
-    /// The part of it that no file backs, in KiB. The rest is pages of the program, which come in
-    /// as they are used.
+    /// Anonymous resident memory, in KiB. The remainder is the executable, which is paged in on
+    /// demand.
     pub(crate) anonymous_kib: u64,
     /// Open descriptors.
     pub(crate) descriptors: u64,
-    /// Netlink sockets, in its host's namespace and in those of its networks.
+    /// Netlink sockets, in the namespaces of the host and its networks.
     pub(crate) netlink: u64,
     /// Threads.
     pub(crate) threads: u64,
 }
 
-/// What all hold.
+/// The resource usage of all hosts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Sample {
-    /// By host.
+    /// One per host.
     pub(crate) processes: Vec<Process>,
     /// Links in the namespaces of hosts and networks.
     pub(crate) links: u64,
@@ -44,15 +44,16 @@ pub(crate) struct Sample {
 }
 
 impl Sample {
-    /// Looks once the kernel holds as much as at the first look, or some time later.
+    /// Takes a sample once the link and namespace counts match the first sample, or after a
+    /// timeout.
     pub(crate) async fn settled(testbed: &Testbed, first: Option<&Self>) -> anyhow::Result<Self> {
-        let deadline = Instant::now() + REST;
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let now = Self::take(testbed).await?;
             let same =
                 |first: &Self| (first.links, first.namespaces) == (now.links, now.namespaces);
-            let is_first = first.is_none() && Instant::now() + REST / 2 >= deadline;
+            let is_first = first.is_none() && Instant::now() + SETTLE_TIMEOUT / 2 >= deadline;
             if first.map_or(is_first, same) || Instant::now() >= deadline {
                 return Ok(now);
             }
@@ -99,7 +100,7 @@ fn netlink_sockets() -> std::io::Result<Vec<u64>> {
     Ok(table.lines().skip(1).filter_map(inode).collect())
 }
 
-/// An agent's process, and the inodes of the network namespaces that it holds open.
+/// Returns an agent's usage, and the inodes of the network namespaces that it holds open.
 fn process(host: &Host, netlink: &BTreeSet<u64>) -> anyhow::Result<(Process, Vec<u64>)> {
     let place = format!("/proc/{}", host.process_id());
     let status = fs::read_to_string(format!("{place}/status"))?;
@@ -116,7 +117,7 @@ fn process(host: &Host, netlink: &BTreeSet<u64>) -> anyhow::Result<(Process, Vec
     };
     let mut held = Vec::new();
     for entry in fs::read_dir(format!("{place}/fd"))?.flatten() {
-        // Descriptors are closed while we look.
+        // Descriptors can be closed during the scan.
         let Ok(target) = fs::read_link(entry.path()) else { continue };
         let target = target.to_string_lossy();
         process.descriptors += 1;

@@ -1,4 +1,4 @@
-//! Whether what was held stayed flat.
+//! Decides whether resource usage stayed flat.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -9,24 +9,24 @@ use weft_agent::lab::ping::Stream;
 
 use crate::sample::{Process, Sample};
 
-/// Looks that a judgement needs, the warm-up left out.
-const LOOKS_MIN: usize = 6;
-/// This share of the looks is warm-up, and one look at least.
+/// Minimum number of samples for a verdict, excluding the warm-up.
+const SAMPLES_MIN: usize = 6;
+/// The warm-up is the first `1 / WARM_UP` of the samples, and at least one sample.
 const WARM_UP: usize = 10;
 
-/// One number, followed.
+/// One metric over time.
 #[derive(Debug)]
 struct Series {
     name: String,
-    /// The most of the first third after the warm-up, or its median.
+    /// The maximum or median of the first third after the warm-up.
     first: u64,
-    /// The same of the last third.
+    /// The same statistic for the last third.
     last: u64,
-    /// The most that it may be.
+    /// The limit for `last`.
     allowed: u64,
 }
 
-/// What a soak came to.
+/// The result of a soak test.
 #[derive(Debug)]
 pub(crate) struct Report {
     series: Vec<Series>,
@@ -36,34 +36,34 @@ pub(crate) struct Report {
     time: Duration,
 }
 
-/// What of a third is compared.
+/// The statistic by which two thirds are compared.
 #[derive(Debug, Clone, Copy)]
-enum Of {
-    Most,
+enum Statistic {
+    Max,
     Median,
 }
 
-/// How much more the last third may have.
+/// The allowed growth from the first third to the last.
 #[derive(Debug, Clone, Copy)]
-struct Slack {
-    of: Of,
-    /// A share, in percent.
+struct Tolerance {
+    of: Statistic,
+    /// Relative growth, in percent.
     percent: u64,
     more: u64,
 }
 
-/// What counts things that are made and unmade.
-const EXACT: Slack = Slack { of: Of::Most, percent: 0, more: 0 };
-/// Streams between agents come and go by themselves, and so do threads that wait for the disk.
-const COMING_AND_GOING: Slack = Slack { of: Of::Most, percent: 0, more: 8 };
-/// An allocator keeps what may be used again; the store's cache and ten minutes of tombstones fill.
-const MEMORY_KIB: Slack = Slack { of: Of::Median, percent: 5, more: 1536 };
-/// What each network that was ever made leaves in an agent's memory, at most: see ADR 18.
+/// For counts of objects that are created and deleted again.
+const EXACT: Tolerance = Tolerance { of: Statistic::Max, percent: 0, more: 0 };
+/// The numbers of streams between agents and of threads blocked on disk I/O fluctuate.
+const FLUCTUATING: Tolerance = Tolerance { of: Statistic::Max, percent: 0, more: 8 };
+/// The allocator retains freed memory, and the store's cache and ten minutes of tombstones fill up.
+const MEMORY_KIB: Tolerance = Tolerance { of: Statistic::Median, percent: 5, more: 1536 };
+/// The most memory that an agent retains for each network ever created; see ADR 18.
 const NETWORK_KIB: u64 = 2;
-/// A file grows in steps, and keeps what was freed in it for use again.
-const FILE_KIB: Slack = Slack { of: Of::Most, percent: 10, more: 1024 };
+/// The state file grows in steps, and retains freed space for reuse.
+const FILE_KIB: Tolerance = Tolerance { of: Statistic::Max, percent: 10, more: 1024 };
 
-/// Reads one of a process's numbers.
+/// Reads one metric of a process.
 type Read = fn(&Process) -> u64;
 
 impl Report {
@@ -76,14 +76,14 @@ impl Report {
         let mut series: Vec<Series> = Vec::new();
         let hosts = samples.first().map_or(0, |sample| sample.processes.len());
         let made = tally.get("networks created").copied().unwrap_or_default();
-        let memory = Slack { more: MEMORY_KIB.more + made * NETWORK_KIB, ..MEMORY_KIB };
+        let memory = Tolerance { more: MEMORY_KIB.more + made * NETWORK_KIB, ..MEMORY_KIB };
         for host in 0..hosts {
-            let kinds: [(&str, Slack, Read); 5] = [
+            let kinds: [(&str, Tolerance, Read); 5] = [
                 ("resident, KiB", memory, |process| process.resident_kib),
                 ("anonymous, KiB", memory, |process| process.anonymous_kib),
-                ("descriptors", COMING_AND_GOING, |process| process.descriptors),
+                ("descriptors", FLUCTUATING, |process| process.descriptors),
                 ("netlink sockets", EXACT, |process| process.netlink),
-                ("threads", COMING_AND_GOING, |process| process.threads),
+                ("threads", FLUCTUATING, |process| process.threads),
             ];
             for (kind, slack, of) in kinds {
                 let name = format!("h{} {kind}", host + 1);
@@ -99,7 +99,7 @@ impl Report {
         Self { series, tally, pings, looks: samples.len(), time }
     }
 
-    /// True when nothing grew and no ping was lost. What is too short to judge is not judged.
+    /// Returns true if nothing grew and no ping was lost. Series with too few samples are ignored.
     pub(crate) fn is_flat(&self) -> bool {
         self.series.iter().all(Series::is_flat) && self.lost() == 0
     }
@@ -163,8 +163,8 @@ impl Series {
     }
 }
 
-/// The first agent lives from the beginning to the end. One that was just started holds less, so
-/// the others may have as much memory as it may.
+/// Raises the other agents' memory limits to that of the first agent. Only the first runs for the
+/// whole test, and a recently restarted agent has too low a baseline.
 fn no_more_than_the_first(mut series: Vec<Series>) -> Vec<Series> {
     for kind in ["resident, KiB", "anonymous, KiB"] {
         let of_kind = |series: &Series| series.name.ends_with(kind);
@@ -176,15 +176,15 @@ fn no_more_than_the_first(mut series: Vec<Series>) -> Vec<Series> {
     series
 }
 
-/// Compares the first third after the warm-up with the last one; `None` when there are too few.
+/// Compares the first third after the warm-up with the last. Returns `None` for too few samples.
 fn follow(
     samples: &[Sample],
     name: String,
-    slack: Slack,
+    slack: Tolerance,
     of: impl Fn(&Sample) -> u64,
 ) -> Option<Series> {
     let warm = samples.get((samples.len() / WARM_UP).max(1)..)?;
-    if warm.len() < LOOKS_MIN {
+    if warm.len() < SAMPLES_MIN {
         return None;
     }
     let third = warm.len() / 3;
@@ -192,8 +192,8 @@ fn follow(
         let mut all: Vec<u64> = some.iter().map(&of).collect();
         all.sort_unstable();
         let place = match slack.of {
-            Of::Most => all.len() - 1,
-            Of::Median => all.len() / 2,
+            Statistic::Max => all.len() - 1,
+            Statistic::Median => all.len() / 2,
         };
         all[place]
     };
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn one_link_more_at_the_end_is_growth_and_a_warm_up_is_none() {
+    fn extra_link_counts_as_growth_only_after_the_warm_up() {
         assert!(report(&[3, 9, 9, 9, 9, 9, 9], Vec::new()).is_flat());
         assert!(report(&[12, 9, 9, 9, 9, 9, 9], Vec::new()).is_flat());
         let grown = report(&[9, 9, 9, 9, 9, 9, 10], Vec::new());
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_judged_by_its_median_so_one_peak_is_no_growth() {
+    fn single_memory_peak_is_not_growth() {
         let report = |peaks: [u64; 10]| {
             let sample = |kib: u64| Sample {
                 processes: vec![Process { anonymous_kib: kib, ..Process::default() }],

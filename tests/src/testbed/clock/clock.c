@@ -1,5 +1,5 @@
-/* The wall clock of one process, set forth or back by a file: seconds, read at each look. The
-   monotonic clock is the kernel's. */
+/* Offsets a process's wall clock by the seconds in a file, which is read on every call. The
+   monotonic clock is unchanged. */
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <stdlib.h>

@@ -1,7 +1,7 @@
-# Gives a host's world the programs of another release, as an upgrade of the host does: what runs
-# goes on with those it has.
+# Gives a test host the programs of another release. As in a real upgrade, running processes keep
+# their old programs.
 #
-# Argument: the release's root directory, which stays as it is. Runs inside the host's world.
+# Argument: the release's root directory, which is not modified. Runs in the host's namespaces.
 set -eu
 root=$1
 

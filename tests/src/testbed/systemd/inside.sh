@@ -1,14 +1,14 @@
-# Becomes systemd, as the first process of a host. What it and its services write is in memory;
-# the units it knows are the ones given, and the targets that they name.
+# Executes systemd as a test host's init process. All writes stay in memory, and systemd sees only
+# the given units and the targets that they name.
 #
-# Arguments: the cgroup tree, the directory of units, the program to install; without one, packages
-# can be installed, as on a new machine. Prints the process id as the test sees it.
+# Arguments: the cgroup tree, the unit directory, and the program to install. Without a program,
+# packages can be installed as on a new machine. Prints its PID in the test's namespace.
 set -eu
 tree=$1 units=$2 program=${3:-}
 read -r pid _ </proc/self/stat
 
 mount -t proc proc /proc
-# In the tree that this world sees, systemd is at the root.
+# In this cgroup namespace, systemd is at the root of the tree.
 case $tree in
   */systemd)
     mount -t tmpfs -o mode=755 tmpfs /sys/fs/cgroup
@@ -28,14 +28,14 @@ else
     mkdir -p "/run/written$place" "/run/work$place"
     mount -t overlay -o "lowerdir=$place,upperdir=/run/written$place,workdir=/run/work$place" overlay "$place"
   done
-  # Of the machine's own services none runs here, and those of packages may start.
+  # Hide the machine's services, and allow packages to start theirs.
   for place in /etc/systemd/system /usr/lib/systemd/system /usr/lib/systemd/system-generators; do
     mount -t tmpfs -o mode=755 tmpfs "$place"
   done
   rm -f /usr/sbin/policy-rc.d
-  # Nobody looks for manual pages here.
+  # Skip the indexing of manual pages.
   rm -f /var/lib/man-db/auto-update
-  # After these come the usual places.
+  # The trailing colon appends the default unit directories.
   units=$units:
 fi
 

@@ -1,12 +1,12 @@
-# What a test starts for a host with systemd: the world in which it is the first process. The test
-# holds the other end of standard input; when that closes, however the test ended, all of it goes.
+# Creates the namespaces in which systemd is a test host's init process. The test holds the other
+# end of standard input. When that closes, however the test ended, this script removes everything.
 #
 # Arguments: the name of the cgroup, the script to run inside, and that script's arguments.
 set -u
 group=$1 inside=$2
 shift 2
 
-# The tree that systemd keeps its services in: the only one, or the one of its name (cgroups(7)).
+# systemd's cgroup tree: the unified hierarchy, or the one named `systemd` (cgroups(7)).
 tree=/sys/fs/cgroup
 [[ -e $tree/cgroup.controllers ]] || tree=$tree/systemd
 mkdir "$tree/$group" || exit

@@ -1,13 +1,13 @@
-# What a test starts for a host with Docker: the world of processes and mounts in it, and who tidies
-# up behind it. The test holds the other end of standard input. When that closes, however the test
-# ended, the world's first process ends, the kernel ends all others with it, and the rest goes here.
+# Creates the PID and mount namespaces of a test host with Docker, and cleans up afterwards. The
+# test holds the other end of standard input. When that closes, however the test ended, the host's
+# init process exits, the kernel kills its other processes, and this script removes the rest.
 #
 # Arguments: the host's directory, the name of its cgroups, the script to run inside.
 set -u
 dir=$1 group=$2 inside=$3
 
 mkdir -p "$dir"/host-run/{docker/plugins,containerd,lock,weft} "$dir"/docker/{etc,plugins}
-# The /run of the host, with what the agent pins there, is looked at from outside.
+# Share the host's /run, so that the test can see the agent's pins from outside.
 mount --bind "$dir/host-run" "$dir/host-run"
 mount --make-private "$dir/host-run"
 mount --make-shared "$dir/host-run"
@@ -24,20 +24,20 @@ for _ in {1..100}; do
   done
   [[ $left ]] || break
 done
-# A plugin's cgroup is called as the plugin, which the engine keeps in a directory of that name.
-# Where there is none, the pattern must not stay: as a name it would mean every cgroup there is.
+# A plugin's cgroup is named after its id, as is its directory in the engine. Without plugins, the
+# glob must expand to nothing: a literal `*` would match every cgroup.
 shopt -s nullglob
 groups=(-path "*/$group*")
 for plugin in "$dir"/docker/data/plugins/*/config.json; do
   plugin=${plugin%/*}
   groups+=(-o -path "*/${plugin##*/}*")
 done
-# A cgroup is busy for a moment after its last process.
+# A cgroup stays busy briefly after its last process exits.
 for _ in {1..50}; do
   find /sys/fs/cgroup -depth -type d \( "${groups[@]}" \) -exec rmdir {} + 2>/dev/null
   [[ $(find /sys/fs/cgroup -type d \( "${groups[@]}" \) -print -quit) ]] || break
   sleep 0.1
 done
 rm -rf --one-file-system "$dir"
-# The last host's takes the testbed's directory along.
+# The last host also removes the testbed's directory.
 compgen -G "${dir%/*}/h*" >/dev/null || rm -rf --one-file-system "${dir%/*}"

@@ -1,11 +1,11 @@
-# What a host loses when its power goes: its processes, what it held in memory, and of its kernel's
-# networks all but the uplink. What is on its disk stays.
+# Simulates a power failure. The host loses its processes, its in-memory files, and all kernel
+# network state except the uplink. Its disk is kept.
 #
-# Arguments: the host's directory, the name of the uplink. Runs inside the host's world.
+# Arguments: the host's directory, the name of the uplink. Runs in the host's namespaces.
 set -u
 dir=$1 uplink=$2
 
-# All but the first process and this one.
+# Kills every process but init and this script.
 kill -KILL -1
 for _ in {1..100}; do
   processes=(/proc/[0-9]*)

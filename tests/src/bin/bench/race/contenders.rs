@@ -1,19 +1,19 @@
-//! Who races: two hosts each, on an underlay of their own, and a container on either.
+//! The compared setups. Each has two hosts on a separate underlay, with one container per host.
 
 use weft_api::control::NetworkCreate;
 use weft_overlay::netlink::sysctl;
 use weft_tests::testbed::{Docker, Sandbox, Testbed, Underlay, addresses, knows};
 
-use super::courses::Lane;
+use super::courses::NamespacePair;
 
-/// The network, where it has a name.
+/// The network's name, in setups that name it.
 pub(crate) const NETWORK: &str = "race";
-/// That of Docker's overlay.
+/// The subnet of Docker's overlay.
 pub(crate) const SUBNET: &str = "10.96.0.0/24";
-/// What VXLAN leaves of the underlay's packets.
+/// The underlay's MTU minus the VXLAN overhead.
 const MTU: &str = "1450";
 
-/// Two hosts without a network between containers.
+/// Two hosts without a container network.
 async fn hosts() -> Testbed {
     let mut testbed = Testbed::new(Underlay::V4).await;
     for _ in 0..2 {
@@ -22,16 +22,16 @@ async fn hosts() -> Testbed {
     testbed
 }
 
-/// The hosts themselves.
-pub(crate) async fn bare() -> anyhow::Result<(Testbed, Lane)> {
+/// The host network, without containers.
+pub(crate) async fn bare() -> anyhow::Result<(Testbed, NamespacePair)> {
     let testbed = hosts().await;
     let [near, far] = [0, 1].map(|host| testbed.hosts[host].namespace.try_clone());
-    let lane = Lane { near: near?, far: far?, to: testbed.hosts[1].address() };
+    let lane = NamespacePair { near: near?, far: far?, to: testbed.hosts[1].address() };
     Ok((testbed, lane))
 }
 
-/// A bridge with a VXLAN device on each host, by `ip`, and no packet filter.
-pub(crate) async fn by_hand() -> anyhow::Result<(Testbed, Lane)> {
+/// A bridge and a VXLAN device on each host, created with `ip`, without a packet filter.
+pub(crate) async fn by_hand() -> anyhow::Result<(Testbed, NamespacePair)> {
     let testbed = hosts().await;
     let sandboxes = [0, 1].map(|host| testbed.sandbox(&format!("hand-{host}")));
     for (number, sandbox) in sandboxes.iter().enumerate() {
@@ -52,15 +52,15 @@ pub(crate) async fn by_hand() -> anyhow::Result<(Testbed, Lane)> {
         let inside = format!("--net={}", sandbox.text());
         let address = format!("10.95.0.{}/24", number + 1);
         host.run("nsenter", &[&inside, "ip", "address", "add", &address, "dev", "eth0"]);
-        // The peer's MTU is the device's default.
+        // The veth peer has the default MTU.
         host.run("nsenter", &[&inside, "ip", "link", "set", "eth0", "mtu", MTU, "up"]);
     }
     let lane = between(&sandboxes, [10, 95, 0, 2].into())?;
     Ok((testbed, lane))
 }
 
-/// Agents that are started with `more` arguments.
-pub(crate) async fn weft(more: &[&str]) -> anyhow::Result<(Testbed, Lane)> {
+/// Weft, with `more` as extra agent arguments.
+pub(crate) async fn weft(more: &[&str]) -> anyhow::Result<(Testbed, NamespacePair)> {
     let mut testbed = hosts().await;
     testbed.found(more).await;
     testbed.hosts[0].client.create_network(&NetworkCreate::named(NETWORK)).await?;
@@ -72,7 +72,7 @@ pub(crate) async fn weft(more: &[&str]) -> anyhow::Result<(Testbed, Lane)> {
 }
 
 /// Docker's own overlay: two engines in a Swarm, and no Weft.
-pub(crate) async fn docker() -> anyhow::Result<(Docker, Lane)> {
+pub(crate) async fn docker() -> anyhow::Result<(Docker, NamespacePair)> {
     let mut docker = Docker::hosts(2).await;
     docker.start(&[]).await;
     let [first, second] = [0, 1].map(|host| docker.testbed.hosts[host].address().to_string());
@@ -88,9 +88,9 @@ pub(crate) async fn docker() -> anyhow::Result<(Docker, Lane)> {
     Ok((docker, lane))
 }
 
-fn between(sandboxes: &[Sandbox; 2], to: std::net::IpAddr) -> anyhow::Result<Lane> {
+fn between(sandboxes: &[Sandbox; 2], to: std::net::IpAddr) -> anyhow::Result<NamespacePair> {
     let [near, far] = sandboxes.each_ref().map(|sandbox| sandbox.namespace().try_clone());
-    Ok(Lane { near: near?, far: far?, to })
+    Ok(NamespacePair { near: near?, far: far?, to })
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
-//! What is measured between two namespaces. One process has the sockets of both ends, as a socket
-//! belongs to the namespace it was opened in, whoever uses it.
+//! The workloads measured between two namespaces. One process holds the sockets of both ends,
+//! because a socket stays in the namespace in which it was opened.
 //!
-//! Processor time is that of one thread which plays both ends: it has what the kernel does for a
-//! packet on its whole way, and no wait for a scheduler. A copy of some processors is several times
-//! slower between some places in two pages, so places in buffers are random.
+//! CPU time is that of one thread that drives both ends. It includes all kernel work along the
+//! packet's path, and no scheduler delay. Buffer offsets are random, because some CPUs copy several
+//! times more slowly between certain page offsets.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -22,47 +22,47 @@ use weft_overlay::netlink::namespace::run_in;
 
 use super::ratios::Quartiles;
 
-/// Counted of each turn that is measured by processor time.
-const TURN: Duration = Duration::from_millis(100);
-/// Counted of each turn of streams, after slow start and queues that fill.
-const STREAMS: Duration = Duration::from_millis(300);
+/// Duration of each CPU time measurement.
+const CPU_DURATION: Duration = Duration::from_millis(100);
+/// Duration of each throughput measurement, which begins after slow start and once queues are full.
+const STREAM_DURATION: Duration = Duration::from_millis(300);
 const WARM_UP: Duration = Duration::from_millis(150);
-/// Times in a row between two looks at the clock.
+/// Iterations between two clock reads.
 const BATCH: u32 = 50;
 const CHUNK: usize = 128 << 10;
 const DATAGRAM: usize = 64;
 const PAGE: usize = 4096;
-/// Places in a page are so many octets apart: a line of a processor's cache.
+/// Buffer offsets are multiples of the CPU's cache line size.
 const LINE: usize = 64;
-/// Longest wait of either end for the other.
-const STUCK: Duration = Duration::from_secs(5);
+/// Connect, read and write timeout.
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Two ends of a network on two hosts.
+/// The two ends of a network, on different hosts.
 #[derive(Debug)]
-pub(crate) struct Lane {
+pub(crate) struct NamespacePair {
     pub(crate) near: Namespace,
     pub(crate) far: Namespace,
     /// An address of the far end.
     pub(crate) to: IpAddr,
 }
 
-/// What is measured.
+/// A workload to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Course {
-    /// Processor time of a datagram of 64 octets from one end to the other.
+pub(crate) enum Workload {
+    /// CPU time to deliver a 64-byte datagram.
     Datagram,
-    /// Processor time of an octet there and one back on a TCP connection.
+    /// CPU time of a one-byte request and response on a TCP connection.
     Request,
-    /// Processor time of a TCP connection from its first packet to its reset, with one request.
+    /// CPU time of a TCP connection with one request, from its first packet to its reset.
     Connection,
-    /// Gbit/s of so many TCP streams at a time.
+    /// Throughput of this many parallel TCP streams, in Gbit/s.
     Streams(usize),
 }
 
-impl Course {
-    /// Measures it once. Microseconds of processor time or Gbit/s.
-    pub(crate) fn run(self, lane: &Lane, round: usize) -> anyhow::Result<f64> {
-        // Whoever connects is in the near end's namespace.
+impl Workload {
+    /// Measures once. Returns microseconds of CPU time, or Gbit/s.
+    pub(crate) fn run(self, lane: &NamespacePair, round: usize) -> anyhow::Result<f64> {
+        // Client sockets are opened in the near namespace.
         run_in(&lane.near, || match self {
             Self::Datagram => on_one_core(round).and_then(|()| datagram(lane, round)),
             Self::Request => on_one_core(round).and_then(|()| request(lane)),
@@ -72,8 +72,8 @@ impl Course {
     }
 }
 
-impl Lane {
-    /// Checks that the far end answers at all, and lets both ends find each other.
+impl NamespacePair {
+    /// Checks connectivity, and fills the neighbour caches of both ends.
     pub(crate) fn answers(&self) -> anyhow::Result<()> {
         let (near, mut far) = self.connect()?;
         far.write_all(&[0])?;
@@ -88,20 +88,21 @@ impl Lane {
 
     fn connect(&self) -> anyhow::Result<(TcpStream, TcpStream)> {
         let (listener, at) = self.listen()?;
-        let near = run_in(&self.near, || TcpStream::connect_timeout(&at, STUCK))??;
+        let near = run_in(&self.near, || TcpStream::connect_timeout(&at, IO_TIMEOUT))??;
         let (far, _) = listener.accept()?;
         for end in [&near, &far] {
             end.set_nodelay(true)?;
-            end.set_read_timeout(Some(STUCK))?;
-            end.set_write_timeout(Some(STUCK))?;
-            // Nothing is left of it in tables for the next one.
+            end.set_read_timeout(Some(IO_TIMEOUT))?;
+            end.set_write_timeout(Some(IO_TIMEOUT))?;
+            // Close with a reset, which leaves no kernel state for the next measurement.
             SockRef::from(end).set_linger(Some(Duration::ZERO))?;
         }
         Ok((near, far))
     }
 }
 
-/// Keeps this thread on a core, each in turn: what a packet sets in motion is done on the same one.
+/// Pins this thread to one core, a different one each round, so that all packet processing runs on
+/// that core.
 fn on_one_core(round: usize) -> anyhow::Result<()> {
     let this = Pid::from_raw(0);
     let all = sched_getaffinity(this)?;
@@ -112,14 +113,14 @@ fn on_one_core(round: usize) -> anyhow::Result<()> {
     Ok(sched_setaffinity(this, &one)?)
 }
 
-/// Does something again and again and returns its processor time in microseconds. It is that of the
-/// first quartile of batches: whatever comes between can only add to it.
+/// Repeats an operation and returns its CPU time in microseconds. Uses the first quartile of the
+/// batches, because interference can only add time.
 fn cost(mut once: impl FnMut() -> io::Result<()>) -> anyhow::Result<f64> {
     for _ in 0..2 * BATCH {
         once()?;
     }
     let now = || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from);
-    let (end, mut costs) = (Instant::now() + TURN, Vec::new());
+    let (end, mut costs) = (Instant::now() + CPU_DURATION, Vec::new());
     while Instant::now() < end {
         let before = now()?;
         for _ in 0..BATCH {
@@ -131,7 +132,7 @@ fn cost(mut once: impl FnMut() -> io::Result<()>) -> anyhow::Result<f64> {
     Ok(quartiles.map_or(f64::NAN, |quartiles| quartiles.low))
 }
 
-/// A buffer that is used from a random place on.
+/// A buffer that is accessed at a random offset.
 struct Buffer {
     bytes: Vec<u8>,
     length: usize,
@@ -150,9 +151,9 @@ impl Buffer {
     }
 }
 
-fn datagram(lane: &Lane, round: usize) -> anyhow::Result<f64> {
+fn datagram(lane: &NamespacePair, round: usize) -> anyhow::Result<f64> {
     let far = run_in(&lane.far, || UdpSocket::bind((lane.to, 0)))??;
-    far.set_read_timeout(Some(STUCK))?;
+    far.set_read_timeout(Some(IO_TIMEOUT))?;
     let near = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     near.connect(far.local_addr()?)?;
     let (mut from, mut to) = (Buffer::new(DATAGRAM, round), Buffer::new(DATAGRAM, !round));
@@ -162,7 +163,7 @@ fn datagram(lane: &Lane, round: usize) -> anyhow::Result<f64> {
     })
 }
 
-fn request(lane: &Lane) -> anyhow::Result<f64> {
+fn request(lane: &NamespacePair) -> anyhow::Result<f64> {
     let (near, far) = lane.connect()?;
     cost(|| exchange(&near, &far))
 }
@@ -174,20 +175,20 @@ fn exchange(mut near: &TcpStream, mut far: &TcpStream) -> io::Result<()> {
     near.read_exact(&mut [0])
 }
 
-fn connection(lane: &Lane) -> anyhow::Result<f64> {
+fn connection(lane: &NamespacePair) -> anyhow::Result<f64> {
     let (listener, at) = lane.listen()?;
     cost(|| {
         let near = TcpStream::connect(at)?;
         let (far, _) = listener.accept()?;
         exchange(&near, &far)?;
-        // Closed by a reset: what would be left of it otherwise fills the tables.
+        // Close with a reset, or closed connections would fill the kernel's tables.
         SockRef::from(&near).set_linger(Some(Duration::ZERO))?;
         drop(near);
         Ok(())
     })
 }
 
-fn streams(lane: &Lane, count: usize) -> anyhow::Result<f64> {
+fn streams(lane: &NamespacePair, count: usize) -> anyhow::Result<f64> {
     let pairs: Vec<_> = (0..count).map(|_| lane.connect()).collect::<anyhow::Result<_>>()?;
     let received = &AtomicU64::new(0);
     thread::scope(|scope| {
@@ -197,11 +198,11 @@ fn streams(lane: &Lane, count: usize) -> anyhow::Result<f64> {
         }
         thread::sleep(WARM_UP);
         let (begin, before) = (Instant::now(), received.load(Ordering::Relaxed));
-        thread::sleep(STREAMS);
+        thread::sleep(STREAM_DURATION);
         let octets = received.load(Ordering::Relaxed) - before;
         let rate = octets as f64 * 8.0 / 1e9 / begin.elapsed().as_secs_f64();
         for end in pairs.iter().flat_map(|(near, far)| [near, far]) {
-            // One whose other end is gone already needs none.
+            // This fails if the other end is already closed, which is fine.
             let _ = end.shutdown(Shutdown::Both);
         }
         anyhow::ensure!(octets > 0, "nothing came through");
@@ -209,13 +210,13 @@ fn streams(lane: &Lane, count: usize) -> anyhow::Result<f64> {
     })
 }
 
-/// Until the connection is shut down.
+/// Sends until the connection is shut down.
 fn send(mut near: &TcpStream, seed: usize) {
     let mut buffer = Buffer::new(CHUNK, seed);
     while near.write_all(buffer.somewhere()).is_ok() {}
 }
 
-/// Until the connection is shut down.
+/// Receives until the connection is shut down.
 fn receive(mut far: &TcpStream, seed: usize, received: &AtomicU64) {
     let mut buffer = Buffer::new(CHUNK, seed);
     while let Ok(octets @ 1..) = far.read(buffer.somewhere()) {

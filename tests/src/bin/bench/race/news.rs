@@ -1,4 +1,4 @@
-//! How soon a host hears of a container on another: Weft, Docker's NetworkDB, and serf.
+//! Measures how fast a new container propagates to another host: Weft, Docker's NetworkDB and serf.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -17,24 +17,23 @@ use super::contenders::NETWORK;
 use crate::kernel_watch::KernelWatch;
 
 const WRITES: u8 = 30;
-/// How often Docker and serf gossip.
+/// The gossip interval of Docker and serf.
 const GOSSIP_MS: u64 = 200;
-/// Longest wait for one of them: Docker's tables are compared every 30 s, whatever was lost.
-const HEARD_MAX: Duration = Duration::from_secs(35);
-/// Where an engine tells what is in its NetworkDB, and takes entries.
+/// Timeout for one update. Docker's full sync, every 30 s, recovers lost updates.
+const TIMEOUT: Duration = Duration::from_secs(35);
+/// The port of the engine's NetworkDB diagnostic server, which also accepts entries.
 const DIAGNOSTICS: u16 = 2000;
 const SERF_PORT: u16 = 7946;
 const SERF_CALLS: u16 = 7373;
 
-/// Waits before a write, so that all of them together come at all times between two rounds of
-/// gossip.
+/// Waits before a write, so that the writes are spread evenly over the gossip interval.
 async fn pause(number: u8) {
-    // Prime to the interval, so that no time comes twice.
+    // Coprime to the interval, so that no delay repeats.
     let pause = u64::from(number) * 67 % GOSSIP_MS;
     tokio::time::sleep(Duration::from_millis(pause)).await;
 }
 
-/// From the call that attaches a container until the other host's kernel leads to it.
+/// Times from the attach call until the other host's kernel has the container's entries.
 pub(crate) async fn of_weft(testbed: &Testbed) -> anyhow::Result<Vec<Duration>> {
     let [first, second] = [&testbed.hosts[0], &testbed.hosts[1]];
     let network = second.client.network(NETWORK, Detail::Plain).await?.id;
@@ -49,13 +48,13 @@ pub(crate) async fn of_weft(testbed: &Testbed) -> anyhow::Result<Vec<Duration>> 
         let begin = Instant::now();
         let made = first.attach(NETWORK, &name, &sandbox).await;
         let mac = made.mac.context("an endpoint has a MAC")?;
-        times.push(watch.both_of(mac, HEARD_MAX).await? - begin);
+        times.push(watch.both_of(mac, TIMEOUT).await? - begin);
     }
     Ok(times)
 }
 
-/// From the write of a container's entry into one engine's NetworkDB until the other's kernel leads
-/// to it. The entry is what the overlay driver writes; the container is not there.
+/// Times from writing an entry to one engine's NetworkDB until the other host's kernel has it. The
+/// entry has the overlay driver's format, but no container exists.
 pub(crate) async fn of_docker(docker: &mut Docker) -> anyhow::Result<Vec<Duration>> {
     let settings = format!(r#"{{"init": true, "network-diagnostic-port": {DIAGNOSTICS}}}"#);
     docker.engines[0].reload(&settings);
@@ -74,13 +73,13 @@ pub(crate) async fn of_docker(docker: &mut Docker) -> anyhow::Result<Vec<Duratio
         watch.skip();
         let begin = Instant::now();
         let answer = get(first, &path)?;
-        anyhow::ensure!(answer.contains("OK"), "the engine takes no entry: {answer}");
-        times.push(watch.both_of(mac, HEARD_MAX).await? - begin);
+        anyhow::ensure!(answer.contains("OK"), "the engine rejected the entry: {answer}");
+        times.push(watch.both_of(mac, TIMEOUT).await? - begin);
     }
     Ok(times)
 }
 
-/// Where an engine has the bridge and the VXLAN device of a network.
+/// Opens the namespace in which an engine keeps a network's bridge and VXLAN device.
 fn sandbox_of_network(host: &Host, network: &str) -> anyhow::Result<Namespace> {
     let directory = host.run_dir().join("../docker/netns");
     let (wanted, balancer) = (format!("-{}", &network[..10]), "lb_");
@@ -93,7 +92,7 @@ fn sandbox_of_network(host: &Host, network: &str) -> anyhow::Result<Namespace> {
     anyhow::bail!("the engine has no namespace for network {network}")
 }
 
-/// A `PeerRecord` of libnetwork's overlay driver (overlay.proto) in a URL: three strings.
+/// URL-encodes a `PeerRecord` of libnetwork's overlay driver (overlay.proto): three strings.
 fn peer_record(number: u8, mac: Mac, host: IpAddr) -> String {
     let fields = [format!("10.96.0.{number}/24"), mac.to_string(), host.to_string()];
     let mut record = String::new();
@@ -112,20 +111,20 @@ fn get(host: &Host, path: &str) -> anyhow::Result<String> {
     Ok(answer)
 }
 
-/// Connects to a program that listens on a host's loopback alone.
+/// Connects to a server that listens only on a host's loopback interface.
 fn dial(host: &Host, port: u16) -> anyhow::Result<TcpStream> {
     let at = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let stream = run_in(&host.namespace, || TcpStream::connect(at))??;
-    stream.set_read_timeout(Some(HEARD_MAX))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     Ok(stream)
 }
 
-/// Ends with the race.
+/// A serf agent, killed on drop.
 struct Serf(Child);
 
 impl Drop for Serf {
     fn drop(&mut self) {
-        // A drop has nobody to tell.
+        // `drop` cannot report errors.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -146,8 +145,8 @@ impl Serf {
     }
 }
 
-/// From an event told to one agent of serf until the other one tells it; no kernel hears of it.
-/// None where serf is not installed.
+/// Times a user event from one serf agent to the other, without any kernel update. Returns `None`
+/// if serf is not installed.
 pub(crate) async fn of_serf(testbed: &Testbed) -> anyhow::Result<Option<Vec<Duration>>> {
     if Command::new("serf").arg("version").stdout(Stdio::null()).status().is_err() {
         return Ok(None);
@@ -156,30 +155,30 @@ pub(crate) async fn of_serf(testbed: &Testbed) -> anyhow::Result<Option<Vec<Dura
     let _first = Serf::start(first, &[])?;
     let seed = format!("-retry-join={}", first.address());
     let _second = Serf::start(second, &[seed, "-retry-interval=1s".to_owned()])?;
-    let mut teller = serf_call(first).await;
-    let mut hearer = serf_call(second).await;
-    hearer.write_all(b"\x82\xa7Command\xa6stream\xa3Seq\x01\x81\xa4Type\xa4user")?;
-    hearer.set_read_timeout(Some(Duration::from_millis(500)))?;
-    // An event from before they met is heard by nobody.
+    let mut sender = serf_call(first).await;
+    let mut receiver = serf_call(second).await;
+    receiver.write_all(b"\x82\xa7Command\xa6stream\xa3Seq\x01\x81\xa4Type\xa4user")?;
+    receiver.set_read_timeout(Some(Duration::from_millis(500)))?;
+    // Events sent before the agents have joined are lost.
     let first = async || {
-        tell(&mut teller, "hello").ok()?;
-        hears(&mut hearer, "hello").ok()
+        send_event(&mut sender, "hello").ok()?;
+        wait_for_event(&mut receiver, "hello").ok()
     };
     eventually("agents of serf meet", first).await;
-    hearer.set_read_timeout(Some(HEARD_MAX))?;
+    receiver.set_read_timeout(Some(TIMEOUT))?;
     let mut times = Vec::new();
     for number in 0..WRITES {
         let name = format!("news-{number:03}");
         pause(number).await;
         let begin = Instant::now();
-        tell(&mut teller, &name)?;
-        hears(&mut hearer, &name)?;
+        send_event(&mut sender, &name)?;
+        wait_for_event(&mut receiver, &name)?;
         times.push(begin.elapsed());
     }
     Ok(Some(times))
 }
 
-/// A connection to an agent of serf, by its RPC protocol: MessagePack, a header and a body.
+/// Connects to a serf agent's RPC port. Each message is a MessagePack header and body.
 async fn serf_call(host: &Host) -> TcpStream {
     eventually("serf answers", async || {
         let mut stream = dial(host, SERF_CALLS).ok()?;
@@ -189,8 +188,8 @@ async fn serf_call(host: &Host) -> TcpStream {
     .await
 }
 
-/// Tells serf an event of a name with less than 32 octets.
-fn tell(stream: &mut TcpStream, name: &str) -> anyhow::Result<()> {
+/// Sends a user event. The name must be shorter than 32 bytes.
+fn send_event(stream: &mut TcpStream, name: &str) -> anyhow::Result<()> {
     let mut event = b"\x82\xa7Command\xa5event\xa3Seq\x02\x83\xa4Name".to_vec();
     event.push(0xa0 | name.len() as u8);
     event.extend(name.as_bytes());
@@ -198,14 +197,14 @@ fn tell(stream: &mut TcpStream, name: &str) -> anyhow::Result<()> {
     Ok(stream.write_all(&event)?)
 }
 
-/// Reads until this name has come.
-fn hears(stream: &mut TcpStream, name: &str) -> anyhow::Result<()> {
+/// Reads until an event with this name arrives.
+fn wait_for_event(stream: &mut TcpStream, name: &str) -> anyhow::Result<()> {
     let wanted = name.as_bytes();
-    let (mut heard, mut buffer) = (Vec::<u8>::new(), [0; 4096]);
-    while !heard.windows(wanted.len()).any(|part| part == wanted) {
+    let (mut received, mut buffer) = (Vec::<u8>::new(), [0; 4096]);
+    while !received.windows(wanted.len()).any(|part| part == wanted) {
         let read = stream.read(&mut buffer)?;
         anyhow::ensure!(read > 0, "serf hung up");
-        heard.extend(&buffer[..read]);
+        received.extend(&buffer[..read]);
     }
     Ok(())
 }

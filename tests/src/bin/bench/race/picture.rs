@@ -1,13 +1,13 @@
-//! The race as a picture: a bar for each contender, with its quartiles.
+//! Draws the comparison benchmark as an SVG chart: one bar per setup, with its quartiles.
 
 use std::fmt::Write;
 
 use super::ratios::Quartiles;
 
 const WIDTH: f64 = 760.0;
-/// Where bars begin; their names stand before.
+/// The x position where bars start. Labels are to its left.
 const LEFT: f64 = 220.0;
-/// Where figures stand, behind the longest bar.
+/// The x position of the values, to the right of the longest bar.
 const FIGURES: f64 = 620.0;
 const BAR: f64 = 16.0;
 const STEP: f64 = 22.0;
@@ -16,16 +16,16 @@ const TITLE: f64 = 34.0;
 const HEAD: &str = "Times what the hosts themselves take (dashed); red: what Weft is to reach";
 const COLOURS: [&str; 5] = ["#8c959f", "#1f77b4", "#d9822b", "#2a9d5c", "#7b5ea7"];
 
-/// One course.
+/// The results of one workload.
 pub(crate) struct Group {
     pub(crate) title: String,
-    /// Contenders, always in the same order.
+    /// The compared setups, always in the same order.
     pub(crate) bars: Vec<(String, Quartiles)>,
-    /// What Weft is to reach.
+    /// Weft's target ratio.
     pub(crate) target: f64,
 }
 
-/// Draws all courses on one scale, with a line where the hosts themselves are.
+/// Draws all groups on one scale, with a line for the host network baseline.
 pub(crate) fn draw(groups: &[Group]) -> String {
     let bars = groups.iter().flat_map(|group| &group.bars);
     let most = bars.map(|(_, ratio)| ratio.high).fold(1.0, f64::max);
@@ -55,7 +55,7 @@ pub(crate) fn draw(groups: &[Group]) -> String {
     svg.end()
 }
 
-/// The text of a picture.
+/// SVG source under construction.
 struct Svg(String);
 
 impl Svg {

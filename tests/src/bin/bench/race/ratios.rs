@@ -1,8 +1,8 @@
-//! The arithmetic of a race: ratios within a round, their medians and quartiles.
+//! Statistics for the comparison benchmark: per-round ratios, their medians and quartiles.
 
 use crate::table::short;
 
-/// The middle of some figures, and between what the middle half of them lies.
+/// The median and the lower and upper quartiles of a sample.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Quartiles {
     pub(crate) low: f64,
@@ -11,7 +11,7 @@ pub(crate) struct Quartiles {
 }
 
 impl Quartiles {
-    /// Those of any number of figures but none. Between two figures it is a line.
+    /// Computes the quartiles with linear interpolation. Returns `None` for an empty sample.
     pub(crate) fn of(mut figures: Vec<f64>) -> Option<Self> {
         figures.sort_by(f64::total_cmp);
         let last = figures.len().checked_sub(1)?;
@@ -23,12 +23,12 @@ impl Quartiles {
         Some(Self { low: at(1), median: at(2), high: at(3) })
     }
 
-    /// Those of the ratios of figures to those of the same rounds.
+    /// Computes the quartiles of the per-round ratios of `figures` to `to`.
     pub(crate) fn of_ratios(figures: &[f64], to: &[f64]) -> Option<Self> {
         Self::of(figures.iter().zip(to).map(|(figure, to)| figure / to).collect())
     }
 
-    /// Says the median with the quartiles.
+    /// Formats the median and the quartiles.
     pub(crate) fn text(self) -> String {
         format!("{} [{} .. {}]", two(self.median), two(self.low), two(self.high))
     }
@@ -38,10 +38,10 @@ fn two(value: f64) -> String {
     if value < 10.0 { format!("{value:.2}") } else { short(value) }
 }
 
-/// Who runs in a round, in this order: each takes every place as often as all others, and nobody
-/// always runs after the same one.
+/// Returns the run order for a round. Each runner takes every position equally often, and does not
+/// always follow the same runner.
 pub(crate) fn order(runners: usize, round: usize) -> impl Iterator<Item = usize> {
-    // Backwards in each second cycle.
+    // Reverse the order in every second cycle.
     let back = round / runners % 2 == 1;
     (0..runners).map(move |turn| {
         let turn = if back { runners - 1 - turn } else { turn };
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quartiles_lie_between_figures_in_any_order() {
+    fn quartiles_are_interpolated_from_unsorted_input() {
         let of = |figures: &[f64]| Quartiles::of(figures.to_vec());
         assert_eq!(of(&[]), None);
         assert_eq!(of(&[3.0]), Some(Quartiles { low: 3.0, median: 3.0, high: 3.0 }));
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_slows_down_in_a_round_moves_no_ratio() {
+    fn slow_round_does_not_change_the_ratio() {
         let bare = [1.0, 1.0, 10.0, 1.0];
         let overlay = [2.0, 2.0, 20.0, 2.0];
         let ratio = Quartiles::of_ratios(&overlay, &bare);
@@ -76,13 +76,13 @@ mod tests {
     }
 
     #[test]
-    fn a_ratio_is_said_with_its_quartiles() {
+    fn ratio_is_formatted_with_its_quartiles() {
         let ratio = Quartiles { low: 1.944, median: 1.98, high: 2.0 };
         assert_eq!(ratio.text(), "1.98 [1.94 .. 2.00]");
     }
 
     #[test]
-    fn everybody_runs_in_each_round_and_takes_each_place_as_often() {
+    fn each_runner_takes_each_position_equally_often() {
         for runners in 1..7 {
             let mut places = vec![vec![0; runners]; runners];
             for round in 0..2 * runners {
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_always_runs_after_the_same_one() {
+    fn predecessor_varies_between_rounds() {
         let behind = |round| {
             let order: Vec<_> = order(4, round).collect();
             order.windows(2).find(|pair| pair[1] == 2).map(|pair| pair[0])
