@@ -80,7 +80,9 @@ impl DataPlane {
     async fn take(&mut self, host_link: &str, address: &str) {
         let path = self.sandbox();
         match self {
-            Self::Fake(kernel) => assert!(kernel.take(host_link, &path), "{host_link} is on the host"),
+            Self::Fake(kernel) => {
+                assert!(kernel.take(host_link, &path), "{host_link} is on the host")
+            }
             Self::Linux { executor, sandbox, .. } => {
                 let mut outside = Connection::open(executor.host()).await.unwrap();
                 let wanted = Interface {

@@ -87,7 +87,8 @@ async fn children_are_killed_with_the_plugin() {
     wait_for_exit(&pid);
 
     fs::remove_file(&pid).unwrap();
-    let exec = cni::invoke::blocking::RawExec { timeout: Some(SHELL_TIMEOUT), ..Default::default() };
+    let exec =
+        cni::invoke::blocking::RawExec { timeout: Some(SHELL_TIMEOUT), ..Default::default() };
     let cni = blocking::CniConfig::with_cache_dir(
         vec![bench.bin()],
         bench.path("c"),

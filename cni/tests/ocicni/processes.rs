@@ -85,7 +85,8 @@ async fn dropped_call_kills_its_plugin_and_rolls_back() {
         })
         .await;
     }
-    until("the rollback is complete", async || !bench.cache_file("blue", "id", "eth0").exists()).await;
+    until("the rollback is complete", async || !bench.cache_file("blue", "id", "eth0").exists())
+        .await;
     assert_eq!(commands(&log), ["ADD", "DEL"]);
 }
 

@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{POLL_INTERVAL, PATIENCE};
+use super::{PATIENCE, POLL_INTERVAL};
 
 /// Chromium reads requests from descriptor 3 and writes responses to descriptor 4.
 const START: &str = r#"exec chromium --remote-debugging-pipe "$@" 3<&0 4>&1 </dev/null >&2"#;

@@ -101,7 +101,8 @@ fn call(to: IpAddr) -> io::Result<(String, String)> {
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
     let said = answer.lines().last().and_then(|line| line.split_once(' '));
-    let (by, seen) = said.ok_or_else(|| io::Error::other(format!("unexpected response: {answer:?}")))?;
+    let (by, seen) =
+        said.ok_or_else(|| io::Error::other(format!("unexpected response: {answer:?}")))?;
     // A dual-stack server reports `[::ffff:10.1.0.2]`.
     let seen = seen.trim_matches(['[', ']']).trim_start_matches("::ffff:");
     Ok((by.to_owned(), seen.to_owned()))

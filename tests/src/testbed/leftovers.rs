@@ -10,7 +10,7 @@ use weft_overlay::names;
 use weft_overlay::netlink::namespace::run_in;
 
 use super::docker::{Docker, Mode};
-use super::{Host, POLL_INTERVAL, PATIENCE, Testbed, eventually};
+use super::{Host, PATIENCE, POLL_INTERVAL, Testbed, eventually};
 
 /// Links that the engine keeps even without containers.
 const ENGINE_LINKS: [&str; 2] = ["docker0", "docker_gwbridge"];
@@ -69,7 +69,9 @@ impl Docker {
     fn engines_links(&self) -> IsEngineLink {
         match self.mode {
             Mode::Standalone => |link| ENGINE_LINKS.contains(&link),
-            Mode::Swarm => |link| ENGINE_LINKS.contains(&link) || link.starts_with(SWARM_LINK_PREFIX),
+            Mode::Swarm => {
+                |link| ENGINE_LINKS.contains(&link) || link.starts_with(SWARM_LINK_PREFIX)
+            }
         }
     }
 

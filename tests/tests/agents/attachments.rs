@@ -366,7 +366,9 @@ async fn a_network_outlives_its_last_container_for_a_moment() {
     let testbed = Testbed::cluster(1).await;
     let host = &testbed.hosts[0];
     let sandbox = testbed.sandbox("web");
-    for (what, mut took) in ["ADD", "DEL"].iter().zip(add_and_delete_repeatedly(host, &sandbox).await) {
+    for (what, mut took) in
+        ["ADD", "DEL"].iter().zip(add_and_delete_repeatedly(host, &sandbox).await)
+    {
         took.sort_unstable();
         eprintln!("{what} of one after the other: median {:?}, last {:?}", took[20], took[39]);
     }
@@ -525,7 +527,10 @@ async fn bandwidth_limits_apply_only_to_the_limited_container() {
         status.counters.get("repaired_limits_missing").filter(|count| **count == 2).map(drop)
     })
     .await;
-    near_it("from the limited one, redirect repaired", throughput(slow, free, of(&unlimited)).await);
+    near_it(
+        "from the limited one, redirect repaired",
+        throughput(slow, free, of(&unlimited)).await,
+    );
     gone(host, "slow").await;
     assert!(shapers(&host.kernel().await).is_empty());
 }

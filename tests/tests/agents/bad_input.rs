@@ -257,7 +257,12 @@ async fn an_agent_that_cannot_start_says_why_and_leaves_the_running_one_alone() 
         (1, &away, &[], "port `0.0.0.0:7950`"),
         (1, &[], &["--port", "7951"], "weft.sock"),
         (1, &[], &there, "in use by another agent"),
-        (1, &away, &["--port", "7951", "--advertise", "198.18.7.99"], "is not assigned to any interface"),
+        (
+            1,
+            &away,
+            &["--port", "7951", "--advertise", "198.18.7.99"],
+            "is not assigned to any interface",
+        ),
         (2, &away, &["--config", &config], "colour"),
         (2, &away, &["--config", "/nonexistent/weft.toml"], "/nonexistent/weft.toml"),
         (2, &away, &["--port", "4789"], "both are UDP"),

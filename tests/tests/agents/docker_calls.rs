@@ -125,7 +125,8 @@ async fn create_endpoints_and_restart(
 #[tokio::test(flavor = "multi_thread")]
 async fn an_endpoint_that_is_being_joined_keeps_its_address() {
     let (mut testbed, callers) = plugins(1, LOCAL, "").await;
-    let left = create_endpoints_and_restart(&mut testbed, &callers[0], "10.91.0.0/24", 10..26).await;
+    let left =
+        create_endpoints_and_restart(&mut testbed, &callers[0], "10.91.0.0/24", 10..26).await;
     for (number, address, pool) in left {
         let together = Arc::new(Barrier::new(2));
         let (theirs, joiner) = (together.clone(), Caller::new(socket(&testbed, 0)));
@@ -145,7 +146,8 @@ async fn an_endpoint_that_is_being_joined_keeps_its_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_endpoint_whose_creation_is_repeated_keeps_its_address_until_it_is_joined() {
     let (mut testbed, callers) = plugins(1, LOCAL, "").await;
-    let left = create_endpoints_and_restart(&mut testbed, &callers[0], "10.92.0.0/24", 10..11).await;
+    let left =
+        create_endpoints_and_restart(&mut testbed, &callers[0], "10.92.0.0/24", 10..11).await;
     let (number, address, pool) = &left[0];
     let full = json!(format!("{address}/24"));
     callers[0].endpoint(&engine_id(1), &own_id(*number), &full, "02:42:00:00:01:10");

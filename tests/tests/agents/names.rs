@@ -30,7 +30,8 @@ fn client_in(sandbox: &Sandbox) -> Client {
 /// Waits until `name` resolves to exactly the `expected` addresses.
 async fn resolves_to(client: &Client, name: &str, expected: &[IpAddr]) {
     let what = format!("`{name}` is {expected:?}");
-    let matches = async || (client.ask(name, QUERY_TIMEOUT).ok()??.addresses == expected).then_some(());
+    let matches =
+        async || (client.ask(name, QUERY_TIMEOUT).ok()??.addresses == expected).then_some(());
     eventually(&what, matches).await;
 }
 
@@ -193,6 +194,9 @@ async fn programs_in_a_named_namespace_find_containers() {
     });
     is_gone.await;
     ip(&["netns", "del", &name]).done();
-    assert!(found.stdout.starts_with(&addresses(&web)[0].to_string()), "{found:?}, {resolv_conf:?}");
+    assert!(
+        found.stdout.starts_with(&addresses(&web)[0].to_string()),
+        "{found:?}, {resolv_conf:?}"
+    );
     testbed.ends_clean().await;
 }

@@ -119,7 +119,10 @@ async fn pods_reach_each_other_and_are_listed_checked_and_deleted() {
     let (web, db) = (fixture.testbed.sandbox("web"), fixture.testbed.sandbox("db"));
     let printed = fixture.pod(&format!("add pods --netns {}", web.text()));
     printed.done();
-    assert!(printed.stdout.contains("address    10.96.0.2/24 on eth0 gateway 10.96.0.1"), "{printed:?}");
+    assert!(
+        printed.stdout.contains("address    10.96.0.2/24 on eth0 gateway 10.96.0.1"),
+        "{printed:?}"
+    );
     assert!(printed.stdout.lines().any(|line| line == "route      0.0.0.0/0"), "{printed:?}");
     let result: Value = fixture.pod(&format!("add pods --netns {} --json", db.text())).json();
     assert_eq!(result["cniVersion"], "1.0.0");

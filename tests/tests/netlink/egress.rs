@@ -9,7 +9,7 @@ use weft_overlay::netlink::{
 };
 use weft_overlay::op::{KernelOp, Route};
 
-use crate::bed::{Testbed, Endpoint, NETWORK, Underlay, net, sh};
+use crate::bed::{Endpoint, NETWORK, Testbed, Underlay, net, sh};
 use crate::wire::{is_silent, pings, tcp_round_trip, udp_round_trip};
 
 const OUTSIDE_V4: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(203, 0, 113, 9));

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use weft_api::Mac;
 use weft_overlay::op::KernelOp;
 
-use crate::bed::{Testbed, NETWORK, Underlay, VXLAN, mac, remove_ops, replace_ops, v4};
+use crate::bed::{NETWORK, Testbed, Underlay, VXLAN, mac, remove_ops, replace_ops, v4};
 
 const PEERS: u32 = 10_000;
 

@@ -10,7 +10,7 @@ use weft_overlay::netlink::fast_path::LocalVtep;
 use weft_overlay::netlink::namespace::run_in;
 use weft_overlay::netlink::{Connection, veth};
 
-use super::bed::{Testbed, Endpoint, Underlay, mac, sh, v4};
+use super::bed::{Endpoint, Testbed, Underlay, mac, sh, v4};
 use super::frames::{self, UDP, ethernet, ip, udp};
 use super::wire::{pings, tcp_round_trip, udp_seen};
 

@@ -4,7 +4,7 @@
 use weft_overlay::netlink::fast_path::{LocalVtep, Obstacle, Packets, Status};
 use weft_overlay::op::{KernelOp, Limit, Limits};
 
-use crate::bed::{Testbed, Endpoint, Host, NETWORK, Underlay, remove_ops, sh, v4};
+use crate::bed::{Endpoint, Host, NETWORK, Testbed, Underlay, remove_ops, sh, v4};
 use crate::wire::{TIMEOUT, is_silent, ping, pings, tcp_round_trip, udp_round_trip};
 
 fn own(host: &Host) -> LocalVtep {

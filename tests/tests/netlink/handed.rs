@@ -5,7 +5,7 @@ use weft_overlay::netlink::sandbox::{self, Interface};
 use weft_overlay::netlink::{Connection, Namespace, NetlinkError, link, veth};
 use weft_overlay::op::{HandOver, KernelOp, Place};
 
-use crate::bed::{Testbed, Endpoint, Host, NETWORK, Underlay, mac, net, sh, v4, v6};
+use crate::bed::{Endpoint, Host, NETWORK, Testbed, Underlay, mac, net, sh, v4, v6};
 use crate::wire::{is_silent, pings, udp_round_trip};
 
 fn ensure(host: &Host, number: u8, hand_over: HandOver) -> KernelOp {

@@ -6,7 +6,7 @@ use weft_overlay::netlink::{Connection, Namespace, link, namespace};
 use weft_overlay::observed::Observed;
 use weft_overlay::op::{FdbEntry, KernelOp, Neighbour, Place};
 
-use crate::bed::{BRIDGE, Testbed, NETWORK, Underlay, VXLAN, mac, remove_ops, replace_ops, v4, v6};
+use crate::bed::{BRIDGE, NETWORK, Testbed, Underlay, VXLAN, mac, remove_ops, replace_ops, v4, v6};
 
 fn everything(bed: &Testbed, sandbox: &Namespace) -> Vec<KernelOp> {
     let host = &bed.hosts[0];

@@ -1,10 +1,5 @@
 //! Tests the executor on the real kernel. Each host is a network namespace of this process.
 #![expect(clippy::unwrap_used, reason = "a test may panic on any error")]
-#![expect(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    reason = "these tests use real sockets and clocks"
-)]
 
 mod announce;
 mod bed;

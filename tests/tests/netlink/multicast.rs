@@ -31,7 +31,11 @@ async fn broadcast_and_multicast_reach_the_endpoints_of_all_hosts_once() {
         let (mut bed, endpoints) = joined_hosts(3, underlay, Flooded::Everything).await;
         for (from, to) in [(0, 1), (0, 2), (2, 1)] {
             let listener = Listener::in_namespace(&endpoints[to].sandbox);
-            assert_eq!(delivered(&listener, &endpoints[from].sandbox), GROUPS.len(), "{from} to {to}");
+            assert_eq!(
+                delivered(&listener, &endpoints[from].sandbox),
+                GROUPS.len(),
+                "{from} to {to}"
+            );
             assert_eq!(listener.broadcasts(), 0, "no duplicates arrive");
         }
         // Unicast to endpoints and the gateway works as on any network.

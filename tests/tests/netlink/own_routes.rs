@@ -10,7 +10,7 @@ use weft_overlay::netlink::{
 };
 use weft_overlay::op::{KernelOp, Route};
 
-use crate::bed::{Testbed, Endpoint, Host, NETWORK, Underlay, net};
+use crate::bed::{Endpoint, Host, NETWORK, Testbed, Underlay, net};
 use crate::egress::outside;
 use crate::wire::{is_silent, pings, tcp_round_trip};
 
@@ -154,9 +154,10 @@ async fn blackhole_and_unreachable_routes_do_not_block_pools() {
     let reached = |fixture: &Fixture, to| pings(&fixture.bed.hosts[0].namespace, to);
     let mut here = Connection::open(&fixture.host().namespace).await.unwrap();
     for route in ["-4 route add blackhole 10.0.0.0/8", "-6 route add unreachable default"] {
-        let ran =
-            run_in(&fixture.host().namespace, || Command::new("ip").args(route.split(' ')).status())
-                .unwrap();
+        let ran = run_in(&fixture.host().namespace, || {
+            Command::new("ip").args(route.split(' ')).status()
+        })
+        .unwrap();
         assert!(ran.unwrap().success(), "{route}");
     }
     assert!(is_silent(&fixture.host().namespace, v4), "the route lookup ends at the blackhole");

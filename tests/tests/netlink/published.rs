@@ -11,7 +11,7 @@ use weft_overlay::netlink::{Namespace, NetlinkError, sysctl};
 use weft_overlay::op::{KernelOp, Route};
 use weft_overlay::publish::{HostPort, PortRequest, Protocol, PublishedPort};
 
-use crate::bed::{Testbed, Endpoint, Host, NETWORK, Underlay, net};
+use crate::bed::{Endpoint, Host, NETWORK, Testbed, Underlay, net};
 use crate::egress::{listed, nft, outside};
 use crate::own_routes::route_to_outside;
 use crate::wire::{TIMEOUT, bind_soon, is_closed, is_silent, tcp_seen, udp_seen};
@@ -172,7 +172,8 @@ async fn published_ports_pass_a_forward_policy_of_drop() {
     for family in ["ip", "ip6"] {
         nft(&host.namespace, &format!("add table {family} filter"));
         let chain = format!(
-            "add chain {family} filter FORWARD {{ type filter hook forward priority 0; policy drop; }}"
+            "add chain {family} filter FORWARD {{ type filter hook forward priority 0; policy \
+             drop; }}"
         );
         assert!(nft(&host.namespace, &chain).status.success());
     }

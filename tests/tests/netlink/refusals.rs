@@ -6,7 +6,7 @@ use weft_overlay::netlink::namespace::{self, make_anonymous};
 use weft_overlay::netlink::{Connection, NetlinkError, bridge, link};
 use weft_overlay::op::{KernelOp, Place};
 
-use crate::bed::{Testbed, Host, NETWORK, Underlay};
+use crate::bed::{Host, NETWORK, Testbed, Underlay};
 
 async fn refused(host: &mut Host, op: KernelOp) -> NetlinkError {
     let mut failures = host.executor.apply(vec![op]).await;

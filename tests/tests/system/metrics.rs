@@ -158,7 +158,10 @@ async fn scraped_metrics_are_accurate_and_pass_promtool() {
         assert!(packets >= 20.0, "{packets} {direction}");
         // A frame is 14 bytes larger than its packet. The margin allows for other small packets.
         let frames = 20.0 * f64::from(FULL + 14);
-        assert!((frames..frames * 1.2).contains(&bytes), "{bytes} bytes {direction}, and not {frames}");
+        assert!(
+            (frames..frames * 1.2).contains(&bytes),
+            "{bytes} bytes {direction}, and not {frames}"
+        );
     }
     assert_eq!(value(&page, r#"weft_members{state="alive"}"#), 3.0);
     assert_eq!(value(&page, r#"weft_node_state{state="ready"}"#), 1.0);
@@ -276,7 +279,8 @@ async fn firewall_drops_are_counted_per_peer_and_survive_a_flush() {
         assert_eq!(dropped(one, direction), 0.0);
         let chain = format!("type filter hook {hook} priority 0; udp dport 4789 drop;");
         one.run("nft", &[&format!("add table inet wall {{ chain shut {{ {chain} }}; }}")]);
-        eventually("drops are counted", async || (dropped(one, direction) >= 5.0).then_some(())).await;
+        eventually("drops are counted", async || (dropped(one, direction) >= 5.0).then_some(()))
+            .await;
         // Operators save and reload their rulesets, so the listing must be valid input.
         one.run("bash", &["-c", "nft list table inet weft-peers | nft --check --file -"]);
         one.run("nft", &["flush ruleset"]);

@@ -140,7 +140,10 @@ impl Nodes {
         let fixed = wanted.map(|address| format!(" as {address}")).unwrap_or_default();
         self.note_on(host, format!("attach {} to {}{fixed}", endpoint.short(), network.short()));
         let asked = self.elapsed();
-        self.request_endpoint(host, EndpointRequest { id: endpoint, network, named: wanted, asked });
+        self.request_endpoint(
+            host,
+            EndpointRequest { id: endpoint, network, named: wanted, asked },
+        );
         self.drain(host);
     }
 

@@ -299,7 +299,10 @@ impl Nodes {
             (PendingCall::Make(request), Ok(_)) => {
                 if !self.forgets() {
                     let (now, place) = (self.local(host), request.place(PlacedBy::Engine));
-                    let call = self.call(host, PendingCall::Attach(EndpointRequest { named: None, ..request }));
+                    let call = self.call(
+                        host,
+                        PendingCall::Attach(EndpointRequest { named: None, ..request }),
+                    );
                     let node = &mut self.process_mut(host).node;
                     node.order(request.id, EndpointCommand::Join(place), Some(call), now);
                     // The engine reports the container's name, and then a rename.

@@ -75,9 +75,7 @@ impl Nodes {
         };
         let kept = node.ipam().endpoint_allocations();
         let kept = kept.into_iter().find(|(.., purpose)| !is_there(purpose));
-        ensure(kept.is_none(), Invariant::AddressesReturn, || {
-            format!("host {host} leaks {kept:?}")
-        })
+        ensure(kept.is_none(), Invariant::AddressesReturn, || format!("host {host} leaks {kept:?}"))
     }
 
     /// Checks that each integer of each space has exactly one owner, which is a member.

@@ -68,7 +68,9 @@ impl Nodes {
             (Change::Delete, Cause::Written) if !self.ledger.restored.contains(&id.1) => {
                 self.process_mut(host).deleted_keys.insert(id);
             }
-            (Change::Create | Change::Update, _) if self.process(host).deleted_keys.contains(&id) => {
+            (Change::Create | Change::Update, _)
+                if self.process(host).deleted_keys.contains(&id) =>
+            {
                 let what = format!("entry {} is back on host {host} after its delete", event.key);
                 self.fail(Invariant::NothingResurrects, what);
             }

@@ -168,8 +168,11 @@ impl Nodes {
 
     /// Records why an endpoint received its address.
     fn note_given(&mut self, host: usize, endpoint: &Endpoint) {
-        let given =
-            if self.has_free(host, endpoint.network) { AllocationReason::Automatic } else { AllocationReason::LastFree };
+        let given = if self.has_free(host, endpoint.network) {
+            AllocationReason::Automatic
+        } else {
+            AllocationReason::LastFree
+        };
         self.ledger.given.entry(endpoint.id).or_insert(given);
     }
 

@@ -278,7 +278,10 @@ impl Ledger {
             },
         };
         ensure(!adds, Invariant::VersionsGrow, || {
-            format!("host {} replaces a fact of {kind:?} with a state that lacks part of the old one", commit.host)
+            format!(
+                "host {} replaces a fact of {kind:?} with a state that lacks part of the old one",
+                commit.host
+            )
         })
     }
 

@@ -256,7 +256,10 @@ impl View {
     pub(super) fn kernel(nodes: &Nodes, host: usize) -> BTreeMap<String, NamespaceState> {
         let observed = nodes.hosts[host].kernel.observe();
         let namespaces = observed.namespaces.into_iter().map(|(name, there)| {
-            let mut wires = NamespaceState { ports: there.ports.into_keys().collect(), ..NamespaceState::default() };
+            let mut wires = NamespaceState {
+                ports: there.ports.into_keys().collect(),
+                ..NamespaceState::default()
+            };
             for vxlan in there.vxlans.into_values() {
                 wires.fdb.extend(vxlan.fdb);
                 wires.neighbours.extend(vxlan.neighbours);

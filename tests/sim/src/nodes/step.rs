@@ -107,7 +107,9 @@ impl Nodes {
             }
             Event::Stream { to, generation, input } => {
                 let host = &mut self.hosts[to];
-                if let Some(process) = host.process.as_mut().filter(|_| host.generation == generation) {
+                if let Some(process) =
+                    host.process.as_mut().filter(|_| host.generation == generation)
+                {
                     process.node.handle_stream(input, local);
                     self.drain(to);
                 }
@@ -129,7 +131,9 @@ impl Nodes {
             }
             Event::TablesSettled { host, generation } => {
                 let there = &mut self.hosts[host];
-                if let Some(process) = there.process.as_mut().filter(|_| there.generation == generation) {
+                if let Some(process) =
+                    there.process.as_mut().filter(|_| there.generation == generation)
+                {
                     process.knowledge = Knowledge::Complete;
                     process.node.delete_strays(local);
                     self.drain(host);
@@ -242,7 +246,8 @@ impl Nodes {
         let reuse_delay = REUSE_DELAY.mul_f64(1.0 - 2.0 * f64::from(self.drift_ppm) / 1e6);
         let node = node.filter(|_| !self.hosts[host].is_stale);
         let is_last = why == WriteCause::Written && self.is_last(host, &write);
-        let commit = Commit { host, node, write: &write, undo: &undo, why, at, reuse_delay, is_last };
+        let commit =
+            Commit { host, node, write: &write, undo: &undo, why, at, reuse_delay, is_last };
         let held = self.ledger.commit(&commit);
         self.hold(held);
         if let Some(forgotten) = forgotten_by(&write).filter(|_| why == WriteCause::Written) {

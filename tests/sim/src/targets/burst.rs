@@ -3,7 +3,7 @@
 use rand::RngExt;
 
 use super::tally::{Finding, Tally};
-use super::world::{NET, NODES, TABLE, scenario_rng, every, local, millis, seconds, write};
+use super::world::{NET, NODES, TABLE, every, local, millis, scenario_rng, seconds, write};
 
 const SIZES: [(usize, &str); 2] = [(1_000, "1,000"), (10_000, "10,000")];
 

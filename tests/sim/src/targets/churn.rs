@@ -4,7 +4,9 @@ use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use super::tally::{Finding, Tally, short};
-use super::world::{NET, NODES, Observations, TABLE, between, scenario_rng, copies, local, millis, seconds};
+use super::world::{
+    NET, NODES, Observations, TABLE, between, copies, local, millis, scenario_rng, seconds,
+};
 use crate::cluster::Cluster;
 
 /// Number of stable hosts. The last host is repeatedly disconnected and reconnected.

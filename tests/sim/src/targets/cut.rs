@@ -3,7 +3,9 @@
 use rand::RngExt;
 
 use super::tally::{Finding, Tally};
-use super::world::{NET, NODES, TABLE, all_alive, between, scenario_rng, local, millis, seconds, write};
+use super::world::{
+    NET, NODES, TABLE, all_alive, between, local, millis, scenario_rng, seconds, write,
+};
 use crate::cluster::Cluster;
 
 const ISOLATION_SECONDS: u64 = 30;

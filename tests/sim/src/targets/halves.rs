@@ -9,7 +9,7 @@ use rand::RngExt;
 use weft_api::{Definition, NetworkId, Stamp, Subnet, Vni};
 
 use super::tally::{Finding, Tally};
-use super::world::{NODES, all_alive, scenario_rng, every, local, millis, seconds};
+use super::world::{NODES, all_alive, every, local, millis, scenario_rng, seconds};
 use crate::cluster::Cluster;
 
 /// Number of pairs of conflicting definitions. Each side creates one of each pair.

@@ -5,7 +5,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::cut::{has_all, heal_and_wait};
 use super::tally::{Finding, Tally};
-use super::world::{NODES, all_alive, between, scenario_rng, local, seconds, write};
+use super::world::{NODES, all_alive, between, local, scenario_rng, seconds, write};
 use crate::cluster::Cluster;
 
 pub(super) fn run(seed: u64) -> Tally {

@@ -4,7 +4,9 @@ use rand::RngExt;
 use weft_networkdb::Output;
 
 use super::tally::{Finding, Tally};
-use super::world::{NET, NODES, Observations, between, scenario_rng, every, local, millis, seconds};
+use super::world::{
+    NET, NODES, Observations, between, every, local, millis, scenario_rng, seconds,
+};
 
 const JOINS: usize = 5;
 /// Exceeds both an owner's push fanout and the number of peers that may greet a new node.

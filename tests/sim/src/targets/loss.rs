@@ -3,7 +3,7 @@
 use rand::RngExt;
 
 use super::tally::{Finding, Tally};
-use super::world::{NODES, Observations, between, scenario_rng, local, millis, seconds};
+use super::world::{NODES, Observations, between, local, millis, scenario_rng, seconds};
 
 pub(super) fn run(seed: u64) -> Tally {
     lossy(seed, seconds(600))

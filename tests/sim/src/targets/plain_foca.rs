@@ -12,7 +12,7 @@ use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 
 use super::stalls::{SLOW, next};
-use super::world::{NODES, scenario_rng, millis, seconds};
+use super::world::{NODES, millis, scenario_rng, seconds};
 use crate::cluster::{Network, StallKind};
 
 /// A member; its generation grows when it finds itself declared down.

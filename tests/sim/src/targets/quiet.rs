@@ -3,7 +3,7 @@
 use rand::RngExt;
 
 use super::tally::{Finding, Tally, short};
-use super::world::{NODES, Observations, between, scenario_rng, copies, local, millis, seconds};
+use super::world::{NODES, Observations, between, copies, local, millis, scenario_rng, seconds};
 
 const WRITES: usize = 40;
 

@@ -10,7 +10,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::plain_foca;
 use super::tally::{Finding, Tally, short};
-use super::world::{NODES, Observations, between, scenario_rng, local, seconds};
+use super::world::{NODES, Observations, between, local, scenario_rng, seconds};
 use crate::cluster::StallKind;
 
 /// The node that stalls.

@@ -98,7 +98,8 @@ pub enum Verdict {
     /// The target is missed.
     Missed,
     /// The figure has no target, and is reported for comparison.
-    #[serde(rename = "told")] NoTarget,
+    #[serde(rename = "told")]
+    NoTarget,
 }
 
 /// One line of the table.

@@ -3,7 +3,7 @@
 use rand::RngExt;
 
 use super::tally::{Finding, Tally, short};
-use super::world::{Observations, attach, scenario_rng, copies, every, millis, seconds};
+use super::world::{Observations, attach, copies, every, millis, scenario_rng, seconds};
 use crate::cluster::{Cluster, WideArea};
 
 /// Average round trips between ten regions of a public cloud, in milliseconds: Virginia,

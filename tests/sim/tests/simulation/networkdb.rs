@@ -325,7 +325,11 @@ fn sides_that_forget_each_other_stay_separate_until_one_rejoins() {
         let rolled_back = |output: &Output| matches!(output, Output::RolledBack { .. });
         let rollback: Vec<_> =
             cluster.outputs(host).iter().filter(|(_, output)| rolled_back(output)).collect();
-        assert!(rollback.is_empty(), "host {host}: {rollback:?} by {:?}", cluster.db(host).told_by());
+        assert!(
+            rollback.is_empty(),
+            "host {host}: {rollback:?} by {:?}",
+            cluster.db(host).told_by()
+        );
     }
     // Like `weft leave --force` and `weft join`: each host becomes a new node with an empty disk.
     for host in [2, 3] {

@@ -62,7 +62,10 @@ pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
             spread(&pings),
             Quantiles::of(pings.clone()).p50 <= 60.0,
         ),
-        Row::informational("  of it, until the attach call returns", spread(&each(|times| times.call))),
+        Row::informational(
+            "  of it, until the attach call returns",
+            spread(&each(|times| times.call)),
+        ),
         Row::informational(
             "  of it, until host B's kernel has the entries",
             spread(&each(|times| times.entries)),

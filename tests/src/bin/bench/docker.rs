@@ -185,6 +185,7 @@ fn call_rows(times: &BTreeMap<&'static str, Vec<Duration>>) -> Vec<Row> {
         )
         .against(worst_of)
     });
-    let waits = waiting.iter().map(|(path, all)| Row::informational(&format!("  {path}"), spread(all)));
+    let waits =
+        waiting.iter().map(|(path, all)| Row::informational(&format!("  {path}"), spread(all)));
     judged.into_iter().chain(waits).collect()
 }

@@ -108,7 +108,10 @@ struct Single {
     plain: Vec<Duration>,
 }
 
-async fn one_by_one(bed: &Fixture, seen: &mut mpsc::UnboundedReceiver<Arrival>) -> anyhow::Result<Single> {
+async fn one_by_one(
+    bed: &Fixture,
+    seen: &mut mpsc::UnboundedReceiver<Arrival>,
+) -> anyhow::Result<Single> {
     let others = bed.clients.len() - 1;
     let mut times = Single::default();
     let mut file = File::create(bed.standing.directory.join("plain"))?;
@@ -131,7 +134,10 @@ async fn one_by_one(bed: &Fixture, seen: &mut mpsc::UnboundedReceiver<Arrival>) 
     Ok(times)
 }
 
-async fn bursts(bed: &Fixture, seen: &mut mpsc::UnboundedReceiver<Arrival>) -> anyhow::Result<Vec<Row>> {
+async fn bursts(
+    bed: &Fixture,
+    seen: &mut mpsc::UnboundedReceiver<Arrival>,
+) -> anyhow::Result<Vec<Row>> {
     let others = bed.clients.len() - 1;
     let (mut visible, mut calls) = (Vec::new(), Vec::new());
     for round in 0..BURSTS {

@@ -13,7 +13,7 @@ mod ratios;
 use std::path::PathBuf;
 
 use anyhow::Context;
-use courses::{Workload, NamespacePair};
+use courses::{NamespacePair, Workload};
 use picture::Group;
 use ratios::{Quartiles, order};
 
@@ -102,7 +102,9 @@ async fn race() -> anyhow::Result<Vec<Row>> {
     });
     let metric = "a container on host A until host B's kernel leads there";
     let docker = spread(&of_docker);
-    rows.push(Row::informational(metric, spread(&of_weft)).against(format!("NetworkDB {docker}; {serf}")));
+    rows.push(
+        Row::informational(metric, spread(&of_weft)).against(format!("NetworkDB {docker}; {serf}")),
+    );
     Ok(rows)
 }
 

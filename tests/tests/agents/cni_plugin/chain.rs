@@ -283,7 +283,10 @@ async fn a_container_that_another_plugin_has_attached_gets_a_second_interface() 
     assert_eq!(result.interfaces[0].name, "eth1");
     runtime.check(&second, &eth1).expect("it is as it was made");
     let default_route = print(web.namespace(), "ip route show default");
-    assert!(default_route.contains("dev eth0"), "the first keeps the default route: {default_route}");
+    assert!(
+        default_route.contains("dev eth0"),
+        "the first keeps the default route: {default_route}"
+    );
     assert!(result.routes.is_empty(), "{result:?}");
     runtime.del(&second, &eth1);
     assert_eq!(print(web.namespace(), "ip route show default"), default_route);

@@ -7,7 +7,7 @@ use weft_agent::control::Detail;
 use weft_tests::callers::{engine_id, plugins, start_again};
 use weft_tests::testbed::eventually;
 
-use super::engine::{Engine, Version, NetworkSpec};
+use super::engine::{Engine, NetworkSpec, Version};
 
 const LOCAL: &str = "local";
 const REQUEST: &str = "IpamDriver.RequestPool";

@@ -77,8 +77,12 @@ async fn every_encryption_option_is_honoured_or_refused() {
         }
     }
     for (key, value) in [("encrypted", "aes"), ("encypted", "true")] {
-        let response = composed(&callers[0], 9, "10.7.9.0/24", &json!({"network": "z", key: value}));
-        assert!(response.error().is_some_and(|error| error.contains("encrypted=true")), "{response:?}");
+        let response =
+            composed(&callers[0], 9, "10.7.9.0/24", &json!({"network": "z", key: value}));
+        assert!(
+            response.error().is_some_and(|error| error.contains("encrypted=true")),
+            "{response:?}"
+        );
         let option = format!("{key}={value}");
         host.weft(&["network", "create", "z", "--opt", &option])
             .fails(2, &option.replace('=', "` is `"));
@@ -88,7 +92,8 @@ async fn every_encryption_option_is_honoured_or_refused() {
     host.weft(&["network", "create", "plain", "--opt", "encrypted=false"]).done();
     assert_eq!(driver("plain"), "overlay");
     // A network's encryption cannot be changed.
-    host.weft(&["network", "create", "plain", "--encrypted"]).fails(1, "is unencrypted, which cannot be changed");
+    host.weft(&["network", "create", "plain", "--encrypted"])
+        .fails(1, "is unencrypted, which cannot be changed");
     host.weft(&["network", "create", "x1", "--encrypted=false"]).fails(1, "is encrypted");
     let both = ["network", "create", "z", "--encrypted=false", "--opt", "encrypted=true"];
     host.weft(&both).fails(2, "conflicts with an encryption option");

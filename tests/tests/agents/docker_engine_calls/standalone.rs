@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use weft_tests::callers::{plugins, start_again};
 
-use super::engine::{Engine, Version, NetworkSpec};
+use super::engine::{Engine, NetworkSpec, Version};
 use super::nothing_is_left;
 
 const LOCAL: &str = "local";
@@ -61,7 +61,8 @@ async fn all_versions_share_networks_of_every_kind_and_leave_nothing() {
 async fn a_network_of_version_28_may_be_ipv6_only() {
     let (testbed, mut callers) = plugins(1, LOCAL, "").await;
     let engine = Engine::start(Version::V28, callers.remove(0));
-    let network = engine.create("only", &NetworkSpec { no_v4: true, v6: true, ..NetworkSpec::default() });
+    let network =
+        engine.create("only", &NetworkSpec { no_v4: true, v6: true, ..NetworkSpec::default() });
     let one = engine.run(&network, "", &Value::Null);
     engine.remove(&one);
     engine.remove_network(&network);
