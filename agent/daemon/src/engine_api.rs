@@ -1,6 +1,7 @@
 //! A read-only client of the Docker Engine's API: running containers, their names and their health.
 
 mod containers;
+mod swarm;
 
 use std::collections::BTreeMap;
 use std::io;

@@ -36,7 +36,26 @@ impl Docker {
         docker
     }
 
-    /// The running tasks of a service, each with the index of its engine.
+    /// Starts a Swarm of one manager and one worker, and only then enables the plugin on both.
+    ///
+    /// # Panics
+    /// The worker's agent does not join the manager's.
+    pub async fn swarm_before_weft() -> Self {
+        let mut docker = Self::with_plugin(2, &Distribution::under_test()).await;
+        docker.mode = Mode::Swarm;
+        let [manager, worker] = [0, 1].map(|host| docker.testbed.hosts[host].address().to_string());
+        docker.engines[0].docker(&["swarm", "init", "--advertise-addr", &manager]).done();
+        let secret = docker.engines[0].docker(&["swarm", "join-token", "--quiet", "worker"]).line();
+        let join = ["swarm", "join", "--token", &secret, "--advertise-addr", &worker, &manager];
+        docker.engines[1].docker(&join).done();
+        docker.enable_plugin(0, &["WEFT_INIT=true"]);
+        let token = docker.first_token().await;
+        docker.enable_plugin(1, &[&docker.token_source(1, &token)]);
+        docker.agents_know(2).await;
+        docker
+    }
+
+    /// The running tasks of a service, with the number of their engine.
     pub fn tasks(&self, service: &str) -> Vec<(usize, Container)> {
         let running = self.engines.iter().enumerate().filter(|(_, engine)| engine.runs());
         running

@@ -285,3 +285,18 @@ async fn a_swarm_whose_engines_are_upgraded_one_by_one_keeps_its_network() {
     .await;
     docker.nothing_is_left_of(&before).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_swarm_forms_a_cluster_without_seeds() {
+    let docker = Docker::swarm_before_weft().await;
+    create_network(&docker, 0);
+    docker.engines[0].create_service(&[
+        "--name",
+        SERVICE,
+        "--network",
+        NETWORK,
+        "--mode",
+        "global",
+    ]);
+    connected_tasks(&docker, 2).await;
+}

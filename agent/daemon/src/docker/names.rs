@@ -124,8 +124,8 @@ impl Plugin {
         let names = self.controller.dns();
         names.containers_mut().is_unreadable = false;
         *pause = RETRY;
-        let tasks = self.follow_tasks(engine);
-        tokio::pin!(tasks);
+        let (tasks, managers) = (self.follow_tasks(engine), self.discover_managers(engine));
+        tokio::pin!(tasks, managers);
         loop {
             let is_loading = !loading.is_empty();
             if std::mem::replace(&mut names.containers_mut().is_loading, is_loading) != is_loading {
@@ -160,6 +160,7 @@ impl Plugin {
                 },
                 () = sleep_until(loaded_by), if is_loading => loading.clear(),
                 never = &mut tasks => match never {},
+                never = &mut managers => match never {},
             }
         }
     }

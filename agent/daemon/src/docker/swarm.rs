@@ -1,5 +1,6 @@
 //! Swarm-only calls: allocation of Swarm-wide networks, and node discovery.
 
+use std::convert::Infallible;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use super::records::{Origin, RetryPolicy};
 use super::settings::{CLUSTER_NETWORK, Settings};
 use super::{Plugin, checked_id};
 use crate::control::Answer;
+use crate::engine_api::EngineApi;
 use crate::overlay_driver::options::VXLAN_IDS;
 
 /// How long a leader waits for the deletion of a removed network whose name or subnet it requests
@@ -32,6 +34,9 @@ const DELETION_TIMEOUT: Duration = Duration::from_secs(3);
 const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The only discovery type that engines send to remote drivers: a node joined or left.
 const NODE: i64 = 1;
+/// The first and the longest delay between two reads of the Swarm's managers.
+const MANAGERS_POLL_MIN: Duration = Duration::from_secs(1);
+const MANAGERS_POLL_MAX: Duration = Duration::from_secs(30);
 
 impl Plugin {
     /// The leader calls this once per network, and every new leader calls it again.
@@ -204,6 +209,25 @@ impl Plugin {
             (Err(_), None) => {}
         }
         allocated
+    }
+
+    /// Adds the Swarm's managers to the discovered nodes until this node is in a cluster. The engine
+    /// itself announces only the nodes that join the Swarm after the plugin was enabled.
+    pub(super) async fn discover_managers(&self, engine: &EngineApi) -> Infallible {
+        let mut delay = MANAGERS_POLL_MIN;
+        while self.scope == Scope::Global && !self.controller.is_member().await {
+            match engine.other_managers().await {
+                Ok(managers) => {
+                    for address in managers {
+                        self.discovered.send_if_modified(|known| known.insert(address));
+                    }
+                }
+                Err(error) => tracing::debug!(%error, "cannot list the Swarm's managers"),
+            }
+            tokio::time::sleep(delay).await;
+            delay = (delay * 2).min(MANAGERS_POLL_MAX);
+        }
+        std::future::pending().await
     }
 
     pub(super) fn discover_new(&self, notification: &DiscoveryNotification) -> Answer<()> {
