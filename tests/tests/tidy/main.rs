@@ -6,6 +6,7 @@
 mod layers;
 mod pages;
 mod released_api;
+mod vocabulary;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -311,3 +311,34 @@ fn decisions_are_numbered_and_indexed() {
         assert!(index.contains(&format!("[{number}]({name})")), "{name} is not in the index");
     }
 }
+
+#[test]
+fn the_readmes_figures_agree_with_the_performance_page() {
+    let (readme, performance) = (read("README.md"), read("docs/design/performance.md"));
+    let section = readme.split("\n## Headline figures\n").nth(1).unwrap().split("\n## ").next();
+    let results = section.unwrap().lines().filter_map(|row| row.split('|').nth(2)).skip(2);
+    let decimals = |text: &str| -> Vec<String> {
+        let numbers = text.split(|c: char| !c.is_ascii_digit() && c != '.');
+        numbers
+            .filter(|one| one.contains('.') && one.parse::<f64>().is_ok())
+            .map(Into::into)
+            .collect()
+    };
+    // The beginning of the row that each figure comes from, in the README's order.
+    let rows = [
+        "Attach on host A, until the first ping",
+        "One write, until it is visible",
+        "CPU time per UDP datagram",
+        "CPU time per UDP datagram",
+        "Throughput, four TCP streams",
+        "Throughput, four TCP streams",
+        "Resident memory",
+        "CPU, as a share of one core",
+    ];
+    let figures: Vec<String> = results.flat_map(decimals).collect();
+    assert_eq!(figures.len(), rows.len(), "{figures:?}");
+    for (figure, label) in figures.iter().zip(rows) {
+        let mut rows = performance.lines().filter(|row| row.starts_with(&format!("| {label}")));
+        assert!(rows.any(|row| decimals(row).contains(figure)), "{figure} is not in row `{label}`");
+    }
+}
