@@ -7,6 +7,7 @@ mod container;
 mod endpoint;
 mod event;
 mod evict;
+mod groups;
 mod key;
 mod lab;
 mod network;
@@ -51,6 +52,7 @@ pub use pod::{
     PodDelArgs, PodGcArgs, PodLsArgs, PodNetworkArgs, PodPluginArgs, PodStatusArgs, PodTargetArgs,
     PodValueArgs, SearchPath,
 };
+pub(crate) use service::ServiceInspectArgs;
 pub use service::{ServiceArgs, ServiceCommand, ServiceCreateArgs, ServiceLsArgs, ServiceRmArgs};
 pub use table::{
     TableArgs, TableCommand, TableDeleteArgs, TableGetArgs, TableLsArgs, TableWatchArgs,
@@ -85,8 +87,8 @@ Exit codes: 0 success, 1 failure, 2 invalid usage or configuration.";
 /// tables. From these tables, each agent configures its host's VXLAN devices, forwarding entries
 /// and neighbour entries. There is no central store and no manager.
 ///
-/// All commands except `agent`, `lab`, `pod`, `cni`, `completions` and `man` connect to this host's
-/// agent through its control socket.
+/// All commands except `agent`, `lab`, `pod`, `cni`, `completions`, `man` and `version` connect to
+/// this host's agent through its control socket.
 #[derive(Debug, Parser)]
 #[command(name = "weft", version, after_help = EXAMPLES, max_term_width = 100)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
@@ -98,23 +100,44 @@ pub struct Cli {
 
 /// Returns the definition of the whole command line, including commands that [`Command`] lacks.
 pub fn definition() -> clap::Command {
-    let released = Cli::command();
-    let position = released.find_subcommand("forget").map(clap::Command::get_display_order);
-    let evict = EvictArgs::augment_args(clap::Command::new("evict"));
-    released.subcommand(evict.display_order(position.unwrap_or_default()))
+    let inspect = ServiceInspectArgs::augment_args(clap::Command::new("inspect"));
+    let command = Cli::command()
+        .subcommand(EvictArgs::augment_args(clap::Command::new("evict")))
+        .subcommand(VersionArgs::augment_args(clap::Command::new("version")))
+        .mut_subcommand("service", |service| service.subcommand(inspect))
+        .mut_subcommands(with_long_verbs);
+    groups::with_grouped_help(command)
+}
+
+/// Accepts `list` and `remove` beside `ls` and `rm`, as Docker does.
+fn with_long_verbs(command: clap::Command) -> clap::Command {
+    match command.get_name() {
+        "ls" => command.visible_alias("list"),
+        "rm" => command.visible_alias("remove"),
+        _ => command.mut_subcommands(with_long_verbs),
+    }
 }
 
 /// Any command. [`Command`] is public and exhaustive, so new ones go here and in [`definition`].
-#[derive(Debug, Subcommand)]
+#[derive(Debug)]
 pub(crate) enum Invocation {
     Evict(EvictArgs),
-    #[command(flatten)]
+    ServiceInspect(ServiceInspectArgs),
+    Version(VersionArgs),
     Released(Box<Command>),
 }
 
 impl Invocation {
     pub(crate) fn parse(arguments: &[OsString]) -> Result<Self, clap::Error> {
-        Self::from_arg_matches(&definition().try_get_matches_from(arguments)?)
+        let matches = definition().try_get_matches_from(arguments)?;
+        match matches.subcommand().map(|(name, args)| (name, args, args.subcommand())) {
+            Some(("evict", args, _)) => EvictArgs::from_arg_matches(args).map(Self::Evict),
+            Some(("version", args, _)) => VersionArgs::from_arg_matches(args).map(Self::Version),
+            Some(("service", _, Some(("inspect", args)))) => {
+                ServiceInspectArgs::from_arg_matches(args).map(Self::ServiceInspect)
+            }
+            _ => FromArgMatches::from_arg_matches(&matches).map(Self::Released),
+        }
     }
 }
 
@@ -168,6 +191,14 @@ Examples:
 pub struct CompletionsArgs {
     /// Shell to generate the script for
     pub shell: Shell,
+}
+
+/// Prints the version of this program.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  weft version --json")]
+pub(crate) struct VersionArgs {
+    #[command(flatten)]
+    pub(crate) output: Output,
 }
 
 /// Writes a man page for each command.

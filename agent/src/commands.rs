@@ -37,6 +37,7 @@ mod trace;
 mod traffic;
 mod tunnel;
 mod ui;
+mod version;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -95,7 +96,7 @@ where
 fn runtime(invocation: &Invocation) -> Result<Runtime, Failure> {
     let is_agent = match invocation {
         Invocation::Released(command) => matches!(**command, Command::Agent(_)),
-        Invocation::Evict(_) => false,
+        Invocation::Evict(_) | Invocation::ServiceInspect(_) | Invocation::Version(_) => false,
     };
     let built = if is_agent {
         Builder::new_multi_thread().worker_threads(AGENT_THREADS).enable_all().build()
@@ -111,6 +112,8 @@ where
 {
     let command = match invocation {
         Invocation::Evict(args) => return evict::exec(args).await,
+        Invocation::ServiceInspect(args) => return service::inspect(args).await,
+        Invocation::Version(args) => return version::exec(&args),
         Invocation::Released(command) => *command,
     };
     match command {

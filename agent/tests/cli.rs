@@ -215,3 +215,11 @@ fn the_unit_keeps_mounts_shared_and_the_data_path_alive() {
     }
     assert!(!unit.contains("PrivateMounts=yes"));
 }
+
+#[test]
+fn the_version_command_agrees_with_the_version_flag() {
+    assert_eq!(weft(&["version"], ""), weft(&["--version"], ""));
+    let json: serde_json::Value =
+        serde_json::from_slice(&weft(&["version", "--json"], "").stdout).unwrap();
+    assert_eq!(json["version"], env!("CARGO_PKG_VERSION"));
+}

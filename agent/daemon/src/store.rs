@@ -54,7 +54,7 @@ pub enum StoreError {
         source: io::Error,
     },
     /// A transaction did not reach the disk, so the in-memory state may be newer.
-    #[error("state could not be written: {0}")]
+    #[error("cannot read or write the state file: {0}")]
     Commit(String),
 }
 

@@ -57,7 +57,7 @@ pub struct AgentArgs {
     pub wireguard_port: Option<u16>,
     /// Enable the eBPF fast path, which bypasses the bridge and the VXLAN device where possible
     /// [default: true]
-    #[arg(long, value_name = "BOOL")]
+    #[arg(long, visible_alias = "fast-path", value_name = "BOOL")]
     pub shortcut: Option<bool>,
     /// Serve the Docker plugin API on this socket, such as /run/docker/plugins/weft.sock
     #[arg(long, value_name = "PATH")]

@@ -15,6 +15,7 @@ use crate::cli::{Connection, Output};
 Examples:
   weft service create web --network blue --port 80
   weft service ls
+  weft service inspect web
   weft service rm web --network blue")]
 pub struct ServiceArgs {
     /// The subcommand.
@@ -71,6 +72,25 @@ pub struct ServiceLsArgs {
     /// List only the services of this network
     #[arg(value_parser = name)]
     pub network: Option<String>,
+}
+
+/// Shows a service and its healthy backends.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  weft service inspect web
+  weft service inspect web --network blue --json")]
+pub(crate) struct ServiceInspectArgs {
+    #[command(flatten)]
+    pub(crate) connection: Connection,
+    #[command(flatten)]
+    pub(crate) output: Output,
+    /// Name of the service
+    #[arg(value_parser = name)]
+    pub(crate) name: String,
+    /// Network of the service; required if several networks have a service with this name
+    #[arg(long, value_parser = name)]
+    pub(crate) network: Option<String>,
 }
 
 /// Removes a service, but not its containers.

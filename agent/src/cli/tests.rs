@@ -64,7 +64,7 @@ fn every_reader_has_json_and_every_client_a_socket() {
     let writers = ["leave", "rm", "detach", "create", "update", "delete", "pod del", "weft ui"];
     let without_agent = ["weft lab", "weft pod"];
     walk(&command(), "weft", &mut |command, path| {
-        if local.contains(&path) || command.has_subcommands() {
+        if local.contains(&path) || path == "weft version" || command.has_subcommands() {
             return;
         }
         let has = |name: &str| command.get_arguments().any(|arg| arg.get_id() == name);
@@ -198,5 +198,38 @@ fn pasted_values_are_accepted() {
 fn empty_name_is_refused() {
     for line in [["weft", "detach", ""], ["weft", "join", ""]] {
         assert!(Cli::try_parse_from(line).is_err());
+    }
+}
+
+#[test]
+fn the_help_lists_every_command_once_under_a_heading() {
+    let mut grouped: Vec<&str> =
+        groups::GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
+    let mut command = command();
+    let mut defined: Vec<&str> = command.get_subcommands().map(clap::Command::get_name).collect();
+    grouped.sort_unstable();
+    defined.sort_unstable();
+    assert_eq!(grouped, defined);
+    for help in [command.render_help(), command.render_long_help()].map(|help| help.to_string()) {
+        assert!(help.contains("Common commands:\n  status       "), "{help}");
+        assert!(help.contains("--version") && help.contains("Examples:"), "{help}");
+        assert!(help.lines().all(|line| line.chars().count() <= 100), "{help}");
+    }
+}
+
+#[test]
+fn aliases_parse_like_the_short_or_released_spelling() {
+    let parse = |line: &str| {
+        let arguments: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+        format!("{:?}", Invocation::parse(&arguments).unwrap())
+    };
+    for (alias, original) in [
+        ("weft network list", "weft network ls"),
+        ("weft network remove blue", "weft network rm blue"),
+        ("weft key remove 0123abcd", "weft key rm 0123abcd"),
+        ("weft pod list", "weft pod ls"),
+        ("weft agent --fast-path false", "weft agent --shortcut false"),
+    ] {
+        assert_eq!(parse(alias), parse(original));
     }
 }

@@ -1,6 +1,7 @@
 //! `weft service`.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -8,7 +9,9 @@ use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_api::control::{ContainerQuery, ServiceCreate, ServiceQuery, ServiceResource};
 
-use crate::cli::{ServiceCommand, ServiceCreateArgs, ServiceLsArgs, ServiceRmArgs};
+use crate::cli::{
+    ServiceCommand, ServiceCreateArgs, ServiceInspectArgs, ServiceLsArgs, ServiceRmArgs,
+};
 use crate::commands::output::{self, or_dash};
 
 /// How long to wait for the hosts to report their backends.
@@ -72,17 +75,64 @@ async fn list(args: ServiceLsArgs) -> Result<(), Failure> {
 }
 
 fn row(service: &ServiceResource) -> Vec<String> {
-    let addresses: Vec<String> = service.addresses.iter().map(ToString::to_string).collect();
     let hosts: BTreeSet<&str> = service.containers.iter().map(|one| one.host.as_str()).collect();
     let hosts = hosts.into_iter().collect::<Vec<_>>().join(", ");
     vec![
         service.name.clone(),
         service.network.clone(),
-        addresses.join(", "),
+        joined(&service.addresses),
         or_dash(service.port.map(|port| port.to_string())),
         service.containers.len().to_string(),
         or_dash(Some(hosts).filter(|hosts| !hosts.is_empty())),
     ]
+}
+
+/// Shows one service and its healthy backends.
+pub(crate) async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
+    let client = Client::new(args.connection.socket);
+    let mut found = client.services(&ServiceQuery { network: args.network }).await?;
+    found.retain(|service| service.name.eq_ignore_ascii_case(&args.name));
+    let service = match &found[..] {
+        [service] => service,
+        [] => {
+            return Err(Failure::failed(format!("service `{}` does not exist", args.name))
+                .with_hint("list the services with `weft service ls`"));
+        }
+        several => {
+            let networks: Vec<&str> = several.iter().map(|one| one.network.as_str()).collect();
+            let error =
+                format!("service `{}` exists in networks `{}`", args.name, networks.join("`, `"));
+            return Err(Failure::failed(error).with_hint("select one with --network"));
+        }
+    };
+    if args.output.json {
+        return output::json(service);
+    }
+    let health_check = service.port.map(|port| format!("TCP port {port}"));
+    let is_known = !service.containers.is_empty() || knows_containers(&client, service).await;
+    let backends = if is_known {
+        service.containers.len().to_string()
+    } else {
+        "unknown, because this node has no container in the network".to_owned()
+    };
+    output::fields(&[
+        ("name", service.name.clone()),
+        ("network", service.network.clone()),
+        ("address", joined(&service.addresses)),
+        ("health check", or_dash(health_check)),
+        ("healthy backends", backends),
+    ])?;
+    if service.containers.is_empty() {
+        return Ok(());
+    }
+    output::line("")?;
+    let backends = service.containers.iter();
+    let rows = backends.map(|one| vec![one.name.clone(), one.host.clone(), joined(&one.addresses)]);
+    output::table(&["BACKEND", "HOST", "ADDRESS"], rows)
+}
+
+fn joined(addresses: &[IpAddr]) -> String {
+    addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 async fn remove(args: ServiceRmArgs) -> Result<(), Failure> {

@@ -34,6 +34,7 @@ mod pod;
 mod port_filter;
 mod restart;
 mod service_connections;
+mod service_inspect;
 mod strangers;
 mod trace;
 mod tunnels;

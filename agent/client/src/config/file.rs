@@ -5,6 +5,7 @@ use std::path::Path;
 
 use toml::de::{DeTable, DeValue};
 
+use super::layer;
 use super::raw_value::RawValue;
 use crate::config::{ConfigError, Layer};
 use crate::text::nearest;
@@ -40,14 +41,14 @@ pub(super) fn read(path: &Path, text: &str) -> Result<Layer, ConfigError> {
     for (key, value) in entries {
         let (at, written) = (key.span().start, key.get_ref().as_ref());
         let folded = written.to_lowercase().replace('-', "_");
-        let Some(known) = Layer::KEYS.iter().find(|known| **known == folded) else {
+        let Some((name, known)) = layer::names().find(|(name, _)| *name == folded) else {
             return Err(place.refused(at, unknown(written, value.get_ref())));
         };
-        if !seen.insert(*known) {
+        if !seen.insert(known) {
             return Err(place.refused(at, format!("`{known}` is given twice")));
         }
         layer.set(known, &given(value.get_ref())).map_err(|(value, expected)| {
-            place.refused(at, format!("`{known}` is `{value}`, and should be {expected}"))
+            place.refused(at, format!("`{name}` is `{value}`, and should be {expected}"))
         })?;
     }
     Ok(layer)
@@ -83,7 +84,7 @@ fn unknown(key: &str, value: &DeValue<'_>) -> String {
     if value.is_table() {
         return format!("sections are not supported: remove the line `[{key}]`");
     }
-    match nearest(key, Layer::KEYS.iter().copied()) {
+    match nearest(key, layer::names().map(|(name, _)| name)) {
         Some(meant) => format!("there is no key `{key}`; did you mean `{meant}`?"),
         None => format!("there is no key `{key}`"),
     }

@@ -132,6 +132,14 @@ layer! {
     rest_seconds: u64 = parse, "a number of seconds";
 }
 
+/// Other accepted names of keys, each with its key.
+const ALIASES: [(&str, &str); 1] = [("fast_path", "shortcut")];
+
+/// Lists each accepted name with the key that it sets.
+pub(super) fn names() -> impl Iterator<Item = (&'static str, &'static str)> + Clone {
+    Layer::KEYS.iter().map(|key| (*key, *key)).chain(ALIASES)
+}
+
 impl Layer {
     /// Reads the text of a configuration file.
     ///
@@ -148,8 +156,8 @@ impl Layer {
     /// [`ConfigError::Env`] for the first invalid variable.
     pub fn from_env(env: impl Fn(&str) -> Option<OsString>) -> Result<Self, ConfigError> {
         let mut layer = Self::default();
-        for key in Self::KEYS {
-            let variable = format!("WEFT_{}", key.to_uppercase());
+        for (name, key) in names() {
+            let variable = format!("WEFT_{}", name.to_uppercase());
             let Some(value) = env(&variable) else { continue };
             let Some(text) = value.to_str() else {
                 let value = value.to_string_lossy().into_owned();
@@ -157,6 +165,10 @@ impl Layer {
             };
             let text = bare(text);
             if !text.is_empty() {
+                if layer.has(key) {
+                    let expected = format!("unset, because WEFT_{} is set", key.to_uppercase());
+                    return Err(ConfigError::Env { variable, value: text.to_owned(), expected });
+                }
                 let set = layer.set(key, &RawValue::Text(text.to_owned()));
                 set.map_err(|(value, expected)| ConfigError::Env { variable, value, expected })?;
             }
@@ -170,8 +182,8 @@ impl Layer {
         let meant = |variable: &String| {
             let key = variable.strip_prefix("WEFT_")?.to_lowercase();
             let is_other =
-                Self::KEYS.contains(&&*key) || key == "config" || key.starts_with("port_");
-            let meant = nearest(&key, Self::KEYS.iter().copied()).filter(|_| !is_other)?;
+                names().any(|(name, _)| name == key) || key == "config" || key.starts_with("port_");
+            let meant = nearest(&key, names().map(|(name, _)| name)).filter(|_| !is_other)?;
             Some(format!("WEFT_{}", meant.to_uppercase()))
         };
         variables

@@ -185,6 +185,16 @@ fn every_key_can_be_given_by_the_environment() {
 }
 
 #[test]
+fn fast_path_is_another_name_for_shortcut() {
+    let off = parse("shortcut = false").unwrap();
+    assert_eq!(parse("fast_path = false").unwrap(), off);
+    assert_eq!(env(&[("WEFT_FAST_PATH", "off"), ("WEFT_SHORTCUT", "")]).unwrap(), off);
+    assert!(parse("fast_path = false\nshortcut = true").is_err());
+    assert!(env(&[("WEFT_FAST_PATH", "off"), ("WEFT_SHORTCUT", "on")]).is_err());
+    assert_eq!(Layer::mistyped(["WEFT_FAST_PATH".to_owned()].into_iter()), []);
+}
+
+#[test]
 fn relative_paths_use_the_working_directory() {
     let config = resolve("run_dir = \"r\"\ndata_dir = \"d\"").unwrap();
     assert_eq!(config.socket, Path::new("/srv/r/weft.sock"));

@@ -1,0 +1,30 @@
+//! Groups the commands in `weft --help`. clap itself can only print one list.
+
+use std::fmt::Write;
+
+use clap::Command;
+
+/// The headings in order, with the most common commands first.
+pub(super) const GROUPS: [(&str, &[&str]); 6] = [
+    ("Common commands", &["status", "ps", "network", "service", "doctor", "trace"]),
+    ("Cluster", &["init", "token", "join", "members", "leave", "forget", "evict", "key"]),
+    ("Diagnostics", &["events", "ping", "resolve", "traffic", "ui"]),
+    ("Containers outside Docker", &["attach", "detach", "endpoint", "cni", "pod"]),
+    ("Advanced", &["agent", "ipam", "table", "lab"]),
+    ("Other", &["version", "completions", "man"]),
+];
+
+pub(super) fn with_grouped_help(command: Command) -> Command {
+    let (header, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for (heading, names) in GROUPS {
+        let _ = write!(template, "\n{header}{heading}:{header:#}\n");
+        for name in names {
+            let about = command.find_subcommand(name).and_then(Command::get_about);
+            let about = about.map(ToString::to_string).unwrap_or_default();
+            let _ = writeln!(template, "  {literal}{name:11}{literal:#}  {about}");
+        }
+    }
+    let _ = write!(template, "\n{header}Options:{header:#}\n{{options}}{{after-help}}");
+    command.help_template(template)
+}

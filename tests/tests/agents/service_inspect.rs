@@ -1,0 +1,33 @@
+//! `weft service inspect`.
+
+use serde_json::Value;
+use weft_api::control::NetworkCreate;
+use weft_tests::testbed::{Testbed, eventually};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn inspect_shows_the_backends_and_never_reports_missing_data_as_zero() {
+    let testbed = Testbed::cluster(2).await;
+    let (host, outsider) = (&testbed.hosts[0], &testbed.hosts[1]);
+    let inspect = ["service", "inspect", "web"];
+    host.weft(&inspect).fails(1, "service `web` does not exist");
+    for network in ["blue", "green"] {
+        host.client.create_network(&NetworkCreate::named(network)).await.unwrap();
+    }
+    let _backend = testbed.attach(0, "blue", "web").await;
+    let address = host.weft(&["service", "create", "web", "--network", "blue"]).line();
+    let shown = eventually("the backend is listed", async || {
+        Some(host.weft(&inspect).stdout).filter(|shown| shown.contains("healthy backends  1"))
+    })
+    .await;
+    let backend = shown.lines().last().unwrap().split_whitespace().take(2).collect::<Vec<_>>();
+    assert!(shown.contains(&address) && backend == ["web", "h1"], "{shown}");
+    eventually("a node outside the network knows no backends", async || {
+        outsider.weft(&inspect).stdout.contains("healthy backends  unknown").then_some(())
+    })
+    .await;
+
+    let other = host.weft(&["service", "create", "web", "--network", "green"]).line();
+    host.weft(&inspect).fails(1, "exists in networks");
+    let json = host.weft(&[&inspect[..], &["--network", "green", "--json"]].concat()).stdout;
+    assert_eq!(serde_json::from_str::<Value>(&json).unwrap()["addresses"][0], other);
+}
