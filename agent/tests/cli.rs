@@ -159,7 +159,7 @@ fn check_explains_the_configuration_and_starts_nothing() {
     // The token is invalid, but is still not printed.
     assert!(stderr(&table).contains("no valid token in"), "{table:?}");
     assert_eq!(answer["warnings"].as_array().map(Vec::len), Some(2));
-    assert!(stderr(&table).contains("`192.0.2.1` is on no interface"), "{table:?}");
+    assert!(stderr(&table).contains("`192.0.2.1` is not assigned to any interface"), "{table:?}");
     assert!(!format!("{table:?}{json:?}").contains("swordfish"));
     assert!(!run.exists());
     let alone = weft(&["agent", "--json"], "");

@@ -217,7 +217,7 @@ fn uncached_attachment_is_deleted_with_the_current_configuration() {
     fixture.configure("blue", "1.1.0", &json!({}));
     let output = fixture.pod("del blue --netns web --container-id web-1");
     assert_eq!(output.status.code(), Some(0), "{output:?}");
-    assert!(text(&output.stderr).contains("was not known to be on `blue`"), "{output:?}");
+    assert!(text(&output.stderr).contains("had no cached attachment to `blue`"), "{output:?}");
     assert_eq!(fixture.asked()[0][..3], ["DEL", "web-1", ""]);
 }
 
@@ -273,7 +273,7 @@ fn check_reports_the_plugins_result() {
     let output = fixture.pod(&format!("check --conf {conf} --container-id web"));
     assert!(text(&output.stderr).contains("no plugin was called"), "{output:?}");
     assert!(fixture.asked().is_empty());
-    fixture.fails("check blue --container-id db", 1, "`eth0` of `db` is not known");
+    fixture.fails("check blue --container-id db", 1, "`eth0` of `db` has no cached attachment");
 }
 
 #[test]
@@ -415,8 +415,8 @@ fn invalid_add_is_refused_before_any_plugin_runs() {
         1,
         "`/proc/version` is not a network namespace",
     );
-    fixture.fails(&format!("add green --netns {EXISTING}"), 1, "is the host's own network");
-    fixture.fails("add green --container-id web", 2, "no namespace is given");
+    fixture.fails(&format!("add green --netns {EXISTING}"), 1, "is the host's network namespace");
+    fixture.fails("add green --container-id web", 2, "no namespace was specified");
     fixture.fails("add --conf /nonexistent --netns web", 2, "`/nonexistent` cannot be used");
     let bad = fixture.path("net.d/bad.conflist").display().to_string();
     fixture.fails(&format!("add --conf {bad} --netns web"), 2, "bad.conflist` cannot be used");
@@ -424,7 +424,7 @@ fn invalid_add_is_refused_before_any_plugin_runs() {
     fixture.fails(
         &format!("add green --netns {EXISTING}"),
         1,
-        "has `eth0` of `web` attached already",
+        "is already attached as `eth0` to container `web`",
     );
     assert!(fixture.asked().is_empty());
 }

@@ -87,7 +87,7 @@ pub enum Error {
     #[error("the owner of {0} is not known yet")]
     OwnerUnknown(String),
     /// Invalid parameter: the name of an auxiliary address is longer than 128 bytes.
-    #[error("the name of an auxiliary address has {0} bytes; 128 are allowed")]
+    #[error("the name of an auxiliary address has {0} bytes; the limit is 128")]
     LongName(usize),
     /// Unavailable: this node has not synced facts with every live member since it started.
     #[error("not ready: the cluster's facts are not yet synced with every live member")]
@@ -137,14 +137,14 @@ impl Error {
 /// The reason that durable state could not be restored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
-    /// A record cannot be decoded: the store is damaged or newer than this program.
-    #[error("ipam record {key} is damaged or newer than this program")]
+    /// A record cannot be decoded: the store is damaged or from a newer version.
+    #[error("ipam record {key} is damaged or from a newer version")]
     Record {
         /// The record's key, in hexadecimal.
         key: String,
     },
     /// A fact cannot be decoded.
-    #[error("ipam fact {subject} is damaged or newer than this program")]
+    #[error("ipam fact {subject} is damaged or from a newer version")]
     Fact {
         /// The fact's subject, in hexadecimal.
         subject: String,

@@ -98,7 +98,7 @@ pub enum PlanError {
     #[error("address {0} has the wrong address family")]
     WrongFamily(IpNetwork),
     /// The address is the network's gateway.
-    #[error("address {0} is the gateway's")]
+    #[error("address {0} is the gateway address")]
     AddressIsGateway(IpAddr),
     /// Another endpoint of this node has the address.
     #[error("address {address} belongs to endpoint {by}")]
@@ -132,7 +132,7 @@ pub enum PlanError {
         address: IpAddr,
     },
     /// More than [`crate::publish::PUBLISHED_MAX`].
-    #[error("endpoint {0} would publish {1} ports, which are too many")]
+    #[error("endpoint {0} would publish too many ports ({1})")]
     TooManyPorts(EndpointId, usize),
     /// The name is not a valid Linux interface name.
     #[error("invalid interface name `{0}`: use 1 to 15 bytes without slash, colon or space")]
@@ -154,7 +154,7 @@ pub enum Refusal {
     #[error("network {0} does not exist")]
     NoNetwork(NetworkId),
     /// The event belongs to another table.
-    #[error("table {0} is not the overlay's")]
+    #[error("table {0} does not belong to the overlay driver")]
     OtherTable(String),
     /// The key is not an endpoint id.
     #[error("key {0:?} is not an endpoint id")]

@@ -36,16 +36,16 @@ pub struct PeerRecord {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// Longer than [`RECORD_BYTES_MAX`].
-    #[error("{0} bytes are too long")]
+    #[error("the record is too long ({0} bytes)")]
     TooLong(usize),
     /// The version is unknown.
     #[error("version {0} is unknown")]
     Version(u8),
     /// The record is truncated or malformed.
-    #[error("the bytes are damaged")]
+    #[error("the record is malformed")]
     Damaged,
     /// Extra bytes follow the record.
-    #[error("bytes follow the record")]
+    #[error("the record has trailing bytes")]
     Trailing,
     /// The prefix length is invalid for the address family.
     #[error("prefix length {0} is too long")]

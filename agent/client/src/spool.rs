@@ -71,7 +71,7 @@ impl Spool {
         let files = fs::read_dir(&self.directory)?.take(FILES_MAX).count();
         if files == FILES_MAX && !self.has(detached) {
             return Err(io::Error::other(format!(
-                "{FILES_MAX} deletions already wait for the agent"
+                "{FILES_MAX} deletions are already queued for the agent"
             )));
         }
         let bytes = serde_json::to_vec(detached)?;

@@ -133,8 +133,7 @@ fn add_subnet(network: &mut NetworkCreate, ip: &v100::IpConfig) -> Result<(), Pl
         return Ok(());
     }
     if network.subnets.iter().any(|s| s.pool.is_ipv4() == ip.address.is_ipv4()) {
-        let reason =
-            format!("the IPAM plugin's address `{}` is in none of the subnets", ip.address);
+        let reason = format!("the IPAM plugin's address `{}` is not in any subnet", ip.address);
         return Err(invalid("subnet", reason));
     }
     let pool = IpNetwork::new(ip.address.network(), ip.address.prefix())

@@ -28,7 +28,7 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
             Code::PLUGIN_NOT_AVAILABLE
         };
         return Err(
-            PluginError::new(code, "no container can be attached now").with_details(status.reason)
+            PluginError::new(code, "not ready to attach containers").with_details(status.reason)
         );
     }
     let Some(plugin) = configuration.ipam() else { return Ok(()) };

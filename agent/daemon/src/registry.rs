@@ -98,10 +98,12 @@ impl Registry {
         endpoint_type: &str,
     ) -> Result<Arc<dyn Plugin>, Error> {
         let absent = |error: &Error| {
-            Error::not_found(format!("{what} driver `{name}` is not on this node: {error}"))
+            Error::not_found(format!(
+                "{what} driver `{name}` is not available on this node: {error}"
+            ))
         };
         match &self.plugins {
-            None => Err(absent(&Error::not_found("it has no plugins"))),
+            None => Err(absent(&Error::not_found("plugins are not enabled"))),
             Some(plugins) => plugins
                 .get(name, endpoint_type)
                 .await

@@ -64,7 +64,7 @@ impl StoreError {
         match self {
             Self::InUse(_) => "stop the other agent, or give this agent its own --data-dir",
             Self::Damaged { .. } => {
-                "move the data directory away and join again as a new node; do not restore an \
+                "move the data directory aside and join again as a new node; do not restore an \
                  older copy, which would roll back the node's state"
             }
             Self::Newer { .. } => "run the version that wrote it, or a later one",

@@ -61,7 +61,7 @@ impl Lab {
 
     async fn make_cluster(&self) -> Result<(), Failure> {
         let Some((first, others)) = self.hosts.split_first() else { return Ok(()) };
-        let step = self.progress.step("Join them to a cluster").of(self.hosts.len());
+        let step = self.progress.step("Form the cluster").of(self.hosts.len());
         first.client.init(&InitRequest::default()).await?;
         step.tick();
         let token = first.client.token().await?.token;

@@ -165,7 +165,7 @@ impl TestRun {
     /// endpoint on that host replies.
     async fn kill_one(&mut self) -> Result<(), Failure> {
         let victim = self.lab.hosts.len() - 1;
-        let step = self.lab.progress.step("Kill one agent, start it again");
+        let step = self.lab.progress.step("Kill and restart one agent");
         let (stream, to) = self.open_stream(victim)?;
         let (stop, stopped) = oneshot::channel::<()>();
         let stopped = async {

@@ -106,7 +106,7 @@ impl fmt::Display for Report {
         for failure in &self.failures {
             writeln!(f, "  - {failure}")?;
         }
-        let verdict = if self.ok { "All held" } else { "Not all held" };
+        let verdict = if self.ok { "All checks passed" } else { "Some checks failed" };
         write!(f, "{verdict}. {:.1} s", self.seconds)
     }
 }
@@ -181,11 +181,11 @@ mod tests {
     #[test]
     fn text_report_shows_failures() {
         let text = report().to_string();
-        assert!(!text.contains("FAIL") && text.contains("All held"), "{text}");
+        assert!(!text.contains("FAIL") && text.contains("All checks passed"), "{text}");
         let failures = vec!["blue-h1-1 does not reach blue-h2-1".to_owned()];
         let failed = Report { ok: false, leaked_pairs: 1, recovery_ms: None, failures, ..report() };
         let text = failed.to_string();
         assert_eq!(text.matches("FAIL").count(), 2, "{text}");
-        assert!(text.contains("Not all held") && text.contains("blue-h1-1"), "{text}");
+        assert!(text.contains("Some checks failed") && text.contains("blue-h1-1"), "{text}");
     }
 }

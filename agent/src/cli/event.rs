@@ -5,7 +5,7 @@ use clap::Args;
 use crate::cli::value::{moment, name};
 use crate::cli::{Connection, Output};
 
-/// Shows past or live events: changes to nodes, networks and endpoints, repairs and conflicts.
+/// Shows past or live events: changes to nodes, networks and endpoints, and repairs.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

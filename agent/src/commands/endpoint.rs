@@ -80,7 +80,7 @@ async fn remove(args: EndpointRmArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let (network, endpoint) = locate(&client, &args.endpoint).await?;
     with_progress("releasing", client.delete_endpoint(&network, &endpoint)).await?;
-    output::say(&format!("`{}` is removed", args.endpoint));
+    output::say(&format!("removed `{}`", args.endpoint));
     Ok(())
 }
 
@@ -96,7 +96,7 @@ const NETNS_DIR: &str = "/run/netns";
 /// Returns the path of the namespace that the arguments select.
 pub(crate) fn namespace(args: &SandboxArgs) -> Result<String, Failure> {
     path_of(args.netns.as_deref(), args.pid)?
-        .ok_or_else(|| Failure::usage("no namespace is given: use --netns or --pid"))
+        .ok_or_else(|| Failure::usage("no namespace was specified: use --netns or --pid"))
 }
 
 /// Returns the absolute path of the given namespace, if any. A relative path starts at the working

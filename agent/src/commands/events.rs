@@ -26,7 +26,7 @@ pub(crate) async fn exec(args: EventsArgs) -> Result<(), Failure> {
         && all.iter().all(|network| network.name != *name)
     {
         let name = printable(name);
-        output::say(&format!("no network is called `{name}` now: `weft network ls` lists them"));
+        output::say(&format!("no network is named `{name}`; `weft network ls` lists the networks"));
     }
     if !args.follow {
         let events = with_progress("querying all hosts", client.events(&query)).await?;

@@ -25,7 +25,7 @@ pub(crate) async fn exec(args: ForgetArgs) -> Result<(), Failure> {
 
 fn describe(member: &MemberResource) -> String {
     format!(
-        "{} ({}) is forgotten; its addresses become available after the reuse delay",
+        "forgot {} ({}); its addresses become available after the reuse delay",
         output::printable(&member.name),
         member.id.short()
     )

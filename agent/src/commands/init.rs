@@ -25,9 +25,9 @@ pub(crate) async fn exec(args: InitArgs) -> Result<(), Failure> {
     }
     output::line(&cluster.id.to_string())?;
     output::say(&format!(
-        "`{}` is the first member of a new cluster. To let another node join:\n  \
-         weft token -o token          # here; a secret, copy it over safely\n  \
-         weft join --token-file token {}          # there",
+        "`{}` is the first member of a new cluster. To add a node:\n  \
+         weft token -o token  # on this node; copy the secret file to the new node\n  \
+         weft join --token-file token {}  # on the new node",
         cluster.name, cluster.advertise
     ));
     Ok(())

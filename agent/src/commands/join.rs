@@ -23,16 +23,16 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
     }
     let mut seeds = Vec::new();
     for seed in &args.seeds {
-        seeds.extend(with_progress(&format!("looking up {seed}"), seed.resolve()).await?);
+        seeds.extend(with_progress(&format!("resolving {seed}"), seed.resolve()).await?);
     }
     let request = JoinRequest { token: Secret::new(token.to_text()), seeds };
     let client = Client::new(args.connection.socket);
-    let cluster = with_progress("joining", client.join(&request)).await?;
+    let cluster = with_progress("joining the cluster", client.join(&request)).await?;
     if args.output.json {
         return output::json(&cluster);
     }
     output::line(&cluster.id.to_string())?;
-    output::say(&format!("`{}` is a member now; `weft members` lists all", cluster.name));
+    output::say(&format!("`{}` joined the cluster; `weft members` lists its nodes", cluster.name));
     // The join has succeeded even if the list cannot be read.
     let members = client.members().await.unwrap_or_default();
     for warning in members.iter().filter_map(|peer| name_warning(&cluster, peer)) {

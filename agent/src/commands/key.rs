@@ -45,7 +45,7 @@ async fn rotate(args: KeyRotateArgs) -> Result<(), Failure> {
 async fn remove(args: KeyRmArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     client.retire_key(&args.key, &KeyQuery { force: args.force }).await?;
-    output::say("the key is removed; nodes no longer accept it or tokens that contain it");
+    output::say("removed the key; nodes no longer accept it or tokens that contain it");
     Ok(())
 }
 

@@ -19,7 +19,7 @@ pub(crate) async fn exec(command: LabCommand) -> Result<(), Failure> {
 
 async fn down(name: &str) -> Result<(), Failure> {
     weft_agent_lab::down(&Name::new(name)?).await?;
-    output::say(&format!("lab `{name}` is removed"));
+    output::say(&format!("removed lab `{name}`"));
     Ok(())
 }
 

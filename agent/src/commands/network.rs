@@ -144,7 +144,7 @@ async fn remove(args: NetworkRmArgs) -> Result<(), Failure> {
     for network in &args.networks {
         let waiting = "waiting for the other members to accept";
         with_progress(waiting, client.delete_network(network, held)).await?;
-        output::say(&format!("`{network}` is removed"));
+        output::say(&format!("removed `{network}`"));
     }
     Ok(())
 }
@@ -190,7 +190,7 @@ fn subnet_of<'a>(
 }
 
 fn twice(what: &str, pool: &IpNetwork) -> Failure {
-    Failure::usage(format!("the subnet `{pool}` is given more than one {what}"))
+    Failure::usage(format!("the subnet `{pool}` has more than one {what}"))
 }
 
 /// Collects options into a map, and refuses duplicate keys.
@@ -198,7 +198,7 @@ pub(crate) fn options(given: Vec<KeyValue>) -> Result<BTreeMap<String, String>, 
     let mut options = BTreeMap::new();
     for option in given {
         if options.contains_key(&option.key) {
-            return Err(Failure::usage(format!("the option `{}` is given twice", option.key)));
+            return Err(Failure::usage(format!("the option `{}` is set twice", option.key)));
         }
         options.insert(option.key, option.value);
     }
@@ -248,7 +248,10 @@ fn summary(network: &NetworkResource) -> Vec<(&'static str, String)> {
         ("driver", network.driver.clone()),
         ("ipam", network.ipam.clone()),
         ("made by", network.creator.to_string()),
-        ("mtu", network.mtu.map_or_else(|| "as the uplink".to_owned(), |mtu| mtu.to_string())),
+        (
+            "mtu",
+            network.mtu.map_or_else(|| "derived from the uplink".to_owned(), |mtu| mtu.to_string()),
+        ),
         (
             "encrypted",
             if network.driver == Definition::ENCRYPTED_OVERLAY { "yes" } else { "no" }.to_owned(),

@@ -44,7 +44,7 @@ impl Summary {
         let (Some(min), Some(avg), Some(max)) = (self.min_us, self.avg_us, self.max_us) else {
             return counts;
         };
-        format!("{counts}; {} at least, {} on average, {} at most", ms(min), ms(avg), ms(max))
+        format!("{counts}; min {}, avg {}, max {}", ms(min), ms(avg), ms(max))
     }
 }
 
@@ -127,7 +127,7 @@ mod tests {
         assert_eq!(render(&ping(Some(1234))), format!("{line} and back: 1.23 ms"));
         assert_eq!(render(&ping(None)), format!("{line}: no answer"));
         let summary = Summary::of(ping(None), 3, &[300, 500]);
-        let text = "3 sent, 2 answered; 0.30 ms at least, 0.40 ms on average, 0.50 ms at most";
+        let text = "3 sent, 2 answered; min 0.30 ms, avg 0.40 ms, max 0.50 ms";
         assert_eq!(summary.render(), text);
         assert_eq!(Summary::of(ping(None), 3, &[]).render(), "3 sent, 0 answered");
     }

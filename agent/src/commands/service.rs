@@ -35,7 +35,7 @@ async fn create(args: ServiceCreateArgs) -> Result<(), Failure> {
     if service.containers.is_empty() && knows_containers(&client, &service).await {
         let at = service.port.map(|port| format!(" and accepts connections on port {port}"));
         let at = at.unwrap_or_default();
-        output::say(&format!("no container is called `{}`{at} yet", service.name));
+        output::say(&format!("no container is named `{}`{at} yet", service.name));
     }
     if args.output.json {
         return output::json(&service);
@@ -139,7 +139,7 @@ async fn remove(args: ServiceRmArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     for name in &args.names {
         client.delete_service(&args.network, name).await?;
-        output::say(&format!("`{name}` is removed"));
+        output::say(&format!("removed `{name}`"));
     }
     Ok(())
 }

@@ -48,7 +48,7 @@ fn summary(status: &StatusResource) -> Vec<(&'static str, String)> {
 
 const fn state(state: ClusterState) -> &'static str {
     match state {
-        ClusterState::None => "in no cluster (next: weft init, or weft join)",
+        ClusterState::None => "not in a cluster (run `weft init` or `weft join`)",
         ClusterState::Joining => "joining",
         ClusterState::Syncing => "syncing with the other members",
         ClusterState::Ready => "ready",

@@ -27,7 +27,7 @@ pub(crate) async fn exec(args: TokenArgs) -> Result<(), Failure> {
         None => {
             output::line(answer.token.reveal())?;
             if io::stdout().is_terminal() {
-                output::say(&format!("on the other node: weft join {seed} (and paste it there)"));
+                output::say(&format!("on the other node: weft join {seed} (then paste the token)"));
             }
         }
     }

@@ -29,7 +29,7 @@ pub(crate) async fn exec(args: TrafficArgs) -> Result<(), Failure> {
             0 => String::new(),
             more => format!(" and {more} more"),
         };
-        output::say(&format!("not counted at: {}{rest}", output::printable(&names)));
+        output::say(&format!("no traffic counters from: {}{rest}", output::printable(&names)));
     }
     Ok(())
 }

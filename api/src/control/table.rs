@@ -20,7 +20,7 @@ pub enum TableValue {
 
 /// The error for an invalid hexadecimal value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a value of hexadecimal digits, two for each byte")]
+#[error("`{0}` is not valid hexadecimal: expected two digits per byte")]
 pub struct ParseValueError(pub String);
 
 impl TableValue {

@@ -38,7 +38,7 @@ impl fmt::Display for Scope {
 
 /// The error for an invalid scope name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a scope: local or global")]
+#[error("`{0}` is not a valid scope: use local or global")]
 pub struct ParseScopeError(String);
 
 impl FromStr for Scope {
@@ -139,6 +139,6 @@ mod tests {
             assert_eq!(serde_json::to_value(scope).unwrap(), scope.to_string());
         }
         let error = "Local".parse::<Scope>().unwrap_err();
-        assert_eq!(error.to_string(), "`Local` is not a scope: local or global");
+        assert_eq!(error.to_string(), "`Local` is not a valid scope: use local or global");
     }
 }

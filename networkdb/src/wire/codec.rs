@@ -29,7 +29,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError>
     if used == bytes.len() {
         Ok(value)
     } else {
-        Err(CodecError(format!("{} bytes too many", bytes.len() - used)))
+        Err(CodecError(format!("{} trailing bytes", bytes.len() - used)))
     }
 }
 

@@ -86,7 +86,7 @@ impl AddressPlan {
             .with_hint("let that driver choose the addresses and ranges"));
         }
         if addresses.is_empty() && unasked == FamilyPolicy::LeftOut {
-            return Err(ControlError::invalid("no address is given"));
+            return Err(ControlError::invalid("no address was specified"));
         }
         for range in ranges {
             if wanted.ranges.iter().any(|other| other.is_ipv4() == range.is_ipv4()) {
@@ -116,7 +116,7 @@ impl AddressPlan {
         }
         let pools: Vec<_> = definition.subnets.iter().map(|s| s.pool.to_string()).collect();
         Err(ControlError::invalid(format!(
-            "{what} is in no subnet of network `{}` that the endpoint can use",
+            "{what} is not in any subnet of network `{}` that the endpoint can use",
             definition.name
         ))
         .with_hint(format!("its subnets are {}", pools.join(", "))))

@@ -350,7 +350,7 @@ impl Executor {
     /// Builds the error that names the VNI's user: a leftover on the host or in a pinned namespace.
     async fn name_holder(&mut self, wanted: &Vxlan) -> NetlinkError {
         let holder = self.find_holder(wanted).await.ok().flatten();
-        let unknown = || "a device in a namespace that is not pinned here".to_owned();
+        let unknown = || "a device in an unknown namespace".to_owned();
         NetlinkError::VniInUse {
             vni: wanted.vni.into(),
             port: wanted.port,

@@ -82,7 +82,7 @@ async fn endpoint_options_are_honoured_or_refused() {
     attach(host, &["--ip", "10.63.0.1"]).fails(1, "10.63.0.1");
     attach(host, &["--ip", "10.63.0.0"]).fails(1, "10.63.0.0");
     attach(host, &["--ip", "10.63.0.255"]).fails(1, "10.63.0.255");
-    attach(host, &["--ip", "10.64.0.7"]).fails(1, "is in no subnet");
+    attach(host, &["--ip", "10.64.0.7"]).fails(1, "is not in any subnet");
     attach(host, &["--mac", "03:00:00:00:00:01"]).fails(1, "03:00:00:00:00:01");
     attach(host, &["--ifname", "lo"]).fails(1, "interface `lo` already exists");
     let same = ["attach", "blue", "--netns", sandbox.text(), "--ifname", "net7"];

@@ -41,7 +41,7 @@ async fn events_record_detaches_and_failures_and_survive_a_restart() {
     assert!(output.contains("db joined at 10.") && output.contains("db left"), "{output}");
     assert!(!output.contains("the agent"), "{output}");
     let mistyped = testbed.hosts[1].weft(&["events", "--network", "bleu"]);
-    assert!(mistyped.stderr.contains("no network is called `bleu`"), "{mistyped:?}");
+    assert!(mistyped.stderr.contains("no network is named `bleu`"), "{mistyped:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

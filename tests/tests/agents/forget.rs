@@ -127,7 +127,7 @@ async fn an_unreachable_member_blocks_forget_unless_forced() {
     assert_eq!(state_of(&testbed.hosts[0], "h5"), [MemberState::Failed]);
     let ran = testbed.hosts[0].weft(&["forget", "--force", "h5"]);
     assert_eq!((ran.code, ran.stdout.as_str()), (0, ""), "{ran:?}");
-    assert!(ran.stderr.contains("h5 (") && ran.stderr.contains("is forgotten"), "{ran:?}");
+    assert!(ran.stderr.contains("forgot h5 ("), "{ran:?}");
     assert_eq!(state_of(&testbed.hosts[0], "h5"), [MemberState::Forgotten]);
     assert_eq!(testbed.hosts[0].weft(&["forget", "h5"]).code, 0, "forget is idempotent");
 }

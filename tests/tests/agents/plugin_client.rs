@@ -116,7 +116,7 @@ async fn the_registry_finds_a_plugin_that_appears_later() {
     let registry = Registry::with_plugins(fixture.plugins());
     let error = registry.network("third").await.unwrap_err();
     assert_eq!(error.kind, Kind::NotFound);
-    assert!(error.text.contains("`third` is not on this node"), "{error}");
+    assert!(error.text.contains("`third` is not available on this node"), "{error}");
     assert_eq!(registry.ipam("third").await.err().unwrap().kind, Kind::NotFound);
     fixture.plugin.revive();
     let found = registry.network("third").await.unwrap();

@@ -229,7 +229,7 @@ async fn a_misbehaving_plugin_gives_a_clear_error_and_affects_no_other_network()
     let testbed = cluster(1).await;
     let host = &testbed.hosts[0];
     let unknown = host.weft(&["network", "create", "blue", "--ipam-driver", "nobody"]);
-    unknown.fails(1, "IPAM driver `nobody` is not on this node");
+    unknown.fails(1, "IPAM driver `nobody` is not available on this node");
     let escaping = host.weft(&["network", "create", "blue", "--driver", "../etc/x"]);
     assert_eq!(escaping.code, 1, "{escaping:?}");
     let own = host.weft(&["network", "create", "blue", "--driver", "weft"]);

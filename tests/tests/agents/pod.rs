@@ -133,7 +133,7 @@ async fn pods_reach_each_other_and_are_listed_checked_and_deleted() {
     db.reaches(&addresses[..1]).await;
 
     // A second ADD would fail, and its rollback would delete the first attachment.
-    fixture.pod(&format!("add pods --netns {}", web.text())).fails(1, "attached already");
+    fixture.pod(&format!("add pods --netns {}", web.text())).fails(1, "is already attached");
     fixture.configure("other", "10.97.0.0/24", &[]);
     fixture.pod(&format!("add other --netns {}", web.text())).fails(1, "`eth0` already exists in");
     web.reaches(&addresses[1..]).await;

@@ -56,10 +56,10 @@ pub enum ConfigError {
         reason: String,
     },
     /// Both `init` and `join` are set.
-    #[error("`init` and `join` are both set, and a node can do only one of them")]
+    #[error("`init` and `join` are both set, but they are mutually exclusive")]
     InitAndJoin,
     /// `join` is set without a token file.
-    #[error("`join` is set, and `token_file` is not")]
+    #[error("`join` is set, but `token_file` is not")]
     JoinWithoutToken,
     /// An address in `join` is invalid.
     #[error("in `join`: {0}")]
@@ -76,10 +76,10 @@ pub enum ConfigError {
     #[error("`{0}` is 0, which is not a port that peers can reach")]
     ZeroPort(&'static str),
     /// Two protocols use the same port.
-    #[error("`{0}` and `{1}` are both {2}, and both are UDP")]
+    #[error("`{0}` and `{1}` cannot both use UDP port {2}")]
     SamePorts(&'static str, &'static str, u16),
     /// A socket path is too long for the kernel.
-    #[error("the socket's path `{}` is longer than {max} bytes", .path.display())]
+    #[error("the socket path `{}` is longer than {max} bytes", .path.display())]
     SocketPath {
         /// The path.
         path: PathBuf,

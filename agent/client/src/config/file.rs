@@ -45,7 +45,7 @@ pub(super) fn read(path: &Path, text: &str) -> Result<Layer, ConfigError> {
             return Err(place.refused(at, unknown(written, value.get_ref())));
         };
         if !seen.insert(known) {
-            return Err(place.refused(at, format!("`{known}` is given twice")));
+            return Err(place.refused(at, format!("`{known}` is set twice")));
         }
         layer.set(known, &given(value.get_ref())).map_err(|(value, expected)| {
             place.refused(at, format!("`{name}` is `{value}`, and should be {expected}"))

@@ -21,12 +21,14 @@ pub fn validate_subnet(subnet: &SubnetRequest) -> Answer<()> {
     let longest = if pool.is_ipv4() { 30 } else { 126 };
     let shortest = if pool.is_ipv4() { 8 } else { 48 };
     if pool.prefix() > longest || pool.prefix() < shortest {
-        return Err(ControlError::invalid(format!("subnet `{pool}` has no usable size"))
+        return Err(ControlError::invalid(format!("subnet `{pool}` is too small or too large"))
             .with_hint(format!("use a prefix length from {shortest} to {longest}")));
     }
     let first = pool.network();
     if first.is_multicast() || first.is_loopback() || first.is_unspecified() {
-        return Err(ControlError::invalid(format!("subnet `{pool}` is not for hosts")));
+        return Err(ControlError::invalid(format!(
+            "subnet `{pool}` is in a multicast, loopback or reserved range"
+        )));
     }
     let host = |what: &str, address: IpAddr| {
         let broadcast = pool.is_ipv4() && address == pool.broadcast();

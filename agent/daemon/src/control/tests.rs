@@ -320,5 +320,5 @@ async fn stale_socket_reports_that_no_agent_runs() {
     let path = directory.path().join("weft.sock");
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     let error = Client::new(path).status().await.unwrap_err();
-    assert!(error.to_string().contains("nobody answers"), "{error}");
+    assert!(error.to_string().contains("no process listens"), "{error}");
 }

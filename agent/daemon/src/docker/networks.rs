@@ -361,8 +361,8 @@ fn pools_from(spec: &NetworkSpec, plugin: &str) -> Answer<PoolsFrom> {
 fn builtin_ipam_error(spec: &NetworkSpec, data: &IpamData, plugin: &str) -> ControlError {
     let name = spec.settings.network.as_deref();
     ControlError::invalid(format!(
-        "the network's addresses come from the engine's own IPAM driver (`{}`), which does not \
-         know of other hosts",
+        "the network's addresses come from the engine's own IPAM driver (`{}`), which is \
+         unaware of other hosts",
         if data.address_space.is_empty() { "null" } else { &data.address_space }
     ))
     .with_hint(create_hint(plugin, name))
@@ -376,7 +376,7 @@ pub(super) fn create_hint(plugin: &str, network: Option<&str>) -> String {
 
 fn conflicting_names(reserved: &str, asked: Option<&str>) -> ControlError {
     ControlError::invalid(format!(
-        "--ipam-opt {NETWORK}={reserved} and -o {NETWORK}={} name two networks",
+        "--ipam-opt {NETWORK}={reserved} and -o {NETWORK}={} name different networks",
         asked.unwrap_or_default()
     ))
     .with_hint("omit the -o option")

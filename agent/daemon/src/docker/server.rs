@@ -97,7 +97,7 @@ async fn respond(plugin: Arc<Plugin>, request: Request<Incoming>) -> Response<Fu
     let (parts, body) = request.into_parts();
     let path = parts.uri.path().to_owned();
     if parts.method != Method::POST {
-        let text = format!("`{} {path}`: calls of the plugin protocol are POST", parts.method);
+        let text = format!("`{} {path}`: the plugin protocol requires POST", parts.method);
         return refuse(StatusCode::METHOD_NOT_ALLOWED, &text);
     }
     if let Some(kind) = parts.headers.get(CONTENT_TYPE)
@@ -167,9 +167,10 @@ impl Outcome {
         match self {
             Self::Done(json) => json_response(StatusCode::OK, json),
             Self::Malformed(error) => refuse(StatusCode::BAD_REQUEST, &in_one_line(&error)),
-            Self::NotACall => {
-                refuse(StatusCode::NOT_FOUND, &format!("`{path}` is not a call of this plugin"))
-            }
+            Self::NotACall => refuse(
+                StatusCode::NOT_FOUND,
+                &format!("`{path}` is not implemented by this plugin"),
+            ),
             Self::Failed(error) => {
                 let text = in_one_line(&error);
                 let json = if path.starts_with(ipam::PATH) {

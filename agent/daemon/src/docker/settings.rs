@@ -188,7 +188,7 @@ fn is_blank(name: &str) -> bool {
 }
 
 fn nameless(option: &str) -> ControlError {
-    ControlError::invalid(format!("`{option}` names no network")).with_hint(
+    ControlError::invalid(format!("`{option}` has no network name")).with_hint(
         "specify the cluster network's name (in a compose file, check that the variable is \
          set), or omit the option for a network local to this engine",
     )
@@ -305,7 +305,7 @@ mod tests {
         for key in ["com.docker.network.enable_ipv4", "weft.network", "foo", "com.example.x"] {
             assert_eq!(error_text(key, "x"), "");
         }
-        assert!(error_text("network", " ").contains("names no network"));
+        assert!(error_text("network", " ").contains("has no network name"));
     }
 
     #[test]
@@ -327,6 +327,6 @@ mod tests {
             let hint = read(key, "blue").unwrap_err().hint.unwrap();
             assert!(hint.contains(word), "{key}: {hint}");
         }
-        assert!(read("network", "").unwrap_err().error.contains("names no network"));
+        assert!(read("network", "").unwrap_err().error.contains("has no network name"));
     }
 }

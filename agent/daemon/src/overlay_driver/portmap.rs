@@ -102,7 +102,7 @@ impl PortBinding {
         let Self { proto, port, host_ip, host_port, host_port_end, .. } = self;
         let invalid = |why: String| Err(Error::invalid_parameter(why));
         let Some(protocol) = Protocol::from_number(*proto) else {
-            return invalid(format!("protocol {proto} has no ports to publish"));
+            return invalid(format!("cannot publish ports for protocol {proto}"));
         };
         if *port == 0 {
             return invalid("port 0 cannot be published".to_owned());

@@ -34,8 +34,9 @@ pub(super) fn exec(args: &AgentArgs, sources: Sources) -> Result<(), Failure> {
     // Only a warning, because the configuration may be for another host.
     let own = config.local_address;
     if SystemHost::addresses()?.iter().all(|(_, address)| *address != own) {
-        warnings
-            .push(format!("`{own}` is on no interface of this host, so the agent cannot start"));
+        warnings.push(format!(
+            "`{own}` is not assigned to any interface of this host, so the agent cannot start"
+        ));
     }
     if let StartUp::Join { token_file, .. } = config.start_up {
         match read_token(&TokenSource::File(token_file)) {

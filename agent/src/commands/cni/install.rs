@@ -87,20 +87,20 @@ pub(super) fn exec(args: &CniInstallArgs) -> Result<(), Failure> {
     let kept = plan.iter().find(|installed| installed.done == FileAction::Kept);
     if let Some(other) = kept.and_then(|kept| other_network(&kept.path, &args.network)) {
         output::say(&format!(
-            "`{CONFLIST}` is kept and uses the network `{other}`; add --force to switch to `{}`",
+            "the existing `{CONFLIST}` uses the network `{other}`; add --force to switch to `{}`",
             args.network
         ));
     }
     if let Some(other) = kept.and_then(|kept| other_socket(&kept.path, &socket)) {
         output::say(&format!(
-            "`{CONFLIST}` is kept and uses the agent at `{}`; add --force to switch to `{}`",
+            "the existing `{CONFLIST}` uses the agent at `{}`; add --force to switch to `{}`",
             other.display(),
             socket.display()
         ));
     }
     if kept.is_some_and(|kept| allows_gc(&kept.path)) {
         output::say(&format!(
-            "`{CONFLIST}` is kept and has no `disableGC`: if several runtimes use it, one \
+            "the existing `{CONFLIST}` has no `disableGC`: if several runtimes use it, one \
              runtime's GC detaches the containers of the others"
         ));
     }
@@ -116,7 +116,7 @@ pub(super) fn exec(args: &CniInstallArgs) -> Result<(), Failure> {
         let done = match done {
             FileAction::Written => "written",
             FileAction::Replaced => "replaced",
-            FileAction::Kept => "kept as it was",
+            FileAction::Kept => "left unchanged",
         };
         output::line(&format!("{} {done}", path.display()))
     })
@@ -157,7 +157,8 @@ fn planned(
         (true, _) => FileAction::Replaced,
         (false, true) => own,
         (false, false) => {
-            let message = format!("`{}` is not Weft's; nothing was written", path.display());
+            let message =
+                format!("`{}` does not belong to Weft; nothing was written", path.display());
             return Err(
                 Failure::failed(message).with_hint("remove it, or overwrite it with --force")
             );
@@ -332,7 +333,7 @@ mod tests {
         fs::create_dir_all(&args.conf_dir).unwrap();
         fs::write(args.conf_dir.join(CONFLIST), r#"{"plugins":[{"type":"bridge"}]}"#).unwrap();
         let refused = exec(&args).unwrap_err();
-        assert!(refused.to_string().contains("is not Weft's"), "{refused}");
+        assert!(refused.to_string().contains("does not belong to Weft"), "{refused}");
         assert!(!args.bin_dir[0].exists());
         fs::remove_file(args.conf_dir.join(CONFLIST)).unwrap();
         fs::create_dir_all(&args.bin_dir[0]).unwrap();

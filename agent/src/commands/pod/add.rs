@@ -76,7 +76,7 @@ fn check_not_attached(
     let known = cached.iter().find(is_same).or(target.find(&list.name, &cached)?);
     let Some(known) = known else { return Ok(()) };
     Err(Failure::failed(format!(
-        "network `{}` has `{}` of `{}` attached already",
+        "network `{}` is already attached as `{}` to container `{}`",
         list.name, known.if_name, known.container_id
     ))
     .with_hint("verify the attachment with `weft pod check`, or remove it with `weft pod del`"))
@@ -85,14 +85,14 @@ fn check_not_attached(
 /// Refuses a namespace that is invalid, is the host's own, or already has the interface.
 async fn check_namespace(rt: &RuntimeConf) -> Result<(), Failure> {
     if rt.netns.is_empty() {
-        return Err(Failure::usage("no namespace is given")
+        return Err(Failure::usage("no namespace was specified")
             .with_hint("use --netns or --pid; --container-id only names the attachment"));
     }
     let own = "run as root, and create the namespace with `ip netns add NAME`";
     let refused = |error: NetlinkError| Failure::failed(error.to_string()).with_hint(own);
     let namespace = Namespace::open(&rt.netns).map_err(refused)?;
     if namespace.inode() == Namespace::current().map_err(refused)?.inode() {
-        return Err(Failure::failed(format!("`{}` is the host's own network", rt.netns))
+        return Err(Failure::failed(format!("`{}` is the host's network namespace", rt.netns))
             .with_hint("plugins need a separate namespace; create one with `ip netns add NAME`"));
     }
     if rt.if_name == LOOPBACK {

@@ -19,7 +19,7 @@ pub(super) async fn exec(args: PodCheckArgs) -> Result<(), Failure> {
     let (network, if_name, id) = (&list.name, &rt.if_name, &rt.container_id);
     if !is_cached {
         return Err(Failure::failed(format!(
-            "`{if_name}` of `{id}` is not known to be on `{network}`"
+            "`{if_name}` of `{id}` has no cached attachment to `{network}`"
         ))
         .with_hint("list the cached attachments with `weft pod ls`, or change --cache-dir"));
     }

@@ -97,7 +97,7 @@ pub(super) fn name(
     given: Option<&NetworkConfigList>,
 ) -> Result<String, Failure> {
     let name = given.map(|list| list.name.clone()).or_else(|| args.network.clone());
-    name.ok_or_else(|| Failure::usage("no network is given: use NETWORK or --conf"))
+    name.ok_or_else(|| Failure::usage("no network was specified: use NETWORK or --conf"))
 }
 
 /// Returns the cached configuration of an attachment.

@@ -27,7 +27,7 @@ pub(super) async fn exec(args: PodDelArgs) -> Result<(), Failure> {
     output::say(&if is_cached {
         format!("`{if_name}` of `{id}` is detached from `{network}`")
     } else {
-        format!("`{if_name}` of `{id}` was not known to be on `{network}`; DEL was run anyway")
+        format!("`{if_name}` of `{id}` had no cached attachment to `{network}`; ran DEL anyway")
     });
     Ok(())
 }

@@ -50,7 +50,7 @@ impl Executor {
         match self.restore_together(&ways, &published).await {
             Ok(()) => ops.retain(|op| !matches!(op, KernelOp::EnsurePublished { .. })),
             Err(error) if error.lost_responses() => self.connections.reset(),
-            Err(error) => tracing::debug!(%error, "rules are restored one by one"),
+            Err(error) => tracing::debug!(%error, "falling back to restoring rules individually"),
         }
         ops
     }

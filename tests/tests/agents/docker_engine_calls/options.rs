@@ -106,7 +106,7 @@ async fn an_unknown_option_gets_a_suggestion() {
     let mtu = "com.docker.network.driver.mtu";
     for (key, value, words) in [
         ("netwrok", "blue", ["netwrok", "did you mean `network`"]),
-        ("network", "", ["network=", "names no network"]),
+        ("network", "", ["network=", "has no network name"]),
         (mtu, "1400", ["--ipam-opt", "-o com.docker.network.driver.mtu=1400"]),
     ] {
         let body = json!({"AddressSpace": "weft-local", "Options": {key: value}});

@@ -80,7 +80,7 @@ impl MetricsServer {
 }
 
 fn router(diagnostics: Arc<Diagnostics>) -> Router {
-    let elsewhere = async || (StatusCode::NOT_FOUND, "only /metrics is here\n");
+    let elsewhere = async || (StatusCode::NOT_FOUND, "not found; use /metrics\n");
     Router::new().route("/metrics", get(metrics)).fallback(elsewhere).with_state(diagnostics)
 }
 
