@@ -402,7 +402,6 @@ async fn an_unresponsive_peer_does_not_delay_address_release() {
         .collect();
     let before = in_use(&testbed.hosts[0].client, "blue").await.expect("a pool");
     testbed.hosts[1].freeze();
-    let asked = Instant::now();
     callers[0].address(&pool, "", MACS[0]);
     for pool in &spare {
         callers[0].call("IpamDriver.ReleasePool", json!({"PoolID": pool}));
@@ -411,7 +410,9 @@ async fn an_unresponsive_peer_does_not_delay_address_release() {
         (in_use(&testbed.hosts[0].client, "blue").await? == before).then_some(())
     })
     .await;
-    assert!(asked.elapsed() < Duration::from_secs(4), "{:?}", asked.elapsed());
+    let networks = testbed.hosts[0].client.networks(&Default::default()).await.expect("networks");
+    let is_pending = networks.iter().any(|network| network.name.starts_with("spare-"));
+    assert!(is_pending, "the release waited for the deletions, which need the frozen node");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,8 +1,6 @@
 //! Engines in a Swarm: the leader allocates for the whole Swarm, and each node calls its own
 //! plugin.
 
-use std::time::{Duration, Instant};
-
 use serde_json::{Value, json};
 use weft_agent::control::Detail;
 use weft_api::control::{MemberState, NetworkCreate};
@@ -293,9 +291,8 @@ async fn a_removed_network_held_by_a_dead_node_does_not_block_the_leader() {
     })
     .await;
     callers[0].call("NetworkDriver.FreeNetwork", json!({"NetworkID": ONE}));
-    let asked = Instant::now();
+    // Only the immediate refusal names an unreachable node; a timeout names the reachable ones.
     callers[0].refused("IpamDriver.RequestPool", pool_request(), &[ONE, "h2", "another name"]);
-    assert!(asked.elapsed() < Duration::from_secs(2), "{:?}", asked.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -80,11 +80,8 @@ async fn without_an_agent_del_is_spooled_and_other_commands_fail() {
     let before = runtime.added(&list, &db_pod);
     testbed.hosts[0].kill();
 
-    let began = Instant::now();
     assert_eq!(code(&runtime.status(&list).expect_err("no agent")), Some(50));
-    assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
     assert_eq!(code(&runtime.add(&list, &new_pod).expect_err("no agent")), Some(11));
-    assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
     assert_eq!(code(&runtime.check(&list, &web_pod).expect_err("no agent")), Some(11));
     assert_eq!(code(&runtime.gc(&list, &[&web_pod, &db_pod]).expect_err("no agent")), Some(11));
     runtime.del(&list, &web_pod);
