@@ -5,6 +5,7 @@
 //! query for an upstream server. This crate has no I/O and no clock.
 
 mod answer;
+mod clients;
 mod compat;
 mod directory;
 mod query;
@@ -14,8 +15,9 @@ mod view;
 mod zone;
 
 pub use answer::{Querier, Transport, answer, deny, fail};
+pub use clients::{Host, Sandbox, Upstream};
 pub use compat::*;
-pub use directory::{Directory, Host, Sandbox, Upstream};
+pub use directory::Directory;
 pub use query::{addresses, ask, unqualify};
 pub use update::Update;
 pub use view::{Inspection, View, ViewNetwork};

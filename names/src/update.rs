@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NetworkId};
 
-use crate::directory::{Host, Sandbox};
+use crate::clients::{Host, Sandbox};
 use crate::view::View;
 use crate::zone::{ContainerRecord, ServiceRecord};
 

@@ -1,6 +1,7 @@
 //! Released names of renamed items. Each is re-exported at its released path.
 
 pub use crate::ContainerEnd as FarEnd;
+pub use crate::op::Egress as WayOut;
 
 #[cfg(feature = "netlink")]
 pub(crate) mod netlink {

@@ -12,8 +12,8 @@ use weft_api::{EndpointId, Mac, Vni};
 use crate::names;
 use crate::observed::{Observed, ObservedNamespace, ObservedPort, ObservedVxlan};
 use crate::op::{
-    Bridge, EndpointLink, FdbEntry, HandOver, HandedLink, KernelOp, Limits, Neighbour, Origin,
-    Place, Vxlan, WayOut,
+    Bridge, Egress, EndpointLink, FdbEntry, HandOver, HandedLink, KernelOp, Limits, Neighbour,
+    Origin, Place, Vxlan,
 };
 use crate::publish::PublishedPort;
 use crate::wireguard::{Found, NAMESPACE, Wireguard};
@@ -63,7 +63,7 @@ pub struct FakeKernel {
     /// Handed-over veth pairs by namespace and port.
     handed: BTreeMap<(String, String), HandedPair>,
     /// Egress links by the name of the host end, with the namespace of the other end.
-    egress_links: BTreeMap<String, (String, WayOut)>,
+    egress_links: BTreeMap<String, (String, Egress)>,
     published: BTreeMap<EndpointId, BTreeSet<PublishedPort>>,
     wireguard: Option<Wireguard>,
     /// Endpoints' neighbour caches, by namespace and port.
@@ -353,7 +353,7 @@ impl FakeKernel {
         Ok(())
     }
 
-    fn ensure_egress(&mut self, namespace: &str, way: &WayOut) -> Result<(), FakeError> {
+    fn ensure_egress(&mut self, namespace: &str, way: &Egress) -> Result<(), FakeError> {
         self.namespace(namespace)?.way_out = Some(way.network_link.clone());
         self.egress_links.insert(way.host_link.clone(), (namespace.to_owned(), way.clone()));
         Ok(())

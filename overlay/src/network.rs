@@ -10,7 +10,7 @@ use crate::error::PlanError;
 use crate::mtu::{self, Families};
 use crate::names;
 use crate::op::{
-    EndpointLink, HandOver, HandedLink, KernelOp, Limits, Origin, Place, Route, WayOut,
+    Egress, EndpointLink, HandOver, HandedLink, KernelOp, Limits, Origin, Place, Route,
 };
 use crate::peer_db::{Change, PeerDb, SegmentIndex};
 use crate::planner::Host;
@@ -24,7 +24,7 @@ pub(crate) struct Network {
     pub(crate) mtu: u32,
     pub(crate) segments: Vec<Segment>,
     /// `None` if the network is internal or has no gateway.
-    pub(crate) way: Option<WayOut>,
+    pub(crate) way: Option<Egress>,
     pub(crate) endpoints: BTreeMap<EndpointId, Endpoint>,
     pub(crate) joined: usize,
     /// The namespace stays even without joined endpoints.
@@ -60,7 +60,7 @@ impl Network {
             .filter(|p| p.gateway.is_some())
             .map(|p| p.net)
             .collect();
-        let way = (!definition.internal && !pools.is_empty()).then(|| WayOut {
+        let way = (!definition.internal && !pools.is_empty()).then(|| Egress {
             host_link: names::host_link(id),
             network_link: names::network_link(id),
             mtu,

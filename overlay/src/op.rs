@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use ipnetwork::IpNetwork;
 use weft_api::{EndpointId, Mac, Vni};
 
+pub use crate::compat::WayOut;
 use crate::publish::PublishedPort;
 use crate::wireguard::{PublicKey, Wireguard};
 
@@ -212,7 +213,7 @@ pub struct Rates {
 /// A network's egress: a veth pair between its namespace and the host, routes and routing rules for
 /// each pool, and masquerading of outgoing traffic.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WayOut {
+pub struct Egress {
     /// Name of the host end.
     pub host_link: String,
     /// Name of the network end.
@@ -311,14 +312,14 @@ pub enum KernelOp {
         /// The network's namespace.
         namespace: String,
         /// The desired configuration.
-        way: WayOut,
+        way: Egress,
     },
     /// Remove a network's egress: links, rules, routes and masquerading.
     RemoveWayOut {
         /// The network's namespace.
         namespace: String,
         /// The configuration that was ensured.
-        way: WayOut,
+        way: Egress,
     },
     /// Reserve host ports and DNAT their traffic to an endpoint. This replaces the endpoint's
     /// previously published ports.

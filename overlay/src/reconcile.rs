@@ -8,7 +8,7 @@ use crate::endpoint::{ContainerEnd, Endpoint};
 use crate::names;
 use crate::network::Network;
 use crate::observed::{Observed, ObservedNamespace, ObservedPort};
-use crate::op::{Bridge, KernelOp, Place, Vxlan, WayOut};
+use crate::op::{Bridge, Egress, KernelOp, Place, Vxlan};
 use crate::peer_db::SegmentIndex;
 use crate::wireguard::Wireguard;
 
@@ -216,8 +216,8 @@ fn remove_leftovers(built: &BTreeMap<&str, &Network>, observed: &Observed, repai
 }
 
 /// An egress link of which only the names are known. The host end is named like its namespace.
-fn egress_from_name(name: &str) -> WayOut {
-    WayOut {
+fn egress_from_name(name: &str) -> Egress {
+    Egress {
         host_link: name.to_owned(),
         network_link: names::network_link_beside(name),
         mtu: 0,

@@ -5,6 +5,7 @@
 mod api;
 pub mod app;
 mod boot;
+#[doc(hidden)]
 pub mod compat;
 pub mod control;
 pub mod controller;

@@ -231,7 +231,7 @@ pub mod overlay_driver {
 pub mod plugins {
     pub use weft_agent_client::config::Directories;
     pub use weft_agent_daemon::plugins::{
-        PluginTimeouts, PluginTimeouts as Patience, Plugins, RemoteDriver, RemoteIpam,
+        PluginTimeouts as Patience, Plugins, RemoteDriver, RemoteIpam,
     };
 }
 

@@ -29,7 +29,7 @@ use super::namespace::{Namespace, run_in};
 use super::nft::Firewall;
 use super::route::{self, Entry, MAIN, Onlink};
 use super::{address, neigh, sysctl, veth};
-use crate::op::{Neighbour, Route, WayOut};
+use crate::op::{Egress, Neighbour, Route};
 
 /// The host's routing table for pools. The main table is avoided, because Docker Engine looks there
 /// for free subnets and would keep rejecting the pools.
@@ -123,7 +123,7 @@ pub(crate) async fn ensure(
     mut host: Side<'_>,
     mut network: Side<'_>,
     firewall: &mut Firewall,
-    way: &WayOut,
+    way: &Egress,
 ) -> Result<(), NetlinkError> {
     let outer = link::find(host.connection, &way.host_link).await?;
     let inner = link::find(network.connection, &way.network_link).await?;
@@ -156,7 +156,7 @@ pub(crate) async fn ensure(
 async fn ensure_rules(
     host: &mut Connection,
     firewall: &mut Firewall,
-    ways: &[&WayOut],
+    ways: &[&Egress],
 ) -> Result<Vec<IpNetwork>, NetlinkError> {
     for way in ways {
         policy::add(host, &way.pools).await?;
@@ -179,7 +179,7 @@ async fn complete(
     host: &mut Side<'_>,
     network: &mut Side<'_>,
     firewall: &mut Firewall,
-    way: &WayOut,
+    way: &Egress,
 ) -> Result<Vec<IpNetwork>, NetlinkError> {
     // Add rules before routes, so that no packet passes unfiltered and no pool hides a host route.
     Firewall::open(network.namespace).await?.guard_sources(&way.pools).await?;
@@ -217,7 +217,7 @@ async fn route_pools(
 pub(crate) async fn restore(
     host: &mut Connection,
     firewall: &mut Firewall,
-    ways: &[&WayOut],
+    ways: &[&Egress],
 ) -> Result<(), NetlinkError> {
     let restored = ensure_rules(host, firewall, ways).await?;
     firewall.forget_unmasqueraded(host, &restored).await;
@@ -233,7 +233,7 @@ pub(crate) async fn restore(
 async fn set_end(
     side: &mut Side<'_>,
     name: &str,
-    way: &WayOut,
+    way: &Egress,
     transit: &Transit,
 ) -> Result<u32, NetlinkError> {
     let key = |family: &str, key: &str| format!("{family}/conf/{name}/{key}");

@@ -32,7 +32,7 @@ use super::ports::Ports;
 use super::wireguard::PeerState;
 use super::{bridge, egress, endpoint, link, observe, qdisc, sysctl, vxlan, wireguard};
 use crate::observed::Observed;
-use crate::op::{EndpointLink, HandedLink, KernelOp, Origin, Place, Vxlan, WayOut};
+use crate::op::{Egress, EndpointLink, HandedLink, KernelOp, Origin, Place, Vxlan};
 use crate::publish::{PortRequest, PublishedPort};
 use crate::wireguard::{DEVICE, NAMESPACE, PublicKey, Wireguard};
 
@@ -414,7 +414,7 @@ impl Executor {
         Ok(found?.is_some())
     }
 
-    async fn ensure_egress(&mut self, namespace: &str, way: &WayOut) -> Result<(), NetlinkError> {
+    async fn ensure_egress(&mut self, namespace: &str, way: &Egress) -> Result<(), NetlinkError> {
         let both = self.connections.both(namespace).await?;
         let host = egress::Side { connection: both.host, namespace: both.host_namespace };
         let network = egress::Side {

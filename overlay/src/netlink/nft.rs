@@ -72,7 +72,7 @@ use rule::{ChainId, Change, Hook, Place, Rule};
 use super::egress::{CONNECTION_MARK, GROUP, MARK};
 use super::error::NetlinkError;
 use super::namespace::Namespace;
-use crate::op::WayOut;
+use crate::op::Egress;
 
 /// Weft's table.
 const TABLE: &str = "weft";
@@ -191,7 +191,7 @@ impl Firewall {
     /// Adds the missing rules for these egress links. Returns the pools that were not masqueraded.
     pub(crate) async fn ensure(
         &mut self,
-        ways: &[&WayOut],
+        ways: &[&Egress],
     ) -> Result<Vec<IpNetwork>, NetlinkError> {
         let mut changes = Vec::new();
         for base in shared() {

@@ -12,7 +12,7 @@ use super::link::Link;
 use super::namespace::{Namespace, make_anonymous};
 use super::nft::{Firewall, Obstacle};
 use super::{address, bridge, egress, link, route, veth, vxlan};
-use crate::op::{Bridge, Flooded, Origin, Vxlan, WayOut};
+use crate::op::{Bridge, Egress, Flooded, Origin, Vxlan};
 
 /// Finds the link that has an address, if any. The tunnel MTU derives from this link's MTU.
 ///
@@ -140,7 +140,7 @@ pub async fn features() -> Result<Vec<Feature>, NetlinkError> {
         add(name, vxlan::ensure(&mut outside, &mut inside, &network, &wanted).await);
     }
     let pools = ["10.0.0.0/8", "fd00::/8"].map(|pool| pool.parse().expect("a pool"));
-    let way = WayOut {
+    let way = Egress {
         host_link: "probe-h".to_owned(),
         network_link: "probe-n".to_owned(),
         mtu,

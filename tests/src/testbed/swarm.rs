@@ -55,7 +55,7 @@ impl Docker {
         docker
     }
 
-    /// The running tasks of a service, with the number of their engine.
+    /// The running tasks of a service, each with the index of its engine.
     pub fn tasks(&self, service: &str) -> Vec<(usize, Container)> {
         let running = self.engines.iter().enumerate().filter(|(_, engine)| engine.runs());
         running

@@ -11,8 +11,8 @@ use weft_overlay::netlink::fast_path::LocalVtep;
 use weft_overlay::netlink::namespace::{make_anonymous, release_directory, run_in};
 use weft_overlay::netlink::{Connection, Executor, Namespace, address, bridge, link, veth};
 use weft_overlay::op::{
-    Bridge, EndpointLink, FdbEntry, Flooded, HandOver, HandedLink, KernelOp, Neighbour, Origin,
-    Place, Route, Vxlan, WayOut,
+    Bridge, Egress, EndpointLink, FdbEntry, Flooded, HandOver, HandedLink, KernelOp, Neighbour,
+    Origin, Place, Route, Vxlan,
 };
 
 pub(crate) const NETWORK: &str = "net-a";
@@ -191,8 +191,8 @@ impl Host {
         }
     }
 
-    pub(crate) fn way_out(&self) -> WayOut {
-        WayOut {
+    pub(crate) fn way_out(&self) -> Egress {
+        Egress {
             host_link: "wf-a".to_owned(),
             network_link: "out".to_owned(),
             mtu: self.mtu(),

@@ -35,10 +35,19 @@ impl OperationQueue {
         (Self { sender, pending: 0, pending_max }, receiver)
     }
 
-    /// Queues an operation. Returns `false` if the queue is full.
+    /// Queues an operation. Returns `false` if the queue is full. Teardown is never refused, because
+    /// the node treats it as done and would reuse the address of an interface that still exists.
     #[must_use]
     pub(super) fn push(&mut self, membership: u64, id: OperationId, work: Box<Operation>) -> bool {
-        if self.pending == self.pending_max {
+        let is_teardown = matches!(
+            *work,
+            Operation::Leave { .. }
+                | Operation::Unpublish { .. }
+                | Operation::EndEndpoint { .. }
+                | Operation::EndNetwork(_)
+                | Operation::LetGo(_)
+        );
+        if self.pending >= self.pending_max && !is_teardown {
             return false;
         }
         self.pending += 1;
@@ -60,24 +69,35 @@ impl OperationQueue {
 
 #[cfg(test)]
 mod tests {
-    use weft_api::NetworkId;
+    use weft_api::{Definition, NetworkId, Stamp};
 
     use super::*;
 
     #[test]
-    fn a_full_queue_refuses_operations_until_one_finishes() {
+    fn a_full_queue_accepts_only_teardown_until_an_operation_finishes() {
         let (mut queue, receiver) = OperationQueue::new(2);
-        let push = |queue: &mut OperationQueue| {
-            queue.push(
-                0,
-                OperationId(1),
-                Box::new(Operation::EndNetwork(NetworkId::from_bytes([1; 16]))),
-            )
+        let definition = Definition {
+            id: NetworkId::from_bytes([1; 16]),
+            name: "blue".to_owned(),
+            driver: "overlay".to_owned(),
+            ipam: "weft".to_owned(),
+            subnets: Vec::new(),
+            options: Default::default(),
+            mtu: None,
+            internal: false,
+            stamp: Stamp::default(),
         };
-        assert_eq!([push(&mut queue), push(&mut queue), push(&mut queue)], [true, true, false]);
+        let create = |queue: &mut OperationQueue| {
+            let operation = Operation::MakeNetwork(Box::new(definition.clone()));
+            queue.push(0, OperationId(1), Box::new(operation))
+        };
+        assert_eq!([(); 3].map(|()| create(&mut queue)), [true, true, false]);
+        assert!(queue.push(0, OperationId(2), Box::new(Operation::EndNetwork(definition.id))));
         queue.clear();
         queue.finish();
-        assert_eq!([push(&mut queue), push(&mut queue)], [true, false]);
-        assert_eq!(receiver.len(), 4);
+        assert!(!create(&mut queue));
+        queue.finish();
+        assert_eq!([(); 2].map(|()| create(&mut queue)), [true, false]);
+        assert_eq!(receiver.len(), 5);
     }
 }

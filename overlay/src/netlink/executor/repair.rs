@@ -10,7 +10,7 @@ use crate::netlink::egress;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::watch::Notification;
 use crate::observed::Observed;
-use crate::op::{KernelOp, WayOut};
+use crate::op::{Egress, KernelOp};
 use crate::publish::PublishedPort;
 
 impl Executor {
@@ -57,7 +57,7 @@ impl Executor {
 
     async fn restore_together(
         &mut self,
-        ways: &[&WayOut],
+        ways: &[&Egress],
         published: &BTreeMap<EndpointId, &BTreeSet<PublishedPort>>,
     ) -> Result<(), NetlinkError> {
         if !ways.is_empty() {

@@ -1,5 +1,5 @@
 use super::*;
-use crate::op::WayOut;
+use crate::op::Egress;
 use crate::reconcile::{Drift, Kind};
 
 /// A planner with a peer and an endpoint, and a kernel in the matching state.
@@ -181,7 +181,7 @@ fn orphaned_network_is_removed_first() {
         BTreeMap::from([(Kind::Namespace, stray(1)), (Kind::WayOut, stray(1))])
     );
     let name = names::namespace(nid(9));
-    let way = WayOut {
+    let way = Egress {
         host_link: names::host_link(nid(9)),
         network_link: names::network_link(nid(9)),
         mtu: 0,
