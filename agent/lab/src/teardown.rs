@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn processes_mounts_and_files_are_removed() {
+    fn processes_mounts_and_files_are_removed_as_root() {
         let directory = tempfile::tempdir().unwrap();
         let lab = directory.path().join("lab");
         fs::create_dir_all(lab.join("h1/run")).unwrap();

@@ -20,7 +20,7 @@ fn is_mounted(name: &Name) -> bool {
 }
 
 #[tokio::test]
-async fn early_agent_exit_is_reported_and_cleaned_up() {
+async fn early_agent_exit_is_reported_and_cleaned_up_as_root() {
     let name = name("test-lab-ends");
     let failure = run(&name, options("/bin/false")).await.unwrap_err();
     assert!(failure.to_string().contains("the agent of `h1` exited"), "{failure}");
@@ -29,7 +29,7 @@ async fn early_agent_exit_is_reported_and_cleaned_up() {
 }
 
 #[tokio::test]
-async fn missing_program_is_reported_and_cleaned_up() {
+async fn missing_program_is_reported_and_cleaned_up_as_root() {
     let name = name("test-lab-none");
     let failure = up(&name, options("/nonexistent/weft")).await.unwrap_err();
     assert!(failure.to_string().contains("cannot start the agent"), "{failure}");
@@ -37,7 +37,7 @@ async fn missing_program_is_reported_and_cleaned_up() {
 }
 
 #[tokio::test]
-async fn a_second_lab_of_one_name_is_refused_and_the_first_stays() {
+async fn a_second_lab_of_one_name_is_refused_and_the_first_stays_as_root() {
     let name = name("test-lab-twice");
     let plan = begin(&name, &Size::default()).unwrap();
     topology::create_underlay(&plan).await.unwrap();
@@ -51,7 +51,7 @@ async fn a_second_lab_of_one_name_is_refused_and_the_first_stays() {
 }
 
 #[tokio::test]
-async fn down_keeps_an_unrelated_directory() {
+async fn down_keeps_an_unrelated_directory_as_root() {
     let name = name("test-lab-foreign");
     fs::create_dir(name.directory()).unwrap();
     let failure = down(&name).await.unwrap_err();
@@ -60,7 +60,7 @@ async fn down_keeps_an_unrelated_directory() {
 }
 
 #[tokio::test]
-async fn hosts_of_either_underlay_reach_each_other() {
+async fn hosts_of_either_underlay_reach_each_other_as_root() {
     for (what, underlay) in [("test-lab-v4", Underlay::V4), ("test-lab-v6", Underlay::V6)] {
         let plan = begin(&name(what), &Size { underlay, ..Size::default() }).unwrap();
         let hosts = topology::create_underlay(&plan).await.unwrap();
@@ -86,7 +86,7 @@ async fn a_panic_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn run_rejects_and_keeps_an_unrelated_directory() {
+async fn run_rejects_and_keeps_an_unrelated_directory_as_root() {
     let name = name("test-lab-foreign");
     fs::create_dir(name.directory()).unwrap();
     let failure = run(&name, options("/bin/false")).await.unwrap_err();

@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unfiltered_dumps_give_the_same_results() {
+    async fn unfiltered_dumps_give_the_same_results_as_root() {
         let namespace = namespace::make_anonymous().unwrap();
         let indexes = populate(&namespace).await;
         let mut strict = Connection::open(&namespace).await.unwrap();

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn sandbox_without_interface_is_lost_if_its_network_survived() {
+    async fn sandbox_without_interface_is_lost_if_its_network_survived_as_root() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("web");
         let _pinned = namespace::make_pinned(&path).unwrap();

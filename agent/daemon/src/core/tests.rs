@@ -144,7 +144,7 @@ impl Drop for Fixture {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn table_write_takes_one_core_iteration() {
+async fn table_write_takes_one_core_iteration_as_root() {
     let mut fixture = Fixture::new().await;
     let blue = || NetworkRef::new("blue");
     let (table, value) = ("t".to_owned(), || TableValue::Text("v".to_owned()));

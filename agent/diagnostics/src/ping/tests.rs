@@ -67,7 +67,7 @@ fn ip(text: &str) -> IpAddr {
 }
 
 #[tokio::test]
-async fn reachable_host_replies_in_both_families_and_at_full_size() {
+async fn reachable_host_replies_in_both_families_and_at_full_size_as_root() {
     let pair = Pair::make(1450).await;
     let source = Source::open(&pair.near, Families::Both, 1).unwrap();
     let probes = [
@@ -81,7 +81,7 @@ async fn reachable_host_replies_in_both_families_and_at_full_size() {
 }
 
 #[tokio::test]
-async fn unreachable_hosts_do_not_affect_other_probes() {
+async fn unreachable_hosts_do_not_affect_other_probes_as_root() {
     let pair = Pair::make(1450).await;
     let source = Source::open(&pair.near, Families::V4, 1).unwrap();
     let probes = [
@@ -96,7 +96,7 @@ async fn unreachable_hosts_do_not_affect_other_probes() {
 }
 
 #[tokio::test]
-async fn a_packet_larger_than_the_path_is_not_answered() {
+async fn a_packet_larger_than_the_path_is_not_answered_as_root() {
     let pair = Pair::make(1450).await;
     let source = Source::open(&pair.near, Families::V4, 1).unwrap();
     let fits = source.round(&[Probe::full(ip("192.0.2.2"), 1450)], QUICK).await;
@@ -105,7 +105,7 @@ async fn a_packet_larger_than_the_path_is_not_answered() {
 }
 
 #[tokio::test]
-async fn two_sources_of_one_namespace_do_not_take_each_others_answers() {
+async fn two_sources_of_one_namespace_do_not_take_each_others_answers_as_root() {
     let pair = Pair::make(1450).await;
     let one = Source::open(&pair.near, Families::V4, 1).unwrap();
     let two = Source::open(&pair.near, Families::V4, 2).unwrap();
@@ -116,7 +116,7 @@ async fn two_sources_of_one_namespace_do_not_take_each_others_answers() {
 }
 
 #[tokio::test]
-async fn a_late_address_answers_the_first_ping_after_it_came() {
+async fn a_late_address_answers_the_first_ping_after_it_came_as_root() {
     let pair = Pair::make(1450).await;
     let source = Source::open(&pair.near, Families::V4, 1).unwrap();
     let begin = Instant::now();
@@ -132,7 +132,7 @@ async fn a_late_address_answers_the_first_ping_after_it_came() {
 }
 
 #[tokio::test]
-async fn a_stream_counts_its_answers_until_it_is_stopped() {
+async fn a_stream_counts_its_answers_until_it_is_stopped_as_root() {
     let pair = Pair::make(1450).await;
     let source = Source::open(&pair.near, Families::V4, 1).unwrap();
     let every = Duration::from_millis(5);
@@ -144,7 +144,7 @@ async fn a_stream_counts_its_answers_until_it_is_stopped() {
 }
 
 #[tokio::test]
-async fn stream_to_an_unreachable_host_is_one_gap() {
+async fn stream_to_an_unreachable_host_is_one_gap_as_root() {
     let pair = Pair::make(1450).await;
     let source = Source::open(&pair.near, Families::V4, 1).unwrap();
     let tens = |count: u64| Duration::from_millis(10 * count);

@@ -284,7 +284,7 @@ mod tests {
     use crate::netlink::nft::{TABLE, maps, ours};
 
     #[tokio::test]
-    async fn a_transaction_succeeds_only_if_it_is_committed() {
+    async fn a_transaction_succeeds_only_if_it_is_committed_as_root() {
         let mut firewall = Firewall::open(&make_anonymous().unwrap()).await.unwrap();
         let mut changes = vec![add_table(Family::Inet, TABLE), add_called_chain(&ours("probe"))];
         // Current kernels accept an anonymous map that no rule uses, and then fail the commit.
