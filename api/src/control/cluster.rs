@@ -61,7 +61,7 @@ pub struct LeaveRequest {
 pub struct ForgetRequest {
     /// The nodes' names, ids or id prefixes; at least one.
     pub nodes: Vec<String>,
-    /// Proceeds without unreachable members, and even if `nodes` lists half of the members.
+    /// Proceeds without unreachable members, and allows forgetting half of the cluster or more.
     #[serde(default)]
     pub force: bool,
 }

@@ -1,4 +1,4 @@
-//! The documents: links, tests that they name, and tables that say what the code has.
+//! Checks the docs' links, the tests that they cite, and their tables against the code.
 
 use std::collections::BTreeSet;
 

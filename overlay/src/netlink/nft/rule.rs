@@ -264,7 +264,7 @@ fn decode_rule(message: &NftMessage) -> Option<Rule> {
     Some(Rule { chain, handle, comment: message.attribute(7).and_then(comment) })
 }
 
-/// Finds the comment among a rule's user data: octets type, length, text with its NUL.
+/// Finds the comment among a rule's user data, a list of type-length-value records.
 pub(super) fn comment(mut user_data: &[u8]) -> Option<String> {
     while let [kind, length, rest @ ..] = user_data {
         let value = rest.get(..usize::from(*length))?;
