@@ -317,7 +317,9 @@ fn spawn_watch_thread(engine: Arc<Engine>) -> std::io::Result<WatchThread> {
             match read {
                 None => return,
                 Some(Ok(())) => {}
-                Some(Err(error)) => tracing::warn!(%error, "cannot reload CNI configurations; keeping the previous ones"),
+                Some(Err(error)) => tracing::warn!(
+                    %error, "cannot reload CNI configurations; keeping the previous ones"
+                ),
             }
         }
     })?;

@@ -73,7 +73,9 @@ pub enum Error {
     /// Also `ErrIPAlreadyAllocated`: the value is in its reuse delay. For addresses, only owners
     /// that run an older release return this; newer ones grant an explicit request for an unused
     /// address.
-    #[error("Address already in use: it was released, and its reuse delay ends in {}", seconds(*.0))]
+    #[error(
+        "Address already in use: it was released, and its reuse delay ends in {}", seconds(*.0)
+    )]
     Resting(Duration),
     /// Unavailable: the owner of the requested address is unreachable.
     #[error("the owner of {address} ({}) is unreachable", owner.short())]

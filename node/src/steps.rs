@@ -1,10 +1,10 @@
 //! The endpoint lifecycle.
 //!
-//! An [`EndpointCommand`] sets an endpoint's target stage. [`Node::advance`] takes steps until the endpoint
-//! reaches it, and waits for ipam, a driver or a peer where necessary. If a step fails, the earlier
-//! steps are undone in reverse. The record is written at the target stage, in one commit with the
-//! addresses, name and table entries. A crash before that leaves either nothing (see `orphans.rs`)
-//! or the previous state.
+//! An [`EndpointCommand`] sets an endpoint's target stage. [`Node::advance`] takes steps until the
+//! endpoint reaches it, and waits for ipam, a driver or a peer where necessary. If a step fails,
+//! the earlier steps are undone in reverse. The record is written at the target stage, in one
+//! commit with the addresses, name and table entries. A crash before that leaves either nothing
+//! (see `orphans.rs`) or the previous state.
 
 mod conflict;
 mod down;

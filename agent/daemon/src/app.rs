@@ -297,7 +297,10 @@ async fn start_docker(
         return None;
     };
     if let Err(error) = plugin.restore().await {
-        tracing::error!(%error, "cannot restore the Docker plugin's records; starting without them");
+        tracing::error!(
+            %error,
+            "cannot restore the Docker plugin's records; starting without them"
+        );
     }
     let discovered = plugin.discovered();
     tasks.background.spawn_on(&plugin, Plugin::run_chores);

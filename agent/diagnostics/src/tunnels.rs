@@ -89,7 +89,9 @@ impl Tunnels {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = self.serve(&end, &members) => {}
-                () = end.wait_until_down() => tracing::warn!("the probe device is gone; recreating it"),
+                () = end.wait_until_down() => tracing::warn!(
+                    "the probe device is gone; recreating it"
+                ),
             }
         }
     }

@@ -20,8 +20,9 @@ const TRACE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a status request. After two such timeouts, the agent is considered stalled.
 const STALL_TIMEOUT: Duration = Duration::from_millis(900);
 /// The hint for when this host's agent is unavailable.
-const NO_AGENT_HINT: &str = "traffic continues without the agent; diagnose it with `weft doctor`, or run `weft trace` \
-     on the other host to check that part of the path";
+const NO_AGENT_HINT: &str = "\
+    traffic continues without the agent; diagnose it with `weft doctor`, or run `weft trace` on \
+    the other host to check that part of the path";
 
 /// Traces a packet's path and prints the result.
 pub(crate) async fn exec(args: TraceArgs) -> Result<(), Failure> {

@@ -53,13 +53,19 @@ pub(super) async fn load_networks(dir: &Path, plugins: &Plugins) -> Result<Netwo
             Ok(list) => list,
             Err(error) if is_gone(&error) => continue,
             Err(error) => {
-                tracing::warn!(file = %file.display(), %error, "skipping unusable CNI configuration");
+                tracing::warn!(
+                    file = %file.display(), %error,
+                    "skipping unusable CNI configuration"
+                );
                 networks.skipped.push(format!("{}: {error}", file.display()));
                 continue;
             }
         };
         if networks.known.contains_key(&list.name) {
-            tracing::warn!(file = %file.display(), network = list.name, "skipping duplicate network name");
+            tracing::warn!(
+                file = %file.display(), network = list.name,
+                "skipping duplicate network name"
+            );
             networks.skipped.push(format!("{}: name {:?} is taken", file.display(), list.name));
             continue;
         }

@@ -82,7 +82,10 @@ impl Engine {
             Ok(None) => {}
             Err(error) => {
                 let network = attachment.name.as_str();
-                tracing::warn!(network, %error, "unusable cache entry; using the current configuration");
+                tracing::warn!(
+                    network, %error,
+                    "unusable cache entry; using the current configuration"
+                );
             }
         }
         Ok((self.network(&attachment.name).await?, rt))

@@ -118,7 +118,10 @@ impl DirectoryWatch {
                 // Log only on the first failure.
                 if self.is_fully_watched {
                     let directory = directory.display();
-                    tracing::warn!(%directory, %errno, "cannot watch directory; polling it instead");
+                    tracing::warn!(
+                        %directory, %errno,
+                        "cannot watch directory; polling it instead"
+                    );
                 }
             }
         }

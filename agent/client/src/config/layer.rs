@@ -47,7 +47,11 @@ macro_rules! layer {
 
             /// Sets one of [`Self::KEYS`]. The error holds the invalid value and a description of
             /// the valid ones.
-            pub(super) fn set(&mut self, key: &str, given: &RawValue) -> Result<(), (String, String)> {
+            pub(super) fn set(
+                &mut self,
+                key: &str,
+                given: &RawValue,
+            ) -> Result<(), (String, String)> {
                 $(if key == stringify!($key) {
                     self.$key = Some($read(given).map_err(|better| {
                         let expected = $expected.to_owned();

@@ -12,8 +12,9 @@ use super::cluster::{Names, listed};
 use super::keys::reach;
 use crate::control::{Answer, ErrorKind, resolve};
 
-const FORCE: &str = "or run `weft forget --force` if all named members are permanently stopped; addresses that \
-     an unreachable member got from them may then be allocated twice";
+const FORCE: &str = "\
+    or run `weft forget --force` if all named members are permanently stopped; addresses that an \
+    unreachable member got from them may then be allocated twice";
 
 impl Controller {
     /// Forgets members and returns them. Members that already left or were forgotten are accepted.

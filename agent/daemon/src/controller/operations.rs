@@ -188,7 +188,10 @@ impl Controller {
             match entered {
                 Ok(record) => break record,
                 Err(error) if left > 0 && Namespace::open(&sandbox.key).is_ok() => {
-                    tracing::warn!(endpoint = %endpoint.id, %error, "cannot join sandbox; will retry");
+                    tracing::warn!(
+                        endpoint = %endpoint.id, %error,
+                        "cannot join sandbox; will retry"
+                    );
                     tokio::time::sleep(pause).await;
                     pause *= 2;
                 }

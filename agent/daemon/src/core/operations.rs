@@ -35,8 +35,9 @@ impl OperationQueue {
         (Self { sender, pending: 0, pending_max }, receiver)
     }
 
-    /// Queues an operation. Returns `false` if the queue is full. Teardown is never refused, because
-    /// the node treats it as done and would reuse the address of an interface that still exists.
+    /// Queues an operation. Returns `false` if the queue is full. Teardown is never refused,
+    /// because the node treats it as done and would reuse the address of an interface that still
+    /// exists.
     #[must_use]
     pub(super) fn push(&mut self, membership: u64, id: OperationId, work: Box<Operation>) -> bool {
         let is_teardown = matches!(

@@ -140,7 +140,9 @@ impl Diagnostics {
                         Ok(event) if !query.wants(&event) || read.contains(&event) => continue,
                         Ok(event) => WatchLine::Event(event),
                         Err(broadcast::error::RecvError::Lagged(_)) => WatchLine::Error(
-                            ControlError::unavailable("events were dropped because the client read too slowly")
+                            ControlError::unavailable(
+                                "events were dropped because the client read too slowly"
+                            )
                                 .with_hint("run `weft events` again with `--since`"),
                         ),
                         Err(broadcast::error::RecvError::Closed) => return,

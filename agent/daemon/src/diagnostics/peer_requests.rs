@@ -167,7 +167,10 @@ impl Diagnostics {
                     self.requests.reply((from, request_id), Reply::Result(HostResult::Failed(why)));
                 }
                 None => {
-                    tracing::debug!(%from, "ignoring unknown peer message, probably from a newer release")
+                    tracing::debug!(
+                        %from,
+                        "ignoring unknown peer message, probably from a newer release"
+                    )
                 }
             }
         }

@@ -246,8 +246,9 @@ fn unused_in(node: &Node, ip: IpAddr) -> Option<String> {
 }
 
 /// The hint for an unknown source or destination.
-const NOT_FOUND_HINT: &str = "`weft ps` lists the containers in this node's networks, and `weft events` shows removed \
-     ones; specify an external host by IP address";
+const NOT_FOUND_HINT: &str = "\
+    `weft ps` lists the containers in this node's networks, and `weft events` shows removed \
+    ones; specify an external host by IP address";
 
 /// Returns the only container that `text` matches.
 fn single<'c>(

@@ -211,8 +211,8 @@ impl Plugin {
         allocated
     }
 
-    /// Adds the Swarm's managers to the discovered nodes until this node is in a cluster. The engine
-    /// itself announces only the nodes that join the Swarm after the plugin was enabled.
+    /// Adds the Swarm's managers to the discovered nodes until this node is in a cluster. The
+    /// engine itself announces only the nodes that join the Swarm after the plugin was enabled.
     pub(super) async fn discover_managers(&self, engine: &EngineApi) -> Infallible {
         let mut delay = MANAGERS_POLL_MIN;
         while self.scope == Scope::Global && !self.controller.is_member().await {

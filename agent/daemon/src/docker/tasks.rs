@@ -118,7 +118,10 @@ impl Plugin {
                     }
                     Ok(_) => {}
                     Err(error) => {
-                        tracing::debug!(service = service.name, %error, "cannot refresh service tasks; keeping previous backends");
+                        tracing::debug!(
+                            service = service.name, %error,
+                            "cannot refresh service tasks; keeping previous backends"
+                        );
                     }
                 }
             }

@@ -208,7 +208,10 @@ pub async fn listen(
         };
         while handshakes.try_join_next().is_some() {}
         let Some(permit) = limiter.admit(slot, from.ip()) else {
-            tracing::debug!(%from, "connection refused: too many concurrent handshakes from this address");
+            tracing::debug!(
+                %from,
+                "connection refused: too many concurrent handshakes from this address"
+            );
             continue;
         };
         let (foreign, secrets, accepted) = (secrets.1.clone(), secrets.get(), accepted.clone());

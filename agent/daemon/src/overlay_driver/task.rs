@@ -5,6 +5,7 @@ mod peer_counters;
 mod ports;
 mod repair;
 mod schedule;
+mod status;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::os::unix::fs::MetadataExt;
@@ -545,26 +546,6 @@ impl OverlayTask {
     async fn shut_down(&mut self) {
         self.executor.rest_shortcut();
         self.executor.stop_counting().await;
-    }
-
-    pub(super) fn describe(&self) -> DataPathStatus {
-        let mut status = self.status.clone();
-        status.dropped_announcements = self.announcements.dropped();
-        let counters = self.planner.counters();
-        status.refused = [
-            ("misdirected", counters.misdirected),
-            ("malformed", counters.malformed),
-            ("out_of_place", counters.out_of_place),
-            ("overflow", counters.overflow),
-        ]
-        .into_iter()
-        .filter(|(_, count)| *count > 0)
-        .map(|(name, count)| (name.to_owned(), count))
-        .collect();
-        status.conflicts = self.planner.conflicts();
-        status.shortcut = self.executor.shortcut();
-        status.shortcut_failure = self.executor.shortcut_failure().map(ToOwned::to_owned);
-        status
     }
 }
 

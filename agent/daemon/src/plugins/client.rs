@@ -66,7 +66,10 @@ impl Call<'_> {
                     return Err(error);
                 }
                 Err(AttemptError::Unreachable(error)) => {
-                    tracing::debug!(plugin = self.plugin, path = self.path, %error, "retrying plugin call");
+                    tracing::debug!(
+                        plugin = self.plugin, path = self.path, %error,
+                        "retrying plugin call"
+                    );
                     sleep(pause).await;
                     pause *= 2;
                 }

@@ -15,8 +15,9 @@ use crate::doctor::tunnels::{self, Outcome, PeerProbe};
 use crate::tunnels::{Fault, Path};
 
 /// The hint for any fault that the agent repairs automatically.
-pub(super) const REPAIR_HINT: &str = "the agent puts it back within seconds; if it goes again, another \
-    program of this host changes it: `weft doctor` (`repairs`) counts how often";
+pub(super) const REPAIR_HINT: &str = "\
+    the agent puts it back within seconds; if it goes again, another program of this host \
+    changes it: `weft doctor` (`repairs`) counts how often";
 
 /// One host's observations of the path.
 #[derive(Debug, Clone)]

@@ -114,8 +114,9 @@ fn refuse_top_level_encrypted(text: &str) -> Result<(), String> {
     let list: Value = serde_json::from_str(text).unwrap_or_default();
     let asks = !matches!(list["encrypted"], Value::Null | Value::Bool(false));
     if asks && list.get("plugins").is_some() {
-        let reason = "`encrypted` is at the top level, which plugins do not receive: move it into the \
-             `weft-cni` object";
+        let reason = "\
+            `encrypted` is at the top level, which plugins do not receive: move it into the \
+            `weft-cni` object";
         return Err(reason.to_owned());
     }
     Ok(())

@@ -27,8 +27,9 @@ use crate::identity::Identity;
 use crate::store::Store;
 
 /// The hint for an unknown source or destination.
-const NOT_FOUND_HINT: &str = "the agent is not running: specify a local container and the other end's IP address, or run \
-     the trace on another host";
+const NOT_FOUND_HINT: &str = "\
+    the agent is not running: specify a local container and the other end's IP address, or run \
+    the trace on another host";
 
 /// The state that a stopped agent left on the host.
 pub struct OfflineTracer {
