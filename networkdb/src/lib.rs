@@ -66,7 +66,7 @@ pub mod watch;
 mod wire;
 
 pub use claims::{ClaimBody, ClaimError, ClaimId, Origin, Outcome, Reach};
-pub use compat::*;
+pub use compat::Times;
 pub use config::{Config, Limits, Timing};
 pub use db::{KeyRole, KeyStatus, NetworkDb, RetireError};
 pub use facts::{FactError, FactKind, Join, JoinError, Joined};
