@@ -89,6 +89,8 @@ Exit codes: 0 success, 1 failure, 2 invalid usage or configuration.";
 ///
 /// All commands except `agent`, `lab`, `pod`, `cni`, `completions`, `man` and `version` connect to
 /// this host's agent through its control socket.
+///
+/// `list` and `remove` are aliases of every `ls` and `rm`.
 #[derive(Debug, Parser)]
 #[command(name = "weft", version, after_help = EXAMPLES, max_term_width = 100)]
 #[command(subcommand_required = true, arg_required_else_help = true)]

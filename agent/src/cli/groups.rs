@@ -14,6 +14,10 @@ pub(super) const GROUPS: [(&str, &[&str]); 6] = [
     ("Other", &["version", "completions", "man"]),
 ];
 
+/// The column at which summaries start, and the terminal width that they fit into.
+const INDENT: usize = 15;
+const COLUMNS: usize = 80;
+
 pub(super) fn with_grouped_help(command: Command) -> Command {
     let (header, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
@@ -21,10 +25,22 @@ pub(super) fn with_grouped_help(command: Command) -> Command {
         let _ = write!(template, "\n{header}{heading}:{header:#}\n");
         for name in names {
             let about = command.find_subcommand(name).and_then(Command::get_about);
-            let about = about.map(ToString::to_string).unwrap_or_default();
+            let about = wrap(&about.map(ToString::to_string).unwrap_or_default());
             let _ = writeln!(template, "  {literal}{name:11}{literal:#}  {about}");
         }
     }
     let _ = write!(template, "\n{header}Options:{header:#}\n{{options}}{{after-help}}");
     command.help_template(template)
+}
+
+/// clap does not wrap the text of a template.
+fn wrap(summary: &str) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in summary.split(' ') {
+        match lines.last_mut() {
+            Some(line) if INDENT + line.len() + word.len() < COLUMNS => line.extend([" ", word]),
+            Some(_) | None => lines.push(word.to_owned()),
+        }
+    }
+    lines.join(&format!("\n{:INDENT$}", ""))
 }

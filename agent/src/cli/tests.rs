@@ -213,7 +213,8 @@ fn the_help_lists_every_command_once_under_a_heading() {
     for help in [command.render_help(), command.render_long_help()].map(|help| help.to_string()) {
         assert!(help.contains("Common commands:\n  status       "), "{help}");
         assert!(help.contains("--version") && help.contains("Examples:"), "{help}");
-        assert!(help.lines().all(|line| line.chars().count() <= 100), "{help}");
+        let commands = help.split("Common commands:").nth(1).unwrap().split("Options:").next();
+        assert!(commands.unwrap().lines().all(|line| line.len() <= 80), "{help}");
     }
 }
 

@@ -90,12 +90,14 @@ fn row(service: &ServiceResource) -> Vec<String> {
 /// Shows one service and its healthy backends.
 pub(crate) async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
-    let mut found = client.services(&ServiceQuery { network: args.network }).await?;
+    let mut found = client.services(&ServiceQuery { network: args.network.clone() }).await?;
     found.retain(|service| service.name.eq_ignore_ascii_case(&args.name));
     let service = match &found[..] {
         [service] => service,
         [] => {
-            return Err(Failure::failed(format!("service `{}` does not exist", args.name))
+            let scope =
+                args.network.map(|network| format!(" in network `{network}`")).unwrap_or_default();
+            return Err(Failure::failed(format!("service `{}` does not exist{scope}", args.name))
                 .with_hint("list the services with `weft service ls`"));
         }
         several => {

@@ -26,6 +26,7 @@ async fn inspect_shows_the_backends_and_never_reports_missing_data_as_zero() {
     })
     .await;
 
+    host.weft(&[&inspect[..], &["--network", "green"]].concat()).fails(1, "in network `green`");
     let other = host.weft(&["service", "create", "web", "--network", "green"]).line();
     host.weft(&inspect).fails(1, "exists in networks");
     let json = host.weft(&[&inspect[..], &["--network", "green", "--json"]].concat()).stdout;

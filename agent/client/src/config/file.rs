@@ -1,6 +1,6 @@
 //! Parses the configuration file. Each key may appear once, and sections are not allowed.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use toml::de::{DeTable, DeValue};
@@ -35,7 +35,7 @@ pub(super) fn read(path: &Path, text: &str) -> Result<Layer, ConfigError> {
         place.refused(at, syntax(text, at, error.message()))
     })?;
     let mut layer = Layer::default();
-    let mut seen = BTreeSet::new();
+    let mut seen = BTreeMap::new();
     let mut entries: Vec<_> = table.get_ref().iter().collect();
     entries.sort_by_key(|(key, _)| key.span().start);
     for (key, value) in entries {
@@ -44,8 +44,10 @@ pub(super) fn read(path: &Path, text: &str) -> Result<Layer, ConfigError> {
         let Some((name, known)) = layer::names().find(|(name, _)| *name == folded) else {
             return Err(place.refused(at, unknown(written, value.get_ref())));
         };
-        if !seen.insert(known) {
-            return Err(place.refused(at, format!("`{known}` is set twice")));
+        if let Some(earlier) = seen.insert(known, name) {
+            let alias =
+                if earlier == name { String::new() } else { format!(", also as `{earlier}`") };
+            return Err(place.refused(at, format!("`{name}` is set twice{alias}")));
         }
         layer.set(known, &given(value.get_ref())).map_err(|(value, expected)| {
             place.refused(at, format!("`{name}` is `{value}`, and should be {expected}"))

@@ -189,7 +189,8 @@ fn fast_path_is_another_name_for_shortcut() {
     let off = parse("shortcut = false").unwrap();
     assert_eq!(parse("fast_path = false").unwrap(), off);
     assert_eq!(env(&[("WEFT_FAST_PATH", "off"), ("WEFT_SHORTCUT", "")]).unwrap(), off);
-    assert!(parse("fast_path = false\nshortcut = true").is_err());
+    let both = parse("fast_path = false\nshortcut = true").unwrap_err().to_string();
+    assert!(both.contains("`shortcut` is set twice, also as `fast_path`"), "{both}");
     assert!(env(&[("WEFT_FAST_PATH", "off"), ("WEFT_SHORTCUT", "on")]).is_err());
     assert_eq!(Layer::mistyped(["WEFT_FAST_PATH".to_owned()].into_iter()), []);
 }
