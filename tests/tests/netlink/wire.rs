@@ -123,7 +123,9 @@ pub(crate) fn tcp_round_trip(from: &Namespace, at: &Namespace, to: IpAddr) -> st
         stream.set_read_timeout(Some(READ_TIMEOUT))?;
         let mut received = vec![0; MEGABYTE];
         stream.read_exact(&mut received)?;
-        stream.write_all(&received)
+        stream.write_all(&received)?;
+        stream.read_to_end(&mut received)?;
+        stream.shutdown(std::net::Shutdown::Write)
     });
     let sent = vec![7; MEGABYTE];
     let mut stream = run_in(from, || TcpStream::connect_timeout(&target, TIMEOUT)).unwrap()?;
@@ -132,6 +134,10 @@ pub(crate) fn tcp_round_trip(from: &Namespace, at: &Namespace, to: IpAddr) -> st
     let mut received = vec![0; MEGABYTE];
     stream.read_exact(&mut received)?;
     assert!(received == sent, "the echoed data is unchanged");
+    // Finish the closing handshake, so that its packets are not counted for the caller's next step.
+    // Dropping the socket is not enough while another test's child process holds a copy.
+    stream.shutdown(std::net::Shutdown::Write)?;
+    stream.read_to_end(&mut received)?;
     echo.join().unwrap()
 }
 
