@@ -134,7 +134,8 @@ impl Mutation {
 #[derive(Debug, Default)]
 pub(super) struct Planted {
     pub(super) mutation: Option<Mutation>,
-    granted: BTreeMap<NetworkId, IpNetwork>,
+    /// The record key and address of one existing endpoint in each network.
+    granted: BTreeMap<NetworkId, (Vec<u8>, IpNetwork)>,
     vni: Option<Vni>,
     first: BTreeMap<(usize, Vec<u8>), Vec<u8>>,
     writes: u64,
@@ -155,12 +156,11 @@ impl Planted {
         definition
     }
 
-    /// Rewrites an endpoint's record to use the address of the first endpoint in its network.
-    fn double(&mut self, value: &[u8]) -> Vec<u8> {
+    /// Rewrites an endpoint's record to use the address of another endpoint in its network.
+    fn double(&mut self, key: &[u8], value: &[u8]) -> Vec<u8> {
         let mut endpoint: Endpoint = serde_json::from_slice(value).expect("written by a node");
-        let address =
-            endpoint.address.map(|own| *self.granted.entry(endpoint.network).or_insert(own));
-        endpoint.address = address;
+        let other = self.granted.entry(endpoint.network);
+        endpoint.address = endpoint.address.map(|own| other.or_insert((key.to_vec(), own)).1);
         serde_json::to_vec(&endpoint).expect("it was read just now")
     }
 
@@ -198,7 +198,9 @@ impl Planted {
                 write.value.is_some().then_some(write)
             }
             Some(Mutation::HandsOutTwice) if Endpoint::is_key(&write.key) => {
-                let value = write.value.map(|value| self.double(&value));
+                // Reusing a deleted endpoint's address would violate the reuse delay instead.
+                self.granted.retain(|_, (key, _)| *key != write.key || write.value.is_some());
+                let value = write.value.map(|value| self.double(&write.key, &value));
                 Some(Write { value, ..write })
             }
             Some(Mutation::DamagesRecord) if write.space == Space::Members => {

@@ -87,8 +87,8 @@ fn each_knob_shows_effect_and_none_without_it() {
     }
 }
 
-/// The seed and violation of the first schedule that fails with a planted bug.
-fn first_report(mutation: Mutation) -> Option<(u64, Invariant, String)> {
+/// The seeds and violations of the schedules that fail with a planted bug.
+fn reports(mutation: Mutation) -> impl Iterator<Item = (u64, Invariant, String)> {
     let knobs = match mutation {
         // Enable no other faults, so that only the mutation can cause the failure.
         Mutation::UnseenSplit => with(&[("splits", "always"), ("actions", "60")]),
@@ -118,7 +118,7 @@ fn first_report(mutation: Mutation) -> Option<(u64, Invariant, String)> {
         | Mutation::AcknowledgesRefused => with(&[("concurrent", "always")]),
     };
     let knobs = Knobs { mutation: Some(mutation), ..knobs };
-    (0..SEEDS).find_map(|seed| {
+    (0..SEEDS).filter_map(move |seed| {
         let failure = run(seed, &knobs).err()?;
         Some((seed, failure.violation.invariant, failure.violation.what))
     })
@@ -128,10 +128,14 @@ fn first_report(mutation: Mutation) -> Option<(u64, Invariant, String)> {
 fn each_invariant_catches_the_bug_planted_for_it() {
     let mut caught: Vec<Invariant> = Vec::new();
     for mutation in Mutation::ALL {
-        let report = first_report(mutation);
-        let (seed, invariant, what) =
-            report.unwrap_or_else(|| panic!("{mutation:?} goes unseen in {SEEDS} seeds"));
-        assert_eq!(invariant, mutation.breaks(), "{mutation:?}, seed {seed}: {what}");
+        // A bug can violate several invariants, and the schedule determines which reports first.
+        let (invariant, mut others) = (mutation.breaks(), Vec::new());
+        let is_caught = reports(mutation).any(|report| {
+            let is_expected = report.1 == invariant;
+            others.push(report);
+            is_expected
+        });
+        assert!(is_caught, "{invariant:?} misses {mutation:?} in {SEEDS} seeds: {others:?}");
         caught.push(invariant);
     }
     caught.sort();
