@@ -13,6 +13,7 @@ mod releases;
 mod requests;
 mod restore;
 mod reuse;
+mod shares;
 mod transfers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

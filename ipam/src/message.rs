@@ -64,8 +64,9 @@ pub(crate) enum AskWant {
         ranges: Vec<(u128, u128)>,
         /// The number of waiting requests.
         need: u64,
-        /// The size of the requester's last grant, initially zero. `u128::MAX` means that no owner
-        /// has a free address, so an address in its reuse delay is acceptable.
+        /// Half the size of the grant that the requester wants. Release 0.2.0 sends the size of its
+        /// last grant, initially zero. `u128::MAX` means that no owner has a free address, so an
+        /// address in its reuse delay is acceptable.
         last: u128,
         urgency: Urgency,
     },

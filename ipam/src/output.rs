@@ -103,7 +103,7 @@ pub enum Reason {
     Ask,
     /// A reuse delay ends.
     Rest,
-    /// VNIs or default pools are low, and the top-up can be retried.
+    /// Free addresses, VNIs or default pools are low, and the top-up can be retried.
     TopUp,
     /// A handover or an initial transfer is not yet acknowledged.
     Transfer,

@@ -49,8 +49,8 @@ pub(crate) struct Pool {
     free: IntervalSet,
     /// The last allocated address, for serial order.
     cursor: Option<Cursor>,
-    /// The size of the last grant.
-    pub(crate) last_grant: u128,
+    /// Whether this node has granted a reserve from a minority share since it started.
+    pub(crate) has_split: bool,
     /// The earliest time for the next top-up.
     pub(crate) top_up_after: Option<Instant>,
 }
@@ -77,7 +77,7 @@ impl Pool {
             rest: IntervalMap::default(),
             free: IntervalSet::default(),
             cursor: None,
-            last_grant: 0,
+            has_split: false,
             top_up_after: None,
         }
     }

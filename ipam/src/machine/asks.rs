@@ -16,9 +16,9 @@ use crate::ranges::{Mark, Ranges};
 use crate::space::Space;
 
 /// The maximum number of asks in progress.
-const ASKS_MAX: usize = 256;
-/// A value for `last` (the last grant's size) that also accepts an address in its reuse delay. It
-/// is used when no owner has a free address.
+pub(super) const ASKS_MAX: usize = 256;
+/// A value for an ask's `last` field that also accepts an address in its reuse delay. It is used
+/// when no owner has a free address.
 pub(super) const ACCEPT_DELAYED: u128 = u128::MAX;
 /// The number of attempts per owner before the next owner is tried.
 const TRIES_MAX: u32 = 3;
@@ -113,6 +113,7 @@ impl Ipam {
     /// Sends the ask to the next donor, or fails it if no donor is left.
     pub(super) fn advance(&mut self, target: &Target, now: Instant) {
         let Some(ask) = self.asks.get(target) else { return };
+        let is_top_up = ask.urgency == Urgency::TopUp;
         match self.next_donor(target, &ask.tried) {
             Next::Donor(donor) => {
                 let Some(ask) = self.asks.get_mut(target) else { return };
@@ -124,10 +125,10 @@ impl Ipam {
                 self.asks.remove(target);
                 self.retry(|w| matches!(&w.wait, Wait::Ask(t) if t == target), now);
             }
-            Next::Fail(_) if self.fall_back(target, now) => {}
+            Next::Fail(_) if !is_top_up && self.fall_back(target, now) => {}
             Next::Fail(error) => {
-                let urgency = self.asks.remove(target).map(|ask| ask.urgency);
-                if urgency == Some(Urgency::TopUp) {
+                self.asks.remove(target);
+                if is_top_up {
                     self.pause_top_up(target.space, now);
                 }
                 self.conclude(target, &error);
@@ -189,7 +190,11 @@ impl Ipam {
         matches!(self.next_donor(target, &BTreeSet::new()), Next::Donor(_))
     }
 
-    fn owned_by_others(&self, space: Space, ranges: &[(u128, u128)]) -> BTreeMap<NodeId, u128> {
+    pub(super) fn owned_by_others(
+        &self,
+        space: Space,
+        ranges: &[(u128, u128)],
+    ) -> BTreeMap<NodeId, u128> {
         let mut owned: BTreeMap<NodeId, u128> = BTreeMap::new();
         let Some(pool) = self.pools.get(&space) else { return owned };
         let (first, last) = space.usable();
@@ -220,7 +225,10 @@ impl Ipam {
 
     fn send_ask(&mut self, target: &Target, now: Instant) {
         let need = self.waiting.values().filter(|w| w.waits_for(target)).count() as u64;
-        let last = self.pools.get(&target.space).map_or(0, |pool| pool.last_grant);
+        let last = match &target.span {
+            Span::Ranges(ranges) => self.shares(target.space, ranges).half_of_next_grant(),
+            Span::Exact(_) | Span::Held { .. } => 0,
+        };
         let Some(ask) = self.asks.get_mut(target) else { return };
         let last = if ask.scope == Scope::Resting { ACCEPT_DELAYED } else { last };
         ask.tries += 1;
@@ -251,13 +259,10 @@ impl Ipam {
         let target = self.asked(id, space);
         let ask = target.as_ref().and_then(|target| self.asks.remove(target));
         let whole = space.bounds();
-        if let Some(pool) = self.pools.get_mut(&space) {
-            if skips_reuse_delay(space, target.as_ref(), ask.as_ref(), &marks) {
-                pool.trust(whole.0, whole.1, &marks, &mut self.out);
-            }
-            if let Some(Span::Ranges(_)) = target.as_ref().map(|target| &target.span) {
-                pool.last_grant = marks.total();
-            }
+        if let Some(pool) = self.pools.get_mut(&space)
+            && skips_reuse_delay(space, target.as_ref(), ask.as_ref(), &marks)
+        {
+            pool.trust(whole.0, whole.1, &marks, &mut self.out);
         }
         if let Some(target) = target.filter(|_| ask.is_some_and(|a| a.scope == Scope::Resting)) {
             self.assign_delayed(&target, now);

@@ -6,6 +6,7 @@ use ipnetwork::IpNetwork;
 
 use super::asks::{Span, Target};
 use super::requests::{Attempt, Job, Wait};
+use super::shares::ADDRESSES_LOW;
 use super::{Ipam, Phase};
 use crate::error::{Error, Shortage};
 use crate::interval::{IntervalSet, complement, width};
@@ -180,14 +181,15 @@ impl Ipam {
 /// amount.
 pub(super) fn low_water(space: Space) -> u128 {
     match space {
-        Space::Subnet { .. } => 0,
+        Space::Subnet { .. } => ADDRESSES_LOW,
         Space::Vni => VNIS_LOW,
         Space::Blocks(_) => BLOCKS_LOW,
     }
 }
 
+/// Addresses are topped up only after an allocation, because a node may never use a network.
 fn is_low(pool: &Pool) -> bool {
-    pool.free_total() < low_water(pool.space)
+    !matches!(pool.space, Space::Subnet { .. }) && pool.free_total() < low_water(pool.space)
 }
 
 /// The parts of a space that do not overlap `avoid`, limited to the `ASK_RANGES_MAX` widest.

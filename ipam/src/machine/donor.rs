@@ -22,8 +22,6 @@ const DONATIONS_MAX: usize = 64;
 const REQUESTERS_MAX: usize = 1024;
 /// The maximum number of times that an ask is forwarded.
 const FORWARDS_MAX: usize = 16;
-/// The minimum size of a first grant, if enough is free.
-const FIRST_GRANT_MIN: u128 = 4;
 
 impl Ipam {
     pub(super) fn on_ask(
@@ -154,10 +152,8 @@ impl Ipam {
         }
     }
 
-    /// Selects the range to donate from the largest free interval. The first grant is sized by the
-    /// number of members, and each later one doubles the previous. A grant is at most half of the
-    /// interval, rounded up, so the last address can be donated too.
-    pub(super) fn piece_for(
+    /// Selects the range for an ask: an ordinary grant, or a reserve if no live peer has one.
+    fn piece_for(
         &mut self,
         space: Space,
         ranges: &[(u128, u128)],
@@ -165,22 +161,36 @@ impl Ipam {
         last: u128,
         urgency: Urgency,
     ) -> Option<(u128, u128)> {
+        let shares = self.shares(space, ranges);
+        let pool = self.pools.get(&space)?;
+        let ordinary = shares.grant(if last == ACCEPT_DELAYED { 0 } else { last }).max(need);
+        let mut size = ordinary.max(shares.missing_reserve(pool.has_split));
+        if urgency == Urgency::TopUp {
+            let spare = pool.free_total().saturating_sub(low_water(space).saturating_mul(2));
+            size = size.min(spare).min(shares.top_up_max());
+        }
+        let (low, high) = self.piece_of_size(space, ranges, size)?;
+        if width(low, high) > ordinary && !shares.is_majority() {
+            self.pools.get_mut(&space)?.has_split = true;
+        }
+        Some((low, high))
+    }
+
+    /// Selects up to `size` values from the largest free interval. The result is at most half of
+    /// the interval, rounded up, so the last address can be donated too.
+    pub(super) fn piece_of_size(
+        &mut self,
+        space: Space,
+        ranges: &[(u128, u128)],
+        size: u128,
+    ) -> Option<(u128, u128)> {
         let pool = self.pools.get(&space)?;
         if pool.marks.len() > SPANS_MAX {
             self.counters.fragmented += 1;
             return None;
         }
         let (low, high) = largest_hole(pool, ranges)?;
-        let free = pool.free_total();
-        let members = self.alive.len() as u128 + 1;
-        let size = match last {
-            0 => FIRST_GRANT_MIN.max(free / (members + 1)),
-            last => last.saturating_mul(2),
-        };
-        let mut size = size.max(need).min(width(low, high).div_ceil(2));
-        if urgency == Urgency::TopUp {
-            size = size.min(free.saturating_sub(low_water(space).saturating_mul(2)));
-        }
+        let size = size.min(width(low, high).div_ceil(2));
         // Donate the upper end, which does not disturb serial and first-available allocation.
         (size > 0).then(|| (high - (size - 1), high))
     }

@@ -9,14 +9,13 @@ use super::{Ipam, Phase};
 use crate::allocation::{Allocation, Kind};
 use crate::error::Error;
 use crate::interval::{IntervalMap, IntervalSet};
-use crate::message::Urgency;
 use crate::output::{FactKind, Output};
 use crate::pool::Cause;
 use crate::ranges::{Mark, Ranges};
 use crate::record::{Key, allocation_subject};
 use crate::space::{ClusterPools, Space};
 
-/// The number of live peers that receive a range when a network is created.
+/// The number of live peers that receive a reserve when a network is created.
 const INITIAL_RECEIVERS: usize = 2;
 
 impl Ipam {
@@ -152,13 +151,14 @@ impl Ipam {
         all.filter_map(|(address, kind)| Some((space.offset(address)?, kind))).collect()
     }
 
-    /// Transfers an initial range to two live members, which saves them a request.
+    /// Transfers a reserve to two live members, so that the network outlives its creator.
     fn transfer_initial_ranges(&mut self, space: Space, dynamic: (u128, u128), now: Instant) {
         let stays = |node: &NodeId| !self.leaves(*node);
         let mut members: Vec<_> = self.alive.iter().copied().filter(stays).collect();
         members.sort_by_key(|&node| (self.weight(&space, node), node));
+        let size = self.shares(space, &[dynamic]).reserve();
         for to in members.into_iter().take(INITIAL_RECEIVERS) {
-            if let Some(piece) = self.piece_for(space, &[dynamic], 1, 0, Urgency::Waiting) {
+            if let Some(piece) = self.piece_of_size(space, &[dynamic], size) {
                 self.transfer(space, &[piece], to, now);
             }
         }

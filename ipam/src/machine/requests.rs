@@ -188,12 +188,12 @@ impl Ipam {
             Phase::Ready => {}
         }
         match job {
-            Job::Address(request) => self.attempt_address(request),
+            Job::Address(request) => self.attempt_address(request, now),
             Job::Block { want, avoid } => self.attempt_block(*want, avoid, now),
         }
     }
 
-    fn attempt_address(&mut self, request: &Request) -> Attempt {
+    fn attempt_address(&mut self, request: &Request, now: Instant) -> Attempt {
         if self.is_deleted(request.space) || !matches!(request.space, Space::Subnet { .. }) {
             return Attempt::Done(Err(Error::BadPool));
         }
@@ -245,7 +245,13 @@ impl Ipam {
             (Want::Serial, _) => pool.next_free(dynamic.0, dynamic.1),
         };
         match found {
-            Some(at) => Attempt::Done(self.bind(request, at, existing)),
+            Some(at) => {
+                let bound = self.bind(request, at, existing);
+                if existing.is_none() && matches!(request.want, Want::First | Want::Serial) {
+                    self.top_up_addresses(request.space, dynamic, now);
+                }
+                Attempt::Done(bound)
+            }
             None => {
                 let span = Span::Ranges(vec![dynamic]);
                 Attempt::Wait(Wait::Ask(Target { space: request.space, span }))

@@ -7,5 +7,6 @@ mod heirs;
 mod leaders;
 mod networks;
 mod schedules;
+mod shares;
 mod simulation;
 mod swarm;

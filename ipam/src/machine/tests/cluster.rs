@@ -187,6 +187,13 @@ impl Cluster {
         self.act(i, |ipam, now| ipam.on_ready(now));
     }
 
+    /// Starts a new node with an empty disk, and returns its index.
+    pub(super) fn add(&mut self) -> usize {
+        self.nodes.push(Node { disk: Disk::default(), ipam: None, crash: None, left: false });
+        self.start(self.nodes.len() - 1);
+        self.nodes.len() - 1
+    }
+
     pub(super) fn kill(&mut self, i: usize) {
         self.nodes[i].ipam = None;
         self.members_changed();

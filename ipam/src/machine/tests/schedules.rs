@@ -51,22 +51,6 @@ fn two_nodes_exhaust_one_pool_to_its_last_usable_address() {
 }
 
 #[test]
-fn first_grant_is_in_proportion_and_later_ones_double() {
-    let (mut cluster, space) = pair_with_one_owner("10.0.0.0/24");
-    let mut grants = Vec::new();
-    let mut owned = 0;
-    for e in 0..120 {
-        cluster.any(1, space, e).unwrap();
-        let now = cluster.owners(1, space)[&id(1)];
-        if now != owned {
-            grants.push(now - owned);
-            owned = now;
-        }
-    }
-    assert_eq!(grants, [84, 85]);
-}
-
-#[test]
 fn a_donor_that_crashed_between_fsync_and_answer_loses_no_space() {
     let (mut cluster, space) = pair_with_one_owner("10.0.0.0/24");
     cluster.no_push = true;

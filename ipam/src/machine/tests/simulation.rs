@@ -203,6 +203,15 @@ fn no_schedule_binds_twice_loses_space_or_starves() {
     assert_eq!(more, 0, "of {} some took more than two trips", one + two + more);
 }
 
+/// The other schedules use pools that are too small for top-ups.
+#[test]
+fn no_schedule_with_top_ups_binds_twice_loses_space_or_starves() {
+    for seed in 0..SCHEDULES / 3 {
+        println(&format!("seed {seed}"));
+        live(seed, "10.0.0.0/23");
+    }
+}
+
 #[test]
 fn one_seed_has_one_outcome() {
     assert_eq!(live(11, "10.0.0.0/27"), live(11, "10.0.0.0/27"));

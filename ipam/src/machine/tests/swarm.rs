@@ -425,7 +425,7 @@ fn two_nodes_that_ask_for_a_gateway_at_once_get_the_same() {
 fn a_gateway_without_address_is_the_first_or_none() {
     let (mut cluster, space) = with_one_owner(2, "10.0.0.0/24");
     let gateway = |want| request(space, want, Purpose::Gateway);
-    assert_eq!(address(&cluster.any(1, space, 1)), ip("10.0.0.171"));
+    assert_eq!(address(&cluster.any(1, space, 1)), ip("10.0.0.196"));
     exact(&mut cluster, 1, space, ip("10.0.0.1"), 2).unwrap();
     for i in [0, 1] {
         let refused = cluster.ask(i, gateway(Want::First));

@@ -1,0 +1,240 @@
+//! The sizes of shares, and what stays usable when nodes are replaced but never forgotten.
+
+use std::time::Duration;
+
+use super::cluster::{Cluster, address, definition, endpoint, id, pools};
+use super::swarm::swarm;
+use crate::Error;
+use crate::machine::asks::ACCEPT_DELAYED;
+use crate::message::{AskWant, Message, TransferId, Urgency};
+use crate::request::{BlockWant, Purpose, Request, Want};
+use crate::space::Space;
+
+const SECOND: Duration = Duration::from_secs(1);
+const SLASH_16: &str = "10.0.0.0/16";
+
+/// A cluster whose first node created the cluster and one network.
+struct Fleet {
+    cluster: Cluster,
+    space: Space,
+    /// The current node in each position. A replacement takes the position of the failed node.
+    slots: Vec<usize>,
+    endpoints: u64,
+}
+
+impl Fleet {
+    fn new(nodes: usize, pool: &str) -> Self {
+        let mut cluster = Cluster::new(nodes, 1);
+        cluster.act(0, |ipam, now| ipam.found_cluster(&default_pools(), now));
+        cluster.run(SECOND);
+        let space = cluster.define(&definition(1, 0, pool));
+        Self { cluster, space, slots: (0..nodes).collect(), endpoints: 0 }
+    }
+
+    /// Allocates up to `limit` addresses, one after the other. Returns how many succeeded.
+    fn allocate(&mut self, node: usize, limit: usize) -> usize {
+        for count in 0..limit {
+            self.endpoints += 1;
+            match self.cluster.any(node, self.space, self.endpoints) {
+                Ok(_) => {}
+                Err(Error::NoAvailableIps(_)) => return count,
+                Err(other) => panic!("{other}"),
+            }
+        }
+        limit
+    }
+
+    /// Adds a node that allocates `endpoints` addresses, slowly enough for top-ups to complete.
+    fn join(&mut self, endpoints: usize) -> usize {
+        let node = self.cluster.add();
+        self.cluster.run(SECOND / 10);
+        for _ in 0..endpoints {
+            self.allocate(node, 1);
+            self.cluster.run(SECOND / 100);
+        }
+        node
+    }
+
+    /// Replaces the nodes in these positions in turn. Each new node has one endpoint.
+    fn replace(&mut self, slots: impl IntoIterator<Item = usize>) {
+        for slot in slots {
+            self.cluster.destroy(self.slots[slot]);
+            self.slots[slot] = self.join(1);
+        }
+    }
+
+    fn share(&self, node: usize) -> u128 {
+        self.cluster.owners(node, self.space).get(&id(node)).copied().unwrap_or(0)
+    }
+
+    /// The number of values that the live nodes own.
+    fn usable(&self, space: Space) -> u128 {
+        let live = self.cluster.live();
+        let owners = self.cluster.owners(live[0], space);
+        live.iter().filter_map(|&node| owners.get(&id(node))).sum()
+    }
+
+    fn isolate(&mut self, node: usize) {
+        self.cluster.isolated = Some([node].into());
+        self.cluster.members_changed();
+    }
+}
+
+/// The agent's default, which has only 256 IPv4 subnets.
+fn default_pools() -> crate::ClusterPools {
+    let mut pools = pools();
+    pools.default4.pool = "10.64.0.0/12".parse().unwrap();
+    pools
+}
+
+#[test]
+fn three_quarters_of_each_pool_stay_usable_after_200_replacements() {
+    let mut fleet = Fleet::new(3, SLASH_16);
+    fleet.replace([2; 200]);
+    let pools = default_pools();
+    let spaces = [
+        (fleet.space, 1 << 16),
+        (Space::Vni, 1 << 23),
+        (Space::Blocks(pools.default4), 256),
+        (Space::Blocks(pools.default6), 1 << 16),
+    ];
+    for (usable, size) in spaces.map(|(space, size)| (fleet.usable(space), size)) {
+        assert!(usable >= size / 4 * 3, "{usable} of {size}");
+    }
+    let newest = fleet.slots[2];
+    for want in [BlockWant::Vni, BlockWant::Default4, BlockWant::Default6] {
+        fleet.cluster.take(newest, want, &[]).unwrap();
+    }
+    assert_eq!(fleet.allocate(newest, 49_152), 49_152);
+    fleet.cluster.assert_partition(fleet.space);
+}
+
+#[test]
+fn three_quarters_stay_usable_if_only_the_creator_survives() {
+    for (pool, size) in [(SLASH_16, 1 << 16), ("fd00::/64", 1 << 64)] {
+        let mut fleet = Fleet::new(3, pool);
+        fleet.replace([1, 2].repeat(100));
+        let usable = fleet.usable(fleet.space);
+        assert!(usable >= size / 4 * 3, "{pool}: {usable}");
+    }
+}
+
+#[test]
+fn reserves_outlive_the_creator_and_200_more_replacements() {
+    let mut fleet = Fleet::new(3, SLASH_16);
+    fleet.replace([0]);
+    assert_eq!(fleet.usable(fleet.space), 2 * 4094);
+    fleet.replace([0; 200]);
+    assert_eq!(fleet.usable(fleet.space), 2 * 4094 - 200 * 16);
+}
+
+#[test]
+fn rolling_replacement_of_every_node_keeps_a_reserve() {
+    let orders = [[0, 1, 2], [1, 0, 2], [1, 2, 0]];
+    let usable = orders.map(|order| {
+        let mut fleet = Fleet::new(3, SLASH_16);
+        [(); 2].map(|()| {
+            fleet.replace(order);
+            fleet.usable(fleet.space)
+        })
+    });
+    assert!(usable.iter().all(|[once, twice]| *once >= 2000 && *twice >= 500), "{usable:?}");
+}
+
+#[test]
+fn last_reserve_is_split_only_once() {
+    let mut fleet = Fleet::new(2, SLASH_16);
+    fleet.replace([0; 20]);
+    assert!(fleet.share(1) >= 2047 - 20 * 16, "{}", fleet.share(1));
+}
+
+#[test]
+fn partitioned_node_allocates_the_free_part_of_its_share() {
+    for (pool, endpoints, left) in [
+        (SLASH_16, 0, 0),
+        (SLASH_16, 1, 15),
+        (SLASH_16, 8, 8),
+        (SLASH_16, 9, 23),
+        (SLASH_16, 100, 28),
+        ("fd00::/64", 1, 15),
+        ("10.0.0.0/24", 1, 7),
+        ("10.0.0.0/24", 8, 0),
+    ] {
+        let mut fleet = Fleet::new(3, pool);
+        let node = fleet.join(endpoints);
+        fleet.isolate(node);
+        assert_eq!(fleet.allocate(node, 1000), left, "{pool} with {endpoints} endpoints");
+    }
+}
+
+#[test]
+fn partitioned_node_allocates_its_reserve() {
+    for (pool, reserve) in [(SLASH_16, 4094), ("10.0.0.0/20", 254), ("10.0.0.0/24", 63)] {
+        let mut fleet = Fleet::new(3, pool);
+        fleet.isolate(1);
+        assert_eq!(fleet.allocate(1, 5000), reserve, "{pool}");
+    }
+}
+
+#[test]
+fn share_doubles_with_demand_up_to_a_limit() {
+    let mut fleet = Fleet::new(3, SLASH_16);
+    let node = fleet.join(0);
+    let mut shares = Vec::new();
+    for _ in 0..400 {
+        fleet.allocate(node, 8);
+        fleet.cluster.run(SECOND / 100);
+        shares.push(fleet.share(node));
+    }
+    shares.dedup();
+    assert_eq!(shares, [16, 32, 64, 128, 256, 512, 1024, 2048, 3072, 4096]);
+}
+
+#[test]
+fn burst_of_1000_requests_needs_two_grants() {
+    let mut fleet = Fleet::new(3, SLASH_16);
+    let (node, space) = (fleet.join(0), fleet.space);
+    let grants = |fleet: &Fleet| {
+        let donations = fleet.cluster.nodes[0].ipam.as_ref().unwrap().donations[&id(node)].values();
+        donations.filter(|donation| donation.subject == space.subject()).count()
+    };
+    let request = |e| {
+        let purpose = Purpose::Endpoint(endpoint(e));
+        Request { space, want: Want::Serial, within: None, purpose }
+    };
+    let tickets: Vec<_> = (0..1000).map(|e| fleet.cluster.submit(node, request(e))).collect();
+    for ticket in tickets {
+        fleet.cluster.answer(ticket).unwrap();
+    }
+    assert_eq!(grants(&fleet), 2);
+}
+
+#[test]
+fn replaced_swarm_leaders_lose_shares_in_proportion_to_their_tasks() {
+    let mut fleet = Fleet::new(3, SLASH_16);
+    for _ in 0..20 {
+        let leader = fleet.join(0);
+        for _ in 0..100 {
+            address(&fleet.cluster.ask(leader, swarm(fleet.space, Want::Serial)));
+            fleet.cluster.run(SECOND / 100);
+        }
+        fleet.cluster.destroy(leader);
+    }
+    assert_eq!(fleet.usable(fleet.space), (1 << 16) - 20 * 128);
+}
+
+#[test]
+fn ask_without_a_size_gets_a_first_grant() {
+    // Release 0.2.0 sends zero in its first ask.
+    for last in [0, ACCEPT_DELAYED] {
+        let mut fleet = Fleet::new(3, SLASH_16);
+        let (node, space) = (fleet.join(0), fleet.space);
+        let ranges = vec![space.usable()];
+        let want = AskWant::Block { ranges, need: 1, last, urgency: Urgency::Waiting };
+        let ask_id = TransferId { boot: 77, serial: 1 };
+        let ask = Message::Ask { id: ask_id, subject: space.subject(), want };
+        let bytes = crate::codec::encode(&ask);
+        fleet.cluster.act(0, |ipam, now| ipam.handle_message(id(node), &bytes, now));
+        assert_eq!(fleet.cluster.owners(0, space)[&id(node)], 16);
+    }
+}
