@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use cni::invoke::blocking::{RawExec, get_version_info};
@@ -28,6 +28,8 @@ const TEMPLATE: &str = include_str!("../../../../dist/10-weft.conflist");
 const PORTMAP: &str = "portmap";
 /// The newest version of the CNI specification. Older `portmap` plugins do not support it.
 const NEWEST: &str = cni::version::CURRENT;
+/// The running binary.
+const THIS_PROGRAM: &str = "/proc/self/exe";
 
 /// The action taken for a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -57,7 +59,7 @@ pub(super) fn exec(args: &CniInstallArgs) -> Result<(), Failure> {
         .map_err(|error| Failure::usage(format!("invalid path `{}`: {error}", socket.display())))?;
     let mut plan = Vec::new();
     for directory in &bin_dirs {
-        plan.push(planned(directory.join(NAME), args, is_plugin, FileAction::Replaced)?);
+        plan.push(planned_plugin(directory.join(NAME), args)?);
     }
     plan.push(planned(args.conf_dir.join(CONFLIST), args, is_conflist, FileAction::Kept)?);
     for Installed { path, done } in &plan {
@@ -65,7 +67,7 @@ pub(super) fn exec(args: &CniInstallArgs) -> Result<(), Failure> {
             (FileAction::Kept, _) => Ok(()),
             (FileAction::Written | FileAction::Replaced, true) => {
                 write_atomically(path, 0o755, |file| {
-                    io::copy(&mut File::open("/proc/self/exe")?, file).map(drop)
+                    io::copy(&mut File::open(THIS_PROGRAM)?, file).map(drop)
                 })
             }
             (FileAction::Written | FileAction::Replaced, false) => {
@@ -84,7 +86,7 @@ pub(super) fn exec(args: &CniInstallArgs) -> Result<(), Failure> {
                 .with_hint("run as root, or choose other directories with --bin-dir and --conf-dir")
         })?;
     }
-    let kept = plan.iter().find(|installed| installed.done == FileAction::Kept);
+    let kept = plan.last().filter(|installed| installed.done == FileAction::Kept);
     if let Some(other) = kept.and_then(|kept| other_network(&kept.path, &args.network)) {
         output::say(&format!(
             "the existing `{CONFLIST}` uses the network `{other}`; add --force to switch to `{}`",
@@ -140,6 +142,19 @@ fn bin_dirs(given: &[PathBuf]) -> Vec<PathBuf> {
     let distribution = PathBuf::from(BIN_DIR_OF_DISTRIBUTIONS);
     let there = distribution.is_dir().then_some(distribution);
     [BIN_DIR.into()].into_iter().chain(there).collect()
+}
+
+/// Decides the action for the plugin. A package installs it as a link, which a copy must not
+/// replace: the copy would miss the package's upgrades.
+fn planned_plugin(path: PathBuf, args: &CniInstallArgs) -> Result<Installed, Failure> {
+    if !path.is_symlink() {
+        return planned(path, args, is_plugin, FileAction::Replaced);
+    }
+    let inode = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    if inode(&path).is_some_and(|target| Some(target) == inode(Path::new(THIS_PROGRAM))) {
+        return Ok(Installed { path, done: FileAction::Kept });
+    }
+    planned(path, args, is_plugin, FileAction::Kept)
 }
 
 /// Decides the action for a file. `own` is the action if the file exists and belongs to Weft.

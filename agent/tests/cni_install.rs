@@ -1,0 +1,32 @@
+//! Tests of `weft cni install` that need the real binary.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::process::Command;
+
+const WEFT: &str = env!("CARGO_BIN_EXE_weft");
+
+/// Installs into `directory`, whose `weft-cni` is a link as in a package. Returns standard error.
+fn install(directory: &Path, more: &[&str]) -> String {
+    let plugin = directory.join("weft-cni");
+    if !plugin.exists() {
+        symlink(WEFT, plugin).unwrap();
+    }
+    let mut command = Command::new(WEFT);
+    command.env_clear().args(["cni", "install"]).args(more);
+    let output =
+        command.arg("--bin-dir").arg(directory).arg("--conf-dir").arg(directory).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stderr).unwrap()
+}
+
+#[test]
+fn a_packages_link_to_the_plugin_is_kept() {
+    let directory = tempfile::tempdir().unwrap();
+    for more in [&[][..], &["--force"]] {
+        assert_eq!(install(directory.path(), more), "");
+        assert_eq!(fs::read_link(directory.path().join("weft-cni")).unwrap(), Path::new(WEFT));
+    }
+}
