@@ -5,6 +5,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
+use weft_agent_client::ports::PublishedAttachmentAdd;
 use weft_api::control::{
     AttachRequest, AttachmentAdd, AttachmentGc, AttachmentRef, AttachmentResource,
     AttachmentStatus, AttachmentsGone, ClusterResource, ContainerQuery, ContainerResource,
@@ -272,17 +273,28 @@ impl<C: Components> ControlApi for C {
     }
 
     async fn add_attachment(&self, request: AttachmentAdd) -> Answer<AttachmentResource> {
-        let added = self.run(|c| async move { c.add_attachment(request, Vec::new()).await });
-        self.controller().calls().cni("add", added).await
+        let named = NamedAttachmentAdd { attachment: request, names: Vec::new() };
+        self.add_named_attachment(named).await
     }
 
     async fn add_named_attachment(
         &self,
         request: NamedAttachmentAdd,
     ) -> Answer<AttachmentResource> {
-        let NamedAttachmentAdd { attachment, names } = request;
-        let added = self.run(|c| async move { c.add_attachment(attachment, names).await });
+        self.add_published_attachment(PublishedAttachmentAdd::new(request, Vec::new())).await
+    }
+
+    async fn add_published_attachment(
+        &self,
+        request: PublishedAttachmentAdd,
+    ) -> Answer<AttachmentResource> {
+        let added = self.run(|c| async move { c.add_attachment(request).await });
         self.controller().calls().cni("add", added).await
+    }
+
+    async fn ensure_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
+        let id = self.run(|c| async move { c.network_for(request).await }).await?.id;
+        self.controller().inspect_network(&NetworkRef::new(id.to_string()), Detail::Plain).await
     }
 
     async fn attachments(&self, network: Option<String>) -> Answer<Vec<AttachmentResource>> {

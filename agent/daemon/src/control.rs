@@ -14,6 +14,7 @@ mod starting;
 
 use async_trait::async_trait;
 use tokio::sync::mpsc;
+use weft_agent_client::ports::PublishedAttachmentAdd;
 use weft_api::control::{
     AttachRequest, AttachmentAdd, AttachmentGc, AttachmentRef, AttachmentResource,
     AttachmentStatus, AttachmentsGone, ClusterResource, ContainerQuery, ContainerResource,
@@ -170,6 +171,17 @@ pub trait ControlApi: Send + Sync + 'static {
         request: NamedAttachmentAdd,
     ) -> Answer<AttachmentResource> {
         self.add_attachment(request.attachment).await
+    }
+    /// Like `add_named_attachment`, for a container with published ports.
+    async fn add_published_attachment(
+        &self,
+        _request: PublishedAttachmentAdd,
+    ) -> Answer<AttachmentResource> {
+        Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot publish ports"))
+    }
+    /// Finds or creates a network as `add_attachment` does: omitted settings match any value.
+    async fn ensure_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
+        self.create_network(request).await
     }
     /// Lists this node's attachments to one network, or to all.
     async fn attachments(&self, network: Option<String>) -> Answer<Vec<AttachmentResource>>;

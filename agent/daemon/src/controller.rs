@@ -24,6 +24,7 @@ use crate::registry::Registry;
 use crate::supervisor::RequestTasks;
 use crate::third_party::ThirdParty;
 
+mod attachment_ports;
 mod attachments;
 mod bridge_guard;
 mod cluster;

@@ -75,6 +75,8 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
             get(attachment::inspect).delete(attachment::remove),
         )
         .route("/attachments/named", post(attachment::add_named))
+        .route("/attachments/published", post(attachment::add_published))
+        .route("/attachments/network", post(attachment::ensure_network))
         .route("/attachments/gc", post(attachment::collect).layer(Extension(GC_BYTES)))
         .route("/attachments/status", get(attachment::status))
         .route("/networks/{network}/tables", get(table::tables))

@@ -11,7 +11,7 @@ use ipnetwork::IpNetwork;
 use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentGc, AttachmentKey, AttachmentRef,
     AttachmentResource, AttachmentsGone, Bandwidth, ControlError, EndpointCreate, EndpointJoin,
-    NetworkCreate,
+    NamedAttachmentAdd, NetworkCreate,
 };
 use weft_api::{Definition, EndpointId, NetworkId};
 use weft_overlay::netlink::Namespace;
@@ -22,12 +22,13 @@ mod spooled_deletes;
 mod status;
 
 use weft_agent_client::network_options::{self, EncryptionRequest};
+use weft_agent_client::ports::{PortMapping, PublishedAttachmentAdd};
 use weft_node::endpoints::{Container, End, Endpoint, EndpointCommand, FamilyPolicy};
 
-use super::Controller;
 use super::endpoints::EndpointSpec;
 use super::locks::{LockGuard, LockKey};
 use super::sandboxes::{check_join, interfaces, open};
+use super::{Controller, attachment_ports};
 use crate::control::{Answer, ErrorKind};
 use crate::overlay_driver::options::{EGRESS_BURST, EGRESS_RATE, INGRESS_BURST, INGRESS_RATE};
 
@@ -42,13 +43,14 @@ impl Controller {
 
     pub(crate) async fn add_attachment(
         &self,
-        request: AttachmentAdd,
-        names: Vec<String>,
+        request: PublishedAttachmentAdd,
     ) -> Answer<AttachmentResource> {
+        let PublishedAttachmentAdd { named, ports, .. } = request;
+        let NamedAttachmentAdd { attachment: request, names } = named;
         check_key(&request.key)?;
         let _lock = self.lock_attachment(&request.key).await;
         self.end_if_detached(&reference_for(&request)).await?;
-        self.add_attachment_locked(request, names).await
+        self.add_attachment_locked(request, names, &ports).await
     }
 
     /// The caller holds the attachment's lock.
@@ -56,6 +58,7 @@ impl Controller {
         &self,
         request: AttachmentAdd,
         names: Vec<String>,
+        ports: &[PortMapping],
     ) -> Answer<AttachmentResource> {
         let own = reference_for(&request);
         let AttachmentAdd { network, key, configuration, netns, addresses, mac, bandwidth } =
@@ -77,7 +80,8 @@ impl Controller {
         self.remove_stale_at(definition.id, asked.clone()).await?;
         let named = explicit_addresses(&definition, &asked);
         let container = Container { key, configuration, named, names };
-        let options = bandwidth.map(limits).unwrap_or_default();
+        let mut options = attachment_ports::options(&definition, ports)?;
+        options.extend(bandwidth.map(limits).unwrap_or_default());
         let request = EndpointCreate { name: None, addresses: asked, mac, options };
         let spec = EndpointSpec { request, ranges, unasked, container: Some(container) };
         let joined = self.make_endpoint(&definition, spec, Some(join)).await?;
@@ -103,7 +107,7 @@ impl Controller {
     }
 
     /// Finds the network, or creates it if it does not exist.
-    async fn network_for(&self, mut request: NetworkCreate) -> Answer<Definition> {
+    pub(crate) async fn network_for(&self, mut request: NetworkCreate) -> Answer<Definition> {
         network_options::settle_encryption(&mut request)?;
         if let Some(known) = self.known_network(&request).await? {
             return Ok(known);

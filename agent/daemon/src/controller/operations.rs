@@ -198,6 +198,16 @@ impl Controller {
                 Err(error) => return Err(join_error(definition, error)),
             }
         };
+        if let Err(error) = self.publish_attachment(endpoint, &sandbox).await {
+            if taken == SetupMode::First {
+                // The node does not undo a join that failed.
+                if let Err(error) = self.overlay.exit(endpoint.network, endpoint.id).await {
+                    tracing::warn!(endpoint = %endpoint.id, %error, "cannot undo the join");
+                }
+                return Err(error);
+            }
+            tracing::warn!(endpoint = %endpoint.id, %error, "cannot restore published ports");
+        }
         if !is_ours {
             sandbox.ifname = names::handed(endpoint.id);
         }

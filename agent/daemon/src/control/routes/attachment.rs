@@ -3,8 +3,9 @@
 
 use axum::extract::State;
 use serde::Deserialize;
+use weft_agent_client::ports::PublishedAttachmentAdd;
 use weft_api::control::{
-    AttachmentAdd, AttachmentGc, AttachmentKey, AttachmentRef, NamedAttachmentAdd,
+    AttachmentAdd, AttachmentGc, AttachmentKey, AttachmentRef, NamedAttachmentAdd, NetworkCreate,
 };
 
 use crate::control::extract::{Body, PathParams, QueryParams};
@@ -42,6 +43,20 @@ pub(crate) async fn add_named(
     Body(request): Body<NamedAttachmentAdd>,
 ) -> Reply {
     created(&context, context.api.add_named_attachment(request)).await
+}
+
+pub(crate) async fn add_published(
+    State(context): State<Context>,
+    Body(request): Body<PublishedAttachmentAdd>,
+) -> Reply {
+    created(&context, context.api.add_published_attachment(request)).await
+}
+
+pub(crate) async fn ensure_network(
+    State(context): State<Context>,
+    Body(request): Body<NetworkCreate>,
+) -> Reply {
+    found(&context, context.api.ensure_network(request)).await
 }
 
 pub(crate) async fn list(
