@@ -18,6 +18,9 @@ pub fn program() -> std::process::ExitCode {
     if cni_plugin::is_called_by(std::env::args_os().next().as_deref()) {
         return cni_plugin::run();
     }
+    if weft_agent_cni_plugin::netavark::is_called_by(std::env::args_os().next().as_deref()) {
+        return weft_agent_cni_plugin::netavark::run();
+    }
     if resolver::is_called_by(std::env::args_os().next().as_deref()) {
         weft_agent_daemon::panics::exit_on_panic(|_| {});
         return resolver::run();

@@ -1,4 +1,5 @@
-//! The `weft` daemon and command line. Under the name `weft-cni`, it is the CNI plugin.
+//! The `weft` daemon and command line. Under the name `weft-cni`, it is the CNI plugin. In a
+//! directory named `netavark`, it is podman's network plugin.
 
 use std::process::ExitCode;
 

@@ -26,7 +26,8 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
     delegate_del(plugin, &args.stdin, exec).map_err(|error| delegated(plugin, &error))
 }
 
-fn detach(agent: &Agent, attachment: &AttachmentRef) -> Result<(), PluginError> {
+/// Deletes an attachment, or spools the deletion if the agent cannot accept it now.
+pub(super) fn detach(agent: &Agent, attachment: &AttachmentRef) -> Result<(), PluginError> {
     let error = match agent.delete(attachment) {
         Ok(()) => return Ok(()),
         Err(error) => error,

@@ -5,6 +5,8 @@
 //! control socket. Deletions that the agent cannot accept yet are spooled in a directory next to
 //! that socket (`spool.rs`).
 //!
+//! [`netavark`] is the equivalent plugin for podman.
+//!
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 
 mod add;
@@ -14,6 +16,7 @@ mod del;
 mod errors;
 mod field;
 mod gc;
+pub mod netavark;
 mod requested;
 mod result;
 mod socket;
@@ -35,6 +38,8 @@ pub const NAME: &str = "weft-cni";
 pub const MARK: &str = "weft-cni, the CNI plugin of the overlay network agent Weft";
 /// The supported versions of the CNI specification.
 pub const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+/// The address of Weft's DNS resolver in each container.
+pub const RESOLVER: &str = "127.0.0.11";
 /// Maximum size of a configuration in bytes. For GC it lists every attachment in use.
 const STDIN_MAX: u64 = 8 << 20;
 

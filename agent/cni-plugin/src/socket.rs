@@ -12,11 +12,12 @@ use serde::de::DeserializeOwned;
 use socket2::{Domain, SockAddr, Socket, Type};
 use weft_api::control::{
     AttachmentGc, AttachmentRef, AttachmentResource, AttachmentStatus, AttachmentsGone,
-    ControlError, ErrorKind, NamedAttachmentAdd,
+    ControlError, ErrorKind, NamedAttachmentAdd, NetworkCreate, NetworkResource,
 };
 
 use exchange::Response;
 use weft_agent_client::client::{attachment_target, segment};
+use weft_agent_client::ports::{PortMapping, PublishedAttachmentAdd};
 use weft_agent_client::runtime_info::{EXPECTED_FOR, is_expected};
 
 /// How long to wait for an absent agent that announced no restart, in case it is starting.
@@ -75,6 +76,24 @@ impl Agent {
             }
         }
         self.across_restart(|| self.post("/attachments", &request.attachment))
+    }
+
+    /// Creates an attachment, and publishes its ports if it has any.
+    pub(super) fn add_published(
+        &self,
+        request: &NamedAttachmentAdd,
+        ports: &[PortMapping],
+    ) -> CallResult<AttachmentResource> {
+        if ports.is_empty() {
+            return self.add(request);
+        }
+        let request = PublishedAttachmentAdd::new(request.clone(), ports.to_vec());
+        self.across_restart(|| self.post("/attachments/published", &request)).map_err(if_outdated)
+    }
+
+    /// Finds or creates the network that an attachment with this request would join.
+    pub(super) fn ensure_network(&self, request: &NetworkCreate) -> CallResult<NetworkResource> {
+        self.across_restart(|| self.post("/attachments/network", request)).map_err(if_outdated)
     }
 
     /// Retries while an announced restart lasts, or briefly if the agent is absent without notice.
@@ -186,6 +205,19 @@ impl Agent {
 
     fn explain(&self, error: &io::Error) -> String {
         format!("control socket `{}`: {error}", self.socket.display())
+    }
+}
+
+/// Adds a hint to the error of an agent of release 0.2.0 or earlier, which lacks the route.
+fn if_outdated(error: CallError) -> CallError {
+    match error {
+        CallError::Refused(error) if error.kind == ErrorKind::NotFound && error.hint.is_none() => {
+            CallError::Refused(error.with_hint("upgrade the agent to the plugin's version"))
+        }
+        CallError::Absent(_)
+        | CallError::Lost(_)
+        | CallError::Unusable(_)
+        | CallError::Refused(_) => error,
     }
 }
 
