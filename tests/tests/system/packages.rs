@@ -227,10 +227,11 @@ async fn packages_upgrade_and_downgrade_host_by_host_and_purge_cleanly() {
     last.systemd.run(&["grep", "--quiet", "^# ours", "/etc/weft/weft.toml"]).done();
     last.systemd.run(&["grep", "--quiet", "^log = \"debug\"", "/etc/weft/weft.toml"]).done();
     last.systemd.run(&["test", "-x", "/opt/cni/bin/weft-cni"]).done();
+    last.systemd.run(&["/usr/libexec/netavark/weft", "info"]).done();
 
     last.remove();
     assert_eq!(last.state("is-active"), "inactive");
-    for gone in ["/usr/bin/weft", "/opt/cni/bin/weft-cni"] {
+    for gone in ["/usr/bin/weft", "/opt/cni/bin/weft-cni", "/usr/libexec/netavark/weft"] {
         assert_ne!(last.systemd.run(&["stat", gone]).code, 0, "{gone}");
     }
     for ping in pings {
@@ -295,4 +296,6 @@ fn tarball_runs_in_place_and_has_no_directory_entries() {
         String::from_utf8_lossy(&versions.stdout).contains("supportedVersions"),
         "{versions:?}"
     );
+    let netavark = root.path().join("usr/libexec/netavark/weft");
+    assert!(output(text(&netavark), &["info"]).contains("api_version"));
 }
