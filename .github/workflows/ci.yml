@@ -16,6 +16,9 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # earlier releases are built from history
+      - uses: mamba-org/setup-micromamba@v2 # for scripts/runtimes
+        with:
+          init-shell: none
       - run: .ci/run
   deny:
     runs-on: ubuntu-24.04

@@ -17,4 +17,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # earlier releases are built from history
+      - uses: mamba-org/setup-micromamba@v2 # for scripts/runtimes
+        with:
+          init-shell: none
       - run: .ci/long

@@ -43,6 +43,13 @@ pub fn built(name: &str, how: &str) -> PathBuf {
     directory
 }
 
+/// Returns the directory in which `scripts/runtimes` installed a runtime.
+pub(super) fn runtime_prefix(name: &str) -> PathBuf {
+    let prefix = Path::new("/var/cache/weft/runtimes").join(name);
+    assert!(prefix.is_dir(), "`{name}` is missing: run `scripts/runtimes {name}` first");
+    prefix
+}
+
 /// Builds a command for the binary under test, without this process's `WEFT_*` variables.
 pub(super) fn command() -> Command {
     command_of(&weft_binary())

@@ -6,6 +6,7 @@ mod dns;
 mod host_changes;
 mod managed;
 mod parity;
+mod podman;
 mod port_upgrade;
 mod services;
 mod standalone;

@@ -1,0 +1,114 @@
+//! A real podman with netavark on a test host.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use super::docker::Docker;
+use super::program::{self, Ran};
+use super::world::{self, Entrance};
+
+/// Timeout in seconds, after which a command is killed.
+const COMMAND_SECONDS: &str = "120";
+/// Gives the host its own storage, and installs the plugin `$1` where the packages do.
+const INSTALL: &str = r#"set -eu
+mount -t tmpfs tmpfs /var/lib
+mount -t tmpfs tmpfs /dev/shm
+mount -t tmpfs -o mode=755 tmpfs /usr/libexec
+mkdir /usr/libexec/netavark
+install -m 755 "$1" /usr/libexec/weft
+ln -s ../weft /usr/libexec/netavark/weft
+"#;
+/// The user `nobody`.
+const NOBODY: &str = "65534";
+
+/// podman on one host. Its containers run in the test image's root directory.
+#[derive(Debug)]
+pub struct Podman {
+    entrance: Entrance,
+    prefix: PathBuf,
+    /// The host's `/run`, as the test sees it.
+    run_dir: PathBuf,
+    root: PathBuf,
+    cgroup: String,
+}
+
+impl Podman {
+    /// Installs podman and Weft's plugin on a host whose engine runs no containers.
+    ///
+    /// # Panics
+    /// podman is not installed on the machine.
+    pub fn install(docker: &Docker, host: usize) -> Self {
+        let entrance = docker.engines[host].cli.entrance();
+        entrance.run_script(INSTALL, &[program::weft_binary().as_os_str()]);
+        let directory = docker.testbed.hosts[host].directory();
+        let podman = Self {
+            entrance,
+            prefix: program::runtime_prefix("podman"),
+            run_dir: directory.join("host-run"),
+            root: docker.testbed.path("image"),
+            cgroup: world::cgroup(directory),
+        };
+        podman.configure("");
+        podman
+    }
+
+    /// Writes `containers.conf`, with `engine` as further lines of the section `[engine]`.
+    ///
+    /// # Panics
+    /// The file cannot be written.
+    pub fn configure(&self, engine: &str) {
+        let prefix = self.prefix.display();
+        let text = format!(
+            r#"[containers]
+default_ulimits = []
+[network]
+network_backend = "netavark"
+network_config_dir = "/run/podman/networks"
+[engine]
+cgroup_manager = "cgroupfs"
+events_logger = "none"
+runtime = "{prefix}/bin/runc"
+conmon_path = ["{prefix}/bin/conmon"]
+helper_binaries_dir = ["{prefix}/lib/podman"]
+{engine}
+"#
+        );
+        fs::write(self.run_dir.join("containers.conf"), text).expect("a file");
+    }
+
+    /// Runs `podman` as root. `line` has the arguments, separated by spaces.
+    pub fn podman(&self, line: &str) -> Ran {
+        self.command(&[], line)
+    }
+
+    /// Runs `podman` as an unprivileged user.
+    pub fn rootless(&self, line: &str) -> Ran {
+        let home = "mkdir -p /run/podman/networks; install -d -o $1 /run/home; \
+                    chown -R $1 /run/podman";
+        self.entrance.run_script(home, &[NOBODY.as_ref()]);
+        let user = ["setpriv", "--reuid", NOBODY, "--regid", NOBODY, "--clear-groups"];
+        let environment = ["env", "--chdir=/", "HOME=/run/home", "XDG_RUNTIME_DIR=/run/home"];
+        self.command(&[&user[..], &environment].concat(), line)
+    }
+
+    /// Starts a container whose web server on port 80 serves `/etc`. Its host name is `name`.
+    /// `options` go to `podman run`.
+    pub fn serve(&self, name: &str, options: &str) -> Ran {
+        let (root, cgroup) = (self.root.display(), &self.cgroup);
+        self.podman(&format!(
+            "run --detach --name {name} --hostname {name} --stop-signal KILL \
+             --cgroup-parent /{cgroup} {options} --rootfs {root} /bin/httpd -f -h /etc"
+        ))
+    }
+
+    fn command(&self, wrapper: &[&str], line: &str) -> Ran {
+        let mut command = Command::new("timeout");
+        command.args(["--kill-after=5", COMMAND_SECONDS]).args(wrapper);
+        command.arg(self.prefix.join("bin/podman")).arg("--storage-driver=vfs");
+        command.args(line.split_whitespace()).env("CONTAINERS_CONF", "/run/containers.conf");
+        // These would select a remote podman.
+        command.env_remove("CONTAINER_HOST").env_remove("CONTAINER_CONNECTION");
+        Ran::of(&self.entrance.enter(&command).output().expect("nsenter starts"))
+    }
+}
