@@ -107,6 +107,7 @@ pub fn definition() -> clap::Command {
         .subcommand(EvictArgs::augment_args(clap::Command::new("evict")))
         .subcommand(VersionArgs::augment_args(clap::Command::new("version")))
         .mut_subcommand("service", |service| service.subcommand(inspect))
+        .mut_subcommand("cni", |group| group.mut_subcommand("install", cni::with_nomad))
         .mut_subcommands(with_long_verbs);
     groups::with_grouped_help(command)
 }
@@ -124,6 +125,7 @@ fn with_long_verbs(command: clap::Command) -> clap::Command {
 #[derive(Debug)]
 pub(crate) enum Invocation {
     Evict(EvictArgs),
+    NomadInstall(CniInstallArgs),
     ServiceInspect(ServiceInspectArgs),
     Version(VersionArgs),
     Released(Box<Command>),
@@ -137,6 +139,9 @@ impl Invocation {
             Some(("version", args, _)) => VersionArgs::from_arg_matches(args).map(Self::Version),
             Some(("service", _, Some(("inspect", args)))) => {
                 ServiceInspectArgs::from_arg_matches(args).map(Self::ServiceInspect)
+            }
+            Some(("cni", _, Some(("install", args)))) if args.get_flag(cni::NOMAD) => {
+                CniInstallArgs::from_arg_matches(args).map(Self::NomadInstall)
             }
             _ => FromArgMatches::from_arg_matches(&matches).map(Self::Released),
         }

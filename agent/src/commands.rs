@@ -96,7 +96,10 @@ where
 fn runtime(invocation: &Invocation) -> Result<Runtime, Failure> {
     let is_agent = match invocation {
         Invocation::Released(command) => matches!(**command, Command::Agent(_)),
-        Invocation::Evict(_) | Invocation::ServiceInspect(_) | Invocation::Version(_) => false,
+        Invocation::Evict(_)
+        | Invocation::NomadInstall(_)
+        | Invocation::ServiceInspect(_)
+        | Invocation::Version(_) => false,
     };
     let built = if is_agent {
         Builder::new_multi_thread().worker_threads(AGENT_THREADS).enable_all().build()
@@ -112,6 +115,7 @@ where
 {
     let command = match invocation {
         Invocation::Evict(args) => return evict::exec(args).await,
+        Invocation::NomadInstall(args) => return cni::install_for_nomad(&args),
         Invocation::ServiceInspect(args) => return service::inspect(args).await,
         Invocation::Version(args) => return version::exec(&args),
         Invocation::Released(command) => *command,

@@ -6,6 +6,8 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
+use serde_json::{Value, json};
+
 const WEFT: &str = env!("CARGO_BIN_EXE_weft");
 
 /// Installs into `directory`, whose `weft-cni` is a link as in a package. Returns standard error.
@@ -29,4 +31,16 @@ fn a_packages_link_to_the_plugin_is_kept() {
         assert_eq!(install(directory.path(), more), "");
         assert_eq!(fs::read_link(directory.path().join("weft-cni")).unwrap(), Path::new(WEFT));
     }
+}
+
+#[test]
+fn a_configuration_for_nomad_replaces_another_only_with_force() {
+    let directory = tempfile::tempdir().unwrap();
+    install(directory.path(), &[]);
+    assert!(install(directory.path(), &["--nomad"]).contains("was not written for Nomad"));
+    assert!(install(directory.path(), &["--nomad", "--force"]).contains("cni/weft"));
+    let list = fs::read(directory.path().join("10-weft.conflist")).unwrap();
+    let plugin = &serde_json::from_slice::<Value>(&list).unwrap()["plugins"][0];
+    assert_eq!(plugin["dns"]["nameservers"], json!(["127.0.0.11"]));
+    assert_eq!([&plugin["publishPorts"], &plugin["capabilities"]["portMappings"]], [true, true]);
 }

@@ -6,6 +6,7 @@ use cni::invoke::blocking::{Exec, delegate_add, delegate_del};
 use cni::skel::{CmdArgs, Reply};
 use cni::types::{Code, Dns, PluginError, v100};
 use ipnetwork::IpNetwork;
+use weft_agent_client::ports::PortMapping;
 use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentResource, NamedAttachmentAdd, NetworkCreate,
     SubnetRequest,
@@ -15,7 +16,7 @@ use super::configuration::Configuration;
 use super::field::{invalid, unsupported};
 use super::requested::Requested;
 use super::result::{self, AddResult};
-use super::{delegated, errors, log};
+use super::{delegated, errors, log, ports};
 
 /// Attaches a container. Rolls back on failure.
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<Reply, PluginError> {
@@ -33,9 +34,10 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<Reply, PluginError
     }
     let previous = result::previous(&configuration.standard)?;
     let requested = Requested::read(&configuration, &args.args)?;
+    let ports = ports::read(&configuration)?;
     let Some(plugin) = configuration.ipam() else {
         let (request, dns) = request(args, requested, Dns::default());
-        let attached = attach(&configuration, args, &request)?;
+        let attached = attach(&configuration, args, &request, &ports)?;
         return reply(&configuration, args, &AddResult { attached, dns }, previous);
     };
     let given = delegate_add(plugin, &args.stdin, exec).map_err(|e| delegated(plugin, &e))?;
@@ -46,7 +48,7 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<Reply, PluginError
         .and_then(|(requested, addresses, dns)| {
             let (mut request, dns) = request(args, requested, dns);
             request.attachment.addresses = AttachmentAddresses::Given { addresses };
-            let attached = attach(&configuration, args, &request)?;
+            let attached = attach(&configuration, args, &request, &ports)?;
             reply(&configuration, args, &AddResult { attached, dns }, previous)
         });
     if made.is_err()
@@ -75,8 +77,9 @@ fn attach(
     configuration: &Configuration,
     args: &CmdArgs,
     request: &NamedAttachmentAdd,
+    ports: &[PortMapping],
 ) -> Result<AttachmentResource, PluginError> {
-    let attached = configuration.agent()?.add(request).map_err(errors::of)?;
+    let attached = configuration.agent()?.add_published(request, ports).map_err(errors::of)?;
     if attached.key.container_id == args.container_id && attached.key.ifname == args.if_name {
         return Ok(attached);
     }

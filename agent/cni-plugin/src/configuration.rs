@@ -15,7 +15,7 @@ use super::field::{self, invalid};
 use super::socket::Agent;
 
 /// Keys beyond those of the CNI specification. `args` is a convention that other plugins use.
-const PLUGIN_KEYS: [&str; 14] = [
+const PLUGIN_KEYS: [&str; 15] = [
     "args",
     "network",
     "subnet",
@@ -28,6 +28,7 @@ const PLUGIN_KEYS: [&str; 14] = [
     "ipMasq",
     "multicast",
     "floating",
+    "publishPorts",
     "socket",
     "runtimeConfig",
 ];

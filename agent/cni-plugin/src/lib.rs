@@ -17,6 +17,8 @@ mod errors;
 mod field;
 mod gc;
 pub mod netavark;
+mod nomad;
+mod ports;
 mod requested;
 mod result;
 mod socket;

@@ -15,6 +15,7 @@ use weft_api::id::Mac;
 
 use super::configuration::Configuration;
 use super::field::{self, invalid, unsupported};
+use super::nomad::Allocation;
 
 /// The parameters of an ADD call.
 #[derive(Debug)]
@@ -44,6 +45,7 @@ struct Arguments {
     mac: Option<Mac>,
     pod: Option<String>,
     pod_namespace: Option<String>,
+    allocation: Allocation,
 }
 
 impl ArgFields for Arguments {
@@ -57,6 +59,7 @@ impl ArgFields for Arguments {
             "K8S_POD_NAME" => self.pod = Some(value.to_owned()),
             "K8S_POD_NAMESPACE" => self.pod_namespace = Some(value.to_owned()),
             _ if key.starts_with("K8S_") => {}
+            _ if key.starts_with("NOMAD_") => self.allocation.set(key, value),
             _ => return Ok(Recognised::No),
         }
         Ok(Recognised::Yes)
@@ -122,6 +125,8 @@ impl Requested {
         let ranges = first_non_empty([ranges(&runtime, "ipRanges")?, own_ranges]);
         one_of_each_family("ips", ips.iter().copied())?;
         one_of_each_family("ranges", ranges.iter().map(IpNetwork::ip))?;
+        let mut names = names(arguments.pod, arguments.pod_namespace, &runtime)?;
+        names.extend(arguments.allocation.names());
         Ok(Self {
             configuration: conf.standard.name.clone(),
             network: network(conf)?,
@@ -132,7 +137,7 @@ impl Requested {
                 given => given,
             },
             bandwidth: bandwidth(&runtime)?,
-            names: names(arguments.pod, arguments.pod_namespace, &runtime)?,
+            names,
             dns: dns(conf, &runtime)?,
         })
     }

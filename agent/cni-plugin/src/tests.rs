@@ -77,6 +77,24 @@ fn add_merges_configuration_runtime_config_and_arguments() {
 }
 
 #[test]
+fn nomad_allocations_get_the_names_of_their_group_and_job() {
+    for (job, namespace, names) in [
+        ("shop", "default", ["web.shop", "shop"]),
+        ("shop", "staging", ["web.shop.staging", "shop.staging"]),
+        ("shop/periodic-1700000000", "default", ["web.shop", "shop"]),
+    ] {
+        let agent = MockAgent::answering(|_| ok(attachment(&[ADDRESS])));
+        let mut call = agent.call("ADD");
+        call.args = format!(
+            "NOMAD_REGION=global;NOMAD_GROUP_NAME=web;NOMAD_JOB_ID={job};\
+             NOMAD_NAMESPACE={namespace}"
+        );
+        call.succeeds();
+        assert_eq!(agent.only_request().1["names"], json!(names));
+    }
+}
+
+#[test]
 fn add_works_with_an_agent_without_name_support() {
     let agent = MockAgent::answering(|(line, _)| match line.as_str() {
         "POST /attachments" => ok(attachment(&[ADDRESS])),

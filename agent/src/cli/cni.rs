@@ -2,14 +2,27 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
+use clap::{Arg, ArgAction, Args, Subcommand};
 
 use crate::cli::value::cni_name;
 use crate::cli::{Connection, Output};
 
-/// Sets up Weft for CNI runtimes, such as containerd.
+/// The flag `--nomad`. [`CniInstallArgs`] is public and exhaustive, so it has no field for it.
+pub(super) const NOMAD: &str = "nomad";
+/// The default of Nomad's `cni_config_dir`.
+const NOMAD_CONF_DIR: &str = "/opt/cni/config";
+
+/// Adds `--nomad` to `weft cni install`.
+pub(super) fn with_nomad(install: clap::Command) -> clap::Command {
+    let help = format!("Configure DNS and published ports for Nomad, in {NOMAD_CONF_DIR}");
+    install
+        .arg(Arg::new(NOMAD).long(NOMAD).action(ArgAction::SetTrue).help(help))
+        .mut_arg("conf_dir", |conf_dir| conf_dir.default_value_if(NOMAD, "true", NOMAD_CONF_DIR))
+}
+
+/// Sets up Weft for CNI runtimes, such as containerd and Nomad.
 ///
-/// Container Network Interface (CNI) runtimes include containerd, CRI-O, podman and nerdctl. The
+/// Container Network Interface (CNI) runtimes include containerd, CRI-O, Nomad and nerdctl. The
 /// `weft-cni` plugin is the `weft` binary under another name.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft cni install")]
@@ -29,15 +42,18 @@ pub enum CniCommand {
 /// Installs the `weft-cni` plugin and a network configuration.
 ///
 /// The command copies this binary to `weft-cni` and writes the configuration to `10-weft.conflist`.
-/// Each file is written atomically. Without `--force`, the command keeps a configuration that
-/// already uses the plugin, and writes nothing if either file belongs to another program.
+/// Each file is written atomically. Without `--force`, the command keeps a package's links to the
+/// plugin and a configuration that already uses the plugin, and writes nothing if either file
+/// belongs to another program.
 ///
-/// If the `portmap` plugin is installed, the configuration uses it to publish ports. A non-default
-/// `--socket` is written into the configuration, so that the plugin can reach the agent.
+/// If the `portmap` plugin is installed, the configuration uses it to publish ports. With
+/// `--nomad`, Weft publishes them itself. A non-default `--socket` is written into the
+/// configuration, so that the plugin can reach the agent.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   weft cni install
+  weft cni install --nomad
   weft cni install --network pods --conf-dir /etc/cni/net.d
   weft cni install --bin-dir /opt/cni/bin --force --json")]
 pub struct CniInstallArgs {

@@ -4,11 +4,17 @@ mod install;
 
 use weft_agent_client::failure::Failure;
 
-use crate::cli::CniCommand;
+use crate::cli::{CniCommand, CniInstallArgs};
+use install::Runtime;
 
 /// Installs the plugin.
 pub(crate) fn exec(command: CniCommand) -> Result<(), Failure> {
     match command {
-        CniCommand::Install(args) => install::exec(&args),
+        CniCommand::Install(args) => install::exec(&args, Runtime::Any),
     }
+}
+
+/// Installs the plugin with a configuration for Nomad.
+pub(crate) fn install_for_nomad(args: &CniInstallArgs) -> Result<(), Failure> {
+    install::exec(args, Runtime::Nomad)
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use weft_agent_client::client::DEFAULT_SOCKET;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::text;
-use weft_agent_cni_plugin::{MARK, NAME};
+use weft_agent_cni_plugin::{MARK, NAME, RESOLVER};
 
 use crate::cli::CniInstallArgs;
 use crate::commands::output;
@@ -30,6 +30,15 @@ const PORTMAP: &str = "portmap";
 const NEWEST: &str = cni::version::CURRENT;
 /// The running binary.
 const THIS_PROGRAM: &str = "/proc/self/exe";
+
+/// The runtime that the configuration is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Runtime {
+    /// A runtime that sets up its containers' DNS itself, such as containerd.
+    Any,
+    /// Nomad, which takes the DNS settings from the plugin's result.
+    Nomad,
+}
 
 /// The action taken for a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -52,7 +61,7 @@ struct Installed {
 
 /// Installs the plugin and its configuration. Writes nothing if either file belongs to another
 /// program.
-pub(super) fn exec(args: &CniInstallArgs) -> Result<(), Failure> {
+pub(super) fn exec(args: &CniInstallArgs, runtime: Runtime) -> Result<(), Failure> {
     let bin_dirs = bin_dirs(&args.bin_dir);
     let socket = &args.connection.socket;
     let socket = std::path::absolute(socket)
@@ -71,7 +80,7 @@ pub(super) fn exec(args: &CniInstallArgs) -> Result<(), Failure> {
                 })
             }
             (FileAction::Written | FileAction::Replaced, false) => {
-                let list = configuration(args, &socket, &bin_dirs);
+                let list = configuration(args, runtime, &socket, &bin_dirs);
                 if list["disableCheck"] == true {
                     output::say(&format!(
                         "`{PORTMAP}` does not support CNI {NEWEST}, so CHECK and STATUS are \
@@ -106,7 +115,17 @@ pub(super) fn exec(args: &CniInstallArgs) -> Result<(), Failure> {
              runtime's GC detaches the containers of the others"
         ));
     }
-    if let Some(before) = earlier(&args.conf_dir) {
+    if runtime == Runtime::Nomad {
+        output::say(&match kept {
+            Some(kept) if !publishes_ports(&kept.path) => format!(
+                "the existing `{CONFLIST}` was not written for Nomad; add --force to replace it"
+            ),
+            Some(_) | None => format!(
+                "restart Nomad, then set `mode = \"cni/{}\"` in a group's `network` block",
+                args.network
+            ),
+        });
+    } else if let Some(before) = earlier(&args.conf_dir) {
         output::say(&format!(
             "`{before}` comes before `{CONFLIST}`: containerd and CRI-O use the first file by name"
         ));
@@ -216,6 +235,13 @@ fn plugin_field<'l>(list: &'l Value, member: &str) -> Option<&'l str> {
     own[member].as_str()
 }
 
+/// Returns whether Weft's plugin publishes the ports in an existing configuration.
+fn publishes_ports(path: &Path) -> bool {
+    let list = text::read(path).ok().and_then(|read| serde_json::from_str(&read.text).ok());
+    let plugins = list.as_ref().and_then(|list: &Value| list["plugins"].as_array());
+    plugins.is_some_and(|plugins| plugins.iter().any(|plugin| plugin["publishPorts"] == true))
+}
+
 /// Returns whether an existing configuration lets runtimes run GC.
 fn allows_gc(path: &Path) -> bool {
     let list = text::read(path).ok();
@@ -225,8 +251,12 @@ fn allows_gc(path: &Path) -> bool {
 
 /// Builds the network configuration, including `portmap` if that is installed. An older `portmap`
 /// fails CHECK for containers with published ports, so CHECK is then disabled.
-fn configuration(args: &CniInstallArgs, socket: &Path, bin_dirs: &[PathBuf]) -> Value {
-    let portmap = cni::invoke::find_in_path(PORTMAP, bin_dirs).ok();
+fn configuration(
+    args: &CniInstallArgs,
+    runtime: Runtime,
+    socket: &Path,
+    bin_dirs: &[PathBuf],
+) -> Value {
     let mut list: Value = serde_json::from_str(TEMPLATE).expect("the template is JSON");
     list["name"] = args.network.clone().into();
     list["plugins"][0]["network"] = args.network.clone().into();
@@ -236,6 +266,15 @@ fn configuration(args: &CniInstallArgs, socket: &Path, bin_dirs: &[PathBuf]) -> 
     if socket != Path::new(DEFAULT_SOCKET) {
         list["plugins"][0]["socket"] = socket.to_string_lossy().into();
     }
+    if runtime == Runtime::Nomad {
+        // Nomad searches only its own plugin directory, which often lacks `portmap`.
+        let plugin = &mut list["plugins"][0];
+        plugin["publishPorts"] = true.into();
+        plugin["capabilities"]["portMappings"] = true.into();
+        plugin["dns"] = json!({"nameservers": [RESOLVER], "options": ["ndots:0"]});
+        return list;
+    }
+    let portmap = cni::invoke::find_in_path(PORTMAP, bin_dirs).ok();
     if let (Some(portmap), Some(plugins)) = (portmap, list["plugins"].as_array_mut()) {
         plugins.push(json!({
             "type": PORTMAP, "capabilities": {"portMappings": true}, "snat": true,
@@ -290,6 +329,10 @@ mod tests {
 
     use super::*;
     use crate::cli::{Connection, Output};
+
+    fn exec(args: &CniInstallArgs) -> Result<(), Failure> {
+        super::exec(args, Runtime::Any)
+    }
 
     fn args(directory: &Path) -> CniInstallArgs {
         CniInstallArgs {
@@ -365,7 +408,7 @@ mod tests {
         let bin_dirs = [directory.path().to_owned()];
         let list = |bin_dirs: &[PathBuf]| {
             let args = CniInstallArgs { encrypted: true, ..args(Path::new("/")) };
-            let list = configuration(&args, Path::new(DEFAULT_SOCKET), bin_dirs);
+            let list = configuration(&args, Runtime::Any, Path::new(DEFAULT_SOCKET), bin_dirs);
             assert_eq!(list["plugins"][0]["encrypted"], true);
             cni::libcni::conf_list_from_bytes(list.to_string().as_bytes()).unwrap()
         };
