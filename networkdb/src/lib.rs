@@ -80,3 +80,7 @@ pub use output::{
 pub use table::{Cause, Change, Entry, TableError, TableEvent};
 pub use times::DurationHistogram;
 pub use watch::{WatchFilter, WatchId};
+
+/// The network option that holds the id of the Swarm network for which a network was created.
+/// Attached nodes do not block the deletion of such a network (ADR 39).
+pub const SWARM_NETWORK_OPTION: &str = "weft.swarm.network";

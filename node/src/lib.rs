@@ -24,6 +24,7 @@ mod reservations;
 mod restart;
 pub mod services;
 mod steps;
+pub mod swarm;
 pub mod tunnel_ends;
 mod usage;
 

@@ -14,8 +14,8 @@ use crate::endpoints::{
     AllocatedBy, Call, Choice, Endpoint, Make, Refusal, Reply, Requester, Reservation,
     ReservationState,
 };
-use crate::holders;
 use crate::node::Node;
+use crate::{holders, swarm};
 
 /// A request to reserve an address for a future endpoint.
 #[derive(Debug, Clone)]
@@ -65,6 +65,9 @@ impl Node {
     fn reserve(&mut self, mut params: ReservationRequest, call: Call, now: Instant) {
         if self.endpoints.is_closed {
             return self.answer(Some(call), Err(Refusal::Leaving));
+        }
+        if let Some(Err(error)) = self.db.definition(params.network).map(swarm::check_allocator) {
+            return self.answer(Some(call), Err(Refusal::Driver(error)));
         }
         let earlier = self.earlier_reservations(&params);
         let is_it = |one: &&Reservation| {

@@ -193,6 +193,11 @@ impl Claims {
         if view.is_deleted(network) {
             return Some(Refusal::Deleted);
         }
+        // A Swarm removes its networks for all nodes, so the claimant decides whom to wait for.
+        let definition = view.definitions().find(|definition| definition.id == network);
+        if definition.is_some_and(|one| one.options.contains_key(crate::SWARM_NETWORK_OPTION)) {
+            return None;
+        }
         let mut nodes = view.attached(network);
         nodes.retain(|node| *node == self.node || view.standing(*node) != Standing::Live);
         if view.has_endpoints_here(network) && !nodes.contains(&self.node) {

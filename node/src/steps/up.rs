@@ -13,6 +13,7 @@ use crate::endpoints::{
     Stage, Step, Subject, User, Wait,
 };
 use crate::node::Node;
+use crate::swarm::has_swarm_ipam;
 use crate::{Hostnames, IPAM, NAMES_TABLE};
 
 impl Node {
@@ -97,6 +98,17 @@ impl Node {
                 let had = make.addresses.had().to_vec();
                 return self.set_addresses(id, &had);
             };
+            if has_swarm_ipam(&definition) {
+                match self.swarm_address(id, &definition, ask.pool, ask.address) {
+                    Ok(address) => {
+                        if let Some(make) = self.make_mut(id) {
+                            make.addresses.take(address);
+                        }
+                    }
+                    Err(refusal) => return self.roll_back(id, refusal),
+                }
+                continue;
+            }
             let booking = ask.address.and_then(|address| self.endpoints.booking(network, address));
             if let Some(address) = booking.filter(|one| one.endpoint == id).map(|one| one.address) {
                 if let Some(make) = self.make_mut(id) {
@@ -148,7 +160,11 @@ impl Node {
     pub(super) fn set_addresses(&mut self, id: EndpointId, addresses: &[IpNetwork]) {
         let Some(life) = self.endpoints.life(id) else { return };
         let network = life.endpoint.network;
+        let is_swarms = self.db.definition(network).is_some_and(has_swarm_ipam);
         let bookings = addresses.iter().map(|address| {
+            if is_swarms {
+                return Some((AllocatedBy::SwarmLeader, Choice::Named));
+            }
             let booking = self.endpoints.booking(network, address.ip());
             booking.filter(|booking| booking.endpoint == id).map(|one| (one.by, one.choice))
         });

@@ -24,6 +24,7 @@ mod model;
 mod mutation;
 pub mod schedule;
 mod step;
+mod swarm;
 pub mod sweep;
 mod tally;
 mod trace;

@@ -124,7 +124,7 @@ impl EndpointRequest {
 }
 
 impl Nodes {
-    fn call(&mut self, host: usize, asked: PendingCall) -> Call {
+    pub(super) fn call(&mut self, host: usize, asked: PendingCall) -> Call {
         let process = self.process_mut(host);
         process.next_call += 1;
         let call = Call(process.next_call);
@@ -329,7 +329,7 @@ impl Nodes {
     }
 
     /// Creates an engine's endpoint once it has an address.
-    fn make(&mut self, host: usize, request: EndpointRequest, address: IpNetwork) {
+    pub(super) fn make(&mut self, host: usize, request: EndpointRequest, address: IpNetwork) {
         let definition = self.node(host).db().definition(request.network).cloned();
         let Some(definition) = definition.filter(|_| !self.forgets()) else { return };
         let now = self.local(host);

@@ -5,6 +5,7 @@ mod hostile;
 mod key_rotation;
 mod networkdb;
 mod simulator;
+mod swarm;
 mod tables;
 mod targets;
 mod whole_cluster;

@@ -1,0 +1,70 @@
+//! Networks that belong to a Docker Swarm.
+//!
+//! If the Swarm uses its own IPAM driver, its leader allocates without Weft's knowledge. Weft then
+//! allocates nothing in that network, so that there is still only one allocator (ADR 39).
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use weft_api::control::ControlError;
+use weft_api::{Definition, EndpointId};
+use weft_networkdb::SWARM_NETWORK_OPTION;
+
+use crate::endpoints::Refusal;
+use crate::node::Node;
+
+/// The network option that marks a network whose addresses the Swarm allocates.
+pub const SWARM_IPAM_OPTION: &str = "weft.swarm.ipam";
+
+/// Returns the Swarm's id of a network that was created for a Swarm.
+pub fn swarm_network_id(definition: &Definition) -> Option<&str> {
+    definition.options.get(SWARM_NETWORK_OPTION).map(String::as_str)
+}
+
+/// Returns whether the Swarm allocates a network's addresses without Weft's IPAM driver.
+pub fn has_swarm_ipam(definition: &Definition) -> bool {
+    definition.options.contains_key(SWARM_IPAM_OPTION)
+}
+
+/// Checks that Weft may allocate addresses in a network.
+///
+/// # Errors
+/// The Swarm allocates them.
+pub fn check_allocator(definition: &Definition) -> Result<(), ControlError> {
+    if has_swarm_ipam(definition) { Err(allocator_error(definition)) } else { Ok(()) }
+}
+
+fn allocator_error(definition: &Definition) -> ControlError {
+    ControlError::forbidden(format!(
+        "the Swarm allocates the addresses of network `{}`, so only its containers can use it",
+        definition.name
+    ))
+    .with_hint(
+        "to share a Swarm network with other containers, create it with `--ipam-driver \
+         weft:latest`",
+    )
+}
+
+impl Node {
+    /// Accepts an address that the Swarm allocated for an endpoint of its network. Remote endpoints
+    /// are checked in a later step (`steps/conflict.rs`).
+    pub(crate) fn swarm_address(
+        &self,
+        id: EndpointId,
+        definition: &Definition,
+        pool: IpNetwork,
+        address: Option<IpAddr>,
+    ) -> Result<IpNetwork, Refusal> {
+        let engine = self.endpoints.life(id).and_then(|life| life.endpoint.engine.as_ref());
+        let is_swarms = engine
+            .is_some_and(|engine| swarm_network_id(definition) == Some(&engine.engine_network));
+        let Some(address) = address.filter(|_| is_swarms) else {
+            return Err(Refusal::Driver(allocator_error(definition)));
+        };
+        let network = definition.id;
+        if self.endpoints.has_address(network, address) {
+            return Err(Refusal::Borrowed { network, address, holder: "this node".to_owned() });
+        }
+        IpNetwork::new(address, pool.prefix()).map_err(|_| Refusal::NoSubnet(network, pool))
+    }
+}
