@@ -14,6 +14,7 @@ mod network;
 mod ping;
 mod pod;
 mod service;
+mod swarm;
 mod table;
 mod trace;
 mod traffic;
@@ -54,6 +55,7 @@ pub use pod::{
 };
 pub(crate) use service::ServiceInspectArgs;
 pub use service::{ServiceArgs, ServiceCommand, ServiceCreateArgs, ServiceLsArgs, ServiceRmArgs};
+pub(crate) use swarm::{SwarmArgs, SwarmCommand, SwarmNodeArgs, SwarmSetupArgs};
 pub use table::{
     TableArgs, TableCommand, TableDeleteArgs, TableGetArgs, TableLsArgs, TableWatchArgs,
     TableWriteArgs,
@@ -105,6 +107,7 @@ pub fn definition() -> clap::Command {
     let inspect = ServiceInspectArgs::augment_args(clap::Command::new("inspect"));
     let command = Cli::command()
         .subcommand(EvictArgs::augment_args(clap::Command::new("evict")))
+        .subcommand(SwarmArgs::augment_args(clap::Command::new("swarm")))
         .subcommand(VersionArgs::augment_args(clap::Command::new("version")))
         .mut_subcommand("service", |service| service.subcommand(inspect))
         .mut_subcommand("cni", |group| group.mut_subcommand("install", cni::with_nomad))
@@ -127,6 +130,7 @@ pub(crate) enum Invocation {
     Evict(EvictArgs),
     NomadInstall(CniInstallArgs),
     ServiceInspect(ServiceInspectArgs),
+    Swarm(SwarmArgs),
     Version(VersionArgs),
     Released(Box<Command>),
 }
@@ -136,6 +140,7 @@ impl Invocation {
         let matches = definition().try_get_matches_from(arguments)?;
         match matches.subcommand().map(|(name, args)| (name, args, args.subcommand())) {
             Some(("evict", args, _)) => EvictArgs::from_arg_matches(args).map(Self::Evict),
+            Some(("swarm", args, _)) => SwarmArgs::from_arg_matches(args).map(Self::Swarm),
             Some(("version", args, _)) => VersionArgs::from_arg_matches(args).map(Self::Version),
             Some(("service", _, Some(("inspect", args)))) => {
                 ServiceInspectArgs::from_arg_matches(args).map(Self::ServiceInspect)

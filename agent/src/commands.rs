@@ -31,6 +31,7 @@ mod ps;
 mod resolve;
 mod service;
 mod status;
+mod swarm;
 mod table;
 mod token;
 mod trace;
@@ -99,6 +100,7 @@ fn runtime(invocation: &Invocation) -> Result<Runtime, Failure> {
         Invocation::Evict(_)
         | Invocation::NomadInstall(_)
         | Invocation::ServiceInspect(_)
+        | Invocation::Swarm(_)
         | Invocation::Version(_) => false,
     };
     let built = if is_agent {
@@ -117,6 +119,7 @@ where
         Invocation::Evict(args) => return evict::exec(args).await,
         Invocation::NomadInstall(args) => return cni::install_for_nomad(&args),
         Invocation::ServiceInspect(args) => return service::inspect(args).await,
+        Invocation::Swarm(args) => return swarm::exec(args.command).await,
         Invocation::Version(args) => return version::exec(&args),
         Invocation::Released(command) => *command,
     };

@@ -25,6 +25,11 @@ pub fn program() -> std::process::ExitCode {
         weft_agent_daemon::panics::exit_on_panic(|_| {});
         return resolver::run();
     }
+    if weft_agent_swarm::relay::is_called_by(std::env::args_os().next().as_deref()) {
+        return weft_agent_swarm::relay::run();
+    }
+    // If this fails, the engine reports that it cannot connect to the plugin.
+    let _socket = weft_agent_swarm::agent_plugin::listen(std::env::args_os().next().as_deref());
     commands::answer_shell();
     commands::run(std::env::args_os(), async |config, stop| {
         Ok(app::App::bind(config).await?.run(stop).await?)

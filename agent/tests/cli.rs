@@ -130,7 +130,6 @@ fn a_wrong_configuration_exits_with_2_before_anything_is_bound() {
 fn check_explains_the_configuration_and_starts_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let [file, token, run] = ["weft.toml", "token", "run"].map(|name| directory.path().join(name));
-    std::fs::write(&token, "swordfish\n").unwrap();
     let text = format!(
         "advertise = \"192.0.2.1\"\nrun_dir = {run:?}\njoin = [\"192.0.2.2\", \"b\"]\ntoken_file = {token:?}\n"
     );
@@ -156,11 +155,13 @@ fn check_explains_the_configuration_and_starts_nothing() {
         port.map(|port| (&port["value"], &port["source"])),
         Some((&7951.into(), &"flag".into()))
     );
-    // The token is invalid, but is still not printed.
-    assert!(stderr(&table).contains("no valid token in"), "{table:?}");
+    assert!(stderr(&table).contains("cannot read token file"), "{table:?}");
     assert_eq!(answer["warnings"].as_array().map(Vec::len), Some(2));
     assert!(stderr(&table).contains("`192.0.2.1` is not assigned to any interface"), "{table:?}");
-    assert!(!format!("{table:?}{json:?}").contains("swordfish"));
+    // A missing token may be provided later. An invalid one is an error, and is not printed.
+    std::fs::write(&token, "swordfish\n").unwrap();
+    fails(&arguments, "", 2, "no valid token in");
+    assert!(!format!("{:?}", weft(&arguments, "")).contains("swordfish"));
     assert!(!run.exists());
     let alone = weft(&["agent", "--json"], "");
     assert_eq!(alone.status.code(), Some(2));

@@ -25,6 +25,7 @@ use weft_api::control::{
 
 pub use lines::Lines;
 use transport::Target;
+pub(crate) use transport::connect;
 pub use transport::{ExchangeError, exchange, segment};
 
 pub use error::ClientError;

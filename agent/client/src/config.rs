@@ -3,6 +3,7 @@
 //! [`Config::load`] reads and validates the whole configuration before any socket is bound.
 
 mod advertise;
+pub mod defaults;
 mod effective;
 mod error;
 mod file;

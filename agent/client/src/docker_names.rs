@@ -1,5 +1,11 @@
-//! The names that Weft gives to networks that only one Docker Engine uses.
+//! The names of Weft's plugins, sockets and networks in a Docker Engine.
 
+use std::path::{Path, PathBuf};
+
+/// The name of the managed plugin. A Swarm accepts only managed plugins, and needs their tag.
+pub const SWARM_PLUGIN: &str = "weft:latest";
+/// The socket at which an engine finds the plugin `weft`.
+pub const PLUGIN_SOCKET: &str = "/run/docker/plugins/weft.sock";
 /// Precedes the engine's short network id.
 pub const LOCAL_PREFIX: &str = "docker-";
 /// Hexadecimal digits in a short Docker id.
@@ -9,4 +15,34 @@ pub const SHORT_ID_LENGTH: usize = 12;
 pub fn is_engine_local(name: &str) -> bool {
     let id = name.strip_prefix(LOCAL_PREFIX).unwrap_or_default();
     id.len() == SHORT_ID_LENGTH && id.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Returns the socket that an agent with this plugin socket serves for the Swarm's relay plugin.
+/// The file is not named after its directory, so the engine does not take it for another plugin.
+pub fn relay_socket(plugin_socket: &Path) -> PathBuf {
+    let mut directory = plugin_socket.with_extension("").into_os_string();
+    directory.push("-swarm");
+    Path::new(&directory).join("agent.sock")
+}
+
+/// Returns whether a Docker network id is a Swarm's. Ids of local networks have 64 hex digits.
+pub fn is_swarm_network(network_id: &str) -> bool {
+    !(network_id.len() == 64 && network_id.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn id_distinguishes_swarm_from_local_networks() {
+        assert!(is_swarm_network("ur8tmux5x1o7sl8c5ckjx1a5d"));
+        assert!(!is_swarm_network(&"24b65d5d04ed7da9".repeat(4)));
+    }
+
+    #[test]
+    fn relay_socket_stays_where_installed_relay_plugins_expect_it() {
+        let socket = relay_socket(Path::new(PLUGIN_SOCKET));
+        assert_eq!(socket, Path::new("/run/docker/plugins/weft-swarm/agent.sock"));
+    }
 }

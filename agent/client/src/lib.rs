@@ -6,6 +6,7 @@
 pub mod client;
 pub mod config;
 pub mod docker_names;
+pub mod engine;
 pub mod exit_reason;
 pub mod failure;
 pub mod logging;

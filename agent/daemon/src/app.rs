@@ -11,6 +11,7 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config::{Config, Pools, StartUp};
+use weft_agent_client::docker_names::relay_socket;
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::runtime_info::{self, RuntimeInfo};
@@ -28,7 +29,7 @@ use crate::control::{Server, ServerLimits};
 use crate::controller::{Controller, Dispatcher, RestoreOutcome};
 use crate::core::{Channels, Core, Inputs, Task};
 use crate::diagnostics::{Diagnostics, MetricsServer};
-use crate::discovery::{DnsScope, DnsSync, HealthChecker};
+use crate::discovery::{DnsSync, HealthChecker};
 use crate::docker::{Plugin, PluginServer};
 use crate::gossip::streams::{self, SharedSecrets};
 use crate::ipam_driver::{self, WeftIpam};
@@ -200,7 +201,8 @@ impl App {
     /// The state could not be written to disk.
     pub async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
         let (config, controller) = (self.config, self.controller);
-        let diagnostics = Arc::new(Diagnostics::new(controller.clone()));
+        let plugin = self.docker.as_ref().map(|(_, plugin)| plugin.clone());
+        let diagnostics = Arc::new(Diagnostics::new(controller.clone(), plugin));
         let mut tasks =
             Supervisor::start(controller.tasks().clone(), |stop| self.core.run(self.inputs, stop));
         tasks.data_path.spawn(|stop| self.overlay.run(stop));
@@ -224,8 +226,7 @@ impl App {
         if let Some(metrics) = self.metrics {
             tasks.servers.spawn(|stop| metrics.run(diagnostics, stop));
         }
-        let scope = self.docker.as_ref().map(|(_, plugin)| plugin.scope());
-        start_discovery(&controller, scope, &mut tasks.background);
+        start_discovery(&controller, &mut tasks.background);
         let discovered = start_docker(self.docker, &controller, &mut tasks).await;
         let found = Bootstrap { configured: config.start_up, port: config.port, discovered };
         tasks.background.spawn_on(&controller, |this, _| redial_seeds(this, found.clone()));
@@ -273,14 +274,9 @@ async fn start_controller(controller: &Arc<Controller>, tasks: &mut TaskGroup) {
     tasks.spawn_on(controller, |this, stop| async move { this.end_detached_until(stop).await });
 }
 
-/// `scope` is the Docker plugin's, if there is one.
-fn start_discovery(controller: &Arc<Controller>, scope: Option<Scope>, tasks: &mut TaskGroup) {
-    let serves = match scope {
-        Some(Scope::Local) => DnsScope::All,
-        Some(Scope::Global) | None => DnsScope::AllButEngines,
-    };
+fn start_discovery(controller: &Arc<Controller>, tasks: &mut TaskGroup) {
     let (dns, health) = (DnsSync::new(controller.clone()), HealthChecker::new(controller.clone()));
-    tasks.spawn(|stop| async move { dns.run(serves, stop).await });
+    tasks.spawn(|stop| async move { dns.run(stop).await });
     tasks.spawn(|stop| async move { health.run(stop).await });
 }
 
@@ -305,6 +301,13 @@ async fn start_docker(
     let discovered = plugin.discovered();
     tasks.background.spawn_on(&plugin, Plugin::run_chores);
     tasks.background.spawn_on(&plugin, Plugin::follow_names);
+    tasks.background.spawn_on(&plugin, Plugin::publish_vips);
+    let local = controller.settings().docker.as_ref().filter(|one| one.scope == Scope::Local);
+    match local.map(|docker| PluginServer::bind(&relay_socket(&docker.socket))) {
+        Some(Ok(relay)) => tasks.servers.spawn(|stop| relay.run(plugin.for_swarm(), stop)),
+        Some(Err(error)) => tracing::warn!(%error, "cannot serve the Swarm's relay plugin"),
+        None => {}
+    }
     tasks.servers.spawn(|stop| server.run(plugin, stop));
     Some(discovered)
 }

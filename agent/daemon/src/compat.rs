@@ -25,7 +25,7 @@ impl Components for Api {
 
     /// Only an `App` runs the tasks that give diagnostics a state worth keeping between calls.
     fn diagnostics(&self) -> Arc<Diagnostics> {
-        Arc::new(Diagnostics::new(self.0.clone()))
+        Arc::new(Diagnostics::new(self.0.clone(), None))
     }
 }
 

@@ -53,7 +53,8 @@ mod tables;
 
 pub use dispatch::Dispatcher;
 pub(crate) use forget::only_named;
-pub(crate) use hostnames::{containers, is_called};
+pub(crate) use hostnames::{containers, is_called, swarm_service};
+pub(crate) use networks::check_network_name;
 pub use restore::RestoreOutcome;
 
 /// How long to wait for the definition of a network that a peer has just created.

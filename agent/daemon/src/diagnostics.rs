@@ -19,6 +19,7 @@ use weft_agent_diagnostics::stall::StallDetector;
 use weft_agent_diagnostics::tunnels::Tunnels;
 
 use crate::controller::Controller;
+use crate::docker::Plugin;
 use crate::supervisor::TaskGroup;
 
 pub use doctor::kernel;
@@ -29,6 +30,7 @@ pub use trace::offline::OfflineTracer;
 #[derive(Debug)]
 pub(crate) struct Diagnostics {
     controller: Arc<Controller>,
+    docker: Option<Arc<Plugin>>,
     /// The agent's start time, since the Unix epoch.
     started_at: Duration,
     stalls: StallDetector,
@@ -37,11 +39,12 @@ pub(crate) struct Diagnostics {
 }
 
 impl Diagnostics {
-    pub(crate) fn new(controller: Arc<Controller>) -> Self {
+    pub(crate) fn new(controller: Arc<Controller>, docker: Option<Arc<Plugin>>) -> Self {
         let settings = controller.settings();
         Self {
             tunnels: Tunnels::new(settings.local_address, settings.vxlan_port),
             controller,
+            docker,
             started_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
             stalls: StallDetector::default(),
             requests: peer_requests::PeerRequests::default(),

@@ -8,6 +8,6 @@ mod health_checks;
 mod resolver_process;
 mod services;
 
-pub(crate) use dns_sync::{DnsScope, DnsSync};
+pub(crate) use dns_sync::DnsSync;
 pub(crate) use health_checks::HealthChecker;
 pub(crate) use services::Services;

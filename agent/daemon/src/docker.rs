@@ -4,8 +4,8 @@
 //! properties of the engine shape the design:
 //!
 //! - It retries calls, so every call is idempotent and is persisted before the response.
-//! - It holds locks during calls, so no call waits for the engine. A separate task (`names`) reads
-//!   from the engine's API.
+//! - It holds locks during calls, so a separate task (`names`) reads from the engine's API. Only a
+//!   Swarm leader's calls read the Swarm's objects, with a timeout.
 //! - Its requests carry little context. An address's purpose is inferred (`purpose`), the network
 //!   is identified by an option or by its subnet (`networks`), and releases carry only a pool id
 //!   (`pool_id`).
@@ -14,6 +14,7 @@ mod endpoints;
 mod gc;
 mod ipam;
 mod leader_addresses;
+mod local_driver;
 mod names;
 mod network_match;
 mod networks;
@@ -21,20 +22,26 @@ mod pool_id;
 mod pool_retries;
 mod purpose;
 mod records;
+mod refusals;
 mod reservations;
 mod server;
 mod settings;
 mod swarm;
+mod swarm_deletion;
 mod tasks;
+mod vips;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 use weft_agent_client::config;
+use weft_agent_client::docker_names::{SWARM_PLUGIN, is_swarm_network};
+use weft_agent_client::engine::Engine;
 use weft_api::control::ControlError;
 use weft_api::driver::Scope;
 
@@ -46,13 +53,14 @@ pub use server::PluginServer;
 use leader_addresses::LeaderAddresses;
 use pool_retries::PoolRetries;
 use records::Records;
+use refusals::Refusals;
 
 /// How long a call waits for a network that was just created on another node.
 const DEFINITION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum length of a Docker id, in bytes. Real ids have 64 or 25.
 const ID_BYTES_MAX: usize = 128;
 
-/// The plugin's state, shared by the server's connections and the garbage collector.
+/// One of the engine's drivers: `weft` for local networks, or `weft:latest` for a Swarm's.
 #[derive(Debug)]
 pub struct Plugin {
     controller: Arc<Controller>,
@@ -64,6 +72,12 @@ pub struct Plugin {
     /// How long a pool or address may stay reserved without a network or endpoint, in seconds. An
     /// engine needs far less, so an older reservation belongs to an aborted call.
     unused_s_max: u64,
+    state: Arc<State>,
+}
+
+/// The state that both drivers, their connections and the garbage collector share.
+#[derive(Debug, Default)]
+struct State {
     records: Mutex<Records>,
     granted: Mutex<LeaderAddresses>,
     /// Held while a pool is selected and reserved.
@@ -77,6 +91,11 @@ pub struct Plugin {
     activity: Arc<Mutex<gc::EngineActivity>>,
     pool_retries: Mutex<PoolRetries>,
     discovered: watch::Sender<BTreeSet<IpAddr>>,
+    refusals: Refusals,
+    /// The connection for periodic reads from the engine's API.
+    polled_engine: watch::Sender<Option<Engine>>,
+    /// Whether the engine has the managed plugin beside the local driver.
+    has_relay: AtomicBool,
 }
 
 impl Plugin {
@@ -88,15 +107,19 @@ impl Plugin {
             name: config.name.clone(),
             engine: config.engine.clone(),
             unused_s_max: config.unused.as_secs(),
-            records: Mutex::default(),
-            granted: Mutex::default(),
-            pools: tokio::sync::Mutex::default(),
-            local_gc: Notify::new(),
-            cluster_gc: Notify::new(),
-            engine_runs: watch::Sender::default(),
-            activity: Arc::default(),
-            pool_retries: Mutex::default(),
-            discovered: watch::Sender::default(),
+            state: Arc::default(),
+        })
+    }
+
+    /// Returns the driver that serves the same engine's Swarm, through the relay plugin.
+    pub(crate) fn for_swarm(&self) -> Arc<Self> {
+        Arc::new(Self {
+            controller: self.controller.clone(),
+            scope: Scope::Global,
+            name: SWARM_PLUGIN.to_owned(),
+            engine: self.engine.clone(),
+            unused_s_max: self.unused_s_max,
+            state: self.state.clone(),
         })
     }
 
@@ -107,22 +130,22 @@ impl Plugin {
 
     /// Subscribes to the addresses of the other nodes in the engine's Swarm.
     pub fn discovered(&self) -> watch::Receiver<BTreeSet<IpAddr>> {
-        self.discovered.subscribe()
+        self.state.discovered.subscribe()
     }
 
     /// Locks the records. Hold the guard briefly, and never across an await.
     fn records(&self) -> MutexGuard<'_, Records> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the pool retry counters, under the same rule as `records`.
     fn pool_retries(&self) -> MutexGuard<'_, PoolRetries> {
-        self.pool_retries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.pool_retries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the Swarm leader's addresses, under the same rule as `records`.
     fn granted(&self) -> MutexGuard<'_, LeaderAddresses> {
-        self.granted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.granted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -138,20 +161,9 @@ fn checked_id<'a>(member: &str, id: &'a str) -> Answer<&'a str> {
     Ok(id)
 }
 
-/// Returns whether the network is a Swarm network. Ids of local networks have 64 hex digits.
-fn is_swarm_network(network_id: &str) -> bool {
-    !(network_id.len() == 64 && network_id.bytes().all(|byte| byte.is_ascii_hexdigit()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn id_distinguishes_swarm_from_local_networks() {
-        assert!(is_swarm_network("ur8tmux5x1o7sl8c5ckjx1a5d"));
-        assert!(!is_swarm_network(&"24b65d5d04ed7da9".repeat(4)));
-    }
 
     #[test]
     fn an_id_that_is_missing_or_could_be_a_path_is_refused() {

@@ -1,28 +1,19 @@
-//! A read-only client of the Docker Engine's API: running containers, their names and their health.
+//! Reads the Docker Engine's running containers, their names and their health.
 
 mod containers;
-mod swarm;
 
 use std::collections::BTreeMap;
-use std::io;
-use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Incoming;
-use hyper::{Request, Response, StatusCode, header};
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
-use weft_agent_client::client::{ExchangeError, Lines, exchange, segment};
+use weft_agent_client::client::{Lines, segment};
 use weft_agent_client::docker_names::SHORT_ID_LENGTH;
+use weft_agent_client::engine::{Engine, EngineError};
 use weft_names::TASKS;
 
 pub(crate) use containers::{ContainerNetwork, Containers};
 
-/// Maximum response size, enough for several thousand containers.
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The events that change a container's names, networks or health.
 const EVENTS: &str = concat!(
     r#"{"type":["container","network"],"event":["start","die","rename","connect","disconnect","#,
@@ -32,42 +23,15 @@ const EVENTS: &str = concat!(
 const CACHED_NETWORKS_MAX: usize = 1024;
 /// The label with the service name of a Swarm task.
 const SERVICE: &str = "com.docker.swarm.service.name";
+/// The label with the name of a Swarm task's stack.
+const STACK: &str = "com.docker.stack.namespace";
 /// The label that adds a container to a Weft service.
 const LABEL: &str = "weft.service";
 
-/// An error from the engine's API.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum EngineError {
-    /// Nothing is listening on the socket, or permission is denied.
-    #[error("socket `{path}`: {source}", path = .path.display())]
-    Socket {
-        /// The socket's path.
-        path: PathBuf,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// The requested object does not exist.
-    #[error("the engine at `{path}` has no such object", path = .path.display())]
-    Absent {
-        /// The socket's path.
-        path: PathBuf,
-    },
-    /// The response is invalid or has an error status.
-    #[error("unexpected response from the engine at `{path}`: {reason}", path = .path.display())]
-    Answer {
-        /// The socket's path.
-        path: PathBuf,
-        /// The cause.
-        reason: String,
-    },
-}
-
-/// A client of the engine's API socket.
+/// Reads containers from an engine.
 #[derive(Debug, Clone)]
 pub(crate) struct EngineApi {
-    socket: PathBuf,
-    /// The prefix of request paths, such as `/v1.41`. Empty before the negotiation.
-    version: String,
+    pub(crate) client: Engine,
     /// Whether networks are internal, by id. That never changes.
     internal: Arc<Mutex<BTreeMap<String, bool>>>,
 }
@@ -154,15 +118,6 @@ struct EndpointSettings {
 struct Network {
     #[serde(default)]
     internal: bool,
-    #[serde(default)]
-    services: Option<BTreeMap<String, Service>>,
-}
-
-#[derive(Deserialize)]
-struct Service {
-    /// Empty if the service has no VIP.
-    #[serde(rename = "VIP", default)]
-    vip: String,
 }
 
 #[derive(Deserialize)]
@@ -183,36 +138,20 @@ struct Actor {
 }
 
 impl EngineApi {
-    pub(crate) fn new(socket: &Path) -> Self {
-        Self { socket: socket.to_owned(), version: String::new(), internal: Arc::default() }
-    }
-
-    /// Negotiates the API version, because requests without one are deprecated.
     pub(crate) async fn connect(socket: &Path) -> Result<Self, EngineError> {
-        let engine = Self::new(socket);
-        let response = engine.get("/_ping").await?;
-        let version = response.headers().get("api-version").and_then(|value| value.to_str().ok());
-        let version = version.map(|version| format!("/v{version}")).unwrap_or_default();
-        Ok(Self { version, ..engine })
-    }
-
-    /// Checks that the engine's API is reachable.
-    ///
-    /// # Errors
-    /// The ping request fails.
-    pub(crate) async fn check(&self) -> Result<(), EngineError> {
-        self.get("/_ping").await.map(drop)
+        Ok(Self { client: Engine::connect(socket).await?, internal: Arc::default() })
     }
 
     /// Lists the ids of running containers.
     pub(crate) async fn containers(&self) -> Result<Vec<String>, EngineError> {
-        let listed: Vec<ContainerSummary> = self.read("/containers/json").await?;
+        let listed: Vec<ContainerSummary> = self.client.read("/containers/json").await?;
         Ok(listed.into_iter().map(|container| container.id).collect())
     }
 
     /// Reads a container's networks and its names in each. A deleted container has none.
     pub(crate) async fn places(&self, id: &str) -> Result<Vec<ContainerNetwork>, EngineError> {
-        let mut places = match self.read(&format!("/containers/{}/json", segment(id))).await {
+        let mut places = match self.client.read(&format!("/containers/{}/json", segment(id))).await
+        {
             Err(EngineError::Absent { .. }) => Vec::new(),
             read => places_of(read?),
         };
@@ -232,7 +171,7 @@ impl EngineApi {
         if let Some(is_internal) = cached {
             return Ok(is_internal);
         }
-        let network: Network = self.read(&format!("/networks/{}", segment(id))).await?;
+        let network: Network = self.client.read(&format!("/networks/{}", segment(id))).await?;
         let mut cache = cache();
         if cache.len() >= CACHED_NETWORKS_MAX {
             cache.clear();
@@ -241,53 +180,10 @@ impl EngineApi {
         Ok(network.internal)
     }
 
-    /// Reads the virtual IPs of a network's Swarm services, by service name. The value is `None`
-    /// for a service without a VIP.
-    pub(crate) async fn virtual_addresses(
-        &self,
-        network: &str,
-    ) -> Result<BTreeMap<String, Option<IpAddr>>, EngineError> {
-        let path = format!("/networks/{}?verbose=true", segment(network));
-        let network: Network = self.read(&path).await?;
-        let services = network.services.unwrap_or_default().into_iter();
-        Ok(services.map(|(name, entry)| (name, entry.vip.parse().ok())).collect())
-    }
-
     /// Subscribes to events that may change a container's names.
     pub(crate) async fn events(&self) -> Result<Events, EngineError> {
-        let response = self.get(&format!("/events?filters={}", segment(EVENTS))).await?;
-        Ok(Events { engine: self.clone(), lines: Lines::new(response.into_body()) })
-    }
-
-    async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T, EngineError> {
-        let body = self.get(path).await?.into_body();
-        let read = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-        let bytes = read.map_err(|error| self.bad_response(error))?.to_bytes();
-        serde_json::from_slice(&bytes).map_err(|error| self.bad_response(error))
-    }
-
-    async fn get(&self, path: &str) -> Result<Response<Incoming>, EngineError> {
-        let request =
-            Request::get(format!("{}{path}", self.version)).header(header::HOST, "docker");
-        let request =
-            request.body(Full::new(Bytes::new())).map_err(|error| self.bad_response(error))?;
-        let response = exchange(&self.socket, request).await.map_err(|error| match error {
-            ExchangeError::Socket(source) => {
-                EngineError::Socket { path: self.socket.clone(), source }
-            }
-            ExchangeError::Broken(error) => self.bad_response(error),
-        })?;
-        if response.status().is_success() {
-            return Ok(response);
-        }
-        if response.status() == StatusCode::NOT_FOUND {
-            return Err(EngineError::Absent { path: self.socket.clone() });
-        }
-        Err(self.bad_response(format!("status {}", response.status())))
-    }
-
-    fn bad_response(&self, reason: impl ToString) -> EngineError {
-        EngineError::Answer { path: self.socket.clone(), reason: reason.to_string() }
+        let response = self.client.get(&format!("/events?filters={}", segment(EVENTS))).await?;
+        Ok(Events { engine: self.client.clone(), lines: Lines::new(response.into_body()) })
     }
 }
 
@@ -300,10 +196,15 @@ fn places_of(container: Container) -> Vec<ContainerNetwork> {
     let service = labels.remove(SERVICE);
     // A Swarm task belongs to its Swarm service, so ignore the label.
     let label = labels.remove(LABEL).filter(|_| service.is_none());
-    let of_service = service.clone().map(|service| [format!("{TASKS}{service}"), service]);
-    let of_service: Vec<String> = of_service.into_iter().flatten().collect();
+    // A stack's service `shop_web` has the alias `web`.
+    let alias = labels.remove(STACK).zip(service.as_ref());
+    let alias = alias.and_then(|(stack, service)| service.strip_prefix(&format!("{stack}_")));
+    let of_service = service.as_deref().into_iter().chain(alias);
+    let of_service: Vec<String> =
+        of_service.flat_map(|name| [format!("{TASKS}{name}"), name.to_owned()]).collect();
     let State { paused, health } = container.state;
-    let is_unhealthy = paused || health.is_some_and(|health| health.status == "unhealthy");
+    let health = health.unwrap_or_default().status;
+    let (is_unhealthy, is_starting) = (paused || health == "unhealthy", health == "starting");
     let has_dns = container.host_config.dns.is_some_and(|servers| !servers.is_empty());
     let places = container.network_settings.networks.unwrap_or_default().into_iter();
     let places = places.map(|(network_name, entry)| {
@@ -321,6 +222,7 @@ fn places_of(container: Container) -> Vec<ContainerNetwork> {
             is_dual_stack: !entry.ipv4.is_empty() && !entry.ipv6.is_empty(),
             has_dns,
             is_unhealthy,
+            is_starting,
             service: service.clone(),
             label: label.clone(),
         }
@@ -347,7 +249,7 @@ pub(crate) enum Change {
 
 /// The engine's event stream.
 pub(crate) struct Events {
-    engine: EngineApi,
+    engine: Engine,
     lines: Lines,
 }
 
@@ -406,5 +308,9 @@ mod tests {
             "NetworkSettings": {"Networks": {"blue": {"EndpointID": "e1"}}}}"#;
         let names = texts(&["web.1.x", "0123456789ab", "tasks.web", "web"]);
         assert_eq!(places(task)[0].names, names);
+        let labels = r#""shop_web", "com.docker.stack.namespace": "shop""#;
+        let in_stack = places(&task.replace(r#""web""#, labels));
+        let names = texts(&["tasks.shop_web", "shop_web", "tasks.web", "web"]);
+        assert_eq!(in_stack[0].names[2..], names);
     }
 }

@@ -41,9 +41,11 @@ impl From<Word> for PeerMessage {
     }
 }
 
-impl From<PeerMessage> for Word {
-    fn from(message: PeerMessage) -> Self {
-        match message {
+impl Word {
+    /// Returns `None` for a message that the release did not have.
+    fn released(message: PeerMessage) -> Option<Self> {
+        Some(match message {
+            PeerMessage::EngineNetworksRequest { .. } => return None,
             PeerMessage::PathRequest { request_id, request } => {
                 Self::Trace { number: request_id, question: request }
             }
@@ -60,11 +62,9 @@ impl From<PeerMessage> for Word {
             PeerMessage::ResponseChunk { request_id, index, count, text } => {
                 Self::Told { number: request_id, part: index, parts: count, text }
             }
-        }
+        })
     }
-}
 
-impl Word {
     /// See [`PeerMessage::encode`].
     pub fn encode(&self) -> Vec<u8> {
         PeerMessage::from(self.clone()).encode()
@@ -72,13 +72,13 @@ impl Word {
 
     /// See [`PeerMessage::decode`].
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        PeerMessage::decode(bytes).map(Self::from)
+        PeerMessage::decode(bytes).and_then(Self::released)
     }
 }
 
 /// See [`peer_messages::chunks`].
 pub fn tell(number: u64, answer: &impl Serialize) -> Vec<Word> {
-    peer_messages::chunks(number, answer).into_iter().map(Word::from).collect()
+    peer_messages::chunks(number, answer).into_iter().filter_map(Word::released).collect()
 }
 
 /// The released form of [`HostResult`], which documents the variants.

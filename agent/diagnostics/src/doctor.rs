@@ -2,12 +2,14 @@
 //!
 //! This module does no I/O, so every check can be tested without privileges.
 
+pub mod compose;
 pub mod encryption;
 pub mod endpoints;
 pub mod engine;
 pub mod fast_path;
 pub mod host;
 pub mod membership;
+pub mod swarm;
 pub mod tunnels;
 
 pub use endpoints::reached_by;

@@ -60,6 +60,13 @@ pub enum PeerMessage {
         #[serde(rename = "number")]
         request_id: u64,
     },
+    /// Requests the cluster network behind each network name of the receiver's Docker Engine.
+    #[serde(rename = "engine_networks")]
+    EngineNetworksRequest {
+        /// Matches a response to its request.
+        #[serde(rename = "number")]
+        request_id: u64,
+    },
     /// Subscribes to the receiver's events for a few seconds.
     #[serde(rename = "follow")]
     Subscribe {},
@@ -239,6 +246,7 @@ impl PeerMessage {
             | Self::ResponseChunk { .. }
             | Self::EventsRequest { .. }
             | Self::TrafficRequest { .. }
+            | Self::EngineNetworksRequest { .. }
             | Self::Subscribe {}
             | Self::Event { .. } => Some(message),
         }

@@ -7,7 +7,7 @@ use clap::Command;
 /// The headings in order, with the most common commands first.
 pub(super) const GROUPS: [(&str, &[&str]); 6] = [
     ("Common commands", &["status", "ps", "network", "service", "doctor", "trace"]),
-    ("Cluster", &["init", "token", "join", "members", "leave", "forget", "evict", "key"]),
+    ("Cluster", &["init", "token", "join", "members", "leave", "forget", "evict", "key", "swarm"]),
     ("Diagnostics", &["events", "ping", "resolve", "traffic", "ui"]),
     ("Containers outside Docker", &["attach", "detach", "endpoint", "cni", "pod"]),
     ("Advanced", &["agent", "ipam", "table", "lab"]),

@@ -1,11 +1,14 @@
 //! `weft join`.
 
 use std::io::{self, IsTerminal};
+use std::path::Path;
 
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::token::{TokenSource, read_token};
-use weft_api::control::{ClusterResource, JoinRequest, MemberResource, Secret};
+use weft_api::control::{
+    ClusterResource, JoinRequest, MemberResource, MemberState, PingRequest, Secret,
+};
 
 use crate::cli::JoinArgs;
 use crate::commands::output;
@@ -38,7 +41,34 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
     for warning in members.iter().filter_map(|peer| name_warning(&cluster, peer)) {
         output::say(&format!("warning: {warning}"));
     }
+    check_tunnel(client.socket()).await;
     Ok(())
+}
+
+/// Warns if the tunnel to a peer does not work. Joining tests only the gossip port.
+pub(super) async fn check_tunnel(socket: &Path) {
+    let client = Client::new(socket);
+    let members = client.members().await.unwrap_or_default();
+    let peer = members.iter().find(|member| !member.this && member.state == MemberState::Alive);
+    let Some(peer) = peer.map(|peer| peer.id.to_string()) else { return };
+    let test = async {
+        // The first probes may precede the peer's knowledge of this node.
+        for explain in [false, false, true] {
+            let ping = client.ping(&peer, &PingRequest { size: None, explain }).await.ok()?;
+            if ping.time_us.is_some() || explain {
+                return ping.time_us.is_none().then_some(ping);
+            }
+        }
+        None
+    };
+    if let Some(ping) = with_progress("testing the tunnel", test).await {
+        output::say(&format!(
+            "warning: the tunnel to `{}` does not work, so containers cannot reach that host\n\
+             hint: allow UDP port {} between the hosts; `weft doctor` has the details",
+            output::printable(&ping.name),
+            ping.address.port()
+        ));
+    }
 }
 
 fn name_warning(own: &ClusterResource, peer: &MemberResource) -> Option<String> {

@@ -71,6 +71,7 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
     for overlap in client.network_overlaps(&network.id.to_string()).await.unwrap_or_default() {
         output::say(&warning(&overlap));
     }
+    warn_of_surprises(&client, &network).await;
     if Definition::is_built_in(&request.driver) {
         let unread = |(key, value): &(&String, &String)| {
             !network_options::is_read(key)
@@ -89,6 +90,26 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
     output::line(&network.id.to_string())?;
     output::say(&format!("`{}` has {}", network.name, pools(&network)));
     Ok(())
+}
+
+/// Warns of a new network that this host cannot use, or whose name differs from another only in
+/// case.
+async fn warn_of_surprises(client: &Client, network: &NetworkResource) {
+    let name = &network.name;
+    if network.driver == Definition::ENCRYPTED_OVERLAY
+        && let Ok(status) = client.attachment_status(Some(name)).await
+        && !status.ready
+    {
+        output::say(&format!("warning: this host cannot attach to `{name}`: {}", status.reason));
+    }
+    let networks = client.networks(&ListFilter::default()).await.unwrap_or_default();
+    let mut others = networks.iter().map(|other| &other.name).filter(|other| *other != name);
+    if let Some(other) = others.find(|other| other.eq_ignore_ascii_case(name)) {
+        output::say(&format!(
+            "warning: `{name}` and `{other}` are separate networks, but DNS does not distinguish \
+             their names"
+        ));
+    }
 }
 
 fn usage_error(error: ControlError) -> Failure {

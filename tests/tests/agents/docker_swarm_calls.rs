@@ -277,7 +277,7 @@ async fn swarm_networks_sharing_a_weft_network_keep_each_others_addresses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_network_held_by_a_dead_node_does_not_block_the_leader() {
+async fn a_dead_node_does_not_keep_a_removed_network_from_being_created_again() {
     let (mut testbed, callers) = plugins(2, GLOBAL, "").await;
     let network = allocate(&callers[0], ONE);
     let address = task(&callers[0], &network, "");
@@ -290,9 +290,44 @@ async fn a_removed_network_held_by_a_dead_node_does_not_block_the_leader() {
         members.iter().any(|member| is_dead(&member.name, member.state)).then_some(())
     })
     .await;
+    // Only the Swarm may delete its network.
+    testbed.hosts[0].weft(&["network", "rm", NAME]).refuses(&["h2"]);
     callers[0].call("NetworkDriver.FreeNetwork", json!({"NetworkID": ONE}));
-    // Only the immediate refusal names an unreachable node; a timeout names the reachable ones.
-    callers[0].refused("IpamDriver.RequestPool", pool_request(), &[ONE, "h2", "another name"]);
+    let new = allocate(&callers[0], OTHER);
+    assert_ne!(new.cluster_id(), network.cluster_id());
+    // The node returns with a task in the old network, and its engine cleans up.
+    start_again(&mut testbed, 1, GLOBAL).await;
+    ended(&callers[1], &network, &pool_id, "e1", &address);
+    callers[1].call("NetworkDriver.DeleteNetwork", json!({"NetworkID": ONE}));
+    let pool_id = create_on_node(&callers[1], &new);
+    started(&callers[1], &new, &pool_id, "e2", &task(&callers[0], &new, ""), MACS[1]);
+    let endpoints = testbed.hosts[1].client.endpoints(None, &Default::default()).await;
+    assert_eq!(endpoints.expect("endpoints").len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn weft_allocates_nothing_in_a_network_with_the_swarms_own_ipam() {
+    let (testbed, callers) = plugins(2, GLOBAL, "").await;
+    let (subnet, gateway) = ("10.0.1.0/24", json!("10.0.1.1/24"));
+    let body = allocation(ONE, subnet, &gateway, &json!({"network": NAME}));
+    let options = callers[0].call("NetworkDriver.AllocateNetwork", body)["Options"].clone();
+    let data = json!([{"AddressSpace": "LocalDefault", "Gateway": gateway, "Pool": subnet}]);
+    let generic = json!({"com.docker.network.generic": options});
+    let create = json!({"NetworkID": ONE, "Options": generic, "IPv4Data": data});
+    for caller in &callers {
+        caller.call("NetworkDriver.CreateNetwork", create.clone());
+    }
+    let task = |id, mac| endpoint(ONE, id, "10.0.1.7", "24", mac);
+    callers[1].call("NetworkDriver.CreateEndpoint", task("e1", MACS[0]));
+    let again = task("e2", MACS[1]);
+    callers[1].refused("NetworkDriver.CreateEndpoint", again, &["10.0.1.7", "already in use"]);
+    let (host, sandbox) = (&testbed.hosts[0], testbed.sandbox("outside"));
+    let attach = ["attach", NAME, "--netns", sandbox.text()];
+    for more in [&[][..], &["--ip", "10.0.1.9"]] {
+        host.weft(&[&attach[..], more].concat()).fails(1, "the Swarm allocates the addresses");
+    }
+    let service = ["service", "create", "web", "--network", NAME];
+    host.weft(&service).fails(1, "the Swarm allocates the addresses");
 }
 
 #[tokio::test(flavor = "multi_thread")]

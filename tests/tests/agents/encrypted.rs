@@ -12,8 +12,10 @@ use weft_tests::testbed::{Testbed, addresses, with_subnets};
 async fn attach_to_an_encrypted_network_works_or_reports_missing_wireguard() {
     let testbed = Testbed::cluster(2).await;
     let [one, two] = &testbed.hosts[..] else { panic!("two hosts") };
-    one.weft(&["network", "create", "secret", "--encrypted"]).done();
+    let created = one.weft(&["network", "create", "secret", "--encrypted"]);
+    created.done();
     let can = wireguard::try_out(&Namespace::current().expect("a namespace"), 51820).await.is_ok();
+    assert_eq!(created.stderr.contains("has no WireGuard"), !can, "{created:?}");
     let sandbox = testbed.sandbox("web");
     let attached = one.weft(&["attach", "secret", "--netns", sandbox.text(), "--name", "web"]);
     if can {

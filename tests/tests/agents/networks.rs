@@ -229,3 +229,13 @@ async fn a_wide_route_does_not_break_networks_from_the_default_pool() {
     let (_far, far) = testbed.attach(1, "blue", "far").await;
     near.reaches(&addresses(&far)).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_that_differs_from_another_only_in_case_gets_a_warning() {
+    let testbed = Testbed::cluster(1).await;
+    for (name, is_similar) in [("blue", false), ("BLUE", true), ("red", false)] {
+        let created = testbed.hosts[0].weft(&["network", "create", name]);
+        created.done();
+        assert_eq!(created.stderr.contains("are separate networks"), is_similar, "{created:?}");
+    }
+}

@@ -299,3 +299,23 @@ fn tarball_runs_in_place_and_has_no_directory_entries() {
     let netavark = root.path().join("usr/libexec/netavark/weft");
     assert!(output(text(&netavark), &["info"]).contains("api_version"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_new_installation_serves_docker_without_configuration() {
+    let cluster = Cluster::boot().await;
+    let [new, upgraded] = &cluster.machines[..] else { panic!("two hosts") };
+    upgraded.install_by_hand();
+    upgraded.systemd.run(&[&["rm"], &BY_HAND[..]].concat()).done();
+    let serves = |machine: &Machine| {
+        machine.systemd.run(&["test", "-S", "/run/docker/plugins/weft.sock"]).code == 0
+    };
+    cluster.machines.iter().for_each(|machine| machine.install(1));
+    assert!(serves(new) && !serves(upgraded));
+    // Scripts written for release 0.2.0 append this line.
+    let append = r#"echo 'docker_socket = "/run/docker/plugins/weft.sock"' >>/etc/weft/weft.toml"#;
+    for machine in &cluster.machines {
+        machine.systemd.run(&["sh", "-c", append]).done();
+        machine.systemd.systemctl(&["restart", "weft"]).done();
+        assert!(serves(machine));
+    }
+}

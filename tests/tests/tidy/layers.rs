@@ -10,7 +10,7 @@ const LAYERS: [&[&str]; 7] = [
     &["networkdb", "ipam", "overlay", "names"],
     &["node"],
     &["agent-client", "agent-dns"],
-    &["agent-diagnostics", "agent-cni-plugin"],
+    &["agent-diagnostics", "agent-cni-plugin", "agent-swarm"],
     &["agent-daemon", "agent-lab"],
     &["agent"],
 ];

@@ -82,12 +82,19 @@ pub async fn exchange(
     socket: &Path,
     request: Request<Full<Bytes>>,
 ) -> Result<Response<Incoming>, ExchangeError> {
+    connect(socket).await?.send_request(request).await.map_err(ExchangeError::Broken)
+}
+
+/// Opens a connection.
+pub(crate) async fn connect(
+    socket: &Path,
+) -> Result<http1::SendRequest<Full<Bytes>>, ExchangeError> {
     let stream = UnixStream::connect(socket).await.map_err(ExchangeError::Socket)?;
-    let (mut sender, connection) =
+    let (sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(ExchangeError::Broken)?;
     // The task exits when the body is read or dropped. The response reports any connection error.
     tokio::spawn(connection);
-    sender.send_request(request).await.map_err(ExchangeError::Broken)
+    Ok(sender)
 }
 
 impl Client {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use super::DEFAULT_FILE;
+use super::{DEFAULT_FILE, defaults};
 use crate::config::{Config, ConfigError, Host, Layer};
 use crate::text::{self, ReadError};
 
@@ -58,15 +58,13 @@ impl Sources {
     ) -> Result<Self, ConfigError> {
         let (file, from_file) = match file {
             Some(path) => (Some(path), read_file(path)?),
-            None => match read_file(Path::new(DEFAULT_FILE)) {
-                Err(ConfigError::Read { source, .. })
-                    if source.kind() == io::ErrorKind::NotFound =>
-                {
-                    (None, Layer::default())
-                }
-                read => (Some(Path::new(DEFAULT_FILE)), read?),
+            None => match read_optional(Path::new(DEFAULT_FILE))? {
+                Some(layer) => (Some(Path::new(DEFAULT_FILE)), layer),
+                None => (None, Layer::default()),
             },
         };
+        let defaults = read_optional(&defaults::path(file.unwrap_or(Path::new(DEFAULT_FILE))))?;
+        let from_file = from_file.over(defaults.unwrap_or_default());
         Ok(Self {
             file: file.map(Path::to_owned),
             flags,
@@ -97,6 +95,16 @@ impl Sources {
         ];
         let found = layers.into_iter().find(|(_, layer)| layer.has(key));
         found.map_or(Source::Default, |(source, _)| source)
+    }
+}
+
+/// Reads a file that may not exist.
+pub(super) fn read_optional(path: &Path) -> Result<Option<Layer>, ConfigError> {
+    match read_file(path) {
+        Err(ConfigError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+            Ok(None)
+        }
+        read => read.map(Some),
     }
 }
 

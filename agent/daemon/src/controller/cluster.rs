@@ -380,7 +380,8 @@ fn membership_error(error: MembershipError) -> ControlError {
                 JoinRefusal::Unreachable(_) => (
                     ErrorKind::Unavailable,
                     "check the address and port, that the agent there is running and in the \
-                     cluster, and that the token belongs to that cluster",
+                     cluster, and that the token belongs to that cluster; firewalls must allow \
+                     the gossip port (TCP and UDP 7950) and the VXLAN port (UDP 4789)",
                 ),
                 JoinRefusal::WrongKey => (
                     ErrorKind::Forbidden,

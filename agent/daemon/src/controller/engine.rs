@@ -10,5 +10,6 @@ mod reservations;
 
 pub(crate) use endpoints::{EngineEndpointRequest, Handed, PORT_MAP};
 pub(crate) use holds::only_built_in;
+pub(crate) use networks::AttachedMember;
 pub(crate) use reservations::{LINGERING_S_MAX, RequestedAddress, now_s, since_s};
 pub(crate) use weft_node::first_host;

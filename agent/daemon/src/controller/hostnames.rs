@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use weft_api::control::{ContainerQuery, ContainerResource};
 use weft_api::{Definition, EndpointId};
-use weft_names::InNetwork;
+use weft_names::{InNetwork, TASKS};
 use weft_node::{HOSTNAMES_TABLE, Hostnames, Node};
 use weft_overlay::{PEER_TABLE, PeerRecord};
 
@@ -41,6 +41,11 @@ impl Controller {
         })
         .await
     }
+}
+
+/// Returns the service of a Swarm task.
+pub(crate) fn swarm_service(container: &ContainerResource) -> Option<&str> {
+    container.names.iter().find_map(|name| name.strip_prefix(TASKS))
 }
 
 pub(crate) fn is_called(one: &ContainerResource, name: &str) -> bool {

@@ -10,9 +10,10 @@ use weft_api::control::{
 };
 use weft_api::driver::Scope;
 use weft_api::{Definition, NetworkId, Vni};
-use weft_networkdb::Outcome;
+use weft_networkdb::{ClaimError, Outcome};
 use weft_node::Node;
 use weft_node::endpoints::{Endpoint, Reply};
+use weft_node::swarm::swarm_network_id;
 use weft_overlay::{PEER_TABLE, PeerRecord};
 
 use super::{Controller, random};
@@ -154,11 +155,25 @@ impl Controller {
 
     pub(crate) async fn undefine_network(&self, network: &NetworkRef) -> Answer<()> {
         let definition = self.definition(network).await?;
+        // Peers do not object to the deletion of a Swarm network.
+        if swarm_network_id(&definition).is_some() {
+            let (network, own) = (definition.id, self.node_id().await?);
+            let mut nodes = self.attached_members(network).await?;
+            nodes.retain(|node| *node != own);
+            if !nodes.is_empty() {
+                return Err(self.claim_error(ClaimError::InUse { network, nodes }).await);
+            }
+        }
+        self.delete_definition(&definition).await
+    }
+
+    /// Deletes a network without local endpoints, if the peers accept.
+    pub(crate) async fn delete_definition(&self, definition: &Definition) -> Answer<()> {
         let id = definition.id;
         self.ask(move |node, call, now| node.abandon_network(id, call, now)).await?;
         let _pools = self.third_party.lock_pools(definition.id).await;
-        self.third_party.record_pools_to_release(&definition).await?;
-        let outcome = self.claim_deletion(&definition).await;
+        self.third_party.record_pools_to_release(definition).await?;
+        let outcome = self.claim_deletion(definition).await;
         self.third_party.release_pools_locked(definition.id).await;
         outcome
     }
@@ -183,9 +198,8 @@ impl Controller {
     }
 }
 
-/// Runs the checks that need no cluster state.
-fn validate(request: &NetworkCreate) -> Answer<()> {
-    let name = &request.name;
+/// Validates the syntax of a network's name.
+pub(crate) fn check_network_name(name: &str) -> Answer<()> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
         return Err(ControlError::invalid(format!(
             "network name `{name}` has {} bytes",
@@ -198,6 +212,12 @@ fn validate(request: &NetworkCreate) -> Answer<()> {
         return Err(ControlError::invalid(format!("network name `{name}` is not allowed"))
             .with_hint("use letters, digits, `_`, `.` and `-`, and begin with a letter or digit"));
     }
+    Ok(())
+}
+
+/// Runs the checks that need no cluster state.
+fn validate(request: &NetworkCreate) -> Answer<()> {
+    check_network_name(&request.name)?;
     explicit_vnis(&request.options)?;
     if Definition::is_built_in(&request.driver) {
         network_options::check(&request.options)?;

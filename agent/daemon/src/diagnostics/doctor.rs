@@ -1,7 +1,9 @@
 //! Collects the observations that [`weft_agent_diagnostics::doctor`] evaluates.
 
+mod compose;
 mod conflicts;
 mod engine;
+mod swarm;
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::unix::fs::MetadataExt;
@@ -99,6 +101,8 @@ impl Diagnostics {
         checks.extend(doctor::services(&self.controller.dns().service_errors()));
         checks.extend(doctor::unserved(&Services::new(self.controller.clone()).unserved().await?));
         checks.extend(self.added_address_checks().await?);
+        checks.extend(self.swarm_checks().await?);
+        checks.extend(self.compose_checks(&members, &networks).await?);
         let routes: Vec<(String, IpNetwork)> =
             self.controller.node(|node, _| crate::host_routes::by_host(node)).await?;
         checks.extend(doctor::overlaps(&networks, &routes));

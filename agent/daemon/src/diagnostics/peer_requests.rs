@@ -151,6 +151,10 @@ impl Diagnostics {
                     }
                     self.say(from, PeerMessage::Ack { request_id }).await;
                 }
+                Some(PeerMessage::EngineNetworksRequest { request_id }) => {
+                    let networks = self.networks_by_name().await.unwrap_or_default();
+                    self.send_twice(from, &chunks(request_id, &networks)).await;
+                }
                 Some(PeerMessage::Subscribe {}) => self.requests.follow(from),
                 Some(PeerMessage::Event { event }) => {
                     self.controller.settings().journal.hear(event)

@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config;
+use weft_api::driver::Scope;
 use weft_names::{Host, InNetwork, Sandbox, Update, View};
 use weft_node::services::{self, Service};
 use weft_node::{HOSTNAMES_TABLE, Hostnames, Node};
@@ -34,15 +35,6 @@ const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
 /// Interval for checking whether this node is in a cluster.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Selects the sandboxes whose DNS queries are answered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DnsScope {
-    /// All sandboxes, including the engine's.
-    All,
-    /// Engine sandboxes get only services, because a Swarm engine resolves all names itself.
-    AllButEngines,
-}
-
 /// Starts the DNS server process, and keeps its records current.
 #[derive(Debug)]
 pub(crate) struct DnsSync {
@@ -55,14 +47,14 @@ impl DnsSync {
     }
 
     /// Keeps a resolver process running until `stop`. The process outlives the agent.
-    pub(crate) async fn run(&self, serves: DnsScope, stop: CancellationToken) {
+    pub(crate) async fn run(&self, stop: CancellationToken) {
         let keep = async {
             let socket = self.controller.settings().run_dir.join(SOCKET);
             let mut pause = RESTART_DELAY;
             loop {
-                self.needs_resolver(serves, &socket).await;
+                self.needs_resolver(&socket).await;
                 let begun = Instant::now();
-                let error = self.run_resolver(&socket, serves).await;
+                let error = self.run_resolver(&socket).await;
                 // Reset the backoff if the resolver had been running for a while.
                 pause = if begun.elapsed() > RESTART_DELAY_MAX {
                     RESTART_DELAY
@@ -82,13 +74,13 @@ impl DnsSync {
     }
 
     /// Starts a resolver and sends it updates until it exits. Returns the exit reason.
-    async fn run_resolver(&self, socket: &Path, serves: DnsScope) -> io::Error {
+    async fn run_resolver(&self, socket: &Path) -> io::Error {
         let mut resolver = match Resolver::start(socket) {
             Ok(resolver) => resolver,
             Err(error) => return error,
         };
         self.controller.dns().begun();
-        let Err(lost) = self.sync_all(&mut resolver, serves).await;
+        let Err(lost) = self.sync_all(&mut resolver).await;
         // Read the resolver's last reports, which may explain the exit.
         let last_reports = async {
             loop {
@@ -103,15 +95,17 @@ impl DnsSync {
 
     /// Waits until a resolver is needed: there is a sandbox, or the previous run's resolver still
     /// needs updates about its sandboxes.
-    async fn needs_resolver(&self, serves: DnsScope, socket: &Path) {
+    async fn needs_resolver(&self, socket: &Path) {
         // An engine's first container sends DNS queries as soon as it starts.
-        let is_asked = serves == DnsScope::All || self.controller.settings().names.listen.is_some();
+        let settings = self.controller.settings();
+        let is_asked = settings.docker.as_ref().is_some_and(|docker| docker.scope == Scope::Local)
+            || settings.names.listen.is_some();
         if is_asked || UnixStream::connect(socket).await.is_ok() {
             return;
         }
         // After a reboot, only the previous resolver's files remain.
         weft_agent_dns::sweep(socket);
-        while self.sandboxes(serves).await.sandboxes.is_empty() {
+        while self.sandboxes().await.sandboxes.is_empty() {
             self.controller.dns().moved.notified().await;
         }
     }
@@ -120,11 +114,11 @@ impl DnsSync {
     ///
     /// # Errors
     /// The resolver exited.
-    async fn sync_all(&self, resolver: &mut Resolver, serves: DnsScope) -> io::Result<Infallible> {
+    async fn sync_all(&self, resolver: &mut Resolver) -> io::Result<Infallible> {
         loop {
             let mut served = Served::default();
             resolver.send(&[Update::SyncStart]).await?;
-            let changes = self.changes(&mut served, serves).await;
+            let changes = self.changes(&mut served).await;
             let follow = self.controller.core(|core, _| core.follow_containers());
             let Some((present, mut more)) = unless_stopping(follow).await else {
                 // Outside a cluster there are no containers.
@@ -137,7 +131,7 @@ impl DnsSync {
             };
             resolver.send(&self.with_identities(present).await).await?;
             resolver.send(&changes).await?;
-            self.send_changes(resolver, &mut more, &mut served, serves).await?;
+            self.send_changes(resolver, &mut more, &mut served).await?;
         }
     }
 
@@ -147,7 +141,6 @@ impl DnsSync {
         resolver: &mut Resolver,
         more: &mut mpsc::Receiver<Update>,
         served: &mut Served,
-        serves: DnsScope,
     ) -> io::Result<()> {
         let mut synced = self.controller.dns().synced.subscribe();
         let mut is_synced = false;
@@ -160,7 +153,7 @@ impl DnsSync {
                     resolver.send(&self.with_identities(records).await).await?;
                 }
                 () = self.controller.dns().moved.notified() => {
-                    let changes = self.changes(served, serves).await;
+                    let changes = self.changes(served).await;
                     // A view releases held queries, which may ask for the container's own name.
                     resolver.send(&self.with_identities(queued(more)).await).await?;
                     resolver.send(&changes).await?;
@@ -187,8 +180,8 @@ impl DnsSync {
     }
 
     /// Returns the changes to sandboxes, services and host settings since the last update.
-    async fn changes(&self, served: &mut Served, serves: DnsScope) -> Vec<Update> {
-        let now = self.sandboxes(serves).await;
+    async fn changes(&self, served: &mut Served) -> Vec<Update> {
+        let now = self.sandboxes().await;
         let mut changes = Vec::new();
         if served.services != now.services {
             changes.extend(now.services.clone().map(Update::Services));
@@ -246,10 +239,10 @@ impl DnsSync {
     }
 
     /// Returns the sandboxes that have endpoints, with all their networks.
-    async fn sandboxes(&self, serves: DnsScope) -> Served {
+    async fn sandboxes(&self) -> Served {
         let joined = self.controller.core(move |core, _| {
             let Some(node) = core.node() else { return Vec::new() };
-            let joined = node.endpoints().all().filter_map(|one| Joined::of(node, one, serves));
+            let joined = node.endpoints().all().filter_map(|one| Joined::of(node, one));
             joined.collect::<Vec<Joined>>()
         });
         let joined = unless_stopping(joined).await;

@@ -9,14 +9,13 @@ use weft_api::control::{
     ContainerResource, ControlError, ServiceCreate, ServiceQuery, ServiceResource,
 };
 use weft_ipam::Want;
-use weft_names::TASKS;
 use weft_networkdb::MemberState;
 use weft_node::services::{Service, ServiceName, of_network};
+use weft_node::swarm::check_allocator;
 use weft_node::{IPAM, Node};
 
 use crate::control::{Answer, ErrorKind, NetworkRef};
-use crate::controller::Controller;
-use crate::controller::containers;
+use crate::controller::{Controller, containers, swarm_service};
 
 /// Creates, lists and deletes services.
 #[derive(Debug)]
@@ -48,6 +47,7 @@ impl Services {
             return Err(ControlError::invalid(format!("`{network}` uses a third-party plugin"))
                 .with_hint("services require a network with Weft's built-in drivers"));
         }
+        check_allocator(&definition)?;
         let existing = self.services_named(&definition, &name.name).await?;
         if let Some(other) = existing.iter().find(|service| service.name.port != name.port) {
             let (name, network) = (&name.name, &definition.name);
@@ -208,10 +208,16 @@ fn services(node: &Node, network: &Definition) -> Vec<ServiceResource> {
         service(name.name, name.port, addresses, its)
     });
     let mut all: Vec<ServiceResource> = own.collect();
-    all.extend(backends.into_iter().filter_map(|(address, its)| {
-        let names = &its.first()?.names;
-        let name = names.iter().find_map(|name| name.strip_prefix(TASKS))?.to_owned();
-        Some(service(name, None, vec![address], its))
-    }));
+    let mut of_swarm: BTreeMap<String, ServiceResource> = BTreeMap::new();
+    for (address, its) in backends {
+        let Some(name) = its.first().and_then(swarm_service).map(str::to_owned) else { continue };
+        let new = || service(name.clone(), None, Vec::new(), Vec::new());
+        let known = of_swarm.entry(name.clone()).or_insert_with(new);
+        known.addresses.push(address);
+        if its.len() > known.containers.len() {
+            known.containers = its;
+        }
+    }
+    all.extend(of_swarm.into_values());
     all
 }

@@ -13,6 +13,7 @@ use weft_api::plugin::network::{
 };
 use weft_api::{Definition, Mac};
 use weft_node::endpoints::{EgressProvider, Endpoint, Hold};
+use weft_node::swarm::has_swarm_ipam;
 
 use super::{Plugin, checked_id};
 use crate::control::Answer;
@@ -55,6 +56,14 @@ impl Plugin {
             }
         }
         self.endpoint_called(&engine_endpoint).await;
+        // With Weft's IPAM driver, the address request has already done this.
+        if has_swarm_ipam(&definition)
+            && self.controller.engine_endpoint(&engine_endpoint).await?.is_none()
+        {
+            for address in &addresses {
+                self.delete_orphan_at(definition.id, *address).await?;
+            }
+        }
         let wanted = EngineEndpointRequest {
             engine_network: hold.engine_network,
             engine_endpoint,
@@ -96,7 +105,7 @@ impl Plugin {
         let (id, key) = (endpoint.id, &request.sandbox_key);
         let handed = self.controller.hand_over(id, &definition, key, hold.way_out).await?;
         self.endpoint_joined(endpoint.id);
-        self.engine_runs.send_replace(());
+        self.state.engine_runs.send_replace(());
         // The container may send a DNS query as soon as it starts. Engines before 28 create the
         // namespace only after this call.
         if weft_agent_dns::namespace(key).is_some() {

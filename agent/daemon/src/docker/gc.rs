@@ -132,7 +132,7 @@ impl Plugin {
             let due = self.collect_local().await;
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.local_gc.notified() => {}
+                () = self.state.local_gc.notified() => {}
                 () = self.controller.engines_changed() => {}
                 () = sleep_until(due) => {}
             }
@@ -148,7 +148,7 @@ impl Plugin {
             let networks = self.delete_unused(&mut attempts).await;
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.cluster_gc.notified() => {}
+                () = self.state.cluster_gc.notified() => {}
                 () = sleep_until(pools.into_iter().chain(networks).min()) => {}
             }
         }
@@ -173,8 +173,8 @@ impl Plugin {
     /// Records an engine start. The agent deletes leftover endpoints if the engine does not.
     pub(super) fn engine_started(&self) {
         self.activity().started = Some(Instant::now());
-        self.engine_runs.send_replace(());
-        self.local_gc.notify_one();
+        self.state.engine_runs.send_replace(());
+        self.state.local_gc.notify_one();
     }
 
     /// Records a call from the engine.
@@ -196,7 +196,7 @@ impl Plugin {
     }
 
     fn activity(&self) -> MutexGuard<'_, EngineActivity> {
-        self.activity.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.activity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Deletes endpoints without a sandbox that a running engine has not deleted. The engine
@@ -241,7 +241,7 @@ impl Plugin {
         still: fn(&EngineActivity, &Endpoint) -> bool,
     ) -> Answer<()> {
         let Some(engine) = &endpoint.engine else { return Ok(()) };
-        let activity = self.activity.clone();
+        let activity = self.state.activity.clone();
         let is_left = move |endpoint: &Endpoint| {
             let left = still(&activity.lock().unwrap_or_else(PoisonError::into_inner), endpoint);
             if left {
@@ -266,7 +266,7 @@ impl Plugin {
             }
         }
         for pool in over {
-            let _lock = self.pools.lock().await;
+            let _lock = self.state.pools.lock().await;
             tracing::info!(%pool, "releasing pool that no network uses");
             if let Err(error) = self.abandon_pool(pool).await {
                 tracing::warn!(%error, %pool, "cannot release unused pool");

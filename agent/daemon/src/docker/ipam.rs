@@ -5,6 +5,7 @@ use std::str::FromStr;
 use std::time::Instant;
 
 use ipnetwork::IpNetwork;
+use weft_agent_diagnostics::doctor::swarm::Refused;
 use weft_api::Definition;
 use weft_api::control::ControlError;
 use weft_api::driver::Scope;
@@ -46,7 +47,21 @@ impl Plugin {
         &self,
         request: RequestPoolRequest,
     ) -> Answer<RequestPoolResponse> {
+        let is_leader = request.address_space == GLOBAL_SPACE;
+        match self.allocate_pool(request).await {
+            Err(error) if is_leader => {
+                self.report_refusal(Refused::Subnet, &error);
+                Err(error)
+            }
+            result => result,
+        }
+    }
+
+    async fn allocate_pool(&self, request: RequestPoolRequest) -> Answer<RequestPoolResponse> {
         let space = AddressSpace::from_str(&request.address_space)?;
+        if space == AddressSpace::Global {
+            self.check_serves_swarm()?;
+        }
         let asked = PoolRequest::parse(&request.address_space, &request.pool, &request.sub_pool)
             .map_err(|error| {
                 let (pool, sub) = (&request.pool, &request.sub_pool);
@@ -81,7 +96,7 @@ impl Plugin {
             self.pool_retries().count(network.as_deref(), v6, Instant::now())?;
         }
         let pool = {
-            let _lock = self.pools.lock().await;
+            let _lock = self.state.pools.lock().await;
             self.take_pool(&wanted).await?
         };
         if let Some(sub) = asked.sub_pool
@@ -113,7 +128,7 @@ impl Plugin {
     pub(super) async fn release_pool(&self, request: ReleasePoolRequest) -> Answer<()> {
         let id = PoolId::from_str(&request.pool_id)?;
         self.pool_retries().end(&id);
-        let _lock = self.pools.lock().await;
+        let _lock = self.state.pools.lock().await;
         self.abandon_pool(id.pool).await?;
         match id.space {
             AddressSpace::Global => Ok(()),
@@ -131,7 +146,11 @@ impl Plugin {
         let named = if address.is_some() { Named::Yes } else { Named::No };
         let serial = is_serial(&request.options);
         let granted = match infer(id.space, &request.options, named)? {
-            Purpose::Gateway => self.gateway(&id, address).await?,
+            Purpose::Gateway => self.gateway(&id, address).await.inspect_err(|error| {
+                if id.space == AddressSpace::Global {
+                    self.report_refusal(Refused::Subnet, error);
+                }
+            })?,
             Purpose::Endpoint(mac) => {
                 let definition = self.network_of(&id).await?;
                 if let Some(address) = address {
@@ -153,7 +172,8 @@ impl Plugin {
                     None if serial => Want::Serial,
                     None => Want::First,
                 };
-                self.grant(&id, want).await?
+                let granted = self.grant(&id, want).await;
+                granted.inspect_err(|error| self.report_refusal(Refused::Address, error))?
             }
             Purpose::Auxiliary => self.auxiliary(&id, address).await?,
         };
@@ -261,7 +281,7 @@ impl Plugin {
     }
 
     async fn reserved_gateway(&self, id: &PoolId, asked: Option<IpAddr>) -> Answer<IpNetwork> {
-        let _lock = self.pools.lock().await;
+        let _lock = self.state.pools.lock().await;
         let Some(mut reservation) = self.records().reservation(id.pool).cloned() else {
             return Err(unknown_pool(id));
         };

@@ -8,15 +8,16 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
+use weft_agent_client::engine::EngineError;
 
 use super::Plugin;
 use crate::discovery::Services;
-use crate::engine_api::{Change, EngineApi, EngineError};
+use crate::engine_api::{Change, EngineApi};
 
 /// Maximum number of concurrent inspections. Inspecting a starting container blocks until it has
 /// started.
@@ -72,7 +73,7 @@ impl ChangeQueue {
 impl Plugin {
     /// Tracks the names of the engine's containers until `stop`.
     pub async fn follow_names(self: Arc<Self>, stop: CancellationToken) {
-        let mut calls = self.engine_runs.subscribe();
+        let mut calls = self.state.engine_runs.subscribe();
         let follow = async {
             let sandboxes = self.controller.engine_sandboxes().await;
             let mut runs = sandboxes.iter().any(|path| weft_agent_dns::namespace(path).is_some());
@@ -124,8 +125,11 @@ impl Plugin {
         let names = self.controller.dns();
         names.containers_mut().is_unreadable = false;
         *pause = RETRY;
-        let (tasks, managers) = (self.follow_tasks(engine), self.discover_managers(engine));
-        tokio::pin!(tasks, managers);
+        let polled = engine.client.on_one_connection().await?;
+        self.state.polled_engine.send_replace(Some(polled.clone()));
+        let (tasks, managers) = (self.follow_tasks(), self.discover_managers(&polled));
+        let local_driver = self.activate_local_driver(&engine.client).fuse();
+        tokio::pin!(tasks, managers, local_driver);
         loop {
             let is_loading = !loading.is_empty();
             if std::mem::replace(&mut names.containers_mut().is_loading, is_loading) != is_loading {
@@ -159,6 +163,7 @@ impl Plugin {
                     Err(error) => tracing::error!(%error, "container inspection task failed"),
                 },
                 () = sleep_until(loaded_by), if is_loading => loading.clear(),
+                () = &mut local_driver => {}
                 never = &mut tasks => match never {},
                 never = &mut managers => match never {},
             }

@@ -6,6 +6,7 @@ use weft_agent_client::network_options;
 use weft_api::Definition;
 use weft_api::control::{ControlError, NetworkCreate, SubnetRequest};
 use weft_api::driver::IpamData;
+use weft_node::swarm::SWARM_IPAM_OPTION;
 
 use super::settings::Settings;
 use crate::overlay_driver::options::VXLAN_IDS;
@@ -14,8 +15,6 @@ use crate::overlay_driver::options::VXLAN_IDS;
 pub(super) const MADE_BY: &str = "weft.made_by";
 /// The value of that marker.
 pub(super) const DOCKER: &str = "docker";
-/// Marks a Swarm network with its Swarm id. Only the Swarm deletes such a network.
-pub(super) const SWARM_NETWORK: &str = "weft.swarm.network";
 
 /// A network as an engine describes it.
 #[derive(Debug, Clone, PartialEq)]
@@ -94,13 +93,16 @@ impl NetworkSpec {
 
     /// Builds the request that creates the network, including its auxiliary addresses.
     pub(super) fn request(&self, name: &str, more: BTreeMap<String, String>) -> NetworkCreate {
+        let has_swarm_ipam = more.contains_key(SWARM_IPAM_OPTION);
         let subnets = self.data.iter().filter_map(|data| {
+            let gateway = data.gateway.map(|gateway| gateway.ip());
             let auxiliary =
                 data.aux_addresses.iter().map(|(name, one)| (name.clone(), one.ip())).collect();
             Some(SubnetRequest {
                 pool: data.pool?,
-                gateway: data.gateway.map(|gateway| gateway.ip()),
-                range: None,
+                gateway,
+                // Release 0.2.0 ignores the option. This range leaves it no address to assign.
+                range: gateway.filter(|_| has_swarm_ipam).map(Into::into),
                 auxiliary,
             })
         });
@@ -140,11 +142,6 @@ pub(super) fn vnis_of(definition: &Definition) -> String {
 /// Returns whether a network was created for an engine.
 pub(super) fn is_created_by_docker(definition: &Definition) -> bool {
     definition.options.get(MADE_BY).is_some_and(|by| by == DOCKER)
-}
-
-/// Returns the Swarm id of a network that was created for a Swarm.
-pub(super) fn swarm_network_id(definition: &Definition) -> Option<&str> {
-    definition.options.get(SWARM_NETWORK).map(String::as_str)
 }
 
 /// Builds the error for a network that differs from its description.

@@ -9,11 +9,11 @@ use weft_api::control::ControlError;
 use weft_api::driver::{IpamData, Scope};
 use weft_api::plugin::network::{Capabilities, CreateNetworkRequest, NetworkRequest};
 use weft_ipam::Want;
+use weft_networkdb::SWARM_NETWORK_OPTION;
 use weft_node::endpoints::{AttachedFor, Hold};
+use weft_node::swarm::{check_allocator, has_swarm_ipam, swarm_network_id};
 
-use super::network_match::{
-    NetworkSpec, SWARM_NETWORK, is_created_by_docker, mismatch_error, swarm_network_id,
-};
+use super::network_match::{NetworkSpec, is_created_by_docker, mismatch_error};
 use super::records::{Origin, RetryPolicy};
 use super::settings::{NETWORK, Settings};
 use super::{DEFINITION_TIMEOUT, Plugin, checked_id, is_swarm_network};
@@ -34,6 +34,8 @@ enum PoolsFrom {
     Weft,
     /// Another IPAM plugin.
     Another,
+    /// The Swarm's own IPAM driver.
+    Swarm,
 }
 
 impl Plugin {
@@ -68,8 +70,7 @@ impl Plugin {
             return Err(ControlError::invalid("a network needs IPv4 or IPv6, and both are off")
                 .with_hint("omit --ipv4=false, or add --ipv6"));
         }
-        let from = pools_from(&spec, &self.name)?;
-        let definition = self.resolve_network(&id, &spec, from).await?;
+        let (definition, from) = self.resolve_network(&id, &spec).await?;
         let attached_for =
             if is_swarm_network(&id) { AttachedFor::Endpoints } else { AttachedFor::TheNetwork };
         let hold = Hold {
@@ -153,19 +154,19 @@ impl Plugin {
                 "the plugin has scope `local`, but the network is a Swarm network",
             )
             .with_hint(
-                "for a Swarm use the managed plugin, or set docker_scope = \"global\" \
-                 (WEFT_DOCKER_SCOPE=global) and restart the agent",
+                "run `weft swarm setup` and use the managed plugin `weft:latest`, or set \
+                 docker_scope = \"global\" (WEFT_DOCKER_SCOPE=global) and restart the agent",
             )),
         }
     }
 
-    /// Finds or creates the cluster network that an engine describes.
+    /// Finds or creates the cluster network that an engine describes, and identifies the source of
+    /// its addresses.
     async fn resolve_network(
         &self,
         id: &str,
         spec: &NetworkSpec,
-        from: PoolsFrom,
-    ) -> Answer<Definition> {
+    ) -> Answer<(Definition, PoolsFrom)> {
         if let Some(cluster) = spec.settings.cluster_network {
             let definition = self
                 .controller
@@ -177,10 +178,17 @@ impl Plugin {
                 ))
                 .with_hint("check this node with `weft doctor`, and retry when it is ready")
             })?;
-            return require_match(definition, &spec.for_existing());
+            let from = match has_swarm_ipam(&definition) {
+                true if swarm_network_id(&definition) == Some(id) => PoolsFrom::Swarm,
+                true | false => pools_from(spec, &self.name, self.scope)?,
+            };
+            return Ok((require_match(definition, &spec.for_existing())?, from));
         }
+        let from = pools_from(spec, &self.name, self.scope)?;
         let name = self.name_of(id, spec, from).await?;
-        self.find_or_create(&name, spec, None).await
+        let definition = self.find_or_create(&name, spec, BTreeMap::new()).await?;
+        check_allocator(&definition)?;
+        Ok((definition, from))
     }
 
     /// Returns the cluster network's name: the requested one, or one derived from the Docker id.
@@ -236,16 +244,15 @@ impl Plugin {
     }
 
     /// Returns the network of this name if it matches, or creates it. An unused network that was
-    /// created for an engine with different settings is recreated. `swarm` is the id of a Swarm
-    /// network; the network of a different Swarm id is neither reused nor recreated.
+    /// created for an engine with different settings is recreated. `more` has the options that mark
+    /// a Swarm network; the network of a different Swarm id is neither reused nor recreated.
     pub(super) async fn find_or_create(
         &self,
         name: &str,
         spec: &NetworkSpec,
-        swarm: Option<&str>,
+        more: BTreeMap<String, String>,
     ) -> Answer<Definition> {
-        let mark = |id: &str| (SWARM_NETWORK.to_owned(), id.to_owned());
-        let more: BTreeMap<_, _> = swarm.into_iter().map(mark).collect();
+        let swarm = more.get(SWARM_NETWORK_OPTION).map(String::as_str);
         let mut refused = None;
         for _ in 0..ATTEMPTS {
             if let Some(definition) = self.controller.definition_named(name).await? {
@@ -332,7 +339,7 @@ fn is_off(options: &Value, label: &str) -> bool {
     options[label] == Value::Bool(false)
 }
 
-fn pools_from(spec: &NetworkSpec, plugin: &str) -> Answer<PoolsFrom> {
+fn pools_from(spec: &NetworkSpec, plugin: &str, scope: Scope) -> Answer<PoolsFrom> {
     let mut from = None;
     if spec.data.is_empty() {
         return Err(ControlError::invalid("a Weft network needs a subnet")
@@ -341,13 +348,13 @@ fn pools_from(spec: &NetworkSpec, plugin: &str) -> Answer<PoolsFrom> {
     for data in &spec.data {
         let space = data.address_space.as_str();
         if ENGINE_SPACES.contains(&space) {
-            return Err(builtin_ipam_error(spec, data, plugin));
+            return Err(builtin_ipam_error(spec, data, plugin, scope));
         }
         let Some(pool) = data.pool else {
             return Err(ControlError::invalid("a subnet of the network has no pool"));
         };
         if pool.prefix() == 0 {
-            return Err(builtin_ipam_error(spec, data, plugin));
+            return Err(builtin_ipam_error(spec, data, plugin, scope));
         }
         from = Some(match space {
             LOCAL_SPACE | GLOBAL_SPACE | "" => PoolsFrom::Weft,
@@ -357,21 +364,34 @@ fn pools_from(spec: &NetworkSpec, plugin: &str) -> Answer<PoolsFrom> {
     Ok(from.unwrap_or(PoolsFrom::Weft))
 }
 
-/// The engine's built-in IPAM driver allocates addresses without regard to other engines.
-fn builtin_ipam_error(spec: &NetworkSpec, data: &IpamData, plugin: &str) -> ControlError {
-    let name = spec.settings.network.as_deref();
+/// The engine's built-in IPAM driver allocates addresses without regard to other engines, and a
+/// Swarm's without regard to Weft's own allocations.
+fn builtin_ipam_error(
+    spec: &NetworkSpec,
+    data: &IpamData,
+    plugin: &str,
+    scope: Scope,
+) -> ControlError {
+    let unaware_of = match scope {
+        Scope::Local => "other hosts",
+        Scope::Global => "the addresses that Weft allocates in this network",
+    };
     ControlError::invalid(format!(
         "the network's addresses come from the engine's own IPAM driver (`{}`), which is \
-         unaware of other hosts",
+         unaware of {unaware_of}",
         if data.address_space.is_empty() { "null" } else { &data.address_space }
     ))
-    .with_hint(create_hint(plugin, name))
+    .with_hint(create_hint(plugin, spec.settings.network.as_deref()))
 }
 
-/// Returns the command that creates a network with this plugin, optionally by cluster name.
+/// Returns the command that creates a network with this plugin. Without `--ipam-opt`, each engine
+/// would get a separate network.
 pub(super) fn create_hint(plugin: &str, network: Option<&str>) -> String {
-    let option = network.map_or_else(String::new, |name| format!(" --ipam-opt {NETWORK}={name}"));
-    format!("docker network create -d {plugin} --ipam-driver {plugin}{option} NETWORK")
+    let name = network.unwrap_or("NAME");
+    format!(
+        "docker network create -d {plugin} --ipam-driver {plugin} --ipam-opt {NETWORK}={name} \
+         {name}"
+    )
 }
 
 fn conflicting_names(reserved: &str, asked: Option<&str>) -> ControlError {
@@ -434,12 +454,13 @@ mod tests {
     fn builtin_ipam_is_rejected_with_the_correct_command() {
         for spaces in [&["LocalDefault"][..], &["GlobalDefault"], &[LOCAL_SPACE, "LocalDefault"]] {
             for plugin in ["weft", "weft:latest"] {
-                let hint = pools_from(&spec(spaces), plugin).unwrap_err().hint.unwrap();
+                let hint =
+                    pools_from(&spec(spaces), plugin, Scope::Local).unwrap_err().hint.unwrap();
                 let command = format!("-d {plugin} --ipam-driver {plugin} --ipam-opt network=blue");
                 assert!(hint.contains(&command), "{hint}");
             }
         }
-        let from = |spaces| pools_from(&spec(spaces), "weft");
+        let from = |spaces| pools_from(&spec(spaces), "weft", Scope::Local);
         assert!(from(&[]).is_err());
         assert_eq!(from(&["theirs"]).unwrap(), PoolsFrom::Another);
         assert_eq!(from(&[LOCAL_SPACE]).unwrap(), PoolsFrom::Weft);

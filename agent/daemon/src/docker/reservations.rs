@@ -6,9 +6,10 @@ use weft_agent_diagnostics::doctor::overlap;
 use weft_api::control::{ControlError, NetworkCreate, SubnetRequest};
 use weft_api::{Definition, Write};
 use weft_ipam::BlockWant;
+use weft_node::swarm::swarm_network_id;
 
 use super::Plugin;
-use super::network_match::{DOCKER, MADE_BY, is_created_by_docker, swarm_network_id};
+use super::network_match::{DOCKER, MADE_BY, is_created_by_docker};
 use super::records::{Origin, Reservation, RetryPolicy};
 use crate::control::Answer;
 use crate::controller::engine::now_s;
@@ -60,7 +61,7 @@ impl Plugin {
     pub(super) async fn persist_reservation(&self, reservation: Reservation) -> Answer<()> {
         let write = self.records().reserve(reservation);
         self.controller.keep([write]).await?;
-        self.cluster_gc.notify_one();
+        self.state.cluster_gc.notify_one();
         Ok(())
     }
 
@@ -103,7 +104,7 @@ impl Plugin {
     ) -> Answer<()> {
         let write: Write = self.records().retire(network, policy);
         self.controller.keep([write]).await?;
-        self.cluster_gc.notify_one();
+        self.state.cluster_gc.notify_one();
         Ok(())
     }
 

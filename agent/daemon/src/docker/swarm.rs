@@ -1,37 +1,38 @@
 //! Swarm-only calls: allocation of Swarm-wide networks, and node discovery.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
-use tokio::time::timeout_at;
-use weft_agent_diagnostics::doctor::overlap;
+use weft_agent_client::engine::{Engine, EngineError};
+use weft_agent_diagnostics::doctor::swarm::Refused;
 use weft_api::Definition;
 use weft_api::control::ControlError;
 use weft_api::driver::Scope;
 use weft_api::plugin::network::{
-    AllocateNetworkRequest, AllocateNetworkResponse, DiscoveryNotification, NetworkRequest,
+    AllocateNetworkRequest, AllocateNetworkResponse, DiscoveryNotification,
 };
 use weft_ipam::{Purpose, Want};
+use weft_networkdb::SWARM_NETWORK_OPTION;
+use weft_node::swarm::{SWARM_IPAM_OPTION, swarm_network_id};
 
 use super::leader_addresses::{Registration, address_write};
-use super::network_match::{NetworkSpec, swarm_network_id, vnis_of};
+use super::network_match::{NetworkSpec, vnis_of};
 use super::networks::{check_swarm_owner, create_hint, own_name};
 use super::pool_id::PoolId;
-use super::records::{Origin, RetryPolicy};
+use super::records::Origin;
 use super::settings::{CLUSTER_NETWORK, Settings};
 use super::{Plugin, checked_id};
 use crate::control::Answer;
-use crate::engine_api::EngineApi;
+use crate::controller::check_network_name;
 use crate::overlay_driver::options::VXLAN_IDS;
 
-/// How long a leader waits for the deletion of a removed network whose name or subnet it requests
-/// again. The leader allocates nothing else meanwhile. After a failure it retries when a task or
-/// network is removed, or after five minutes at most.
-const DELETION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval between checks that the network is deleted.
-const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a leader's call waits for the engine's API. The leader allocates nothing meanwhile.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many characters of a Swarm id distinguish networks with the same name.
+const SUFFIX_LENGTH: usize = 5;
 /// The only discovery type that engines send to remote drivers: a node joined or left.
 const NODE: i64 = 1;
 /// The first and the longest delay between two reads of the Swarm's managers.
@@ -44,14 +45,24 @@ impl Plugin {
         &self,
         request: AllocateNetworkRequest,
     ) -> Answer<AllocateNetworkResponse> {
-        let id = checked_id("NetworkID", &request.network_id)?;
+        let id = checked_id("NetworkID", &request.network_id)?.to_owned();
+        let allocated = self.allocate(request).await;
+        if let Err(error) = &allocated {
+            let name = self.engine_name(&id).await.unwrap_or(id);
+            self.report_refusal(Refused::Network(name), error);
+        }
+        allocated
+    }
+
+    async fn allocate(&self, request: AllocateNetworkRequest) -> Answer<AllocateNetworkResponse> {
+        let id = request.network_id.as_str();
         if self.scope == Scope::Local {
             return Err(ControlError::forbidden(
                 "the plugin has scope `local`, but a Swarm network needs scope `global`",
             )
             .with_hint(
-                "set docker_scope = \"global\" (WEFT_DOCKER_SCOPE=global) on every node and \
-                 restart the agents",
+                "on every node, run `weft swarm setup`, or set docker_scope = \"global\" \
+                 (WEFT_DOCKER_SCOPE=global) and restart the agent",
             ));
         }
         let data: Vec<_> = request.ipv4_data.into_iter().chain(request.ipv6_data).collect();
@@ -90,90 +101,72 @@ impl Plugin {
         if let Some(definition) = &existing {
             check_swarm_owner(definition, Some(id))?;
         }
-        if let Some(definition) = existing
-            && spec.for_existing().contradictions(&definition).is_empty()
+        if let Some(definition) = &existing
+            && spec.for_existing().contradictions(definition).is_empty()
         {
-            return Ok(definition);
+            return Ok(definition.clone());
         }
-        let reserved = spec.data.iter().filter_map(|data| data.pool).find_map(|pool| {
-            match self.records().reservation(pool).map(|known| known.origin.clone()) {
-                Some(Origin::Named(name)) => Some(name),
-                Some(Origin::Found(_) | Origin::Asked | Origin::Default) | None => None,
+        let pools: Vec<IpNetwork> = spec.data.iter().filter_map(|data| data.pool).collect();
+        // Weft's IPAM driver has reserved every pool that it returned.
+        let origins = pools
+            .iter()
+            .filter_map(|pool| self.records().reservation(*pool).map(|known| known.origin.clone()));
+        let origins: Vec<Origin> = origins.collect();
+        let mut options = BTreeMap::from([(SWARM_NETWORK_OPTION.to_owned(), id.to_owned())]);
+        if origins.is_empty() {
+            options.insert(SWARM_IPAM_OPTION.to_owned(), "true".to_owned());
+            for pool in pools {
+                self.await_deletion(spec.settings.network.as_deref(), Some(pool)).await?;
             }
+        }
+        let reserved = origins.into_iter().find_map(|origin| match origin {
+            Origin::Named(name) => Some(name),
+            Origin::Found(_) | Origin::Asked | Origin::Default => None,
         });
-        let name =
-            reserved.or_else(|| spec.settings.network.clone()).unwrap_or_else(|| own_name(id));
+        let name = match (reserved.or_else(|| spec.settings.network.clone()), existing) {
+            (Some(name), _) => name,
+            (None, Some(existing)) => existing.name,
+            (None, None) => self.default_name(id).await?,
+        };
         // The options returned to the last leader contain the old VNI, and VNIs are never reused.
         let mut spec = spec.clone();
         if known.is_some() {
             spec.settings.vnis = None;
         }
-        self.find_or_create(&name, &spec, Some(id)).await
+        self.find_or_create(&name, &spec, options).await
     }
 
-    /// Schedules the deletion of a network that the Swarm has removed. Its last tasks stop soon.
-    pub(super) async fn free_network(&self, request: NetworkRequest) -> Answer<()> {
-        let id = checked_id("NetworkID", &request.network_id)?;
-        let writes = self.granted().end(id);
-        self.controller.keep(writes).await?;
-        let definitions = self.controller.definitions().await?;
-        let of_swarm =
-            definitions.into_iter().find(|definition| swarm_network_id(definition) == Some(id));
-        let Some(definition) = of_swarm else { return Ok(()) };
-        self.retire(definition.id, RetryPolicy::Always).await
-    }
-
-    /// Waits for the deletion of removed Swarm networks that have this name or subnet. The Swarm
-    /// does not wait for their last tasks, and the new network must not contain those tasks.
-    pub(super) async fn await_deletion(
-        &self,
-        name: Option<&str>,
-        pool: Option<IpNetwork>,
-    ) -> Answer<()> {
-        let deadline = tokio::time::Instant::now() + DELETION_TIMEOUT;
-        while let Some(ending) = self.pending_deletion(name, pool).await? {
-            let part = self.controller.attached_member_names(ending.id).await?;
-            if !part.away.is_empty() {
-                // Deletion needs the unreachable members, so do not wait.
-                return Err(deletion_pending_error(&ending, &part.away));
+    /// Returns the engine's name for a new network. A name that another network has gets a suffix,
+    /// because only the option `network` joins an existing network.
+    async fn default_name(&self, id: &str) -> Answer<String> {
+        let name = self.engine_name(id).await.filter(|name| check_network_name(name).is_ok());
+        let Some(name) = name else { return Ok(own_name(id)) };
+        // If the deletion takes too long, the next name is used.
+        drop(self.await_users(Some(&name), None, None).await);
+        let suffixed = format!("{name}-{}", id.get(..SUFFIX_LENGTH).unwrap_or(id));
+        for name in [name, suffixed] {
+            if self.controller.definition_named(&name).await?.is_none() {
+                return Ok(name);
             }
-            if part.here.is_empty() {
-                // Run on a separate task, so that the deadline does not cancel the deletion.
-                let controller = self.controller.clone();
-                let network = ending.id;
-                let deletion = async move { controller.retire_network(network).await };
-                if let Ok(done) = timeout_at(deadline, self.controller.tasks().run(deletion)).await
-                    && matches!(done, Ok(Ok(true)))
-                {
-                    continue;
-                }
-            }
-            if tokio::time::Instant::now() >= deadline {
-                return Err(deletion_pending_error(&ending, &part.here));
-            }
-            tokio::time::sleep(DELETION_POLL_INTERVAL).await;
         }
-        Ok(())
+        Ok(own_name(id))
     }
 
-    /// Returns a removed Swarm network that has this name or overlaps this subnet.
-    async fn pending_deletion(
+    /// Looks up a Swarm network's name, which plugin calls do not include.
+    async fn engine_name(&self, id: &str) -> Option<String> {
+        let network = self.read_swarm(|engine| async move { engine.swarm_network(id).await });
+        Some(network.await?.name)
+    }
+
+    /// Reads from the API of the engine, which is the leader. Returns `None` if that fails or is
+    /// slow.
+    pub(super) async fn read_swarm<T, F: Future<Output = Result<T, EngineError>>>(
         &self,
-        name: Option<&str>,
-        pool: Option<IpNetwork>,
-    ) -> Answer<Option<Definition>> {
-        let retiring = self.records().retiring();
-        let is_meant = |definition: &Definition| {
-            Some(definition.name.as_str()) == name
-                || definition
-                    .subnets
-                    .iter()
-                    .any(|subnet| pool.is_some_and(|pool| overlap(subnet.pool, pool)))
-        };
-        let definitions = self.controller.definitions().await?;
-        Ok(definitions.into_iter().find(|definition| {
-            retiring.get(&definition.id) == Some(&RetryPolicy::Always) && is_meant(definition)
-        }))
+        read: impl FnOnce(Engine) -> F,
+    ) -> Option<T> {
+        let read = async { read(Engine::connect(&self.engine).await?).await };
+        let read = tokio::time::timeout(ENGINE_TIMEOUT, read).await.ok()?;
+        read.inspect_err(|error| tracing::debug!(%error, "cannot read the Swarm's objects")).ok()
     }
 
     /// Allocates an address to the leader for a task or service on any node. A specific address is
@@ -213,13 +206,13 @@ impl Plugin {
 
     /// Adds the Swarm's managers to the discovered nodes until this node is in a cluster. The
     /// engine itself announces only the nodes that join the Swarm after the plugin was enabled.
-    pub(super) async fn discover_managers(&self, engine: &EngineApi) -> Infallible {
+    pub(super) async fn discover_managers(&self, engine: &Engine) -> Infallible {
         let mut delay = MANAGERS_POLL_MIN;
-        while self.scope == Scope::Global && !self.controller.is_member().await {
-            match engine.other_managers().await {
-                Ok(managers) => {
-                    for address in managers {
-                        self.discovered.send_if_modified(|known| known.insert(address));
+        while !self.controller.is_member().await {
+            match engine.host().await {
+                Ok(host) => {
+                    for address in host.swarm.other_managers() {
+                        self.state.discovered.send_if_modified(|known| known.insert(address));
                     }
                 }
                 Err(error) => tracing::debug!(%error, "cannot list the Swarm's managers"),
@@ -232,30 +225,15 @@ impl Plugin {
 
     pub(super) fn discover_new(&self, notification: &DiscoveryNotification) -> Answer<()> {
         let Some(address) = other_node(notification)? else { return Ok(()) };
-        self.discovered.send_if_modified(|known| known.insert(address));
+        self.state.discovered.send_if_modified(|known| known.insert(address));
         Ok(())
     }
 
     pub(super) fn discover_delete(&self, notification: &DiscoveryNotification) -> Answer<()> {
         let Some(address) = other_node(notification)? else { return Ok(()) };
-        self.discovered.send_if_modified(|known| known.remove(&address));
+        self.state.discovered.send_if_modified(|known| known.remove(&address));
         Ok(())
     }
-}
-
-/// Builds the error for a removed Swarm network that blocks a new one.
-fn deletion_pending_error(ending: &Definition, on: &[String]) -> ControlError {
-    let network = swarm_network_id(ending).unwrap_or_default();
-    let on = if on.is_empty() { String::new() } else { format!(" on `{}`", on.join("`, `")) };
-    ControlError::unavailable(format!(
-        "network `{}` still belongs to Swarm network `{network}`, which was removed but is \
-         still in use{on}",
-        ending.name
-    ))
-    .with_hint(
-        "the Swarm will try again when its last tasks have stopped; a node that is down holds \
-         the network until it returns, so in that case choose another name and subnet",
-    )
 }
 
 /// Returns the notification's address if it is about another Swarm node.

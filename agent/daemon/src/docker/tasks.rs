@@ -12,12 +12,11 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep_until, timeout};
-use weft_names::TASKS;
+use tokio::time::{Instant, sleep_until};
 use weft_node::endpoints::{Endpoint, Sandbox};
 
 use super::Plugin;
-use crate::engine_api::EngineApi;
+use super::vips::{Service, healthy_tasks};
 
 /// Poll interval while a task is not healthy yet, and how long it applies after a change. It is
 /// limited because the engine forwards the query upstream while no task is healthy.
@@ -29,22 +28,16 @@ const READ_AGAIN_MAX: Duration = Duration::from_secs(300);
 /// Normal poll interval, well below the engine's delay before it stops a task.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// DNS query timeout, below the engine's delay before it stops a task.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// The engine's endpoint ids of the tasks, per service and network.
 type Tasks = BTreeMap<Service, Vec<String>>;
 
-/// The service VIPs read in one round, by network and service name.
-type VipsByNetwork = BTreeMap<String, BTreeMap<String, Option<IpAddr>>>;
-
 /// The cached state of a service.
 ///
-/// The engine reports the VIP of an arbitrary task, and tasks disagree while `--endpoint-mode`
-/// changes. The VIP is therefore read again after each change of tasks, with backoff.
+/// The engine's answer changes with `--endpoint-mode`, so the VIPs are read again after each change
+/// of tasks, with backoff.
 struct ServiceState {
-    /// The VIP; `None` with `--endpoint-mode dnsrr`.
-    address: Option<IpAddr>,
+    /// The VIPs that this engine resolves the name to; none with `--endpoint-mode dnsrr`.
+    addresses: BTreeSet<IpAddr>,
     /// The local tasks that were healthy when the VIP was read.
     read_for: BTreeSet<String>,
     read_again_at: Instant,
@@ -56,7 +49,7 @@ struct ServiceState {
 impl ServiceState {
     fn new() -> Self {
         let (now, read_for, tasks) = (Instant::now(), BTreeSet::new(), Default::default());
-        Self { address: None, read_for, read_again_at: now, tasks, changed_at: now }
+        Self { addresses: BTreeSet::new(), read_for, read_again_at: now, tasks, changed_at: now }
     }
 
     fn note(&mut self, health: &TaskHealth) {
@@ -69,14 +62,6 @@ impl ServiceState {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Service {
-    name: String,
-    /// The engine's id of the network.
-    network: String,
-    network_name: String,
-}
-
 /// A service's local endpoints by engine id, and the addresses of its healthy tasks.
 struct TaskHealth {
     here: BTreeMap<String, (Endpoint, Sandbox)>,
@@ -85,7 +70,7 @@ struct TaskHealth {
 
 impl Plugin {
     /// Tracks which of this engine's tasks are healthy backends.
-    pub(super) async fn follow_tasks(&self, engine: &EngineApi) -> Infallible {
+    pub(super) async fn follow_tasks(&self) -> Infallible {
         let mut services = BTreeMap::new();
         let (mut waited_for, mut next) = (BTreeSet::new(), Instant::now());
         loop {
@@ -102,13 +87,11 @@ impl Plugin {
                 (service, health)
             });
             let mut asked: FuturesUnordered<_> = asked.collect();
-            let (mut waiting, mut read) = (BTreeSet::new(), VipsByNetwork::new());
+            let mut waiting = BTreeSet::new();
             while let Some((service, health)) = asked.next().await {
                 let known = services.entry(service.clone()).or_insert_with(ServiceState::new);
                 let looked = match health {
-                    Ok(Some(health)) => {
-                        self.update_backends(engine, &service, health, known, &mut read).await
-                    }
+                    Ok(Some(health)) => self.update_backends(&service, health, known).await,
                     Ok(None) => Ok(true),
                     Err(error) => Err(error),
                 };
@@ -131,9 +114,12 @@ impl Plugin {
         }
     }
 
+    /// Leaves out tasks whose health check has not succeeded yet. The engine would forward the
+    /// queries for them upstream.
     fn tasks(&self) -> Tasks {
         let mut tasks = Tasks::new();
-        for (name, place) in self.controller.dns().containers().tasks() {
+        let containers = self.controller.dns().containers();
+        for (name, place) in containers.tasks().filter(|(_, place)| !place.is_starting) {
             let service = Service {
                 name: name.to_owned(),
                 network: place.network.clone(),
@@ -153,52 +139,57 @@ impl Plugin {
     ) -> anyhow::Result<Option<TaskHealth>> {
         let here = self.controller.engine_endpoints_in_place(endpoints).await?;
         let Some((_, sandbox)) = here.values().next() else { return Ok(None) };
-        let name = format!("{TASKS}{}.{}", service.name, service.network_name);
-        // While no task is healthy, the engine forwards the query upstream, which may not respond.
-        let healthy =
-            timeout(QUERY_TIMEOUT, weft_agent_dns::ask_engine(&sandbox.key, &name)).await??;
+        let healthy = healthy_tasks(&sandbox.key, service).await?;
         Ok(Some(TaskHealth { here, healthy }))
     }
 
     /// Announces the healthy local tasks to the members. Returns whether all are healthy.
     async fn update_backends(
         &self,
-        engine: &EngineApi,
         service: &Service,
         health: TaskHealth,
         known: &mut ServiceState,
-        read: &mut VipsByNetwork,
     ) -> anyhow::Result<bool> {
         known.note(&health);
         let backends = health.here.iter().filter(|(_, (endpoint, _))| {
             endpoint.addresses().any(|address| health.healthy.contains(&address.ip()))
         });
         let backends: BTreeSet<String> = backends.map(|(id, _)| id.clone()).collect();
-        // Withdraw stopping tasks first, without waiting for the engine's API.
+        // Withdraw stopping tasks first, without waiting for further queries.
         for (id, (endpoint, sandbox)) in &health.here {
             if !backends.contains(id) && !sandbox.serves.is_empty() {
                 self.controller.serve(endpoint.id, Vec::new()).await?;
             }
         }
+        let mut is_settled = backends.len() == health.here.len();
+        let Some((first, sandbox)) = backends.first().map(|id| &health.here[id]) else {
+            return Ok(is_settled);
+        };
         if !backends.is_subset(&known.read_for) || known.read_again_at <= Instant::now() {
+            let resolved = self.resolve_vips(&sandbox.key, first.network, service, &health.healthy);
+            let resolved = resolved.await;
+            // The engine adds a service's name just after that of its first task.
+            let is_early = resolved.is_none() && known.changed_at.elapsed() < FAST_POLL_DURATION;
             let pause = known.changed_at.elapsed().clamp(READ_AGAIN_MIN, READ_AGAIN_MAX);
-            known.read_again_at = Instant::now() + pause;
-            if !read.contains_key(&service.network) {
-                let all = engine.virtual_addresses(&service.network).await?;
-                read.insert(service.network.clone(), all);
-            }
-            // A service that is not listed yet is read again later.
-            if let Some(&address) = read[&service.network].get(&service.name) {
-                (known.address, known.read_for) = (address, backends.clone());
+            known.read_again_at = Instant::now() + if is_early { Duration::ZERO } else { pause };
+            let is_first_read = known.read_for.is_empty();
+            known.read_for = backends.clone();
+            is_settled &= !is_early;
+            // Without an answer, as after a restart, the tasks keep serving their addresses.
+            let served = || backends.iter().flat_map(|id| health.here[id].1.serves.clone());
+            match resolved {
+                Some(addresses) => known.addresses = addresses,
+                None if is_first_read => known.addresses = served().collect(),
+                None => {}
             }
         }
-        for (endpoint, sandbox) in backends.intersection(&known.read_for).map(|id| &health.here[id])
-        {
-            let serves: Vec<IpAddr> = known.address.into_iter().collect();
+        let published = self.published_vips(first.network, &service.name).await?;
+        let serves: Vec<IpAddr> = known.addresses.union(&published).copied().collect();
+        for (endpoint, sandbox) in backends.iter().map(|id| &health.here[id]) {
             if sandbox.serves != serves {
-                self.controller.serve(endpoint.id, serves).await?;
+                self.controller.serve(endpoint.id, serves.clone()).await?;
             }
         }
-        Ok(backends.len() == health.here.len())
+        Ok(is_settled)
     }
 }

@@ -28,6 +28,8 @@ pub(crate) struct ContainerNetwork {
     pub(crate) has_dns: bool,
     /// The container is paused, or its health check fails.
     pub(crate) is_unhealthy: bool,
+    /// The container has a health check that has not succeeded yet.
+    pub(crate) is_starting: bool,
     /// The Swarm service, if the container is a task.
     pub(crate) service: Option<String>,
     /// The Weft service that the container's label requests: `NAME` or `NAME:PORT`.
@@ -87,10 +89,14 @@ impl Containers {
         !gone.is_empty()
     }
 
+    /// Returns the attachments of all containers.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &ContainerNetwork> {
+        self.places.values().flatten()
+    }
+
     /// Returns the attachments of Swarm tasks, each with its service name.
     pub(crate) fn tasks(&self) -> impl Iterator<Item = (&str, &ContainerNetwork)> {
-        let places = self.places.values().flatten();
-        places.filter_map(|place| Some((place.service.as_deref()?, place)))
+        self.all().filter_map(|place| Some((place.service.as_deref()?, place)))
     }
 
     /// Whether the engine has reported this endpoint and its container is not a Swarm task.

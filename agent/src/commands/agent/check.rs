@@ -1,5 +1,6 @@
 //! `weft agent --check`.
 
+use std::fs::File;
 use std::path::PathBuf;
 
 use serde::Serialize;
@@ -39,8 +40,15 @@ pub(super) fn exec(args: &AgentArgs, sources: Sources) -> Result<(), Failure> {
         ));
     }
     if let StartUp::Join { token_file, .. } = config.start_up {
+        // The file may be missing or unreadable until the agent runs, but must not be invalid.
+        let is_readable =
+            File::open(&token_file).and_then(|file| file.metadata()).is_ok_and(|it| it.is_file());
         match read_token(&TokenSource::File(token_file)) {
             Ok((_, warning)) => warnings.extend(warning),
+            Err(failure) if is_readable => {
+                let hint = failure.hint().unwrap_or_default();
+                return Err(Failure::usage(failure.to_string()).with_hint(hint));
+            }
             Err(failure) => warnings.push(failure.to_string()),
         }
     }

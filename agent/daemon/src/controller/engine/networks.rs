@@ -8,18 +8,17 @@ use weft_api::{Definition, NetworkId, NodeId};
 use weft_ipam::{Block, BlockWant, Purpose, Request, ReturnReason, Space, Want};
 use weft_node::Node;
 use weft_node::endpoints::Reply;
+use weft_node::swarm::swarm_network_id;
 
 use crate::control::{Answer, ErrorKind, NetworkRef};
 use crate::controller::{Controller, ipam_error, no_cluster};
 use crate::ipam_driver;
 
-/// The names of the members that are attached to a network.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct AttachedMembers {
-    /// Members that this node considers live.
-    pub(crate) here: Vec<String>,
-    /// Unreachable members. They stay attached until they return.
-    pub(crate) away: Vec<String>,
+/// A member that is attached to a network.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct AttachedMember {
+    pub(crate) name: String,
+    pub(crate) address: std::net::IpAddr,
 }
 
 impl Controller {
@@ -75,39 +74,44 @@ impl Controller {
         self.node(move |node, _| node.db().attached(network).into_iter().collect()).await
     }
 
-    /// Returns the names of the members that are attached to a network, including this node.
-    pub(crate) async fn attached_member_names(
+    /// Returns the live members that are attached to a network, including this node.
+    pub(crate) async fn live_attached_members(
         &self,
         network: NetworkId,
-    ) -> Answer<AttachedMembers> {
+    ) -> Answer<Vec<AttachedMember>> {
         self.node(move |node, _| {
-            let mut part = AttachedMembers::default();
-            for id in node.db().attached(network) {
-                let member = node.db().member(id);
-                let name = member.map_or_else(|| id.short(), |member| member.name.clone());
-                match member.map(|member| member.state) {
-                    Some(state) if state.is_live() => part.here.push(name),
-                    Some(_) | None => part.away.push(name),
-                }
-            }
-            part
+            let members = node.db().attached(network).into_iter();
+            let members = members.filter_map(|id| node.db().member(id));
+            let live = members.filter(|member| member.state.is_live());
+            live.map(|one| AttachedMember { name: one.name.clone(), address: one.addr.ip() })
+                .collect()
         })
         .await
     }
 
-    /// Deletes an unused network. Returns `false` if it is in use on any node.
+    /// Deletes an unused network. Returns `false` if it is in use on any node, or for a Swarm
+    /// network, on any live node.
     pub(crate) async fn retire_network(&self, network: NetworkId) -> Answer<bool> {
         if self.endpoints(move |all| all.in_use(network)).await? {
             return Ok(false);
         }
-        // The peer would refuse, but until it has, the proposal bars new users of the network.
+        // A proposal that a peer will refuse still bars new users of the network until then.
         let has_peers = move |node: &mut Node, _| {
-            node.db().attached(network).into_iter().any(|user| user != node.id())
+            let db = node.db();
+            let is_swarms = db.definition(network).and_then(swarm_network_id).is_some();
+            let is_failed = |id| db.member(id).is_some_and(|member| !member.state.is_live());
+            db.attached(network)
+                .into_iter()
+                .any(|id| id != node.id() && !(is_swarms && is_failed(id)))
         };
         if self.node(has_peers).await? {
             return Ok(false);
         }
-        match self.undefine_network(&NetworkRef::new(network.to_string())).await {
+        let deletion = async {
+            let definition = self.definition(&NetworkRef::new(network.to_string())).await?;
+            self.delete_definition(&definition).await
+        };
+        match deletion.await {
             Ok(()) => Ok(true),
             Err(error) if error.kind == ErrorKind::NotFound => Ok(true),
             Err(error) if error.kind == ErrorKind::Forbidden => Ok(false),

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use tokio::net::UnixStream;
+use weft_agent_client::engine::Engine;
 use weft_agent_diagnostics::doctor::engine::{self, EngineNetworks, SocketListener};
 use weft_api::NetworkId;
 use weft_api::control::Check;
@@ -11,7 +12,6 @@ use weft_node::endpoints::Endpoints;
 
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
-use crate::engine_api::EngineApi;
 
 impl Diagnostics {
     pub(super) async fn engine_checks(&self) -> Answer<Vec<Check>> {
@@ -24,8 +24,11 @@ impl Diagnostics {
             None => engine::plugin(None, &networks),
         };
         let mut checks = vec![plugin];
-        if let Some(docker) = &self.controller.settings().docker {
-            let result = EngineApi::new(&docker.engine).check().await;
+        // The package enables the plugin on every host, even on one without Docker.
+        if let Some(docker) = &self.controller.settings().docker
+            && (docker.engine.exists() || !networks.is_empty())
+        {
+            let result = Engine::new(&docker.engine).get("/_ping").await.map(drop);
             checks.push(engine::names(&docker.engine, result.map_err(|error| error.to_string())));
         }
         checks.extend(engine::networks(&networks));

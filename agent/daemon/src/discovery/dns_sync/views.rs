@@ -1,14 +1,14 @@
 //! Builds each sandbox's DNS view from its endpoints and the engine's report.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use weft_agent_client::docker_names::is_swarm_network;
 use weft_api::Stamp;
 use weft_names::{Inspection, Sandbox, Upstream, View, ViewNetwork};
 use weft_node::Node;
 use weft_node::endpoints::{Endpoint, PlacedBy};
 
-use super::DnsScope;
 use crate::engine_api::{ContainerNetwork, Containers};
 
 /// The directory of `ip netns` namespaces.
@@ -21,16 +21,19 @@ pub(super) struct Joined {
     behind: Upstream,
     network: ViewNetwork,
     is_internal: bool,
+    is_swarms: bool,
     stamp: Stamp,
     engine_endpoint: Option<String>,
     netns: Option<String>,
 }
 
 impl Joined {
-    pub(super) fn of(node: &Node, endpoint: &Endpoint, serves: DnsScope) -> Option<Self> {
+    pub(super) fn of(node: &Node, endpoint: &Endpoint) -> Option<Self> {
         let sandbox = endpoint.sandbox.as_ref()?;
+        let engine = endpoint.engine.as_ref();
         let (behind, id) = match sandbox.placed_by {
-            PlacedBy::Engine if serves == DnsScope::AllButEngines => {
+            // The engine resolves all names of a Swarm network, so only services are set up.
+            PlacedBy::Engine if engine.is_some_and(|of| is_swarm_network(&of.engine_network)) => {
                 (Upstream::Swarm, String::new())
             }
             PlacedBy::Engine => (Upstream::Engine, String::new()),
@@ -55,6 +58,7 @@ impl Joined {
             behind,
             network,
             is_internal: definition.is_none_or(|definition| definition.internal),
+            is_swarms: behind == Upstream::Swarm,
             stamp: endpoint.stamp,
             engine_endpoint: endpoint.engine.as_ref().map(|engine| engine.engine_endpoint.clone()),
             netns: netns.map(ToOwned::to_owned),
@@ -74,16 +78,28 @@ pub(super) fn build(
     mut joined: Vec<Joined>,
     containers: &Containers,
 ) -> BTreeMap<String, (Sandbox, View)> {
+    // A container that is also in a local network needs the resolver for that network's names.
+    let local = joined.iter().filter(|one| one.behind == Upstream::Engine);
+    let local: BTreeSet<String> = local.map(|one| one.path.clone()).collect();
+    for one in &mut joined {
+        if one.behind == Upstream::Swarm && local.contains(&one.path) {
+            one.behind = Upstream::Engine;
+        }
+    }
     joined.sort_by_cached_key(|one| (one.path.clone(), one.order()));
     let sandboxes = joined.chunk_by(|one, other| one.path == other.path).map(|endpoints| {
         let (first, view) = (&endpoints[0], view(endpoints, containers));
         let of_engine = view.networks.iter().filter(|network| network.id.is_none());
+        // Load balancing also needs the Swarm networks that the view leaves to the engine.
+        let is_left = |one: &&Joined| view.networks.iter().all(|other| other.id != one.network.id);
+        let of_swarm = endpoints.iter().filter(|one| one.is_swarms).filter(is_left);
+        let networks = view.networks.iter().chain(of_swarm.map(|one| &one.network));
         let sandbox = Sandbox {
             path: first.path.clone(),
             id: first.id.clone(),
             engine_told: view.inspection == Inspection::Done,
             behind: first.behind,
-            networks: view.networks.iter().flat_map(ViewNetwork::by_name).collect(),
+            networks: networks.flat_map(ViewNetwork::by_name).collect(),
             others: of_engine.map(|network| network.engine_set.clone()).collect(),
             netns: first.netns.clone(),
         };
@@ -115,7 +131,8 @@ fn view(endpoints: &[Joined], containers: &Containers) -> View {
     places.retain(|place| place.has_names());
     places.sort_by_key(|place| place.search_order(ours(place).is_some()));
     let networks = places.into_iter().map(|place| {
-        let mut network = match ours(place) {
+        // Only the engine resolves a Swarm service to its VIP.
+        let mut network = match ours(place).filter(|one| !one.is_swarms) {
             Some(joined) => joined.network.clone(),
             None => ViewNetwork::engine(place.network.clone()),
         };

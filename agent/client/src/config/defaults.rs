@@ -1,0 +1,73 @@
+//! The defaults file, which the package and `weft swarm` write. Every key of the configuration file
+//! overrides it, so neither of them has to edit the operator's file.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use super::sources::read_optional;
+use super::{ConfigError, Layer};
+use crate::failure::Failure;
+
+const HEADER: &str = "# Written by Weft. Settings in the main configuration file override these.\n";
+
+/// Returns the defaults file of a configuration file: `weft.defaults.toml` beside `weft.toml`.
+pub fn path(config: &Path) -> PathBuf {
+    config.with_extension("defaults.toml")
+}
+
+/// Returns whether the configuration file gives one of these settings another value.
+pub fn is_overridden(config: &Path, settings: &Layer) -> Result<bool, ConfigError> {
+    let own = read_optional(config)?.unwrap_or_default();
+    Ok(own.clone().over(settings.clone()) != settings.clone().over(own))
+}
+
+/// Adds settings to the defaults file, atomically. Returns whether the file changed.
+pub fn update(config: &Path, settings: Layer) -> Result<bool, Failure> {
+    let path = path(config);
+    let before = read_optional(&path)?.unwrap_or_default();
+    let after = settings.over(before.clone());
+    if after == before {
+        return Ok(false);
+    }
+    let write = || -> io::Result<()> {
+        let text = toml::to_string(&after).map_err(io::Error::other)?;
+        fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
+        let partial = path.with_extension("new");
+        let mut file = File::create(&partial)?;
+        file.write_all([HEADER, &text].concat().as_bytes())?;
+        file.sync_all()?;
+        fs::rename(partial, &path)
+    };
+    write().map(|()| true).map_err(|error| {
+        Failure::failed(format!("cannot write `{}`: {error}", path.display()))
+            .with_hint("run this command as root")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Sources;
+
+    #[test]
+    fn configuration_file_overrides_the_defaults_and_may_repeat_their_keys() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = directory.path().join("weft.toml");
+        fs::write(&config, "port = 7000\n").unwrap();
+        let variables = [("WEFT_METRICS", "127.0.0.1:9464"), ("WEFT_DEFAULT4", "10.64.0.0/12")];
+        let variable =
+            |name: &str| variables.iter().find(|one| one.0 == name).map(|one| one.1.into());
+        let first = Layer::from_env(variable).unwrap();
+        let second = Layer { port: Some(8000), ..Layer::default() };
+        assert!(
+            update(&config, first.clone()).unwrap() && update(&config, second.clone()).unwrap()
+        );
+        assert!(!update(&config, first.clone()).unwrap());
+        assert!(
+            is_overridden(&config, &second).unwrap() && !is_overridden(&config, &first).unwrap()
+        );
+        let sources = Sources::read(Some(&config), Layer::default(), |_| None).unwrap();
+        assert_eq!(sources.merged(), Layer { port: Some(7000), ..first });
+    }
+}

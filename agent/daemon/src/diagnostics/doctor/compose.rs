@@ -1,0 +1,55 @@
+//! Compares the containers and networks of standalone engines for `weft doctor`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use weft_agent_client::docker_names::is_engine_local;
+use weft_agent_diagnostics::doctor::compose::{self, NetworksByName};
+use weft_agent_diagnostics::peer_messages::PeerMessage;
+use weft_api::control::{Check, ContainerQuery, MemberResource, MemberState, NetworkResource};
+
+use crate::control::Answer;
+use crate::diagnostics::Diagnostics;
+
+/// Older releases never respond.
+const PEER_TIMEOUT: Duration = Duration::from_millis(1500);
+
+impl Diagnostics {
+    pub(super) async fn compose_checks(
+        &self,
+        members: &[MemberResource],
+        networks: &[NetworkResource],
+    ) -> Answer<Vec<Check>> {
+        let alive = || members.iter().filter(|member| member.state == MemberState::Alive);
+        let mut containers = self.controller.list_containers(ContainerQuery::default()).await?;
+        containers.retain(|container| alive().any(|member| member.id == container.node));
+        let mut checks = compose::projects(&containers);
+        // A network with the option `network` is separate on purpose.
+        let mut own = self.networks_by_name().await?;
+        own.retain(|_, id| networks.iter().any(|one| one.id == *id && is_engine_local(&one.name)));
+        if !own.is_empty() {
+            let peers = alive().filter(|member| !member.this).map(|member| async move {
+                let request = |request_id| PeerMessage::EngineNetworksRequest { request_id };
+                let theirs = self.ask_agent(member.id, PEER_TIMEOUT, request).await;
+                (member.name.clone(), theirs.unwrap_or_default())
+            });
+            let peers: Vec<_> = peers.collect();
+            checks.extend(compose::unconnected(&own, &join_all(peers).await));
+        }
+        Ok(checks)
+    }
+
+    /// Lists the Weft networks in which this host's engine runs containers.
+    pub(in crate::diagnostics) async fn networks_by_name(&self) -> Answer<NetworksByName> {
+        let names: BTreeMap<String, String> = {
+            let containers = self.controller.dns().containers();
+            containers.all().map(|one| (one.network.clone(), one.network_name.clone())).collect()
+        };
+        let networks = self.controller.endpoints(move |all| {
+            let named = names.into_iter().map(|(id, name)| Some((name, all.hold(&id)?.network)));
+            named.flatten().collect()
+        });
+        networks.await
+    }
+}

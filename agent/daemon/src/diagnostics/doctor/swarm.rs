@@ -1,0 +1,50 @@
+//! Observes the engine's Swarm for `weft doctor`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use weft_agent_client::engine::swarm::{SwarmNetwork, SwarmNode};
+use weft_agent_client::engine::{Engine, EngineError};
+use weft_agent_diagnostics::doctor::swarm;
+use weft_api::control::{Check, ServiceQuery};
+
+use crate::control::Answer;
+use crate::diagnostics::Diagnostics;
+use crate::discovery::Services;
+
+/// A manager without a quorum does not respond.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Diagnostics {
+    pub(super) async fn swarm_checks(&self) -> Answer<Vec<Check>> {
+        let services = Services::new(self.controller.clone());
+        let services = services.list_services(ServiceQuery { network: None }).await?;
+        let mut checks = swarm::virtual_ips(&services);
+        let (Some(plugin), Some(docker)) = (&self.docker, &self.controller.settings().docker)
+        else {
+            return Ok(checks);
+        };
+        // The check `docker names` reports an engine that cannot be read.
+        let objects = timeout(ENGINE_TIMEOUT, objects(&docker.engine)).await;
+        let objects = objects.ok().and_then(Result::ok).flatten();
+        let networks = objects.as_ref().map(|(_, networks)| networks.as_slice());
+        checks.extend(swarm::allocations(&plugin.refusals(), networks));
+        if let Some((nodes, networks)) = &objects {
+            checks.extend(swarm::plugins(nodes, networks));
+            checks.extend(swarm::subnets(networks));
+        }
+        Ok(checks)
+    }
+}
+
+/// Returns `None` unless the engine is a manager.
+async fn objects(
+    socket: &Path,
+) -> Result<Option<(Vec<SwarmNode>, Vec<SwarmNetwork>)>, EngineError> {
+    let engine = Engine::connect(socket).await?;
+    if !engine.host().await?.swarm.is_manager {
+        return Ok(None);
+    }
+    Ok(Some((engine.swarm_nodes().await?, engine.swarm_networks().await?)))
+}

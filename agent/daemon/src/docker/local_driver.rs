@@ -1,0 +1,74 @@
+//! Keeps the driver `weft` usable beside the managed plugin `weft:latest`.
+//!
+//! An engine loads a plugin from its socket when the name is first used. But it expands `weft` to
+//! `weft:latest`, finds the managed plugin, and so never loads the socket. Listing volumes makes it
+//! load every socket. That is possible only after it has tried to restart its containers (ADR 37).
+
+use std::sync::atomic::Ordering;
+
+use serde_json::Value;
+use weft_agent_client::client::segment;
+use weft_agent_client::docker_names::SWARM_PLUGIN;
+use weft_agent_client::engine::swarm::text;
+use weft_agent_client::engine::{Engine, EngineError};
+use weft_api::control::ControlError;
+use weft_api::driver::Scope;
+
+use super::Plugin;
+use crate::control::Answer;
+
+/// A label that only a Swarm's tasks have.
+const TASK_LABEL: &str = "com.docker.swarm.task.id";
+
+impl Plugin {
+    /// Makes an engine load this driver, and starts the containers that failed without it.
+    pub(super) async fn activate_local_driver(&self, engine: &Engine) {
+        if self.scope == Scope::Local
+            && SWARM_PLUGIN.strip_suffix(":latest") == Some(&self.name)
+            && let Err(error) = self.activate(engine).await
+        {
+            tracing::debug!(%error, "cannot make the engine load the local driver");
+        }
+    }
+
+    /// Refuses a Swarm leader's request to the local driver. Once loaded, that driver is available
+    /// to the leader too, but the other nodes would not accept its addresses.
+    pub(super) fn check_serves_swarm(&self) -> Answer<()> {
+        if self.scope == Scope::Local && self.state.has_relay.load(Ordering::Relaxed) {
+            let error = format!("IPAM driver `{}` serves only local networks", self.name);
+            let hint = format!("omit --ipam-driver, or use `--ipam-driver {SWARM_PLUGIN}`");
+            return Err(ControlError::invalid(error).with_hint(hint));
+        }
+        Ok(())
+    }
+
+    async fn activate(&self, engine: &Engine) -> Result<(), EngineError> {
+        if engine.find::<Value>(&format!("/plugins/{SWARM_PLUGIN}/json")).await?.is_none() {
+            return Ok(());
+        }
+        self.state.has_relay.store(true, Ordering::Relaxed);
+        engine.get("/volumes").await?;
+        let filter = segment(r#"{"status":["exited"]}"#);
+        let exited: Vec<Value> = engine.read(&format!("/containers/json?filters={filter}")).await?;
+        // The Swarm replaces its own tasks.
+        for container in exited.iter().filter(|one| one["Labels"][TASK_LABEL].is_null()) {
+            let path = format!("/containers/{}", segment(&text(&container["Id"])));
+            let Some(container) = engine.find(&format!("{path}/json")).await? else { continue };
+            if missed_restart(&container, &self.name) {
+                let name = text(&container["Name"]);
+                match engine.post(&format!("{path}/start")).await {
+                    Ok(()) => tracing::info!(name, "started a container that lacked the driver"),
+                    Err(error) => tracing::warn!(name, %error, "cannot start the container"),
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether the engine tried to restart a container, and failed to load the driver.
+fn missed_restart(container: &Value, driver: &str) -> bool {
+    let policy = text(&container["HostConfig"]["RestartPolicy"]["Name"]);
+    let error = text(&container["State"]["Error"]);
+    !["", "no"].contains(&policy.as_str()) && error.contains(driver) && error.contains("driver")
+}

@@ -1,0 +1,60 @@
+//! Reports the refused calls of a Swarm leader. The engine only logs them, and leaves the tasks in
+//! the state `New` without an error.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use weft_agent_diagnostics::doctor::swarm::{Refusal, Refused};
+use weft_api::control::{ControlError, EventKind};
+
+use super::Plugin;
+
+/// How long a refusal is reported. A leader repeats a failed call every five minutes.
+const REPORTED_FOR: Duration = Duration::from_secs(330);
+/// Maximum number of refusals that are kept. The oldest is dropped first.
+const REFUSALS_MAX: usize = 16;
+
+/// The recent refusals, oldest first, each with the time of its last repetition.
+#[derive(Debug, Default)]
+pub(super) struct Refusals(Mutex<VecDeque<(Instant, Refusal)>>);
+
+impl Refusals {
+    fn recent(&self) -> MutexGuard<'_, VecDeque<(Instant, Refusal)>> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|(at, _)| at.elapsed() < REPORTED_FOR);
+        all
+    }
+
+    /// Returns whether the refusal is new.
+    fn add(&self, refusal: Refusal) -> bool {
+        let mut all = self.recent();
+        let earlier = all.iter().position(|(_, other)| *other == refusal);
+        if let Some(index) = earlier.or((all.len() >= REFUSALS_MAX).then_some(0)) {
+            all.remove(index);
+        }
+        all.push_back((Instant::now(), refusal));
+        earlier.is_none()
+    }
+}
+
+impl Plugin {
+    /// Records a refusal for `weft doctor`, and as an event unless the leader is only retrying.
+    pub(super) fn report_refusal(&self, refused: Refused, error: &ControlError) {
+        let network = match &refused {
+            Refused::Network(name) => Some(name.clone()),
+            Refused::Subnet | Refused::Address => None,
+        };
+        let subject = refused.to_string();
+        if self.state.refusals.add(Refusal { refused, error: error.clone() }) {
+            let (journal, text) =
+                (&self.controller.settings().journal, format!("refused: {error}"));
+            journal.note(EventKind::Network, network.as_deref(), &subject, &text);
+        }
+    }
+
+    /// Lists the leader's recently refused calls.
+    pub(crate) fn refusals(&self) -> Vec<Refusal> {
+        self.state.refusals.recent().iter().map(|(_, refusal)| refusal.clone()).collect()
+    }
+}

@@ -1,0 +1,87 @@
+//! Checks for common mistakes of Compose projects and standalone engines on several hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_api::NetworkId;
+use weft_api::control::{Check, ContainerResource};
+
+/// The cluster network behind each of an engine's network names.
+pub type NetworksByName = BTreeMap<String, NetworkId>;
+
+/// The parts of a Compose container's name: `PROJECT-SERVICE-NUMBER`, with `_` in Compose 1.
+struct ComposeName<'a> {
+    project: &'a str,
+    service: &'a str,
+    number: u32,
+}
+
+impl<'a> ComposeName<'a> {
+    /// Both parts may contain the separator, but the service is also one of the aliases.
+    fn of(container: &'a ContainerResource) -> Option<Self> {
+        let (stem, number) = container.name.rsplit_once(['-', '_'])?;
+        let number = number.parse().ok()?;
+        container.names.iter().find_map(|service| {
+            let project = stem.strip_suffix(service.as_str())?.strip_suffix(['-', '_'])?;
+            Some(Self { project, service, number })
+        })
+    }
+}
+
+/// Reports Compose containers that run on several hosts, and service names that several projects
+/// use in one network.
+pub fn projects(containers: &[ContainerResource]) -> Vec<Check> {
+    let mut hosts = BTreeMap::<_, BTreeSet<&str>>::new();
+    let mut projects = BTreeMap::<_, BTreeSet<&str>>::new();
+    for container in containers {
+        let Some(ComposeName { project, service, number }) = ComposeName::of(container) else {
+            continue;
+        };
+        let network = container.network.as_str();
+        hosts.entry((network, project, service, number)).or_default().insert(&container.host);
+        projects.entry((network, service)).or_default().insert(project);
+    }
+    let repeated = hosts.into_iter().filter(|(_, hosts)| hosts.len() > 1);
+    let repeated = repeated.map(|((network, project, service, number), hosts)| {
+        Check::warn(
+            "compose container",
+            format!(
+                "`{project}-{service}-{number}` runs on {}, so `{service}` resolves to all of \
+                 them in network `{network}`",
+                quoted(hosts)
+            ),
+            "if that is unintended, remove one, and use `docker compose up --no-deps SERVICE`",
+        )
+    });
+    let shared = projects.into_iter().filter(|(_, projects)| projects.len() > 1);
+    let shared = shared.map(|((network, service), projects)| {
+        Check::warn(
+            "compose project",
+            format!("`{service}` resolves to projects {} in network `{network}`", quoted(projects)),
+            "give each project its own network: `network: ${COMPOSE_PROJECT_NAME}`",
+        )
+    });
+    repeated.chain(shared).collect()
+}
+
+/// Reports the networks of this engine that have the same name as a different network of a peer's
+/// engine.
+pub fn unconnected(own: &NetworksByName, peers: &[(String, NetworksByName)]) -> Vec<Check> {
+    let checks = own.iter().filter_map(|(name, id)| {
+        let others =
+            peers.iter().filter(|(_, theirs)| theirs.get(name).is_some_and(|one| one != id));
+        let hosts: BTreeSet<&str> = others.map(|(host, _)| host.as_str()).collect();
+        let hint = format!(
+            "to connect them, create both again with `--ipam-opt network={name}`, or with the \
+             same `driver_opts` and subnet in a Compose file"
+        );
+        (!hosts.is_empty()).then(|| {
+            let detail = format!("`{name}` is not connected to `{name}` on {}", quoted(hosts));
+            Check::warn("unconnected network", detail, hint)
+        })
+    });
+    checks.collect()
+}
+
+fn quoted(names: BTreeSet<&str>) -> String {
+    format!("`{}`", Vec::from_iter(names).join("` and `"))
+}

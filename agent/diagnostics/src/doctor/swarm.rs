@@ -1,0 +1,151 @@
+//! Checks for faults that a Docker Swarm does not report itself.
+
+use std::fmt;
+
+use weft_agent_client::docker_names::SWARM_PLUGIN;
+use weft_agent_client::engine::swarm::{SwarmNetwork, SwarmNode};
+use weft_api::control::{Check, ControlError, ServiceResource};
+
+use super::overlap;
+
+/// The object that a Swarm leader could not allocate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Refused {
+    /// A network, by its name in the engine.
+    Network(String),
+    /// A network's subnet or gateway. The leader's request does not identify the network.
+    Subnet,
+    /// The address of a task, service or container.
+    Address,
+}
+
+impl fmt::Display for Refused {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Network(name) => write!(f, "Swarm network `{name}`"),
+            Self::Subnet => f.write_str("subnet for the Swarm"),
+            Self::Address => f.write_str("address for the Swarm"),
+        }
+    }
+}
+
+/// A call of the Swarm leader that Weft refused.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Refusal {
+    /// The requested object.
+    pub refused: Refused,
+    /// The reason.
+    pub error: ControlError,
+}
+
+/// Reports the refusals that still apply, and the networks that wait for an unknown reason.
+/// `networks` is `None` if they cannot be listed, as on a worker.
+pub fn allocations(refusals: &[Refusal], networks: Option<&[SwarmNetwork]>) -> Vec<Check> {
+    let name = "swarm allocation";
+    let unallocated = networks.into_iter().flatten().filter(|network| network.driver.is_empty());
+    let mut waiting: Vec<&str> = unallocated.map(|network| network.name.as_str()).collect();
+    let applies = |refusal: &&Refusal| match &refusal.refused {
+        Refused::Network(network) => networks.is_none() || waiting.contains(&network.as_str()),
+        Refused::Subnet => networks.is_none() || !waiting.is_empty(),
+        Refused::Address => true,
+    };
+    let refusals: Vec<&Refusal> = refusals.iter().filter(applies).collect();
+    let mut checks = Vec::new();
+    for Refusal { refused, error } in refusals {
+        waiting.retain(|network| *refused != Refused::Network((*network).to_owned()));
+        let hint = error.hint.as_deref().unwrap_or("remove the network, and create it again");
+        checks.push(Check::warn(name, format!("{refused} refused: {}", error.error), hint));
+    }
+    checks.extend(waiting.into_iter().map(|network| {
+        let hint = format!(
+            "run `weft doctor` on the leader; a Swarm needs the name `{SWARM_PLUGIN}` for both \
+             --driver and --ipam-driver"
+        );
+        Check::warn(name, format!("network `{network}` is not allocated, so its tasks wait"), hint)
+    }));
+    checks
+}
+
+/// Reports the nodes without the plugin, if the Swarm has a Weft network.
+pub fn plugins(nodes: &[SwarmNode], networks: &[SwarmNetwork]) -> Vec<Check> {
+    if networks.iter().all(|network| network.driver != SWARM_PLUGIN) {
+        return Vec::new();
+    }
+    let lacking = nodes.iter().filter(|node| node.is_ready && !node.has_plugin);
+    let checks = lacking.map(|node| {
+        let effect = if node.is_manager {
+            "as the leader, it could not start any task on a Weft network"
+        } else {
+            "it gets no tasks on Weft networks"
+        };
+        let detail = format!("node `{}` lacks the plugin `{SWARM_PLUGIN}`: {effect}", node.name);
+        Check::warn("swarm plugin", detail, "run `weft swarm setup` on that node")
+    });
+    checks.collect()
+}
+
+/// Reports Weft networks whose subnet overlaps that of another driver's network. Neither IPAM
+/// driver knows the other's subnets.
+pub fn subnets(networks: &[SwarmNetwork]) -> Vec<Check> {
+    let (own, others): (Vec<_>, Vec<_>) =
+        networks.iter().partition(|network| network.driver == SWARM_PLUGIN);
+    let pairs = own.iter().flat_map(|one| others.iter().map(move |other| (one, other)));
+    let checks = pairs.filter_map(|(one, other)| {
+        let mut subnets = one.subnets.iter();
+        let subnet = subnets.find(|a| other.subnets.iter().any(|b| overlap(**a, *b)))?;
+        Some(Check::warn(
+            "swarm subnet",
+            format!("{subnet} of network `{}` overlaps network `{}`", one.name, other.name),
+            "do not attach a service to both; or create one of them again with another --subnet",
+        ))
+    });
+    checks.collect()
+}
+
+/// Reports services with several virtual IPs of one address family.
+pub fn virtual_ips(services: &[ServiceResource]) -> Vec<Check> {
+    let checks = services.iter().filter_map(|service| {
+        let vips = service.addresses.iter().filter(|address| address.is_ipv4());
+        let vips: Vec<String> = vips.map(ToString::to_string).collect();
+        let ServiceResource { name, network, .. } = service;
+        let detail = format!(
+            "the Swarm and its engines disagree on the virtual IP of `{name}` in `{network}` \
+             ({}); its tasks serve all of them",
+            vips.join(", ")
+        );
+        let hint = format!("to get one address again, scale `{name}` to 0 and back");
+        (vips.len() > 1).then(|| Check::warn("swarm service", detail, hint))
+    });
+    checks.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn network(name: &str, driver: &str, subnet: &str) -> SwarmNetwork {
+        let subnets = vec![subnet.parse().unwrap()];
+        SwarmNetwork { name: name.into(), driver: driver.into(), subnets, id: String::new() }
+    }
+
+    #[test]
+    fn a_refusal_is_reported_only_while_its_network_waits() {
+        let error = ControlError::invalid("there is no option `mtu`");
+        let refusals = [Refusal { refused: Refused::Network("blue".into()), error }];
+        let waiting = [network("blue", "", "10.0.1.0/24"), network("red", "", "10.0.2.0/24")];
+        let [blue, red] = <[Check; 2]>::try_from(allocations(&refusals, Some(&waiting))).unwrap();
+        assert_eq!(blue.detail, "Swarm network `blue` refused: there is no option `mtu`");
+        assert!(red.detail.starts_with("network `red` is not allocated"), "{red:?}");
+        let allocated = [network("blue", SWARM_PLUGIN, "10.0.1.0/24")];
+        assert_eq!(allocations(&refusals, Some(&allocated)), []);
+        assert_eq!(allocations(&refusals, None).len(), 1);
+    }
+
+    #[test]
+    fn a_manager_without_the_plugin_matters_once_a_network_uses_weft() {
+        let nodes = [SwarmNode { is_ready: true, is_manager: true, ..SwarmNode::default() }];
+        assert_eq!(plugins(&nodes, &[network("blue", "overlay", "10.0.1.0/24")]), []);
+        let checks = plugins(&nodes, &[network("blue", SWARM_PLUGIN, "10.0.1.0/24")]);
+        assert!(checks[0].detail.contains("as the leader"), "{checks:?}");
+    }
+}

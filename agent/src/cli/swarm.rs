@@ -1,0 +1,126 @@
+//! `weft swarm`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use weft_agent_client::config::DEFAULT_FILE;
+
+use crate::cli::value::path;
+use crate::cli::{Connection, Output};
+
+/// Sets up Weft as the network driver of a Docker Swarm.
+///
+/// Afterwards, `driver: weft:latest` selects Weft for a network of a stack. It is safe to repeat
+/// each of these commands.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  weft swarm setup --init                          # on the first manager
+  ssh manager weft token | weft swarm setup --token-file -     # on each other node")]
+pub(crate) struct SwarmArgs {
+    #[command(subcommand)]
+    pub(crate) command: SwarmCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum SwarmCommand {
+    Setup(SwarmSetupArgs),
+    Migrate(SwarmMigrateArgs),
+    Deploy(SwarmDeployArgs),
+    Remove(SwarmRemoveArgs),
+    Task(SwarmTaskArgs),
+}
+
+/// How to reach this node's engine and agent.
+#[derive(Debug, Args)]
+pub(crate) struct SwarmNodeArgs {
+    #[command(flatten)]
+    pub(crate) connection: Connection,
+    #[command(flatten)]
+    pub(crate) output: Output,
+    /// Path of the Docker Engine's socket
+    #[arg(long, env = "WEFT_DOCKER_ENGINE", default_value = "/run/docker.sock")]
+    #[arg(value_parser = path(), value_name = "PATH")]
+    pub(crate) engine: PathBuf,
+}
+
+/// Connects this node's packaged agent to the Swarm.
+///
+/// The agent advertises the node's Swarm address, and joins the Weft cluster through the Swarm's
+/// managers. The command then installs the managed plugin `weft:latest`, which passes the engine's
+/// calls to the agent. Run it on every node, including managers that run no tasks.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  weft swarm setup --init                 # on the first manager
+  weft swarm setup --token-file token     # on each other node
+  weft swarm setup                        # on a node that is already in the Weft cluster")]
+pub(crate) struct SwarmSetupArgs {
+    #[command(flatten)]
+    pub(crate) node: SwarmNodeArgs,
+    /// Create the Weft cluster, unless this node is in one
+    #[arg(long, conflicts_with = "token_file")]
+    pub(crate) init: bool,
+    /// Join with the token in this file; `-` for standard input
+    #[arg(long, value_parser = path(), value_name = "FILE")]
+    pub(crate) token_file: Option<PathBuf>,
+    /// The agent's configuration file
+    #[arg(long, env = "WEFT_CONFIG", default_value = DEFAULT_FILE)]
+    #[arg(value_parser = path(), value_name = "FILE")]
+    pub(crate) config: PathBuf,
+}
+
+/// Moves this node from the full managed plugin to the package.
+///
+/// The packaged agent takes over the plugin's state and settings. Running tasks keep their
+/// networks.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  weft swarm migrate")]
+pub(crate) struct SwarmMigrateArgs {
+    #[command(flatten)]
+    pub(crate) node: SwarmNodeArgs,
+    /// The agent's configuration file
+    #[arg(long, env = "WEFT_CONFIG", default_value = DEFAULT_FILE)]
+    #[arg(value_parser = path(), value_name = "FILE")]
+    pub(crate) config: PathBuf,
+}
+
+/// Installs or upgrades Weft on all nodes from its image.
+///
+/// The command creates the global service `weft`, which also installs Weft on nodes that join the
+/// Swarm later. Its WEFT_ environment variables become the settings of all agents.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  weft swarm deploy registry.example/weft:0.3
+  docker run --rm -v /run/docker.sock:/run/docker.sock IMAGE swarm deploy IMAGE")]
+pub(crate) struct SwarmDeployArgs {
+    #[command(flatten)]
+    pub(crate) node: SwarmNodeArgs,
+    /// Weft's image, in a registry that all nodes can reach
+    pub(crate) image: String,
+}
+
+/// Undoes `setup` on this node, or `deploy` on all nodes.
+///
+/// The command fails while a network uses the plugin. A packaged agent keeps running.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  weft swarm remove")]
+pub(crate) struct SwarmRemoveArgs {
+    #[command(flatten)]
+    pub(crate) node: SwarmNodeArgs,
+}
+
+/// Runs as a task of the service that `deploy` creates.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  weft swarm task --remove")]
+pub(crate) struct SwarmTaskArgs {
+    #[command(flatten)]
+    pub(crate) node: SwarmNodeArgs,
+    /// Swarm ID of the node that creates the Weft cluster
+    #[arg(long, value_name = "ID", conflicts_with = "remove")]
+    pub(crate) first_node: Option<String>,
+    /// Uninstall Weft from this node
+    #[arg(long)]
+    pub(crate) remove: bool,
+}

@@ -1,0 +1,78 @@
+//! `weft swarm`.
+
+use serde_json::json;
+use weft_agent_client::failure::Failure;
+use weft_agent_client::token::{TokenSource, read_token};
+use weft_agent_swarm::setup::Entry;
+use weft_agent_swarm::{LocalNode, deployment, installer, migration, relay, setup};
+
+use crate::cli::{SwarmCommand, SwarmNodeArgs, SwarmSetupArgs};
+use crate::commands::{join, output};
+
+const READY: &str = "ready: use `driver: weft:latest` for the networks of your stacks";
+
+/// Runs a command, and shows its steps as it takes them.
+pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {
+    match command {
+        SwarmCommand::Setup(args) => {
+            let entry = entry(&args)?;
+            let next = if args.init {
+                "ready; on each other node, run `weft swarm setup --token-file FILE` with the \
+                 output of `weft token`"
+            } else {
+                READY
+            };
+            on_node(&args.node, next, async |node| setup::run(node, &args.config, entry).await)
+                .await?;
+            join::check_tunnel(&args.node.connection.socket).await;
+            Ok(())
+        }
+        SwarmCommand::Migrate(args) => {
+            let done = "this node uses the packaged agent";
+            on_node(&args.node, done, async |node| migration::run(node, &args.config).await).await
+        }
+        SwarmCommand::Deploy(args) => {
+            on_node(&args.node, READY, async |node| deployment::deploy(node, &args.image).await)
+                .await
+        }
+        SwarmCommand::Remove(args) => {
+            let remove = async |node: &mut LocalNode| match deployment::remove(node).await? {
+                true => Ok(()),
+                false => relay::remove(node).await,
+            };
+            on_node(&args.node, "the plugin is not installed any more", remove).await
+        }
+        SwarmCommand::Task(args) => {
+            let task = async |node: &mut LocalNode| match args.remove {
+                true => installer::remove(node).await,
+                false => installer::run(node, args.first_node.as_deref()).await,
+            };
+            on_node(&args.node, "the task is finished", task).await
+        }
+    }
+}
+
+fn entry(args: &SwarmSetupArgs) -> Result<Entry, Failure> {
+    if args.token_file.is_none() {
+        return Ok(if args.init { Entry::Init } else { Entry::Member });
+    }
+    let (token, warning) = read_token(&TokenSource::given(args.token_file.clone()))?;
+    if let Some(warning) = warning {
+        output::say(&format!("warning: {warning}"));
+    }
+    Ok(Entry::Join(token))
+}
+
+async fn on_node(
+    args: &SwarmNodeArgs,
+    done: &str,
+    command: impl AsyncFnOnce(&mut LocalNode) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut node = LocalNode::connect(&args.engine, &args.connection.socket, output::say).await?;
+    command(&mut node).await?;
+    if args.output.json {
+        return output::json(&json!({"steps": node.steps()}));
+    }
+    output::say(done);
+    Ok(())
+}

@@ -1,0 +1,219 @@
+//! `weft swarm deploy`: manages the global service that runs the [installer](crate::installer) on
+//! every node.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+use weft_agent_client::client::segment;
+use weft_agent_client::config::Layer;
+use weft_agent_client::engine::swarm::{items, text};
+use weft_agent_client::failure::Failure;
+
+use crate::node::LocalNode;
+use crate::service::{self, Service};
+use crate::{relay, token_secret};
+
+/// How long a rollout may make no progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How many tasks may fail on one node before the command gives up.
+const FAILURES_MAX: usize = 3;
+/// The settings that must not be the same on all nodes.
+const PER_NODE: [&str; 6] = [
+    "WEFT_INIT",
+    "WEFT_JOIN",
+    "WEFT_TOKEN_FILE",
+    "WEFT_ADVERTISE",
+    "WEFT_LOCAL_ADDRESS",
+    "WEFT_NAME",
+];
+const SECOND_NS: u64 = 1_000_000_000;
+
+/// Returns this process's variables that configure an agent.
+pub(crate) fn settings() -> Vec<(String, String)> {
+    let is_key = |name: &str| {
+        let key = name.strip_prefix("WEFT_").unwrap_or_default().to_lowercase();
+        (key == "fast_path" || Layer::KEYS.contains(&key.as_str())) && key != "socket"
+    };
+    let text = |text: OsString| text.to_string_lossy().into_owned();
+    let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
+    let mut settings: Vec<_> = variables.filter(|(name, _)| is_key(name)).collect();
+    settings.sort();
+    settings
+}
+
+/// Creates or updates the service, and waits until every node runs this image.
+pub async fn deploy(node: &mut LocalNode, image: &str) -> Result<(), Failure> {
+    node.require_manager()?;
+    Layer::from_env(|name| std::env::var_os(name))?;
+    if let Some((name, _)) = settings().iter().find(|(name, _)| PER_NODE.contains(&name.as_str())) {
+        return Err(Failure::usage(format!("`{name}` cannot be set for all nodes"))
+            .with_hint("omit it: each node takes its name, address and seeds from the Swarm"));
+    }
+    let nodes = node.engine.swarm_nodes().await?;
+    let Some(first) = service::coordinator(&nodes) else {
+        return Err(Failure::failed("no manager of the Swarm runs tasks")
+            .with_hint("run `docker node update --availability active MANAGER`"));
+    };
+    let image = pinned(node, image).await;
+    let earlier = task_ids(node).await?;
+    match Service::find(&node.engine).await? {
+        None => {
+            node.step(format!("creating the service `{}`", service::NAME));
+            let mut spec = json!({"Name": service::NAME, "Labels": {service::LABEL: "true"}});
+            configure(&mut spec, &image, &first.id);
+            node.engine.send("/services/create", &spec).await?;
+        }
+        Some(mut service) => {
+            let before = service.fingerprint();
+            configure(&mut service.spec, &image, &first.id);
+            if service.fingerprint() != before || service.is_paused {
+                node.step(format!("updating the service `{}`", service::NAME));
+                service.update(&node.engine).await?;
+            }
+        }
+    }
+    await_rollout(node, &earlier, "running").await?;
+    warn_of_skipped(node, "a manager needs Weft before it becomes the leader").await
+}
+
+async fn warn_of_skipped(node: &LocalNode, advice: &str) -> Result<(), Failure> {
+    let nodes = node.engine.swarm_nodes().await?;
+    for skipped in nodes.iter().filter(|one| !one.is_active || !one.is_ready) {
+        let name = &skipped.name;
+        node.say(&format!("warning: skipped `{name}`, which is down, paused or drained; {advice}"));
+    }
+    Ok(())
+}
+
+/// Uninstalls Weft from every node and removes the service. Returns `false` if this node is not a
+/// manager, or the Swarm has no such service.
+pub async fn remove(node: &mut LocalNode) -> Result<bool, Failure> {
+    if !node.host.swarm.is_manager {
+        return Ok(false);
+    }
+    let Some(mut service) = Service::find(&node.engine).await? else { return Ok(false) };
+    relay::check_unused(node).await?;
+    let earlier = task_ids(node).await?;
+    node.step("uninstalling Weft from every node");
+    service.container()["Args"] = task_arguments(&["--remove"]);
+    service.container()["Healthcheck"] = json!({"Test": ["NONE"]});
+    service.spec["TaskTemplate"]["RestartPolicy"]["Condition"] = "on-failure".into();
+    service.spec["UpdateConfig"] = json!({"Parallelism": 0, "FailureAction": "continue"});
+    service.update(&node.engine).await?;
+    await_rollout(node, &earlier, "complete").await?;
+    node.step(format!("removing the service `{}` and its secret", service::NAME));
+    node.engine.delete(&format!("/services/{}", service.id)).await?;
+    token_secret::remove_except(&node.engine, None).await?;
+    warn_of_skipped(node, "run `docker plugin rm -f` for Weft's plugins there").await?;
+    Ok(true)
+}
+
+/// Adds the registry's digest to an image's name, so that all nodes run the same build and a moved
+/// tag counts as an update. An image that was loaded on each node has none.
+async fn pinned(node: &LocalNode, image: &str) -> String {
+    let is_name =
+        image.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:".contains(&byte));
+    if is_name
+        && let Ok(found) = node.engine.read::<Value>(&format!("/distribution/{image}/json")).await
+        && let Some(digest) = found["Descriptor"]["digest"].as_str()
+    {
+        return format!("{image}@{digest}");
+    }
+    image.to_owned()
+}
+
+fn task_arguments(more: &[&str]) -> Value {
+    let paths = ["--engine", "/host/run/docker.sock", "--socket", "/host/run/weft/weft.sock"];
+    json!([&["swarm", "task"], &paths[..], more].concat())
+}
+
+/// Sets the parts of the service that this command owns. The secret and earlier settings stay.
+fn configure(spec: &mut Value, image: &str, first_node: &str) {
+    spec["Mode"] = json!({"Global": {}});
+    spec["UpdateConfig"] =
+        json!({"Parallelism": 1, "FailureAction": "pause", "Monitor": SECOND_NS});
+    spec["TaskTemplate"]["RestartPolicy"] = json!({"Condition": "any", "Delay": 2 * SECOND_NS});
+    let container = &mut spec["TaskTemplate"]["ContainerSpec"];
+    // The first node matters only until the service has a token.
+    if container["Secrets"].is_null() || items(&container["Args"]).any(|one| one == "--remove") {
+        container["Args"] = task_arguments(&["--first-node", first_node]);
+    }
+    container["Image"] = image.into();
+    let mut environment: Vec<String> = items(&container["Env"]).map(text).collect();
+    for (name, value) in settings() {
+        environment.retain(|old| old.split('=').next() != Some(&name));
+        environment.push(format!("{name}={value}"));
+    }
+    environment.sort();
+    container["Env"] = environment.into();
+    let mount = |path: &str| {
+        json!({"Type": "bind", "Source": path, "Target": format!("/host{path}"),
+               "BindOptions": {"NonRecursive": true}})
+    };
+    container["Mounts"] = json!([mount("/run"), mount("/var/lib")]);
+    container["Healthcheck"] = json!({
+        "Test": ["CMD", "/bin/weft", "status"],
+        "Interval": 3 * SECOND_NS, "StartPeriod": 600 * SECOND_NS, "Retries": 10,
+    });
+}
+
+async fn tasks(node: &LocalNode) -> Result<Vec<Value>, Failure> {
+    let filter = segment(&json!({"service": [service::NAME]}).to_string());
+    Ok(node.engine.find(&format!("/tasks?filters={filter}")).await?.unwrap_or_default())
+}
+
+async fn task_ids(node: &LocalNode) -> Result<BTreeSet<String>, Failure> {
+    Ok(tasks(node).await?.iter().map(|task| text(&task["ID"])).collect())
+}
+
+/// Waits until every available node has a current task in `state`. Failures of `earlier` tasks do
+/// not count.
+async fn await_rollout(
+    node: &LocalNode,
+    earlier: &BTreeSet<String>,
+    state: &str,
+) -> Result<(), Failure> {
+    let hint = format!("see `docker service logs {}`, then repeat this command", service::NAME);
+    let (mut waited_for, mut deadline) = (Vec::new(), Instant::now() + STALL_TIMEOUT);
+    loop {
+        let Some(mut service) = Service::find(&node.engine).await? else {
+            return Err(Failure::failed(format!("the service `{}` was removed", service::NAME)));
+        };
+        let has_token = state != "running" || !service.container()["Secrets"].is_null();
+        let mut current = tasks(node).await?;
+        current.retain(|task| service::fingerprint(&task["Spec"]) == service.fingerprint());
+        let mut nodes = node.engine.swarm_nodes().await?;
+        nodes.retain(|one| one.is_ready && one.is_active);
+        let mut waiting = Vec::new();
+        for one in nodes {
+            let its = || current.iter().filter(|task| task["NodeID"] == one.id);
+            let failed = its().filter(|task| !earlier.contains(&text(&task["ID"])));
+            let failed: Vec<_> = failed.filter_map(|task| task["Status"]["Err"].as_str()).collect();
+            if has_token && its().any(|task| task["Status"]["State"] == state) {
+                continue;
+            }
+            if failed.len() >= FAILURES_MAX {
+                let error = format!("the task on node `{}` keeps failing: {}", one.name, failed[0]);
+                return Err(Failure::failed(error).with_hint(hint));
+            }
+            waiting.push(one.name);
+        }
+        waiting.sort();
+        if waiting.is_empty() {
+            return Ok(());
+        }
+        if waiting != waited_for {
+            node.say(&format!("waiting for {}", waiting.join(", ")));
+            (waited_for, deadline) = (waiting, Instant::now() + STALL_TIMEOUT);
+        }
+        if Instant::now() >= deadline {
+            let error = format!("timed out waiting for {}", waited_for.join(", "));
+            return Err(Failure::failed(error).with_hint(hint));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

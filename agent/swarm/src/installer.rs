@@ -1,0 +1,154 @@
+//! `weft swarm task`: a task of the global service, which installs Weft on its own node.
+//!
+//! The plugins do not depend on the task, so replacing or draining it interrupts nothing.
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+use weft_agent_client::client::DEFAULT_SOCKET;
+use weft_agent_client::failure::Failure;
+use weft_agent_client::token::{Token, TokenSource, read_token};
+use weft_api::control::{ClusterState, LeaveRequest};
+
+use crate::node::LocalNode;
+use crate::{agent_plugin, deployment, relay, token_secret};
+
+/// The host's state directory, as the task sees it.
+const DATA_DIR: &str = "/host/var/lib/weft";
+/// A file in the state directory that shows that it does not belong to the package.
+const MARKER: &str = "installed-by-swarm";
+/// Interval between attempts to join, and between checks whether the cluster key has changed.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Installs Weft, and then keeps the service's token current until SIGTERM. If the service has no
+/// token yet, the Swarm node `first_node` creates the cluster.
+pub async fn run(node: &mut LocalNode, first_node: Option<&str>) -> Result<(), Failure> {
+    // From here on, SIGTERM cannot interrupt the replacement of the agent.
+    let mut terminate = signal(SignalKind::terminate()).map_err(host_error)?;
+    relay::find(node).await?;
+    if !is_packaged() {
+        install_agent(node).await?;
+    } else {
+        node.say("using the packaged agent; if the package is gone, delete /var/lib/weft");
+    }
+    let file = Path::new(token_secret::FILE);
+    let token = file.exists().then(|| read_token(&TokenSource::File(file.to_owned())));
+    let token = token.transpose()?.map(|(token, _)| token);
+    let is_first = token.is_none() && first_node == Some(&node.host.swarm.node_id);
+    let (mut is_ready, mut last_failure) = (false, None);
+    loop {
+        let round = async {
+            if !is_ready && enter_cluster(node, token.as_ref(), is_first).await? {
+                check_relay_socket()?;
+                relay::install(node).await?;
+                // The health check, and any `weft` command in the task, uses the default socket.
+                symlink(node.agent.socket(), DEFAULT_SOCKET).map_err(host_error)?;
+                is_ready = true;
+            }
+            if is_ready { refresh_token(node, token.as_ref()).await } else { Ok(()) }
+        };
+        let failure = round.await.err();
+        if let Some(new) = failure.as_ref().filter(|_| failure != last_failure) {
+            node.say(&new.report());
+        }
+        last_failure = failure;
+        tokio::select! {
+            _ = terminate.recv() => return Ok(()),
+            () = sleep(POLL_INTERVAL) => {}
+        }
+    }
+}
+
+/// Removes the plugins. A packaged agent stays in the cluster.
+pub async fn remove(node: &mut LocalNode) -> Result<(), Failure> {
+    relay::remove(node).await?;
+    let agents = agent_plugin::installed(node).await?;
+    if agents.iter().any(|plugin| plugin.is_enabled) {
+        let status = node.agent.status().await?;
+        if status.cluster.is_some() {
+            node.step("leaving the cluster");
+            // All peers are leaving too, so none may be left to confirm.
+            node.agent.leave(&LeaveRequest { force: status.endpoints == 0 }).await?;
+        }
+    }
+    for plugin in agents {
+        node.step(format!("removing the plugin `{}`", plugin.name));
+        plugin.remove(&node.engine).await?;
+    }
+    Ok(())
+}
+
+/// A package that was upgraded from 0.2.0 may not serve Docker.
+fn check_relay_socket() -> Result<(), Failure> {
+    UnixStream::connect(relay::agent_socket()).map(drop).map_err(|error| {
+        Failure::failed(format!("the agent does not serve the plugin's socket: {error}"))
+            .with_hint("if this node has the package, run `weft swarm setup` on it")
+    })
+}
+
+fn is_packaged() -> bool {
+    let directory = Path::new(DATA_DIR);
+    directory.join("weft.redb").exists() && !directory.join(MARKER).exists()
+}
+
+async fn install_agent(node: &mut LocalNode) -> Result<(), Failure> {
+    DirBuilder::new().recursive(true).mode(0o700).create(DATA_DIR).map_err(host_error)?;
+    fs::write(Path::new(DATA_DIR).join(MARKER), "").map_err(host_error)?;
+    let mut settings = deployment::settings();
+    let address = node.host.swarm.address().map(|address| address.to_string());
+    let defaults = [
+        ("WEFT_ADVERTISE", address.unwrap_or_default()),
+        ("WEFT_DOCKER_ENGINE", "/host/run/docker.sock".to_owned()),
+    ];
+    for (name, value) in defaults {
+        if settings.iter().all(|(other, _)| other != name) {
+            settings.push((name.to_owned(), value));
+        }
+    }
+    agent_plugin::install(node, &settings, &Path::new(DATA_DIR).join("failed-plugin")).await
+}
+
+/// Returns whether the node is a member. Without a token, it waits for the task that has one.
+async fn enter_cluster(
+    node: &mut LocalNode,
+    token: Option<&Token>,
+    is_first: bool,
+) -> Result<bool, Failure> {
+    let status = node.agent.status().await?;
+    match (status.cluster, token) {
+        (Some(own), Some(token)) if own != token.cluster => {
+            return Err(Failure::failed("this node is in another cluster than the Swarm's")
+                .with_hint("run `weft leave` on it"));
+        }
+        (Some(_), _) => {}
+        (None, Some(token)) => node.join(token, status.advertise.port()).await?,
+        (None, None) if is_first => node.create_cluster().await?,
+        (None, None) => return Ok(false),
+    }
+    Ok(true)
+}
+
+/// Publishes the agent's token if it differs from the one that this task was given.
+async fn refresh_token(node: &mut LocalNode, given: Option<&Token>) -> Result<(), Failure> {
+    let status = node.agent.status().await?;
+    let is_same_cluster = given.is_none_or(|token| status.cluster == Some(token.cluster));
+    if status.state != ClusterState::Ready || !is_same_cluster {
+        return Ok(());
+    }
+    let current = node.agent.token().await?.token;
+    if given.is_some_and(|token| token.to_text() == current.reveal()) {
+        return Ok(());
+    }
+    token_secret::publish(node, current.reveal()).await
+}
+
+fn host_error(error: io::Error) -> Failure {
+    Failure::failed(format!("cannot prepare the node: {error}"))
+        .with_hint("this command runs only in the service that `weft swarm deploy` creates")
+}

@@ -1,0 +1,128 @@
+//! `weft swarm migrate`: moves a node from the full managed plugin to the packaged agent.
+//!
+//! Namespaces and devices belong to the host, so traffic continues. Only the state directory and
+//! the settings move. The full plugin is removed last, once the agent runs with its state.
+
+use std::ffi::OsString;
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+
+use weft_agent_client::config::{Config, Layer, SystemHost, defaults};
+use weft_agent_client::docker_names::{PLUGIN_SOCKET, SWARM_PLUGIN};
+use weft_agent_client::failure::Failure;
+use weft_api::driver::Scope;
+
+use crate::node::LocalNode;
+use crate::plugin::Plugin;
+use crate::{archive, relay, setup, unit};
+
+/// The full plugin's state directory, as it sees it.
+const PLUGIN_STATE: &str = "/var/lib/weft";
+/// A file in the data directory with the id of the plugin whose state was copied. After the agent
+/// has run, a second copy would roll its state back.
+const MARKER: &str = "migrated-from";
+
+/// Replaces the full plugin with the relay and the packaged agent.
+pub async fn run(node: &mut LocalNode, config: &Path) -> Result<(), Failure> {
+    node.require_swarm()?;
+    let installed = Plugin::find(&node.engine, SWARM_PLUGIN).await?;
+    let Some(full) = installed.filter(|plugin| !relay::is_relay(plugin)) else {
+        return setup::run(node, config, setup::Entry::Member).await;
+    };
+    // Nothing is stopped until these checks have passed.
+    archive::executable()?;
+    let settings = settings_of(&full)?;
+    if defaults::is_overridden(config, &settings)? {
+        return Err(Failure::failed(format!(
+            "`{}` contradicts the settings of the plugin `{SWARM_PLUGIN}`",
+            config.display()
+        ))
+        .with_hint(
+            "compare it with `docker plugin inspect weft`, and remove the keys that differ",
+        ));
+    }
+    setup::configure(node, config, settings)?;
+    let file = Some(config).filter(|file| file.exists());
+    let target = Config::load(file, Layer::default(), |_| None, &SystemHost)?.data_dir;
+    let source = node.host.docker_root_dir.join("plugins").join(&full.id).join("propagated-mount");
+    if full.is_enabled || !is_copied(&source, &target, &full.id) {
+        move_state(node, &full, &source, &target).await?;
+    }
+    setup::start_agent(node, config).await?;
+    node.step("removing the full plugin");
+    full.remove(&node.engine).await?;
+    relay::install(node).await
+}
+
+/// Returns the plugin's settings, without those that apply only inside a plugin or to a new node.
+fn settings_of(plugin: &Plugin) -> Result<Layer, Failure> {
+    let variable = |name: &str| {
+        let mut values = plugin.environment.iter().filter_map(|one| one.split_once('='));
+        values.find(|(key, _)| *key == name).map(|(_, value)| OsString::from(value))
+    };
+    let settings = Layer::from_env(variable)?;
+    if plugin.propagated_mount != PLUGIN_STATE || settings.docker_scope != Some(Scope::Global) {
+        return Err(Failure::failed(format!("`{SWARM_PLUGIN}` is not Weft's plugin for a Swarm"))
+            .with_hint("only a plugin with WEFT_DOCKER_SCOPE=global can be migrated"));
+    }
+    Ok(Layer {
+        docker_socket: Some(PLUGIN_SOCKET.into()),
+        docker_scope: None,
+        docker_name: None,
+        docker_engine: None,
+        init: None,
+        join: None,
+        token_file: None,
+        ..settings
+    })
+}
+
+/// Returns whether an earlier attempt copied the state, and the plugin has not run since.
+fn is_copied(source: &Path, target: &Path, plugin_id: &str) -> bool {
+    let modified = |file: &Path| fs::metadata(file).and_then(|it| it.modified()).ok();
+    fs::read_to_string(target.join(MARKER)).is_ok_and(|id| id == plugin_id)
+        && modified(&source.join("weft.redb")) <= modified(&target.join(MARKER))
+}
+
+async fn move_state(
+    node: &mut LocalNode,
+    full: &Plugin,
+    source: &Path,
+    target: &Path,
+) -> Result<(), Failure> {
+    // The service keeps trying to start, and must not succeed before the state is complete.
+    for verb in ["unmask", "enable", "stop"] {
+        unit::systemctl(verb).await?;
+    }
+    if full.is_enabled {
+        node.step("stopping the full plugin");
+        full.disable(&node.engine).await?;
+    }
+    node.step(format!("copying its state to {}", target.display()));
+    let Err(error) = copy(source, target, &full.id) else { return Ok(()) };
+    if full.is_enabled {
+        full.enable(&node.engine).await?;
+    }
+    Err(Failure::failed(format!("cannot copy `{}`: {error}", source.display()))
+        .with_hint("the plugin is unchanged; remove the cause, then repeat this command as root"))
+}
+
+/// Copies the state durably, and keeps the files that it replaces under another name.
+fn copy(source: &Path, target: &Path, plugin_id: &str) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(target)?;
+    for entry in fs::read_dir(source)? {
+        let entry = entry?;
+        let file = target.join(entry.file_name());
+        let backup = file.with_added_extension("before-migration");
+        if file.exists() && !backup.exists() {
+            fs::rename(&file, backup)?;
+        }
+        fs::copy(entry.path(), &file)?;
+        File::open(file)?.sync_all()?;
+    }
+    fs::write(target.join(MARKER), plugin_id)?;
+    File::open(target.join(MARKER))?.sync_all()?;
+    File::open(target)?.sync_all()
+}

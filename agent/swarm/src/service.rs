@@ -1,0 +1,69 @@
+//! Reads and updates the Swarm service that installs Weft.
+
+use serde_json::Value;
+use weft_agent_client::engine::swarm::{SwarmNode, items, text};
+use weft_agent_client::engine::{Engine, EngineError};
+use weft_agent_client::failure::Failure;
+
+pub(crate) const NAME: &str = "weft";
+/// The label of the service and its secrets.
+pub(crate) const LABEL: &str = "weft.installer";
+
+/// The service as it was read.
+#[derive(Debug)]
+pub(crate) struct Service {
+    pub(crate) id: String,
+    pub(crate) spec: Value,
+    /// Whether a failed task has stopped the last update.
+    pub(crate) is_paused: bool,
+    /// The engine refuses an update of any other version.
+    version: u64,
+}
+
+impl Service {
+    /// Fails if another service has the name.
+    pub(crate) async fn find(engine: &Engine) -> Result<Option<Self>, Failure> {
+        let services: Value = engine.read("/services").await?;
+        let Some(found) = items(&services).find(|one| one["Spec"]["Name"] == NAME) else {
+            return Ok(None);
+        };
+        if found["Spec"]["Labels"][LABEL].is_null() {
+            return Err(Failure::failed(format!("the service `{NAME}` does not belong to Weft"))
+                .with_hint("create that service again under another name"));
+        }
+        Ok(Some(Self {
+            id: text(&found["ID"]),
+            spec: found["Spec"].clone(),
+            is_paused: found["UpdateStatus"]["State"] == "paused",
+            version: found["Version"]["Index"].as_u64().unwrap_or_default(),
+        }))
+    }
+
+    pub(crate) fn container(&mut self) -> &mut Value {
+        &mut self.spec["TaskTemplate"]["ContainerSpec"]
+    }
+
+    pub(crate) fn fingerprint(&self) -> Vec<Value> {
+        fingerprint(&self.spec["TaskTemplate"])
+    }
+
+    /// Stores the changed `spec`.
+    pub(crate) async fn update(&self, engine: &Engine) -> Result<(), EngineError> {
+        let path = format!("/services/{}/update?version={}", self.id, self.version);
+        engine.send(&path, &self.spec).await.map(drop)
+    }
+}
+
+/// Returns the parts of a task's specification that determine what it installs.
+pub(crate) fn fingerprint(task: &Value) -> Vec<Value> {
+    let container = &task["ContainerSpec"];
+    let lists = ["Args", "Env", "Secrets"].into_iter().flat_map(|key| items(&container[key]));
+    lists.chain([&container["Image"]]).cloned().collect()
+}
+
+/// Returns the manager whose task creates the cluster and publishes its token: the leader, unless
+/// it runs no tasks.
+pub(crate) fn coordinator(nodes: &[SwarmNode]) -> Option<&SwarmNode> {
+    let able = nodes.iter().filter(|node| node.is_manager && node.is_ready && node.is_active);
+    able.min_by_key(|node| (!node.is_leader, &node.id))
+}

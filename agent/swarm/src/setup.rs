@@ -1,0 +1,111 @@
+//! `weft swarm setup`: connects the packaged agent to the host's Swarm.
+
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::Duration;
+
+use weft_agent_client::config::{Host, Layer, SystemHost, defaults};
+use weft_agent_client::docker_names::{PLUGIN_SOCKET, relay_socket};
+use weft_agent_client::failure::Failure;
+use weft_agent_client::token::Token;
+use weft_api::control::StatusResource;
+
+use crate::node::LocalNode;
+use crate::{relay, unit};
+
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How a node that is in no cluster enters one.
+#[derive(Debug)]
+pub enum Entry {
+    /// It creates the cluster.
+    Init,
+    /// It joins through the Swarm's managers.
+    Join(Token),
+    /// It must be a member already.
+    Member,
+}
+
+/// Configures the agent, enters the cluster and installs the relay, as far as needed.
+pub async fn run(node: &mut LocalNode, config: &Path, entry: Entry) -> Result<(), Failure> {
+    node.require_swarm()?;
+    relay::find(node).await?;
+    let mut status = start_agent(node, config).await?;
+    if status.cluster.is_none() {
+        match entry {
+            // Other nodes find the cluster through the managers.
+            Entry::Init => node.require_manager()?,
+            Entry::Join(_) => {}
+            Entry::Member => return Err(no_cluster()),
+        }
+        // The Swarm's address is known to work between its nodes.
+        let address = node.host.swarm.address().filter(|own| *own != status.advertise.ip());
+        if let Some(address) = address.filter(|own| !SystemHost::lacks_address(*own))
+            && configure(node, config, Layer { advertise: Some(address), ..Layer::default() })?
+        {
+            status = unit::restart(node).await?;
+        }
+    }
+    match (entry, status.cluster) {
+        (Entry::Init, None) => node.create_cluster().await?,
+        (Entry::Join(token), None) => {
+            node.step("joining the cluster");
+            node.join(&token, status.advertise.port()).await?;
+        }
+        (Entry::Join(token), Some(cluster)) if cluster != token.cluster => {
+            return Err(Failure::failed("this node is in another cluster than the token's")
+                .with_hint("run `weft leave`, then repeat this command"));
+        }
+        (Entry::Init | Entry::Join(_), Some(_)) | (Entry::Member, _) => {}
+    }
+    relay::install(node).await
+}
+
+/// Makes sure that the agent runs and serves the relay's socket.
+pub(crate) async fn start_agent(
+    node: &mut LocalNode,
+    config: &Path,
+) -> Result<StatusResource, Failure> {
+    let socket = relay_socket(Path::new(PLUGIN_SOCKET));
+    let running = node.agent.status().await.ok();
+    let mut settings = Layer { docker_socket: Some(PLUGIN_SOCKET.into()), ..Layer::default() };
+    match running {
+        Some(status) if UnixStream::connect(&socket).is_ok() => return Ok(status),
+        // The agent cannot start on a host with several candidate addresses.
+        None if SystemHost.default_address().is_err() => {
+            settings.advertise = node.host.swarm.address()
+        }
+        Some(_) | None => {}
+    }
+    configure(node, config, settings)?;
+    let status = unit::restart(node).await?;
+    // The control socket responds a moment earlier.
+    if node.await_agent(SOCKET_TIMEOUT, |_| UnixStream::connect(&socket).is_ok()).await.is_none() {
+        let error = format!("the agent does not serve `{}`", socket.display());
+        return Err(Failure::failed(error).with_hint(format!(
+            "remove `docker_socket` and `docker_scope` from `{}`, then repeat this command",
+            config.display()
+        )));
+    }
+    Ok(status)
+}
+
+/// Stores settings in the defaults file. Returns whether it changed.
+pub(crate) fn configure(
+    node: &mut LocalNode,
+    config: &Path,
+    settings: Layer,
+) -> Result<bool, Failure> {
+    let is_changed = defaults::update(config, settings)?;
+    if is_changed {
+        node.step(format!("storing settings in {}", defaults::path(config).display()));
+    }
+    Ok(is_changed)
+}
+
+fn no_cluster() -> Failure {
+    Failure::usage("this node is not in a Weft cluster yet").with_hint(
+        "add --init on the first manager; on every other node, add --token-file with the output \
+         of `weft token`",
+    )
+}
