@@ -62,7 +62,7 @@ ENGINES ?= 26 28
 engines: setup ## run the Docker tests against other Docker Engine versions: ENGINES="26 28"
 	@scripts/setup engine
 	scripts/engines $(ENGINES)
-	scripts/runtimes podman
+	scripts/runtimes compose podman
 	$(CARGO) build --locked --workspace --bins --test docker
 	WEFT_PROFILE=dev scripts/plugin
 	for engine in $(ENGINES); do

@@ -4,6 +4,7 @@
 //! Agents are spawned by a thread inside the namespace. `ip netns exec` would give them their own
 //! mount namespace, and the network namespaces that they pin would vanish when they exit.
 
+mod adoption;
 mod agent;
 mod browser;
 pub mod caller;
@@ -46,6 +47,7 @@ use weft_api::control::{
     EndpointResource, InitRequest, JoinRequest, NetworkCreate, NetworkResource, SubnetRequest,
 };
 
+pub use adoption::{Registry, Role};
 pub use agent::Host;
 pub use browser::Browser;
 pub use clock::Clock;

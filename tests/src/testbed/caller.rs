@@ -87,6 +87,7 @@ impl Calls {
     ///
     /// # Panics
     /// A call failed.
+    #[track_caller]
     pub fn all_succeeded(self) {
         self.ends.store(true, Ordering::Relaxed);
         let (made, failed) = self.work.join().expect("calls");

@@ -120,13 +120,23 @@ impl Docker {
     /// # Panics
     /// Something survives the reboot, or does not start.
     pub async fn reboot(&mut self, host: usize) {
-        self.engines[host].kill();
-        self.testbed.hosts[host].kill();
-        let directory = self.testbed.hosts[host].directory();
-        self.engines[host].cli.entrance().reboot(directory, UPLINK);
+        self.power_off(host);
         self.start_agent(host).await;
         self.engines[host].start(&[]);
         self.engines[host].answers().await;
+    }
+
+    /// Simulates a power failure of a host whose engine is running.
+    ///
+    /// # Panics
+    /// Something survives.
+    pub fn power_off(&mut self, host: usize) {
+        self.engines[host].kill();
+        if self.testbed.hosts[host].runs() {
+            self.testbed.hosts[host].kill();
+        }
+        let directory = self.testbed.hosts[host].directory();
+        self.engines[host].cli.entrance().reboot(directory, UPLINK);
     }
 
     /// Starts a distribution's engine on the data of the host's stopped engine.

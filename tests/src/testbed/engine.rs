@@ -214,13 +214,21 @@ impl Cli {
     /// # Panics
     /// When the program cannot be started.
     pub fn compose(&self, directory: &Path, arguments: &[&str]) -> Ran {
+        self.compose_with("/usr/bin/docker-compose", directory, arguments)
+    }
+
+    /// As [`Cli::compose`], with another Compose program.
+    ///
+    /// # Panics
+    /// When the program cannot be started.
+    pub fn compose_with(&self, program: &str, directory: &Path, arguments: &[&str]) -> Ran {
         let directory = format!("--chdir={}", directory.display());
-        let compose = [&directory, "/usr/bin/docker-compose"];
+        let compose = [&directory, program];
         let mut command = self.bounded("env", &[&compose, arguments].concat());
         Ran::of(&command.output().expect("docker-compose starts"))
     }
 
-    fn bounded(&self, program: &str, arguments: &[&str]) -> Command {
+    pub(super) fn bounded(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new("timeout");
         command.args(["--kill-after=5", COMMAND_SECONDS, program]).args(arguments);
         for (name, _) in std::env::vars_os() {

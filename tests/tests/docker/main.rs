@@ -1,5 +1,6 @@
 //! Real Docker Engines. Part of `make ci`.
 
+mod adoption;
 mod churn;
 mod data_path;
 mod dns;

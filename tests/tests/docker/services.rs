@@ -130,3 +130,20 @@ async fn vip_added_to_an_existing_service_reaches_all_tasks() {
     let all_answer = async || (caller.calls(address, 40).ok()?.0.len() == 4).then_some(());
     eventually("all tasks answer", all_answer).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_does_not_serve_the_vip_of_another_that_has_its_name_as_alias() {
+    let docker = Docker::swarm(1).await;
+    create(&docker, &[]);
+    let canary = ["service", "create", "--quiet", "--no-resolve-image", "--name", "canary"];
+    let network = format!("name={NETWORK},alias={SERVICE}");
+    docker.engines[0].docker(&[&canary[..], &["--network", &network, IMAGE]].concat()).done();
+    // New tasks resolve the name, which now has both addresses.
+    docker.engines[0].docker(&["service", "scale", "--detach=false", "web=5"]).done();
+    eventually("each service has one VIP, served by its own tasks", async || {
+        let services = docker.testbed.hosts[0].client.services(&Default::default()).await.ok()?;
+        let sizes = services.iter().map(|one| (one.addresses.len(), one.containers.len()));
+        sizes.eq([(1, 1), (1, 5)]).then_some(())
+    })
+    .await;
+}

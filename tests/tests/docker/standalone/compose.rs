@@ -1,4 +1,4 @@
-//! Docker Compose with Weft, using the version that ships with the engine: 1.29 or 2.
+//! Docker Compose with Weft, using the version that ships with the engine (1.29 or 2), and 5.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,6 +6,9 @@ use std::path::{Path, PathBuf};
 use weft_tests::testbed::caller::{self, Caller};
 use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::{Container, Docker, IMAGE, PATIENCE, Shared, eventually};
+
+/// Installed by `scripts/runtimes compose`.
+const COMPOSE_5: &str = "/var/cache/weft/runtimes/compose/bin/docker-compose";
 
 /// Writes a Compose project. The directory's name is the project name.
 fn project(docker: &Docker, engine: usize, name: &str, text: &str) -> PathBuf {
@@ -165,4 +168,74 @@ async fn label_creates_a_service_that_is_deleted_with_its_network() {
     let is_gone =
         async || (!host.weft(&["service", "ls"]).stdout.contains("labelled")).then_some(());
     eventually("the service is gone", is_gone).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_reports_repeated_containers_shared_names_and_unconnected_networks() {
+    let docker = Docker::cluster(2).await;
+    let text = format!(
+        "version: '3.7'\nservices:\n  db:\n    image: {IMAGE}\n\
+         networks:\n  default:\n    external: true\n    name: shared\n"
+    );
+    let host = &docker.testbed.hosts[0];
+    let start =
+        |engine: usize, name: &str| up(&docker, engine, &project(&docker, engine, name, &text));
+    docker.engines.iter().for_each(|engine| engine.create_network("shared", &[]));
+    start(0, "shop");
+    start(1, "blog");
+    host.finds("compose project", "`db` resolves to projects `blog` and `shop`").await;
+    host.finds_well("compose container").await;
+    start(1, "shop");
+    host.finds("compose container", "`shop-db-1` runs on `h1` and `h2`").await;
+    host.finds_well("unconnected network").await;
+    for engine in &docker.engines {
+        let refused = engine.docker(&["network", "create", "-d", "weft", "red"]);
+        refused.refuses(&["--ipam-opt network="]);
+        engine.docker(&["network", "create", "-d", "weft", "--ipam-driver", "weft", "red"]).done();
+        engine.run(&["--network", "red"]);
+    }
+    host.finds("unconnected network", "`red` is not connected to `red` on `h2`").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn projects_that_copy_the_guides_network_block_span_hosts_and_stay_separate() {
+    let docker = Shared::docker().await;
+    let guide = include_str!("../../../../docs/guides/docker.md").split("```yaml\n").skip(1);
+    let blocks: Vec<&str> = guide.filter_map(|rest| rest.split("```").next()).collect();
+    let versions = [(COMPOSE_5, blocks[0], "new"), ("/usr/bin/docker-compose", blocks[1], "old")];
+    for (program, block, age) in versions {
+        let compose = |engine: usize, directory: &Path, arguments: &[&str]| {
+            docker.engines[engine].cli.compose_with(program, directory, arguments)
+        };
+        let start = |name: &str, subnet: &str, engine: usize, service: &str| {
+            let (name, block) = (format!("{age}{name}"), block.replace("10.8.0.0", subnet));
+            let text = format!(
+                "services:\n  db: {{image: '{IMAGE}'}}\n  \
+                 web: {{image: '{IMAGE}', depends_on: [db]}}\n{block}"
+            );
+            let directory = project(&docker, engine, &name, &text);
+            if age == "old" {
+                fs::write(directory.join(".env"), format!("COMPOSE_PROJECT_NAME={name}"))
+                    .expect("it");
+            }
+            compose(engine, &directory, &["up", "--detach", "--no-deps", service]).done();
+            let id = compose(engine, &directory, &["ps", "--quiet", service]).line();
+            (engine, directory, docker.engines[engine].container(&id))
+        };
+        let db = start("shop", "10.8.0.0", 0, "db");
+        let other = start("blog", "10.8.1.0", 0, "db");
+        let web = start("shop", "10.8.0.0", 1, "web");
+        let expected = db.2.addresses(&format!("{age}shop_default"));
+        let client = Client::inside(web.2.sandbox().namespace(), SERVER, None).expect("a socket");
+        let resolve = async || {
+            Some(client.ask("db", PATIENCE).expect("a query")?.addresses)
+                .filter(|all| !all.is_empty())
+        };
+        assert_eq!(eventually("`db` resolves", resolve).await, expected, "{program}");
+        web.2.sandbox().reaches(&expected).await;
+        drop(client);
+        for (engine, directory, _) in [db, other, web] {
+            compose(engine, &directory, &["down", "--timeout", "1"]).done();
+        }
+    }
 }

@@ -1,0 +1,5 @@
+//! Installing Weft in a running Swarm with `weft swarm`, and keeping it there.
+
+mod image;
+mod package;
+mod stack;

@@ -1,0 +1,279 @@
+//! The packaged agent behind the relay plugin.
+
+use std::process::Stdio;
+
+use serde_json::{Value, json};
+use weft_api::control::{NetworkResource, StatusResource};
+use weft_tests::testbed::{
+    Docker, Role, eventually, eventually_within, released_binary, weft_binary,
+};
+
+use super::stack::{self, Client, FAILOVER, NETWORK, SERVICE};
+
+/// Writes the cluster's token to a file, and returns the path.
+fn token_file(docker: &Docker) -> String {
+    let file = docker.testbed.path("token").display().to_string();
+    docker.testbed.hosts[0].weft(&["token", "-o", &file]).done();
+    file
+}
+
+/// Runs the guide's command on each node.
+async fn set_up(docker: &mut Docker) {
+    for host in 0..docker.engines.len() {
+        docker.start_packaged_agent(host).await;
+    }
+    docker.weft_swarm(0, &["setup"]).fails(2, "not in a Weft cluster");
+    docker.weft_swarm(0, &["setup", "--init"]).done();
+    let is_reported = async || {
+        let plugins = ["node", "inspect", "--format={{.Description.Engine.Plugins}}", "self"];
+        docker.engines[0].docker(&plugins).stdout.contains("weft:latest").then_some(())
+    };
+    eventually("the Swarm knows of the plugin", is_reported).await;
+    // A worker cannot create the cluster, and a second manager must not.
+    docker.weft_swarm(1, &["setup", "--init"]).refuses(&["hint: "]);
+    for host in 1..docker.engines.len() {
+        docker.weft_swarm(host, &["setup", "--token-file", &token_file(docker)]).done();
+    }
+    docker.agents_know(docker.engines.len()).await;
+}
+
+/// Runs a `weft swarm` command that restarts the agent, and takes the part of systemd.
+fn with_restart(docker: &mut Docker, host: usize, arguments: &[&str]) {
+    let mut command = docker.swarm_command(host, arguments);
+    let mut command = command.stderr(Stdio::piped()).spawn().expect("weft starts");
+    let mut steps = String::new();
+    let stderr = std::io::BufReader::new(command.stderr.take().expect("a pipe"));
+    for line in std::io::BufRead::lines(stderr).map_while(Result::ok) {
+        if line.contains("restart `weft agent` now") {
+            let agent = &mut docker.testbed.hosts[host];
+            if agent.runs() {
+                agent.stop();
+            }
+            agent.start(&[]);
+        }
+        steps += &format!("{line}\n");
+    }
+    assert!(command.wait().expect("an exit status").success(), "{steps}");
+    assert!(steps.contains("restarting the agent"), "{steps}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves_back() {
+    let mut docker = Docker::without_weft(3).await;
+    docker.join_swarm(1, Role::Manager);
+    docker.join_swarm(2, Role::Worker);
+    let overlay = json!({"driver": "overlay"});
+    stack::deploy(&docker, 0, &overlay).await;
+    stack::runs(&docker, NETWORK, 3).await;
+    set_up(&mut docker).await;
+    let repeated = docker.weft_swarm(0, &["setup", "--init", "--json"]).json::<Value>();
+    assert_eq!(repeated, json!({"steps": []}));
+
+    // Docker never changes an existing network, so the new one needs another name.
+    let mut weft = stack::on_weft();
+    weft["name"] = "shop_weft".into();
+    stack::deploy(&docker, 0, &weft).await;
+    stack::runs(&docker, "shop_weft", 3).await;
+    let client = Client::on(&docker, 2, "shop_weft");
+    client.reaches(3).await;
+    let host = &docker.testbed.hosts[2];
+    host.weft(&["network", "inspect", "shop_weft"]).done();
+    for name in ["web", SERVICE] {
+        assert_eq!(host.weft(&["resolve", name]).stdout.lines().count(), 3, "{name}");
+    }
+
+    // The next leader's agent is down during the election.
+    let (vip, calls) = (stack::listed_vip(&docker, 0), client.keep_calling().await);
+    docker.testbed.hosts[1].stop();
+    stack::hand_over(&docker, 0, 1).await;
+    docker.start_packaged_agent(1).await;
+    for host in [2, 0] {
+        docker.testbed.hosts[host].stop();
+        docker.start_packaged_agent(host).await;
+        docker.agents_know(3).await;
+    }
+    docker.engines[1].docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
+    stack::runs(&docker, "shop_weft", 3).await;
+    client.reaches(3).await;
+    calls.all_succeeded();
+    assert_eq!(stack::listed_vip(&docker, 1), vip);
+
+    docker.weft_swarm(1, &["remove"]).fails(1, "shop_weft");
+    client.0.remove();
+    stack::deploy(&docker, 1, &overlay).await;
+    stack::runs(&docker, NETWORK, 3).await;
+    let is_removed = async || {
+        (docker.engines[1].docker(&["network", "rm", "shop_weft"]).code == 0).then_some(())
+    };
+    eventually("the network is removed", is_removed).await;
+    docker.nothing_is_left().await;
+    for host in 0..3 {
+        let is_removed = async || (docker.weft_swarm(host, &["remove"]).code == 0).then_some(());
+        eventually("the plugin is removed", is_removed).await;
+        assert_eq!(docker.engines[host].docker(&["plugin", "ls", "--quiet"]).line(), "");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn local_networks_of_the_last_release_work_beside_the_relay_in_either_boot_order() {
+    let mut docker = Docker::without_weft(2).await;
+    docker.join_swarm(1, Role::Worker);
+    for host in &mut docker.testbed.hosts {
+        host.install(&released_binary());
+    }
+    docker.testbed.found(&["--docker-socket", "/run/docker/plugins/weft.sock"]).await;
+    let local = [0, 1].map(|host| {
+        docker.engines[host].create_network("local", &[]);
+        let name = format!("--name=local{host}");
+        docker.engines[host].run(&[&name, "--network=local", "--restart=always"])
+    });
+    // The upgrade adds no defaults file, so the command has to enable the plugin again.
+    for host in 0..2 {
+        docker.testbed.hosts[host].stop();
+        docker.testbed.hosts[host].install(&weft_binary());
+        docker.testbed.hosts[host].start(&[]);
+        docker.testbed.hosts[host].answers().await;
+        with_restart(&mut docker, host, &["setup"]);
+    }
+    stack::deploy(&docker, 0, &stack::on_weft()).await;
+    stack::runs(&docker, NETWORK, 2).await;
+    let client = Client::on(&docker, 0, NETWORK);
+    for is_agent_first in [false, true] {
+        docker.power_off(1);
+        if is_agent_first {
+            docker.start_packaged_agent(1).await;
+        }
+        docker.engines[1].start(&[]);
+        if !is_agent_first {
+            let waits =
+                async || docker.engines[1].log().contains("waiting for the agent").then_some(());
+            eventually("the relay waits for the agent", waits).await;
+            docker.start_packaged_agent(1).await;
+        }
+        docker.engines[1].answers().await;
+        stack::runs(&docker, NETWORK, 2).await;
+        client.reaches(2).await;
+        eventually("the local container runs", async || local[1].runs().then_some(())).await;
+        local[0].sandbox().reaches(&local[1].addresses("local")).await;
+    }
+    // A container in both kinds of network resolves the names of both.
+    docker.engines[0].docker(&["network", "connect", "local", &client.0.id]).done();
+    eventually("the remote container resolves", async || {
+        let ping = ["exec", &client.0.id, "ping", "-c1", "-W1", "local1"];
+        (docker.engines[0].docker(&ping).code == 0).then_some(())
+    })
+    .await;
+    client.reaches(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removed_nodes_block_no_deployment_and_hidden_refusals_are_reported() {
+    let mut docker = Docker::without_weft(3).await;
+    (1..3).for_each(|host| docker.join_swarm(host, Role::Worker));
+    set_up(&mut docker).await;
+    let mut fixed = stack::on_weft();
+    fixed["ipam"] = json!({"config": [{"subnet": "10.77.0.0/24"}]});
+    stack::deploy(&docker, 0, &fixed).await;
+    stack::runs(&docker, NETWORK, 3).await;
+    let network = |docker: &Docker| {
+        docker.testbed.hosts[0].weft(&["network", "inspect", NETWORK, "--json"]).json()
+    };
+    let before: NetworkResource = network(&docker);
+    // One node dies. The other keeps its agent and its task, but the Swarm cannot stop the task.
+    docker.power_off(1);
+    docker.engines[2].kill();
+    let manager = &docker.engines[0];
+    manager.docker(&["node", "rm", "--force", "h2", "h3"]).done();
+    manager.docker(&["stack", "rm", "shop"]).done();
+    let is_gone =
+        async || (manager.docker(&["network", "inspect", NETWORK]).code != 0).then_some(());
+    eventually("the network is removed", is_gone).await;
+    stack::deploy(&docker, 0, &fixed).await;
+    stack::runs(&docker, NETWORK, 1).await;
+    assert_ne!(network(&docker).id, before.id);
+    Client::on(&docker, 0, NETWORK).reaches(1).await;
+
+    let (create, host) = (["network", "create", "--driver=weft:latest"], &docker.testbed.hosts[0]);
+    manager.docker(&[&create[..], &["-o", "mtu=1400", "typo"]].concat()).done();
+    host.finds("swarm allocation", "`typo` refused: there is no option `mtu`").await;
+    let events = host.weft(&["events"]).stdout;
+    assert!(events.contains("Swarm network `typo` refused"), "{events}");
+    manager.docker(&[&create[..], &["--ipam-driver=weft", "untagged"]].concat()).done();
+    host.finds("swarm allocation", "`untagged` is not allocated").await;
+    host.finds("swarm allocation", "serves only local networks").await;
+    manager.docker(&["network", "rm", "typo", "untagged"]).done();
+    host.finds_well("swarm allocation").await;
+    manager.docker(&["network", "create", "-d", "overlay", "--subnet=10.78.0.0/24", "old"]).done();
+    let same = ["--ipam-driver=weft:latest", "--subnet=10.78.0.0/24", "new"];
+    manager.docker(&[&create[..], &same].concat()).done();
+    host.finds("swarm subnet", "`new` overlaps network `old`").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_full_plugin_of_the_last_release_migrates_without_losing_a_request() {
+    let mut docker = Docker::without_weft(2).await;
+    docker.join_swarm(1, Role::Worker);
+    docker.install_released_plugin().await;
+    let mut network = stack::on_weft();
+    network["ipam"] = json!({"driver": "weft:latest"});
+    stack::deploy(&docker, 0, &network).await;
+    stack::runs(&docker, NETWORK, 2).await;
+    let client = Client::on(&docker, 0, NETWORK);
+    client.reaches(2).await;
+    docker.weft_swarm(0, &["setup"]).fails(1, "contains an agent and its state");
+    for host in [1, 0] {
+        let status =
+            |docker: &Docker| docker.testbed.hosts[host].weft(&["status", "--json"]).json();
+        let before: StatusResource = status(&docker);
+        let config = format!("data_dir = {:?}\n", docker.testbed.hosts[host].data_dir());
+        std::fs::write(docker.testbed.path(&format!("h{}/weft.toml", host + 1)), config)
+            .expect("a file");
+        let calls = client.keep_calling().await;
+        with_restart(&mut docker, host, &["migrate"]);
+        docker.agents_know(2).await;
+        calls.all_succeeded();
+        assert_eq!(
+            (status(&docker).node, status(&docker).endpoints),
+            (before.node, before.endpoints)
+        );
+    }
+    let settings = std::fs::read_to_string(docker.testbed.path("h1/weft.defaults.toml"));
+    assert!(settings.expect("a file").contains("rest_seconds = 7"));
+    assert_eq!(docker.weft_swarm(0, &["migrate", "--json"]).json::<Value>(), json!({"steps": []}));
+    // The resolver stopped with the full plugin, and its successor keeps the old backends for a
+    // while (docs/guides/load-balancing.md). So this update may lose requests, but must recover.
+    docker.engines[0].docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
+    stack::runs(&docker, NETWORK, 2).await;
+    client.reaches(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_stays_reachable_after_a_leader_without_the_plugin_changed_its_vip() {
+    let docker = Docker::swarm(2).await;
+    let mut network = stack::on_weft();
+    network["ipam"] = json!({"driver": "weft:latest"});
+    stack::deploy(&docker, 0, &network).await;
+    stack::runs(&docker, NETWORK, 2).await;
+    let client = Client::on(&docker, 0, NETWORK);
+    client.reaches(2).await;
+    let (old, leader) = (client.resolve().await, &docker.engines[1]);
+    leader.docker(&["plugin", "disable", "--force", "weft"]).done();
+    stack::hand_over(&docker, 0, 1).await;
+    let has_failed = async || leader.log().contains("failed allocating service").then_some(());
+    eventually("the leader fails to restore the service", has_failed).await;
+    leader.docker(&["plugin", "enable", "weft"]).done();
+    docker.agents_know(2).await;
+    // Removing a network makes the leader try again.
+    leader.docker(&["network", "create", "--driver=overlay", "spare"]).done();
+    leader.docker(&["network", "rm", "spare"]).done();
+    let new = eventually_within(FAILOVER, "the Swarm assigns another VIP", async || {
+        stack::listed_vip(&docker, 1).filter(|vip| *vip != old)
+    })
+    .await;
+    leader.docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
+    stack::runs(&docker, NETWORK, 2).await;
+    assert_eq!(client.resolve().await, old, "the engine keeps the old address");
+    client.reaches_at(old, 2).await;
+    client.reaches_at(new, 2).await;
+    docker.testbed.hosts[1].finds("swarm service", "disagree on the virtual IP").await;
+}
