@@ -3,24 +3,26 @@
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use weft_api::control::NamedAttachmentAdd;
+use weft_api::control::{AttachmentAdd, NamedAttachmentAdd};
 
 /// The body of `POST /attachments/published`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct PublishedAttachmentAdd {
-    /// The attachment and its DNS names.
-    pub named: NamedAttachmentAdd,
+    /// The attachment to create.
+    pub attachment: AttachmentAdd,
+    /// The container's DNS names. Names that cannot be queried in DNS are ignored.
+    pub names: Vec<String>,
     /// The container's ports. The attachment publishes them for each address family in which it
     /// provides the default route, so a runtime may pass the same ports to every network.
     pub ports: Vec<PortMapping>,
 }
 
 impl PublishedAttachmentAdd {
-    /// Creates a request.
-    pub const fn new(named: NamedAttachmentAdd, ports: Vec<PortMapping>) -> Self {
-        Self { named, ports }
+    /// Adds ports to a request for `POST /attachments/named`.
+    pub fn new(named: NamedAttachmentAdd, ports: Vec<PortMapping>) -> Self {
+        Self { attachment: named.attachment, names: named.names, ports }
     }
 }
 

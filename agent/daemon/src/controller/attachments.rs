@@ -11,7 +11,7 @@ use ipnetwork::IpNetwork;
 use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentGc, AttachmentKey, AttachmentRef,
     AttachmentResource, AttachmentsGone, Bandwidth, ControlError, EndpointCreate, EndpointJoin,
-    NamedAttachmentAdd, NetworkCreate,
+    NetworkCreate,
 };
 use weft_api::{Definition, EndpointId, NetworkId};
 use weft_overlay::netlink::Namespace;
@@ -45,8 +45,7 @@ impl Controller {
         &self,
         request: PublishedAttachmentAdd,
     ) -> Answer<AttachmentResource> {
-        let PublishedAttachmentAdd { named, ports, .. } = request;
-        let NamedAttachmentAdd { attachment: request, names } = named;
+        let PublishedAttachmentAdd { attachment: request, names, ports, .. } = request;
         check_key(&request.key)?;
         let _lock = self.lock_attachment(&request.key).await;
         self.end_if_detached(&reference_for(&request)).await?;
