@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use weft_agent_client::client::exchange;
 use weft_api::plugin::MEDIA_TYPE;
@@ -25,8 +26,11 @@ use weft_api::plugin::MEDIA_TYPE;
 /// the Swarm's allocation for minutes, but a waiting one also delays Docker's own networks.
 const ABSENCE_MAX: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a request or response.
 const BODY_BYTES_MAX: usize = 16 << 20;
+/// Further connections wait in the socket's backlog. Each needs up to two file descriptors.
+const CONNECTIONS_MAX: usize = 256;
 /// The call that an engine makes when it starts.
 const CAPABILITIES: &str = "/NetworkDriver.GetCapabilities";
 
@@ -44,22 +48,40 @@ pub(super) async fn serve(socket: &Path, agent: PathBuf) -> io::Result<()> {
     let listener = UnixListener::bind(socket)?;
     let mut terminate = signal(SignalKind::terminate())?;
     let proxy = Arc::new(Proxy { agent, absent_since: watch::Sender::default() });
-    tokio::spawn(proxy.clone().watch_agent());
-    loop {
-        let (stream, _) = tokio::select! {
-            _ = terminate.recv() => return Ok(()),
-            accepted = listener.accept() => accepted?,
-        };
-        let proxy = proxy.clone();
-        let service = service_fn(move |request| {
-            let proxy = proxy.clone();
-            async move { Ok::<_, Infallible>(proxy.respond(request).await) }
-        });
-        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+    tokio::select! {
+        _ = terminate.recv() => {}
+        () = proxy.watch_agent() => {}
+        () = proxy.accept_connections(&listener) => {}
     }
+    Ok(())
 }
 
 impl Proxy {
+    async fn accept_connections(self: &Arc<Self>, listener: &UnixListener) {
+        let mut connections = JoinSet::new();
+        loop {
+            let accepted = tokio::select! {
+                Some(_) = connections.join_next() => continue,
+                accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => accepted,
+            };
+            match accepted {
+                Ok((stream, _)) => {
+                    let proxy = self.clone();
+                    let service = service_fn(move |request| {
+                        let proxy = proxy.clone();
+                        async move { Ok::<_, Infallible>(proxy.respond(request).await) }
+                    });
+                    let stream = TokioIo::new(stream);
+                    connections.spawn(http1::Builder::new().serve_connection(stream, service));
+                }
+                Err(error) => {
+                    log(&format!("cannot accept a connection: {error}"));
+                    sleep(ACCEPT_RETRY_INTERVAL).await;
+                }
+            }
+        }
+    }
+
     async fn respond(&self, request: Request<Incoming>) -> Reply {
         let path = request.uri().path().to_owned();
         let Some(body) = collect(request.into_body()).await else {
@@ -101,7 +123,7 @@ impl Proxy {
     }
 
     /// Detects the agent's return, with the call from which it learns that an engine runs.
-    async fn watch_agent(self: Arc<Self>) {
+    async fn watch_agent(&self) {
         let mut absence = self.absent_since.subscribe();
         while absence.wait_for(Option::is_some).await.is_ok() {
             log("waiting for the agent");
@@ -120,7 +142,9 @@ fn fixed_response(path: &str) -> Option<Value> {
     Some(match path {
         "/Plugin.Activate" => json!({"Implements": ["NetworkDriver", "IpamDriver"]}),
         CAPABILITIES => json!({"Scope": "global", "ConnectivityScope": "global"}),
-        "/IpamDriver.GetCapabilities" => json!({"RequiresMACAddress": true}),
+        "/IpamDriver.GetCapabilities" => {
+            json!({"RequiresMACAddress": true, "RequiresRequestReplay": false})
+        }
         "/IpamDriver.GetDefaultAddressSpaces" => json!({
             "LocalDefaultAddressSpace": "weft-local", "GlobalDefaultAddressSpace": "weft-global",
         }),

@@ -1,0 +1,83 @@
+//! The Swarm's relay plugin while its agent is stopped.
+
+use std::fs::{self, File};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::process::{Child, Command};
+
+use serde_json::json;
+use tempfile::TempDir;
+use weft_tests::callers::plugins;
+use weft_tests::testbed::{eventually, weft_binary};
+use weft_tests::transcript::Caller;
+
+const OPEN_FILES_MAX: usize = 32;
+
+/// A relay process whose `/run` is a temporary directory.
+struct Relay {
+    process: Child,
+    run: TempDir,
+}
+
+impl Relay {
+    async fn start() -> Self {
+        let run = tempfile::tempdir().expect("a directory");
+        fs::create_dir_all(run.path().join("docker/plugins")).expect("a directory");
+        let script = format!(
+            "mount --bind \"$1\" /run && ulimit -n {OPEN_FILES_MAX} && \
+             exec -a /bin/weft-relay \"$0\""
+        );
+        let process = Command::new("unshare")
+            .args(["--mount", "bash", "-c", &script])
+            .args([weft_binary().as_path(), run.path()])
+            .stdout(File::create(run.path().join("log")).expect("a log file"))
+            .spawn()
+            .expect("the relay starts");
+        let relay = Self { process, run };
+        eventually("the relay listens", async || UnixStream::connect(relay.socket()).ok()).await;
+        relay
+    }
+
+    fn socket(&self) -> PathBuf {
+        self.run.path().join("docker/plugins/weft.sock")
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(self.run.path().join("log")).expect("a log file")
+    }
+}
+
+impl Drop for Relay {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn relay_answers_the_handshake_as_the_agent_does() {
+    let (testbed, _) = plugins(1, "local", "").await;
+    let agent = Caller::new(testbed.hosts[0].run_dir().join("plugins/weft-swarm/agent.sock"));
+    let relay = Relay::start().await;
+    let engine = Caller::new(relay.socket());
+    for path in [
+        "Plugin.Activate",
+        "NetworkDriver.GetCapabilities",
+        "IpamDriver.GetCapabilities",
+        "IpamDriver.GetDefaultAddressSpaces",
+    ] {
+        assert_eq!(engine.call(path, json!({})), agent.call(path, json!({})), "{path}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn relay_recovers_after_running_out_of_file_descriptors() {
+    let relay = Relay::start().await;
+    let connections: Vec<_> =
+        (0..OPEN_FILES_MAX).filter_map(|_| UnixStream::connect(relay.socket()).ok()).collect();
+    let is_logged = async || relay.log().contains("(os error 24)").then_some(());
+    eventually("the relay logs EMFILE", is_logged).await;
+    drop(connections);
+    let reply = Caller::new(relay.socket()).call("NetworkDriver.GetCapabilities", json!({}));
+    assert_eq!(reply["Scope"], "global");
+}
