@@ -83,4 +83,5 @@ pub use watch::{WatchFilter, WatchId};
 
 /// The network option that holds the id of the Swarm network for which a network was created.
 /// Attached nodes do not block the deletion of such a network (ADR 39).
+#[doc(hidden)]
 pub const SWARM_NETWORK_OPTION: &str = "weft.swarm.network";

@@ -24,6 +24,7 @@ mod reservations;
 mod restart;
 pub mod services;
 mod steps;
+#[doc(hidden)]
 pub mod swarm;
 pub mod tunnel_ends;
 mod usage;

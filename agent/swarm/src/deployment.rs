@@ -84,7 +84,9 @@ async fn warn_of_skipped(node: &LocalNode, advice: &str) -> Result<(), Failure> 
     let nodes = node.engine.swarm_nodes().await?;
     for skipped in nodes.iter().filter(|one| !one.is_active || !one.is_ready) {
         let name = &skipped.name;
-        node.say(&format!("warning: skipped `{name}`, which is down, paused or drained; {advice}"));
+        node.show_progress(&format!(
+            "warning: skipped `{name}`, which is down, paused or drained; {advice}"
+        ));
     }
     Ok(())
 }
@@ -207,7 +209,7 @@ async fn await_rollout(
             return Ok(());
         }
         if waiting != waited_for {
-            node.say(&format!("waiting for {}", waiting.join(", ")));
+            node.show_progress(&format!("waiting for {}", waiting.join(", ")));
             (waited_for, deadline) = (waiting, Instant::now() + STALL_TIMEOUT);
         }
         if Instant::now() >= deadline {

@@ -35,7 +35,9 @@ pub async fn run(node: &mut LocalNode, first_node: Option<&str>) -> Result<(), F
     if !is_packaged() {
         install_agent(node).await?;
     } else {
-        node.say("using the packaged agent; if the package is gone, delete /var/lib/weft");
+        node.show_progress(
+            "using the packaged agent; if the package is gone, delete /var/lib/weft",
+        );
     }
     let file = Path::new(token_secret::FILE);
     let token = file.exists().then(|| read_token(&TokenSource::File(file.to_owned())));
@@ -55,7 +57,7 @@ pub async fn run(node: &mut LocalNode, first_node: Option<&str>) -> Result<(), F
         };
         let failure = round.await.err();
         if let Some(new) = failure.as_ref().filter(|_| failure != last_failure) {
-            node.say(&new.report());
+            node.show_progress(&new.report());
         }
         last_failure = failure;
         tokio::select! {

@@ -39,11 +39,11 @@ impl LocalNode {
 
     pub(crate) fn step(&mut self, text: impl Into<String>) {
         let text = text.into();
-        self.say(&text);
+        self.show_progress(&text);
         self.steps.push(text);
     }
 
-    pub(crate) fn say(&self, text: &str) {
+    pub(crate) fn show_progress(&self, text: &str) {
         (self.progress)(text);
     }
 

@@ -17,7 +17,7 @@ pub(crate) async fn restart(node: &mut LocalNode) -> Result<StatusResource, Fail
     let requested = Instant::now();
     node.step("restarting the agent");
     if !systemctl("restart").await? {
-        node.say("this host has no systemd: restart `weft agent` now");
+        node.show_progress("this host has no systemd: restart `weft agent` now");
     }
     let is_new =
         |status: &StatusResource| Duration::from_millis(status.uptime_ms) <= requested.elapsed();

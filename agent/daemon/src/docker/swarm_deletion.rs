@@ -88,7 +88,7 @@ impl Plugin {
         pool: Option<IpNetwork>,
     ) -> Answer<Option<Definition>> {
         let retiring = self.records().retiring();
-        let is_meant = |definition: &Definition| {
+        let conflicts = |definition: &Definition| {
             Some(definition.name.as_str()) == name
                 || definition
                     .subnets
@@ -97,7 +97,7 @@ impl Plugin {
         };
         let definitions = self.controller.definitions().await?;
         Ok(definitions.into_iter().find(|definition| {
-            retiring.get(&definition.id) == Some(&RetryPolicy::Always) && is_meant(definition)
+            retiring.get(&definition.id) == Some(&RetryPolicy::Always) && conflicts(definition)
         }))
     }
 }

@@ -41,7 +41,7 @@ pub(super) struct Service {
 }
 
 /// A Swarm network, and a local container from which to query the engine's DNS server.
-struct Vantage {
+struct QuerySource {
     engine_network: String,
     engine_name: String,
     sandbox: String,
@@ -137,10 +137,10 @@ impl Plugin {
         &self,
         read: &mut BTreeMap<NetworkId, (BTreeMap<String, Served>, Instant)>,
     ) -> Answer<bool> {
-        let vantages = self.vantages().await?;
-        read.retain(|network, _| vantages.contains_key(network));
+        let sources = self.sources().await?;
+        read.retain(|network, _| sources.contains_key(network));
         let mut listed = None;
-        for (&network, vantage) in &vantages {
+        for (&network, source) in &sources {
             let services = self.controller.node(move |node, _| services(node, network)).await?;
             let last = read.get(&network).filter(|(_, at)| at.elapsed() < READ_INTERVAL);
             let mut due = services.clone();
@@ -152,7 +152,7 @@ impl Plugin {
             let mut known = BTreeMap::new();
             for (name, tasks) in due {
                 let listed = listed.as_deref().unwrap_or_default();
-                if let Some(vips) = self.known_vips(network, vantage, &name, &tasks, listed).await {
+                if let Some(vips) = self.known_vips(network, source, &name, &tasks, listed).await {
                     known.insert(name, vips);
                 }
             }
@@ -161,7 +161,7 @@ impl Plugin {
             self.controller.node(write).await?;
         }
         // Entries keep a node attached, so delete them with the network's last container.
-        let used: BTreeSet<NetworkId> = vantages.keys().copied().collect();
+        let used: BTreeSet<NetworkId> = sources.keys().copied().collect();
         let withdraw = self.controller.node(move |node, now| {
             for network in node.db().own_attachments() {
                 if !used.contains(&network) && node.endpoints().of(network).next().is_none() {
@@ -170,25 +170,25 @@ impl Plugin {
             }
         });
         withdraw.await?;
-        Ok(!vantages.is_empty())
+        Ok(!sources.is_empty())
     }
 
-    async fn vantages(&self) -> Answer<BTreeMap<NetworkId, Vantage>> {
+    async fn sources(&self) -> Answer<BTreeMap<NetworkId, QuerySource>> {
         let names: BTreeMap<String, String> = {
             let containers = self.controller.dns().containers();
             let places = containers.all().filter(|place| is_swarm_network(&place.network));
             places.map(|place| (place.network.clone(), place.network_name.clone())).collect()
         };
-        let vantages = self.controller.endpoints(move |all| {
-            let vantages = all.all().filter_map(|endpoint| {
+        let sources = self.controller.endpoints(move |all| {
+            let sources = all.all().filter_map(|endpoint| {
                 let engine_network = endpoint.engine.as_ref()?.engine_network.clone();
                 let engine_name = names.get(&engine_network)?.clone();
                 let sandbox = endpoint.sandbox.as_ref()?.key.clone();
-                Some((endpoint.network, Vantage { engine_network, engine_name, sandbox }))
+                Some((endpoint.network, QuerySource { engine_network, engine_name, sandbox }))
             });
-            vantages.collect()
+            sources.collect()
         });
-        vantages.await
+        sources.await
     }
 
     /// Lists the Swarm's current VIPs, which only a manager knows.
@@ -204,22 +204,22 @@ impl Plugin {
     async fn known_vips(
         &self,
         network: NetworkId,
-        vantage: &Vantage,
+        source: &QuerySource,
         name: &str,
         tasks: &Served,
         listed: &[ListedVip],
     ) -> Option<BTreeSet<IpAddr>> {
         let service = Service {
             name: name.to_owned(),
-            network: vantage.engine_network.clone(),
-            network_name: vantage.engine_name.clone(),
+            network: source.engine_network.clone(),
+            network_name: source.engine_name.clone(),
         };
         let its = listed.iter().filter(|vip| vip.service == name && vip.network == service.network);
         let mut vips: BTreeSet<IpAddr> = its.map(|vip| vip.address).collect();
         // Without a healthy task, the engine would forward the queries upstream.
         if tasks.values().any(|serves| !serves.is_empty()) {
-            let healthy = healthy_tasks(&vantage.sandbox, &service).await.ok()?;
-            let resolved = self.resolve_vips(&vantage.sandbox, network, &service, &healthy).await;
+            let healthy = healthy_tasks(&source.sandbox, &service).await.ok()?;
+            let resolved = self.resolve_vips(&source.sandbox, network, &service, &healthy).await;
             vips.extend(resolved.unwrap_or_default());
         }
         Some(vips)
