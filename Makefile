@@ -74,6 +74,7 @@ bench: setup ## run the benchmarks and print the comparison
 
 ci: ## run lint, `make test`, the API check, and the Docker, package, browser and VM tests
 	@scripts/setup engine
+	@scripts/runtimes compose podman
 	@$(MAKE) --no-print-directory lint
 	# Tests with real agents mostly wait, so tools are built meanwhile.
 	@CARGO_TERM_QUIET=true nice -n 19 scripts/ci prepare &
