@@ -42,7 +42,7 @@ pub(super) const OLD_LIMIT: Slot = Slot { priority: 1, handle: 0 };
 pub(super) const PORT_FILTER: Slot = Slot { priority: 7900, handle: 1 };
 /// The redirect to a port's shaper. Redirected packets skip all later filters.
 pub(super) const LIMIT: Slot = Slot { priority: 7940, handle: 0 };
-/// The fast path on Weft's own links. Release 0.2.0 also uses it on the uplink.
+/// The fast path on Weft's own links. On the uplink, the program that enables [`UPLINK`].
 pub(super) const FAST_PATH: Slot = Slot { priority: 7950, handle: 1 };
 /// The fast path on the uplink: last, so that the host's mirrors and policers see tunnel packets.
 pub(super) const UPLINK: Slot = Slot { priority: 65_500, handle: 7950 };

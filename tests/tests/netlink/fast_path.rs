@@ -195,6 +195,19 @@ async fn traffic_survives_an_agent_stop_and_a_restart_without_the_fast_path() {
 }
 
 #[tokio::test]
+async fn no_packet_is_lost_while_the_last_release_removes_the_fast_path() {
+    let (bed, endpoints) = two_hosts(Underlay::V4).await;
+    let (host, a, b) = (&bed.hosts[0], &endpoints[0], &endpoints[1]);
+    assert!(pings(&a.sandbox, b.v4));
+    // The steps of release 0.2.0, up to the moment when the kernel has begun to delete the veth.
+    sh(&host.namespace, "tc filter del dev uplink ingress prio 7950");
+    sh(&host.network(), "tc filter del dev p10 ingress prio 7950");
+    sh(&host.namespace, "ip link set ws7777 down");
+    sh(&host.network(), "ip link set wt7777 down");
+    udp_round_trip(&b.sandbox, &a.sandbox, a.v4, 64).unwrap();
+}
+
+#[tokio::test]
 async fn external_damage_is_repaired() {
     let (mut bed, endpoints) = two_hosts(Underlay::V4).await;
     let (a, b) = (&endpoints[0], &endpoints[1]);
@@ -205,6 +218,7 @@ async fn external_damage_is_repaired() {
         (true, "tc qdisc del dev p10 clsact"),
         (true, "ip link del wt7777"),
         (false, "tc filter del dev uplink ingress"),
+        (false, "tc filter del dev uplink ingress prio 7950"),
         (false, "ip link set ws7777 down"),
         (true, "ip link del vx0"),
     ] {

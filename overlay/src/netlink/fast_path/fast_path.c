@@ -55,6 +55,8 @@ static long (*const send_by)(__u32 link, struct bpf_redir_neigh *, int length,
 
 // The verdict for the bridge path. Later tc filters still see the packet.
 #define PLAIN_WAY TC_ACT_UNSPEC
+// The mark that `enable` leaves in a packet's control buffer: "weft" in ASCII.
+#define ENABLED 0x77656674
 #define FAMILY_IPV4 2
 #define FAMILY_IPV6 10
 // PACKET_HOST. A port marks frames for other MACs as PACKET_OTHERHOST, which receivers drop.
@@ -547,7 +549,18 @@ INLINE void *gather(struct __sk_buff *skb, __u32 length) {
   return head(skb, length);
 }
 
+// Release 0.2.0 stops a killed agent's fast path by detaching the uplink's filter at its own
+// priority, and then deletes the transit veths. It does not know the priority of `from_host`, which
+// would drop packets until the deletion is complete. So `from_host` takes only packets that this
+// program has marked, and this program has the old priority.
+SECTION("classifier") int enable(struct __sk_buff *skb) {
+  skb->cb[0] = ENABLED;
+  return PLAIN_WAY;
+}
+
 SECTION("classifier") int from_host(struct __sk_buff *skb) {
+  if (skb->cb[0] != ENABLED) return PLAIN_WAY;
+  skb->cb[0] = 0;
   struct settings *own = settings();
   if (!own || own->use < ALL_BUT_TO_HOSTS || skb->vlan_present) return PLAIN_WAY;
   if (skb->pkt_type != FOR_THIS_HOST) return PLAIN_WAY;

@@ -94,6 +94,7 @@ pub struct Packets {
 pub(super) struct Programs {
     pub(super) from_endpoint: OwnedFd,
     pub(super) to_host: OwnedFd,
+    pub(super) enable: OwnedFd,
     pub(super) from_host: OwnedFd,
     pub(super) to_endpoint: OwnedFd,
 }
@@ -125,6 +126,7 @@ pub(super) fn load() -> Result<(Programs, Maps), NetlinkError> {
     let programs = Programs {
         from_endpoint: program(&mut loaded, "from_endpoint")?,
         to_host: program(&mut loaded, "to_host")?,
+        enable: program(&mut loaded, "enable")?,
         from_host: program(&mut loaded, "from_host")?,
         to_endpoint: program(&mut loaded, "to_endpoint")?,
     };

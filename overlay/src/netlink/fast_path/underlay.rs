@@ -11,7 +11,10 @@ use crate::netlink::connection::Connection;
 use crate::netlink::egress::Side;
 use crate::netlink::error::NetlinkError;
 use crate::netlink::peer_hosts::EndpointKey;
-use crate::netlink::tc::{self, Program};
+use crate::netlink::tc::{self, Program, Slot};
+
+/// The filters on the uplink.
+const SLOTS: [Slot; 2] = [tc::FAST_PATH, tc::UPLINK];
 
 impl FastPath {
     /// Rechecks the uplink, the obstacles and the routes to other hosts.
@@ -23,7 +26,9 @@ impl FastPath {
         let found = host::look(host, self.own.address).await?;
         let uplink = found.uplink.map(|uplink| uplink.index);
         if let Some(before) = self.uplink.filter(|before| Some(*before) != uplink) {
-            tc::detach(host.connection, before, tc::UPLINK).await?;
+            for slot in SLOTS {
+                tc::detach(host.connection, before, slot).await?;
+            }
             (self.attached, self.uplink_changed) = (false, true);
         }
         self.obstacle = found.obstacle(watched);
@@ -60,22 +65,25 @@ impl FastPath {
             return Ok(Some("not used for incoming packets, because the uplink is a bridge"));
         }
         let filters = tc::filters(host, uplink.index).await?;
-        if !self.attached || !filters.iter().any(|filter| tc::is_in(filter, tc::UPLINK)) {
+        let is_present = |slot| filters.iter().any(|filter| tc::is_in(filter, slot));
+        if !self.attached || !SLOTS.into_iter().all(is_present) {
             // A filter that was deleted is restored at once.
             self.repairs += u64::from(self.attached);
             // A new uplink has just interrupted the traffic, so its qdisc may do so too.
             let may_stall = self.attached || std::mem::take(&mut self.uplink_changed);
             let link = (uplink.index, if may_stall { LinkUsage::Nothing } else { usage });
-            let program =
+            let receive =
                 Program { name: "from_host", program: &self.programs.from_host, class: 0 };
-            self.attached = hook::attach(host, link, tc::UPLINK, &program).await?;
+            let enable = Program { name: "enable", program: &self.programs.enable, class: 0 };
+            self.attached = hook::attach(host, link, tc::UPLINK, &receive).await?
+                && hook::attach(host, link, tc::FAST_PATH, &enable).await?;
         }
         if !self.attached {
             return Ok(Some(
                 "not used for incoming packets, because the uplink has no clsact qdisc",
             ));
         }
-        let shared = filters.iter().any(|filter| !tc::is_in(filter, tc::UPLINK));
+        let shared = filters.iter().any(|filter| !SLOTS.iter().any(|s| tc::is_in(filter, *s)));
         Ok(shared.then_some("other tc filters on the uplink can keep incoming packets from it"))
     }
 
