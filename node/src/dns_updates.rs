@@ -1,5 +1,8 @@
 //! Converts table entries into updates for the DNS server: container records and service backends.
 
+use std::collections::BTreeSet;
+use std::time::Instant;
+
 use weft_api::driver::EventType;
 use weft_api::{EndpointId, NetworkId};
 use weft_names::{ContainerRecord, Update};
@@ -17,6 +20,20 @@ pub fn present(node: &Node) -> Vec<Update> {
         })
     });
     present.collect()
+}
+
+/// Whether the records are known to be complete: each network's tables have arrived, with records
+/// of every peer that is attached to it. A peer without containers keeps this false.
+pub fn is_complete(node: &Node, now: Instant) -> bool {
+    let db = node.db();
+    let has_all_owners = |network| {
+        let entries = db.walk_counting(network, HOSTNAMES_TABLE).into_iter();
+        let owners: BTreeSet<_> = entries.map(|entry| entry.owner).collect();
+        db.attached(network).iter().all(|peer| *peer == node.id() || owners.contains(peer))
+    };
+    db.is_ready()
+        && !node.endpoints().is_from_before()
+        && db.own_attachments().into_iter().all(|of| !db.is_fetching(of, now) && has_all_owners(of))
 }
 
 /// Returns the update for a table event, if the event concerns a container.

@@ -17,6 +17,8 @@ use crate::control::Answer;
 /// Time for the networks' tables to sync after the facts. Entries that are still unaccounted for
 /// after that are orphans.
 const TABLE_SYNC_DELAY: Duration = Duration::from_secs(10);
+/// Interval between checks whether the DNS records are complete earlier than that.
+const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -93,7 +95,8 @@ impl Controller {
             return;
         };
         self.tasks.spawn(async move {
-            tokio::time::sleep(TABLE_SYNC_DELAY).await;
+            let early = tokio::time::timeout(TABLE_SYNC_DELAY, controller.await_dns_records());
+            let _ = tokio::join!(tokio::time::sleep(TABLE_SYNC_DELAY), early);
             // A node that has since left or changed its identity does not know its peers yet.
             let is_still = || async {
                 let now = core.call(|core, _| core.identity().map(|identity| identity.node)).await;
@@ -117,6 +120,16 @@ impl Controller {
             }
             drop(controller.node(weft_node::Node::delete_strays).await);
         });
+    }
+
+    /// Marks the DNS records as synced once they are complete. A resolver without a predecessor
+    /// does not update load balancing rules before that.
+    async fn await_dns_records(&self) -> Answer<()> {
+        while !self.node(|node, now| weft_node::dns_updates::is_complete(node, now)).await? {
+            tokio::time::sleep(SYNC_POLL_INTERVAL).await;
+        }
+        self.dns.synced.send_replace(true);
+        Ok(())
     }
 
     /// Publishes this host's routes and name servers, so that default pools avoid them.

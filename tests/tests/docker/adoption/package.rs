@@ -240,11 +240,12 @@ async fn the_full_plugin_of_the_last_release_migrates_without_losing_a_request()
     let settings = std::fs::read_to_string(docker.testbed.path("h1/weft.defaults.toml"));
     assert!(settings.expect("a file").contains("rest_seconds = 7"));
     assert_eq!(docker.weft_swarm(0, &["migrate", "--json"]).json::<Value>(), json!({"steps": []}));
-    // The resolver stopped with the full plugin, and its successor keeps the old backends for a
-    // while (docs/guides/load-balancing.md). So this update may lose requests, but must recover.
+    // The resolver stopped with the full plugin, so its successor had no records to take over.
+    let calls = client.keep_calling().await;
     docker.engines[0].docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
     stack::runs(&docker, NETWORK, 2).await;
     client.reaches(2).await;
+    calls.all_succeeded();
 }
 
 #[tokio::test(flavor = "multi_thread")]
