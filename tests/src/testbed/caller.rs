@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
@@ -62,13 +62,19 @@ impl Caller {
         let ends = Arc::new(AtomicBool::new(false));
         let ended = ends.clone();
         let calls = move || {
-            let (mut made, mut failed) = (0, Vec::new());
-            while made < CALLS_MIN || !ended.load(Ordering::Relaxed) {
-                made += 1;
-                failed.extend(call(to).err());
+            let (mut log, mut last_success) = (CallLog::default(), Instant::now());
+            while log.made < CALLS_MIN || !ended.load(Ordering::Relaxed) {
+                log.made += 1;
+                match call(to) {
+                    Ok(_) => last_success = Instant::now(),
+                    Err(error) => {
+                        log.failed.push(error);
+                        log.longest_outage = log.longest_outage.max(last_success.elapsed());
+                    }
+                }
                 thread::sleep(PAUSE);
             }
-            (made, failed)
+            log
         };
         let work = thread::spawn(move || run_in(&self.0, calls).expect("a namespace"));
         Calls { ends, work }
@@ -79,18 +85,37 @@ impl Caller {
 #[derive(Debug)]
 pub struct Calls {
     ends: Arc<AtomicBool>,
-    work: JoinHandle<(usize, Vec<io::Error>)>,
+    work: JoinHandle<CallLog>,
+}
+
+/// The results of a series of connections.
+#[derive(Debug, Default)]
+pub struct CallLog {
+    /// The number of calls.
+    pub made: usize,
+    /// The errors of the calls that failed.
+    pub failed: Vec<io::Error>,
+    /// The longest time in which every call failed.
+    pub longest_outage: Duration,
 }
 
 impl Calls {
+    /// Stops connecting.
+    ///
+    /// # Panics
+    /// The client's thread panicked.
+    pub fn end(self) -> CallLog {
+        self.ends.store(true, Ordering::Relaxed);
+        self.work.join().expect("calls")
+    }
+
     /// Stops connecting, and checks that every call got a response.
     ///
     /// # Panics
     /// A call failed.
     #[track_caller]
     pub fn all_succeeded(self) {
-        self.ends.store(true, Ordering::Relaxed);
-        let (made, failed) = self.work.join().expect("calls");
+        let CallLog { made, failed, .. } = self.end();
         assert!(failed.is_empty(), "{} of {made} failed: {failed:?}", failed.len());
     }
 }
@@ -101,7 +126,8 @@ fn call(to: IpAddr) -> io::Result<(String, String)> {
     stream.write_all(b"GET /cgi-bin/who HTTP/1.0\r\n\r\n")?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
-    let said = answer.lines().last().and_then(|line| line.split_once(' '));
+    let is_ok = answer.split(' ').nth(1) == Some("200");
+    let said = answer.lines().last().filter(|_| is_ok).and_then(|line| line.split_once(' '));
     let (by, seen) =
         said.ok_or_else(|| io::Error::other(format!("unexpected response: {answer:?}")))?;
     // A dual-stack server reports `[::ffff:10.1.0.2]`.

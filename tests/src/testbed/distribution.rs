@@ -44,13 +44,7 @@ impl Distribution {
     }
 
     fn made(version: &str) -> Self {
-        let root = Path::new(ROOTS).join(version);
-        assert!(
-            root.is_dir(),
-            "`{}` is missing: make it with `scripts/engines {version}` first",
-            root.display()
-        );
-        Self { root: Some(root) }
+        Self { root: Some(root_of(version)) }
     }
 
     /// Installs the programs on a host. Processes started there from now on use them.
@@ -66,4 +60,15 @@ fn under_test() -> Option<usize> {
     let version = std::env::var(UNDER_TEST).ok().filter(|version| !version.is_empty())?;
     let found = MADE.iter().position(|made| *made == version);
     Some(found.unwrap_or_else(|| panic!("{UNDER_TEST}={version} is none of {MADE:?}")))
+}
+
+/// The root directory of the Debian release that has this engine version.
+pub(super) fn root_of(version: &str) -> PathBuf {
+    let root = Path::new(ROOTS).join(version);
+    assert!(
+        root.is_dir(),
+        "`{}` is missing: make it with `scripts/engines {version}` first",
+        root.display()
+    );
+    root
 }

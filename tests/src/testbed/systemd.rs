@@ -1,5 +1,6 @@
 //! A host whose init process is a real systemd, which runs the agent from its unit file.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
@@ -14,6 +15,7 @@ use super::world::cgroup;
 
 const OUTSIDE: &str = include_str!("systemd/outside.sh");
 const INSIDE: &str = include_str!("systemd/inside.sh");
+const DISK: &str = include_str!("systemd/disk.sh");
 /// The shipped unit file, unmodified.
 const UNIT: &str = include_str!("../../../dist/weft.service");
 /// The targets that the unit or systemd itself needs. The test provides empty stubs.
@@ -38,7 +40,7 @@ impl Systemd {
         fs::write(units.join("weft.service"), UNIT).expect("a unit");
         let wants = "[Unit]\nDescription=The test's\nWants=weft.service\n";
         fs::write(units.join("multi-user.target"), wants).expect("a target");
-        Self::start(host, &units, Some(&weft_binary()))
+        Self::start(host, "systemd", INSIDE, &[units.as_os_str(), weft_binary().as_os_str()])
     }
 
     /// Boots systemd on a host without an agent, for installing packages. The host sees the
@@ -47,18 +49,27 @@ impl Systemd {
     /// # Panics
     /// Without root, or without systemd.
     pub fn boot_for_packages(host: &Host) -> Self {
-        Self::start(host, &write_units(host), None)
+        Self::start(host, "systemd", INSIDE, &[write_units(host).as_os_str()])
     }
 
-    fn start(host: &Host, units: &Path, program: Option<&Path>) -> Self {
+    /// Boots the Debian system in `release`, which sees the directories `shared`. Its changes stay
+    /// in the host's directory.
+    pub(super) fn boot_release(host: &Host, release: &Path, shared: &[PathBuf]) -> Self {
+        let disk = host.directory().join("disk");
+        let own = [release.as_os_str(), disk.as_os_str(), host.name.as_ref()];
+        let arguments = own.into_iter().chain(shared.iter().map(|path| path.as_os_str()));
+        // Recent releases of systemd need cgroup v2.
+        Self::start(host, "unified", DISK, &arguments.collect::<Vec<_>>())
+    }
+
+    fn start(host: &Host, hierarchy: &str, script: &str, arguments: &[&OsStr]) -> Self {
         let directory = host.directory();
         fs::create_dir_all(host.run_dir()).expect("a directory");
         let log = File::create(directory.join("log")).expect("a log file");
         let mut command = Command::new("bash");
         command
-            .args(["-c", OUTSIDE, "keeper", &cgroup(directory), INSIDE])
-            .arg(units)
-            .args(program)
+            .args(["-c", OUTSIDE, "keeper", &cgroup(directory), hierarchy, script])
+            .args(arguments)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(log)
@@ -90,11 +101,16 @@ impl Systemd {
     pub fn run(&self, line: &[&str]) -> Ran {
         let mut command = Command::new("timeout");
         command
-            .args(["--kill-after=5", "60", "nsenter", "--target", &self.init])
+            .args(["--kill-after=5", "150", "nsenter", "--target", &self.init])
             .args(["--mount", "--pid", "--net", "--uts", "--"])
             .args(line)
             .stdin(Stdio::null());
         Ran::of(&command.output().expect("nsenter starts"))
+    }
+
+    /// The test's path of a file of the host, which is given relative to the host's root.
+    pub(super) fn path(&self, file: &str) -> PathBuf {
+        format!("/proc/{}/root/{file}", self.init).into()
     }
 
     /// A property of the agent's unit.

@@ -11,7 +11,8 @@ use weft_overlay::netlink::namespace::run_in;
 
 const OUTSIDE: &str = include_str!("world/outside.sh");
 const INSIDE: &str = include_str!("world/inside.sh");
-const REBOOT: &str = include_str!("world/reboot.sh");
+const REBOOT: &str =
+    concat!(include_str!("world/reboot.sh"), include_str!("world/clear_network.sh"));
 
 /// The namespaces of one host. Their processes and mounts, and the host's directory and cgroups,
 /// are removed on drop, and also if the test dies without cleaning up.

@@ -1,14 +1,14 @@
 # Creates the namespaces in which systemd is a test host's init process. The test holds the other
 # end of standard input. When that closes, however the test ended, this script removes everything.
 #
-# Arguments: the name of the cgroup, the script to run inside, and that script's arguments.
+# Arguments: the name of the cgroup, its hierarchy if the machine has several, the script to run
+# inside, and that script's arguments.
 set -u
-group=$1 inside=$2
-shift 2
+group=$1 hierarchy=$2 inside=$3
+shift 3
 
-# systemd's cgroup tree: the unified hierarchy, or the one named `systemd` (cgroups(7)).
 tree=/sys/fs/cgroup
-[[ -e $tree/cgroup.controllers ]] || tree=$tree/systemd
+[[ -e $tree/cgroup.controllers ]] || tree=$tree/$hierarchy
 mkdir "$tree/$group" || exit
 
 (

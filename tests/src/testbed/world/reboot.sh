@@ -27,18 +27,3 @@ for _ in {1..100}; do
 done
 rm -rf --one-file-system /run/*
 mkdir -p /run/{docker/plugins,containerd,lock,weft}
-
-nft flush ruleset
-for family in -4 -6; do
-  tables=$(ip "$family" rule | sed -n 's/.* lookup \([0-9]*\).*/\1/p' | sort -u)
-  for table in $tables; do
-    ip "$family" route flush table "$table"
-  done
-  ip "$family" rule flush
-  ip "$family" rule add from all lookup main priority 32766
-done
-for link in $(ip -o link | sed 's/^[0-9]*: \([^:@]*\).*/\1/'); do
-  [[ $link == lo || $link == "$uplink" ]] || ip link delete "$link" 2>/dev/null
-done
-links=$(ip -o link | wc -l)
-[[ $links == 2 ]]

@@ -1,0 +1,31 @@
+//! The README, and the guides to Docker and to load balancing.
+
+use weft_tests::testbed::{Machines, eventually};
+
+use crate::page::{blocks, install};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_docker_hosts_are_connected_as_the_readme_and_the_guides_say() {
+    let machines = Machines::boot(2).await;
+    let hostname = |container: &str| machines.sh(0, &format!("docker exec {container} hostname"));
+    let [_, first, second] = blocks("README.md", "Connect two Docker hosts", "sh");
+    (0..2).for_each(|machine| install(&machines, machine, 1));
+    machines.sh(0, &first).done();
+    machines.copy("token", 0, 1);
+    let second = second.replace("192.0.2.1", &machines.testbed.hosts[0].address().to_string());
+    let printed = machines.sh(1, &second);
+    assert!(printed.stdout.ends_with(&hostname("hello").stdout), "{printed:?}");
+
+    let [create, server, client] = blocks("docs/guides/docker.md", "Create a network", "sh");
+    (0..2).for_each(|machine| machines.sh(machine, &create).done());
+    machines.sh(0, &server).done();
+    assert_eq!(machines.sh(1, &client).line(), hostname("web").line());
+
+    machines.sh(0, "docker rm --force web").done();
+    let [service] = blocks("docs/guides/load-balancing.md", "Without a Swarm", "sh");
+    (0..2).for_each(|machine| machines.sh(machine, &service).done());
+    let fetch = "for _ in $(seq 30); do wget -q -O - http://web/hostname; done | sort -u | wc -l";
+    let fetch = format!("docker run --rm --network blue busybox sh -c '{fetch}'");
+    let both = async || (machines.sh(1, &fetch).line() == "2").then_some(());
+    eventually("both backends respond", both).await;
+}

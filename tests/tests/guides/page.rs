@@ -1,0 +1,27 @@
+//! The code blocks of a page.
+
+use std::path::Path;
+
+use weft_tests::testbed::Machines;
+
+/// Debian's name for the machine's architecture.
+const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+
+/// Returns the code blocks of one language in a section, given the page's path and the heading.
+pub(crate) fn blocks<const N: usize>(page: &str, heading: &str, language: &str) -> [String; N] {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page);
+    let text = std::fs::read_to_string(path).expect("a page");
+    let section = text.split_once(&format!("# {heading}\n")).expect("the heading").1;
+    let section = section.split("\n##").next().unwrap_or_default();
+    let blocks = section.split("```").skip(1).step_by(2);
+    let blocks = blocks.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'));
+    let blocks: Vec<String> = blocks.map(ToOwned::to_owned).collect();
+    blocks.try_into().unwrap_or_else(|all| panic!("{page}, {heading}: not {N} blocks: {all:?}"))
+}
+
+/// Installs or upgrades to a revision of the current package, with the README's command.
+pub(crate) fn install(machines: &Machines, machine: usize, revision: u8) {
+    let [command, _, _] = blocks("README.md", "Connect two Docker hosts", "sh");
+    let command = command.replace("-1_amd64", &format!("-{revision}_{ARCHITECTURE}"));
+    machines.sh(machine, &format!("cd {}; {command}", Machines::packages().display())).done();
+}

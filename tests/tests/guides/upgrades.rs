@@ -1,0 +1,85 @@
+//! Upgrades of a Swarm from the package and from the full plugin of the last release.
+
+use serde_json::{Value, json};
+use weft_tests::testbed::{Machines, eventually};
+
+use crate::page::{blocks, install};
+use crate::swarm::{ENTRY, GUIDE, Swarm};
+
+/// The result of `scripts/released a30df48 packages`.
+const RELEASED: &str = "/var/cache/weft/releases/a30df48/packages";
+
+async fn form_a_cluster(machines: &Machines, weft: &str) {
+    let are_two = format!("{weft} members | grep -c alive | grep 2");
+    let succeeds = async || (machines.sh(0, &are_two).code == 0).then_some(());
+    eventually("the cluster has two members", succeeds).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_released_package_upgrades_under_traffic_and_then_serves_the_swarm() {
+    let swarm = Swarm::of(2, 0).await;
+    let machines = &swarm.0;
+    let [enable] = blocks("docs/guides/docker.md", "Enable the plugin", "sh");
+    let [create, ..] = blocks::<3>("docs/guides/docker.md", "Create a network", "sh");
+    for node in 0..2 {
+        machines.sh(node, &format!("apt install {RELEASED}/weft.deb; {enable}")).done();
+    }
+    machines.sh(0, "weft init; weft token -o token").done();
+    machines.copy("token", 0, 1);
+    machines.sh(1, &format!("weft join --token-file token {}", swarm.address(0))).done();
+    form_a_cluster(machines, "weft").await;
+    (0..2).for_each(|node| machines.sh(node, &create).done());
+    machines.sh(0, "docker run -d --name target --network blue busybox sleep inf").done();
+    machines.sh(1, "docker run --rm --network blue busybox ping -c 1 -w 30 target").done();
+    machines.sh(1, "docker run -d --name ping --network blue busybox ping -i 0.02 target").done();
+
+    for node in 0..2 {
+        install(machines, node, 2);
+        machines.sh(node, "weft swarm setup").done();
+    }
+    let [network] = blocks(GUIDE, "Use Weft in a stack", "yaml");
+    swarm.deploy(&network, "shop_default").await;
+    let replies = machines.sh(1, "docker logs ping | grep -o 'seq=[0-9]*'").stdout;
+    let expected: String = (0..replies.lines().count()).map(|n| format!("seq={n}\n")).collect();
+    assert!(!replies.is_empty() && replies == expected, "pings were lost");
+    machines.sh(1, "docker exec ping ping -c 1 -w 30 target").done();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_released_plugin_migrates_to_the_package_without_losing_a_request() {
+    let mut swarm = Swarm::of(2, 0).await;
+    let weft = format!("{RELEASED}/plugin/rootfs/bin/weft");
+    let enable = |node, settings: &str| {
+        let create = format!("docker plugin create weft {RELEASED}/plugin");
+        let set = format!("docker plugin set weft {settings}");
+        swarm.0.sh(node, &format!("{create}; {set}; docker plugin enable weft")).done();
+    };
+    enable(0, "WEFT_INIT=true");
+    let token = async || (swarm.0.sh(0, &format!("{weft} token -o token")).code == 0).then_some(());
+    eventually("the cluster exists", token).await;
+    swarm.0.copy("token", 0, 1);
+    enable(1, &format!("WEFT_JOIN={} token.source=/root/token", swarm.address(0)));
+    form_a_cluster(&swarm.0, &weft).await;
+    let [network] = blocks(GUIDE, "Use Weft in a stack", "yaml");
+    swarm
+        .deploy(&format!("{network}    ipam: {{driver: \"weft:latest\"}}\n"), "shop_default")
+        .await;
+
+    let calls = swarm.keep_calling();
+    let [migrate] = blocks(GUIDE, "Migrate from the full plugin", "sh");
+    for node in 0..2 {
+        let id = |weft: &str| swarm.0.sh(node, &format!("{weft} status --json")).json::<Value>();
+        let before = id(&weft)["node"].clone();
+        install(&swarm.0, node, 1);
+        swarm.0.sh(node, &migrate).done();
+        assert_eq!(id("weft")["node"], before);
+        let repeated = swarm.0.sh(node, "weft swarm migrate --json").json::<Value>();
+        assert_eq!(repeated, json!({"steps": []}));
+    }
+    swarm.serves(2).await;
+    calls.all_succeeded();
+
+    swarm.0.power_off(ENTRY);
+    swarm.0.power_on(ENTRY).await;
+    swarm.serves(2).await;
+}
