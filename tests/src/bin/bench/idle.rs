@@ -38,7 +38,7 @@ pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
     let most = |values: &[f64]| mean_and_most(values).1;
     Ok(vec![
         Row::judged(
-            "idle agent of 25: processor",
+            "idle agent of 25: CPU",
             "<= 1 % of a core",
             spread(&cpu, "%"),
             most(&cpu) <= 1.0,

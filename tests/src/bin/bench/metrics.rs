@@ -86,7 +86,7 @@ async fn on_one_host() -> anyhow::Result<Vec<Row>> {
         )
         .against(format!("{} ms of processor each", short(each * 1000.0))),
         Row::judged(
-            "  metrics, asked for once a minute: processor",
+            "  metrics, asked for once a minute: CPU",
             "<= 0.1 % of a core",
             format!("{} %", short(share)),
             share <= 0.1,

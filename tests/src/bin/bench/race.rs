@@ -34,31 +34,31 @@ struct Benchmark {
 const BENCHMARKS: [Benchmark; 5] = [
     Benchmark {
         workload: Workload::Datagram,
-        metric: "a UDP datagram: processor",
+        metric: "a UDP datagram: CPU time",
         unit: "us",
         target: 1.30,
     },
     Benchmark {
         workload: Workload::Request,
-        metric: "a request and its answer: processor",
+        metric: "a request and its response: CPU time",
         unit: "us",
         target: 1.25,
     },
     Benchmark {
         workload: Workload::Connection,
-        metric: "a connect with its close: processor",
+        metric: "opening and closing a connection: CPU time",
         unit: "us",
         target: 1.35,
     },
     Benchmark {
         workload: Workload::Streams(1),
-        metric: "one TCP stream: rate",
+        metric: "one TCP stream: throughput",
         unit: "Gbit/s",
         target: 0.85,
     },
     Benchmark {
         workload: Workload::Streams(4),
-        metric: "four TCP streams: rate",
+        metric: "four TCP streams: throughput",
         unit: "Gbit/s",
         target: 0.85,
     },
@@ -79,9 +79,9 @@ async fn race() -> anyhow::Result<Vec<Row>> {
     // The first is the baseline, and the last is checked against the targets.
     let lanes = [
         ("the hosts themselves", bare),
-        ("bridge and VXLAN by hand", by_hand),
+        ("plain bridge and VXLAN", by_hand),
         ("Docker's overlay", overlay),
-        ("Weft without the shortcut", plain),
+        ("Weft without the fast path", plain),
         ("Weft", weft),
     ];
     for (name, lane) in &lanes {

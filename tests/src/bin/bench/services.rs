@@ -120,7 +120,7 @@ async fn connections(bed: &Fixture) -> anyhow::Result<Vec<Row>> {
     let [plain_few, plain_many, few, many] = costs.map(median);
     let row = |count: usize, cost: f64, plain: f64| {
         let more = (cost / plain - 1.0) * 100.0;
-        let metric = format!("a connection by a virtual address, {count} behind it: processor");
+        let metric = format!("a connection by a virtual address, {count} behind it: CPU");
         Row::judged(&metric, "<= 5 % more", format!("{more:.1} % more"), more <= 5.0)
             .against(format!("{} us, without {} us", short(cost), short(plain)))
     };

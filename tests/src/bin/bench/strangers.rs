@@ -21,8 +21,8 @@ pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
     let cluster = status.cluster.context("the agent is in a cluster")?;
     let mut rows = Vec::new();
     for (kind, name) in [
-        (Kind::Noise, "an agent flooded with noise: processor"),
-        (Kind::Forged(cluster), "an agent flooded with forged datagrams: processor"),
+        (Kind::Noise, "an agent flooded with noise: CPU"),
+        (Kind::Forged(cluster), "an agent flooded with forged datagrams: CPU"),
     ] {
         settle(Duration::from_secs(2)).await;
         let from = Namespace::open(&bed.standing.hosts[1].netns)?;

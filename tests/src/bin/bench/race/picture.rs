@@ -13,7 +13,7 @@ const BAR: f64 = 16.0;
 const STEP: f64 = 22.0;
 /// Room above a group for its title.
 const TITLE: f64 = 34.0;
-const HEAD: &str = "Times what the hosts themselves take (dashed); red: what Weft is to reach";
+const HEAD: &str = "Ratios to host-to-host traffic (dashed). Red lines mark the targets.";
 const COLOURS: [&str; 5] = ["#8c959f", "#1f77b4", "#d9822b", "#2a9d5c", "#7b5ea7"];
 
 /// The results of one workload.
