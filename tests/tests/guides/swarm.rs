@@ -57,7 +57,8 @@ impl Swarm {
         self.0.sh(ENTRY, &format!("{deploy} <<'FILE'\n{file}FILE")).done();
         let nodes = self.0.sh(ENTRY, "docker node ls --quiet").stdout.lines().count();
         let tasks = "docker inspect $(docker stack ps --quiet -f desired-state=running shop) \
-            --format '{{.Status.State}} {{range .NetworksAttachments}}{{.Network.Spec.Name}}{{end}}'";
+            --format '{{.Status.State}} \
+            {{range .NetworksAttachments}}{{.Network.Spec.Name}}{{end}}'";
         let expected = format!("running {network}\n").repeat(nodes + 2);
         let is_moved = async || {
             tokio::time::sleep(Duration::from_millis(500)).await;
@@ -91,7 +92,7 @@ impl Swarm {
 fn report(step: &str, calls: Calls) {
     let log = calls.end();
     let (failed, outage) = (log.failed.len(), log.longest_outage.as_secs_f64());
-    println!("{step}: {failed} of {} requests failed, at most {outage:.1} s in a row", log.made);
+    eprintln!("{step}: {failed} of {} requests failed, at most {outage:.1} s in a row", log.made);
 }
 
 #[tokio::test(flavor = "multi_thread")]
