@@ -1,6 +1,7 @@
 //! Command-line definitions: commands, flags and help texts. `commands` has the implementations.
 
 mod agent;
+mod bugreport;
 mod cluster;
 mod cni;
 mod container;
@@ -28,6 +29,8 @@ use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
 pub use agent::AgentArgs;
+pub(crate) use bugreport::BugreportArgs;
+pub(crate) use cluster::DoctorScope;
 pub use cluster::{
     DoctorArgs, ForgetArgs, InitArgs, IpamArgs, IpamCommand, IpamLsArgs, JoinArgs, LeaveArgs,
     MembersArgs, StatusArgs, TokenArgs,
@@ -107,9 +110,11 @@ pub fn definition() -> clap::Command {
     let inspect = ServiceInspectArgs::augment_args(clap::Command::new("inspect"));
     let command = Cli::command()
         .subcommand(EvictArgs::augment_args(clap::Command::new("evict")))
+        .subcommand(BugreportArgs::augment_args(clap::Command::new("bugreport")))
         .subcommand(SwarmArgs::augment_args(clap::Command::new("swarm")))
         .subcommand(VersionArgs::augment_args(clap::Command::new("version")))
         .mut_subcommand("service", |service| service.subcommand(inspect))
+        .mut_subcommand("doctor", DoctorScope::augment_args)
         .mut_subcommand("cni", |group| group.mut_subcommand("install", cni::with_nomad))
         .mut_subcommands(with_long_verbs);
     groups::with_grouped_help(command)
@@ -127,6 +132,8 @@ fn with_long_verbs(command: clap::Command) -> clap::Command {
 /// Any command. [`Command`] is public and exhaustive, so new ones go here and in [`definition`].
 #[derive(Debug)]
 pub(crate) enum Invocation {
+    Bugreport(BugreportArgs),
+    Doctor(DoctorArgs, DoctorScope),
     Evict(EvictArgs),
     NomadInstall(CniInstallArgs),
     ServiceInspect(ServiceInspectArgs),
@@ -139,6 +146,16 @@ impl Invocation {
     pub(crate) fn parse(arguments: &[OsString]) -> Result<Self, clap::Error> {
         let matches = definition().try_get_matches_from(arguments)?;
         match matches.subcommand().map(|(name, args)| (name, args, args.subcommand())) {
+            Some(("bugreport", args, _)) => {
+                BugreportArgs::from_arg_matches(args).map(Self::Bugreport)
+            }
+            Some(("doctor", args, _)) => Ok(Self::Doctor(
+                DoctorArgs::from_arg_matches(args)?,
+                DoctorScope::from_arg_matches(args)?,
+            )),
+            Some(("events", args, _)) => {
+                event::parse(args).map(|args| Self::Released(Box::new(Command::Events(args))))
+            }
             Some(("evict", args, _)) => EvictArgs::from_arg_matches(args).map(Self::Evict),
             Some(("swarm", args, _)) => SwarmArgs::from_arg_matches(args).map(Self::Swarm),
             Some(("version", args, _)) => VersionArgs::from_arg_matches(args).map(Self::Version),

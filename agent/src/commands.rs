@@ -4,6 +4,7 @@
 
 mod agent;
 mod attach;
+mod bugreport;
 mod cni;
 mod completions;
 mod detach;
@@ -18,6 +19,7 @@ mod join;
 mod key;
 mod lab;
 mod leave;
+mod listing;
 mod man;
 mod members;
 mod names;
@@ -49,7 +51,7 @@ use weft_agent_client::config::Config;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::token::may_be_token;
 
-use crate::cli::{Command, Invocation};
+use crate::cli::{Command, DoctorScope, Invocation};
 
 pub use names::answer_shell;
 
@@ -97,7 +99,9 @@ where
 fn runtime(invocation: &Invocation) -> Result<Runtime, Failure> {
     let is_agent = match invocation {
         Invocation::Released(command) => matches!(**command, Command::Agent(_)),
-        Invocation::Evict(_)
+        Invocation::Bugreport(_)
+        | Invocation::Doctor(..)
+        | Invocation::Evict(_)
         | Invocation::NomadInstall(_)
         | Invocation::ServiceInspect(_)
         | Invocation::Swarm(_)
@@ -116,6 +120,8 @@ where
     S: AsyncFnOnce(Config, CancellationToken) -> Result<(), Failure>,
 {
     let command = match invocation {
+        Invocation::Bugreport(args) => return bugreport::exec(args).await,
+        Invocation::Doctor(args, scope) => return doctor::exec(args, scope).await,
         Invocation::Evict(args) => return evict::exec(args).await,
         Invocation::NomadInstall(args) => return cni::install_for_nomad(&args),
         Invocation::ServiceInspect(args) => return service::inspect(args).await,
@@ -136,7 +142,7 @@ where
         Command::Trace(args) => trace::exec(args).await,
         Command::Traffic(args) => traffic::exec(args).await,
         Command::Status(args) => status::exec(args).await,
-        Command::Doctor(args) => doctor::exec(args).await,
+        Command::Doctor(args) => doctor::exec(args, DoctorScope::default()).await,
         Command::Events(args) => events::exec(args).await,
         Command::Ui(args) => ui::exec(args).await,
         Command::Network(args) => network::exec(args.command).await,

@@ -51,9 +51,9 @@ pub mod pulse {
 
 /// Diagnostic messages between agents.
 pub mod word {
-    pub use weft_agent_diagnostics::compat::{Word, tell};
+    pub use weft_agent_diagnostics::compat::{EventsTold, Word, tell};
     pub use weft_agent_diagnostics::peer_messages::{
-        EventFilter as EventsAsked, EventsResponse as EventsTold, FarEnd, PathRequest as Question,
-        Reassembler as Pieces, Received,
+        EventFilter as EventsAsked, FarEnd, PathRequest as Question, Reassembler as Pieces,
+        Received,
     };
 }

@@ -13,6 +13,7 @@ use futures_util::stream;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 use weft_agent_client::client::{Client, ClientError};
+use weft_agent_client::views::Views;
 use weft_agent_daemon::control::{Refusal, Reply};
 use weft_api::control::{
     ContainerQuery, ControlError, EventQuery, ListFilter, Secret, TraceRequest,
@@ -26,6 +27,19 @@ const HEADERS: [(HeaderName, &str); 4] = [
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::REFERRER_POLICY, "no-referrer"),
     (header::CACHE_CONTROL, "no-store"),
+];
+
+/// The static files: path, media type and content.
+const FILES: [(&str, &str, &str); 9] = [
+    ("/", "text/html", include_str!("ui/page.html")),
+    ("/page.css", "text/css", include_str!("ui/page.css")),
+    ("/page.js", "text/javascript", include_str!("ui/page.js")),
+    ("/api.js", "text/javascript", include_str!("ui/api.js")),
+    ("/dom.js", "text/javascript", include_str!("ui/dom.js")),
+    ("/cluster.js", "text/javascript", include_str!("ui/cluster.js")),
+    ("/topology.js", "text/javascript", include_str!("ui/topology.js")),
+    ("/trace.js", "text/javascript", include_str!("ui/trace.js")),
+    ("/events.js", "text/javascript", include_str!("ui/events.js")),
 ];
 
 /// The agent's client and the digest of the access token.
@@ -48,11 +62,17 @@ pub fn routes(client: Client, token: &Secret) -> Router {
         .route("/doctor", get(async |State(page): Shared| json_reply(page.client.doctor().await)))
         .route("/trace", post(trace))
         .route("/events/follow", get(events))
+        .route("/cluster/containers", get(cluster_containers))
+        .route("/cluster/services", get(cluster_services))
+        .route("/cluster/doctor", get(cluster_doctor))
+        .route("/cluster/trace", post(cluster_trace))
         .layer(from_fn_with_state(page.clone(), with_token));
-    Router::new()
-        .route("/", get(async || file("text/html", include_str!("ui/page.html"))))
-        .route("/page.css", get(async || file("text/css", include_str!("ui/page.css"))))
-        .route("/page.js", get(async || file("text/javascript", include_str!("ui/page.js"))))
+    let with_file = |router: Router<_>, (path, kind, text)| {
+        router.route(path, get(async move || file(kind, text)))
+    };
+    FILES
+        .into_iter()
+        .fold(Router::new(), with_file)
         .nest("/api", api)
         .layer(from_fn(check_host))
         .layer(map_response(async |mut response: Response| {
@@ -79,7 +99,7 @@ async fn check_host(request: Request, next: Next) -> Response {
     if name.is_some_and(|name| ["127.0.0.1", "localhost"].contains(&name)) {
         return next.run(request).await;
     }
-    let error = ControlError::forbidden("this server has another name")
+    let error = ControlError::forbidden("the Host header must be 127.0.0.1 or localhost")
         .with_hint("open the address that `weft ui` has printed");
     Refusal::from(error).into_response()
 }
@@ -122,9 +142,25 @@ async fn trace(State(page): Shared, Json(request): Json<TraceRequest>) -> Reply 
     json_reply(page.client.trace(&request).await)
 }
 
+async fn cluster_containers(State(page): Shared) -> Reply {
+    json_reply(Views(&page.client).containers(&Default::default()).await)
+}
+
+async fn cluster_services(State(page): Shared) -> Reply {
+    json_reply(Views(&page.client).services(&Default::default()).await)
+}
+
+async fn cluster_doctor(State(page): Shared) -> Reply {
+    json_reply(Views(&page.client).doctor(&Default::default()).await)
+}
+
+async fn cluster_trace(State(page): Shared, Json(request): Json<TraceRequest>) -> Reply {
+    json_reply(Views(&page.client).trace(&request).await)
+}
+
 /// Streams one JSON line per event, until either side disconnects.
 async fn events(State(page): Shared, Query(query): Query<EventQuery>) -> Reply {
-    let events = page.client.follow_events(&query).await.map_err(refused)?;
+    let events = Views(&page.client).follow_events(&query).await.map_err(refused)?;
     let lines = stream::try_unfold(events, async |mut events| {
         let Some(event) = events.next().await? else { return Ok(None) };
         let mut line = serde_json::to_vec(&event).unwrap_or_default();

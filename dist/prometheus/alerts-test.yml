@@ -19,6 +19,8 @@ tests:
         values: 5x60
       - { series: 'weft_kernel_operations_failed_total{job="weft", instance="b"}', values: 0+1x60 }
       - { series: 'weft_repairs_total{job="weft", instance="b", fault="missing"}', values: 0+1x60 }
+      - { series: 'weft_tunnel_up{job="weft", instance="b", peer="a"}', values: 0x60 }
+      - { series: 'weft_service_backends{job="weft", service="web", state="healthy"}', values: 0x60 }
       - { series: 'weft_alarms{job="weft", instance="b"}', values: 1x60 }
       - { series: 'weft_address_conflicts{job="weft", instance="b"}', values: 0x60 }
       - { series: 'weft_peer_dropped_packets_total{job="weft", instance="a", peer="b"}', values: 0+9x60 }
@@ -31,6 +33,8 @@ tests:
           - { labels: '{alertname="WeftMemberFailed"}', value: 1 }
           - { labels: '{alertname="WeftProbesLost"}', value: 1 }
           - { labels: '{alertname="WeftTunnelDropped"}', value: 1 }
+          - { labels: '{alertname="WeftTunnelDown"}', value: 1 }
+          - { labels: '{alertname="WeftServiceDown"}', value: 1 }
           - { labels: '{alertname="WeftPoolNearlyFull"}', value: 1 }
           - { labels: '{alertname="WeftKernelRefuses"}', value: 1 }
           - { labels: '{alertname="WeftRepairs"}', value: 1 }

@@ -60,6 +60,24 @@ groups:
             The host's firewall must allow the VXLAN port (UDP 4789, or `vxlan_port`) in and out.
             Run `weft ping` to test connectivity to the peer.
 
+      - alert: WeftTunnelDown
+        expr: weft_tunnel_up{job="weft"} == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: The tunnel from {{ $labels.instance }} to {{ $labels.peer }} fails
+          description: Run `weft doctor --cluster`, which shows the cause and a fix.
+
+      - alert: WeftServiceDown
+        expr: max by (job, network, service) (weft_service_backends{job="weft", state="healthy"}) == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: Service {{ $labels.service }} in {{ $labels.network }} has no healthy backend
+          description: Run `weft service inspect` and `weft trace` to see why the backends are down.
+
       - alert: WeftPoolNearlyFull
         expr: >-
           sum by (job, network, pool) (weft_pool_addresses{job="weft", network!="", state="used"})

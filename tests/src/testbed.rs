@@ -29,9 +29,11 @@ mod process;
 mod program;
 mod runtime;
 mod sandbox;
+mod server;
 mod swarm;
 mod systemd;
 pub mod tap;
+mod trace;
 pub mod web;
 mod world;
 
@@ -67,6 +69,7 @@ pub use podman::Podman;
 pub use program::{Ran, built, released_binary, weft_binary};
 pub use runtime::{Runtime, of, pod};
 pub use sandbox::{Sandbox, SteadyPing, addresses};
+pub use server::Server;
 pub use systemd::Systemd;
 
 use ground::UnderlayBridge;

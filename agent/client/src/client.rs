@@ -24,9 +24,8 @@ use weft_api::control::{
 };
 
 pub use lines::Lines;
-use transport::Target;
-pub(crate) use transport::connect;
 pub use transport::{ExchangeError, exchange, segment};
+pub(crate) use transport::{Target, connect};
 
 pub use error::ClientError;
 pub use options::{Detail, HeldByEngine};
@@ -197,25 +196,13 @@ impl Client {
 
     /// Lists the containers of networks, on all hosts.
     pub async fn containers(&self, query: &ContainerQuery) -> Called<Vec<ContainerResource>> {
-        let parameters = [("network", &query.network), ("name", &query.name)];
-        let target =
-            parameters.into_iter().fold(Target::new("/containers"), |target, (key, value)| {
-                match value {
-                    Some(value) => target.query(key, value),
-                    None => target,
-                }
-            });
-        self.get(target).await
+        let target = Target::new("/containers").optional("network", &query.network);
+        self.get(target.optional("name", &query.name)).await
     }
 
     /// Lists the services of one network, or of all.
     pub async fn services(&self, query: &ServiceQuery) -> Called<Vec<ServiceResource>> {
-        let target = Target::new("/services");
-        self.get(match &query.network {
-            Some(network) => target.query("network", network),
-            None => target,
-        })
-        .await
+        self.get(Target::new("/services").optional("network", &query.network)).await
     }
 
     /// Creates a service.
@@ -403,7 +390,7 @@ impl Client {
     }
 }
 
-fn events_target(path: &str, query: &EventQuery) -> Target {
+pub(crate) fn events_target(path: &str, query: &EventQuery) -> Target {
     let since = query.since_ms.to_string();
     let mut target = Target::new(path).query("since_ms", &since);
     if let Some(until) = query.until_ms {

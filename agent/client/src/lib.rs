@@ -18,6 +18,7 @@ pub mod seed;
 pub mod spool;
 pub mod text;
 pub mod token;
+pub mod views;
 
 /// The result of a control API operation.
 pub type Answer<T> = Result<T, weft_api::control::ControlError>;

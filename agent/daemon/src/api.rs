@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use weft_agent_client::ports::PublishedAttachmentAdd;
+use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_api::control::{
     AttachRequest, AttachmentAdd, AttachmentGc, AttachmentRef, AttachmentResource,
     AttachmentStatus, AttachmentsGone, ClusterResource, ContainerQuery, ContainerResource,
@@ -19,7 +20,7 @@ use weft_api::control::{
 use weft_node::endpoints::Endpoint;
 
 use crate::control::{
-    Answer, ControlApi, Detail, EndpointRef, ErrorKind, HeldByEngine, NetworkRef,
+    Answer, ClusterViews, ControlApi, Detail, EndpointRef, ErrorKind, HeldByEngine, NetworkRef,
 };
 use crate::controller::Controller;
 use crate::diagnostics::Diagnostics;
@@ -75,6 +76,10 @@ type Detached<T> = BoxFuture<'static, Answer<T>>;
 
 #[async_trait]
 impl<C: Components> ControlApi for C {
+    fn views(&self) -> Option<Arc<dyn ClusterViews>> {
+        Some(self.diagnostics())
+    }
+
     async fn init(&self, request: InitRequest) -> Answer<ClusterResource> {
         self.run(|c| async move { c.init_cluster(request).await }).await
     }
@@ -128,12 +133,11 @@ impl<C: Components> ControlApi for C {
     }
 
     async fn trace(&self, request: TraceRequest) -> Answer<TraceReport> {
-        let diagnostics = self.diagnostics();
-        self.detached(async move { diagnostics.trace(request).await }).await
+        self.diagnostics().trace(request).await
     }
 
     async fn doctor(&self) -> Answer<DoctorReport> {
-        self.diagnostics().diagnose().await
+        Ok(DoctorReport { checks: self.diagnostics().diagnose(DoctorDepth::Full).await? })
     }
 
     async fn ipam(&self) -> Answer<Vec<IpamPool>> {
@@ -364,7 +368,7 @@ impl<C: Components> ControlApi for C {
     }
 
     async fn events(&self, query: EventQuery) -> Answer<Vec<EventResource>> {
-        Ok(self.diagnostics().list_events(query).await)
+        Ok(self.diagnostics().list_events(query).await.into_iter().map(Into::into).collect())
     }
 
     async fn follow_events(
@@ -379,7 +383,7 @@ impl<C: Components> ControlApi for C {
         network: NetworkRef,
         query: WatchQuery,
     ) -> Answer<mpsc::Receiver<WatchLine>> {
-        // // Detached, so that a client that disconnects during setup does not leak a watch.
+        // Detached, so that a client that disconnects during setup does not leak a watch.
         self.run(|c| async move { c.watch_network(&network, query).await }).await
     }
 }

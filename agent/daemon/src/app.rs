@@ -15,7 +15,8 @@ use weft_agent_client::docker_names::relay_socket;
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::runtime_info::{self, RuntimeInfo};
-use weft_api::control::{ErrorKind, EventKind, InitRequest, JoinRequest, Secret};
+use weft_agent_client::views::{Severity, Topic};
+use weft_api::control::{ErrorKind, InitRequest, JoinRequest, Secret};
 use weft_api::driver::{Capability, Driver, DriverCallback, Scope};
 use weft_api::ipam::Registerer;
 use weft_ipam::{BlockPool, ClusterPools};
@@ -235,7 +236,8 @@ impl App {
             tracing::debug!(%error, "cannot notify the service manager");
         }
         tracing::info!(name = config.name, "agent ready");
-        let note = |text| self.journal.note(EventKind::Agent, None, "the agent", text);
+        let note =
+            |text| self.journal.record((Severity::Info, Topic::Agent), None, "the agent", text);
         note("started");
         tasks.wait(&stop).await;
         tracing::info!("agent stopping");

@@ -4,14 +4,17 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::net::UdpSocket;
-use tokio::sync::mpsc;
+use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
+use weft_agent_client::views::Event;
+use weft_api::control::{EventKind, EventQuery, EventResource};
 
 use crate::api::Components;
 use crate::controller::Controller;
 use crate::core::{Channels, Core, CoreEvent, CoreHandle, Inputs, Settings, Task};
 use crate::diagnostics::Diagnostics;
 use crate::gossip::streams::{Incoming, SharedSecrets};
+use crate::journal::Journal;
 use crate::store::Store;
 
 /// The control API of a controller that runs without an [`App`](crate::app::App).
@@ -64,4 +67,45 @@ impl Core {
             Self::open(settings, store, udp, secrets, incoming, now)?;
         Ok((core, inputs, Ends { handle, news: events, works: operations }))
     }
+}
+
+/// The journal's methods for events without a severity.
+impl Journal {
+    /// Records an event with the current time. A default journal discards it.
+    pub fn note(&self, kind: EventKind, network: Option<&str>, subject: &str, text: &str) {
+        let (host, subject, text) = (String::new(), subject.to_owned(), text.to_owned());
+        let event =
+            Event::from(EventResource { at_ms: 0, host, kind, network: None, subject, text });
+        self.record((event.severity, event.kind), network, &event.subject, &event.text);
+    }
+
+    /// Reads the stored events that match the query, in chronological order.
+    pub async fn read(&self, query: EventQuery) -> Vec<EventResource> {
+        self.events(query).await.into_iter().map(Into::into).collect()
+    }
+
+    /// Forwards another host's event to subscribers. Only that host stores it.
+    pub fn hear(&self, event: EventResource) {
+        self.forward(event.into());
+    }
+
+    /// Subscribes to this host's events as they are stored. Returns `None` for a default journal.
+    pub fn follow_own(&self) -> Option<broadcast::Receiver<EventResource>> {
+        self.subscribe_own().map(released_events)
+    }
+
+    /// Subscribes to this host's events and to those forwarded from other hosts.
+    pub fn follow(&self) -> Option<broadcast::Receiver<EventResource>> {
+        self.subscribe().map(released_events)
+    }
+}
+
+/// Converts events on a thread, because the released methods work outside a runtime. The thread
+/// exits with the journal, or at the first event after the receiver is dropped.
+fn released_events(mut events: broadcast::Receiver<Event>) -> broadcast::Receiver<EventResource> {
+    let (sender, receiver) = broadcast::channel(crate::journal::LAG_MAX);
+    std::thread::spawn(move || {
+        while events.blocking_recv().is_ok_and(|event| sender.send(event.into()).is_ok()) {}
+    });
+    receiver
 }

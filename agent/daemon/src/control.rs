@@ -11,6 +11,9 @@ mod respond;
 mod routes;
 mod server;
 mod starting;
+mod views;
+
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use tokio::sync::mpsc;
@@ -31,6 +34,7 @@ pub(crate) use access::{Owner, Peer, is_authorized};
 pub use listening::{Bounds, Listening, drive, serve_each};
 pub use respond::{Refusal, Reply};
 pub use server::{Server, ServerLimits};
+pub use views::ClusterViews;
 pub use weft_agent_client::client::{Detail, HeldByEngine};
 pub use weft_agent_client::reference::{EndpointRef, NetworkRef, resolve};
 pub use weft_api::control::{ControlError, ErrorKind};
@@ -44,6 +48,12 @@ pub type Answer<T> = Result<T, ControlError>;
 /// implementation completes or rolls back the operation on a separate task.
 #[async_trait]
 pub trait ControlApi: Send + Sync + 'static {
+    /// Returns the views of the whole cluster, which only Weft's own agent has.
+    #[doc(hidden)]
+    fn views(&self) -> Option<Arc<dyn ClusterViews>> {
+        None
+    }
+
     /// Creates a single-node cluster. Fails with a conflict if the node is already in a cluster.
     async fn init(&self, request: InitRequest) -> Answer<ClusterResource>;
     /// Joins a cluster, and returns once this node is a member.

@@ -53,7 +53,7 @@ mod tables;
 
 pub use dispatch::Dispatcher;
 pub(crate) use forget::only_named;
-pub(crate) use hostnames::{containers, is_called, swarm_service};
+pub(crate) use hostnames::{container_views, containers, is_called, with_reachability};
 pub(crate) use networks::check_network_name;
 pub use restore::RestoreOutcome;
 

@@ -4,15 +4,19 @@
 //! observations are in `weft-agent-diagnostics`.
 
 mod added_addresses;
+mod directory;
 mod doctor;
 mod events;
 mod metrics;
-mod peer_requests;
+mod monitor;
+mod peer_client;
+mod peer_server;
 mod trace;
 mod traffic;
 mod tunnels;
+mod views;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use weft_agent_diagnostics::stall::StallDetector;
@@ -35,7 +39,10 @@ pub(crate) struct Diagnostics {
     started_at: Duration,
     stalls: StallDetector,
     tunnels: Tunnels,
-    requests: peer_requests::PeerRequests,
+    outgoing: peer_client::Outgoing,
+    incoming: peer_server::Incoming,
+    watches: trace::watches::Watches,
+    monitor: monitor::Monitor,
 }
 
 impl Diagnostics {
@@ -47,15 +54,23 @@ impl Diagnostics {
             docker,
             started_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
             stalls: StallDetector::default(),
-            requests: peer_requests::PeerRequests::default(),
+            outgoing: Default::default(),
+            incoming: Default::default(),
+            watches: Default::default(),
+            monitor: Default::default(),
         }
     }
 
-    /// Starts the stall detector, and answers the probes and requests of peers.
+    /// Starts the background checks, and answers the probes and requests of peers.
     pub(crate) fn start(self: &Arc<Self>, tasks: &mut TaskGroup) {
         tasks.spawn_on(self, |this, stop| async move { this.stalls.run(stop).await });
         tasks.spawn_on(self, |this, stop| async move { this.answer_probes(stop).await });
         tasks.spawn_on(self, Self::serve_peer_requests);
         tasks.spawn_on(self, Self::publish_events);
+        tasks.spawn_on(self, Self::monitor);
     }
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -88,6 +88,8 @@ struct State {
     cluster_gc: Notify,
     /// Signals a call that only a starting or running engine makes.
     engine_runs: watch::Sender<()>,
+    /// The agent is reading the engine's event stream.
+    follows_engine: std::sync::atomic::AtomicBool,
     activity: Arc<Mutex<gc::EngineActivity>>,
     pool_retries: Mutex<PoolRetries>,
     discovered: watch::Sender<BTreeSet<IpAddr>>,

@@ -9,14 +9,15 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
-use weft_api::control::{EventKind, EventQuery, EventResource};
+use weft_agent_client::views::{Event, Severity, Topic};
+use weft_api::control::EventQuery;
 
 /// The size at which the newer file replaces the older one.
 const BYTES_MAX: u64 = 2 << 20;
 /// Maximum number of events waiting to be written. Further events are dropped.
 const QUEUED_MAX: usize = 4096;
 /// Maximum number of events that a subscriber may lag behind.
-const LAG_MAX: usize = 1024;
+pub(crate) const LAG_MAX: usize = 1024;
 /// Maximum length of a name or text in an event, in bytes.
 const TEXT_MAX: usize = 256;
 const NEWER: &str = "events.jsonl";
@@ -29,18 +30,18 @@ pub struct Journal(Option<Arc<Shared>>);
 #[derive(Debug)]
 struct Shared {
     host: String,
-    queue: mpsc::Sender<EventResource>,
-    written: broadcast::Sender<EventResource>,
-    all_hosts: broadcast::Sender<EventResource>,
+    queue: mpsc::Sender<Event>,
+    written: broadcast::Sender<Event>,
+    all_hosts: broadcast::Sender<Event>,
     files: Files,
 }
 
 /// Writes recorded events to disk until the agent stops.
 #[derive(Debug)]
 pub struct JournalWriter {
-    queue: mpsc::Receiver<EventResource>,
-    written: broadcast::Sender<EventResource>,
-    all_hosts: broadcast::Sender<EventResource>,
+    queue: mpsc::Receiver<Event>,
+    written: broadcast::Sender<Event>,
+    all_hosts: broadcast::Sender<Event>,
     files: Files,
 }
 
@@ -68,15 +69,22 @@ impl Journal {
     }
 
     /// Records an event with the current time. A default journal discards it.
-    pub fn note(&self, kind: EventKind, network: Option<&str>, subject: &str, text: &str) {
+    pub(crate) fn record(
+        &self,
+        (severity, kind): (Severity, Topic),
+        network: Option<&str>,
+        subject: &str,
+        text: &str,
+    ) {
         let Some(shared) = &self.0 else { return };
-        let event = EventResource {
+        let event = Event {
             at_ms: now_ms(),
             host: shared.host.clone(),
             kind,
             network: network.map(truncate),
             subject: truncate(subject),
             text: truncate(text),
+            severity,
         };
         if shared.queue.try_send(event).is_err() {
             tracing::debug!(subject, "journal queue is full; dropping event");
@@ -84,25 +92,25 @@ impl Journal {
     }
 
     /// Reads the stored events that match the query, in chronological order.
-    pub async fn read(&self, query: EventQuery) -> Vec<EventResource> {
+    pub(crate) async fn events(&self, query: EventQuery) -> Vec<Event> {
         let Some(shared) = self.0.clone() else { return Vec::new() };
         let read = tokio::task::spawn_blocking(move || shared.files.read(&query));
         read.await.unwrap_or_default()
     }
 
     /// Forwards another host's event to subscribers. Only that host stores it.
-    pub fn hear(&self, event: EventResource) {
+    pub(crate) fn forward(&self, event: Event) {
         // There may be no subscribers.
         let _ = self.0.as_ref().map(|shared| shared.all_hosts.send(event));
     }
 
     /// Subscribes to this host's events as they are stored. Returns `None` for a default journal.
-    pub fn follow_own(&self) -> Option<broadcast::Receiver<EventResource>> {
+    pub(crate) fn subscribe_own(&self) -> Option<broadcast::Receiver<Event>> {
         self.0.as_ref().map(|shared| shared.written.subscribe())
     }
 
     /// Subscribes to this host's events and to those forwarded from other hosts.
-    pub fn follow(&self) -> Option<broadcast::Receiver<EventResource>> {
+    pub(crate) fn subscribe(&self) -> Option<broadcast::Receiver<Event>> {
         self.0.as_ref().map(|shared| shared.all_hosts.subscribe())
     }
 }
@@ -129,7 +137,7 @@ impl JournalWriter {
         }
     }
 
-    async fn write(&self, events: Vec<EventResource>) {
+    async fn write(&self, events: Vec<Event>) {
         let files = self.files.clone();
         let written = tokio::task::spawn_blocking(move || {
             let kept = files.append(&events);
@@ -148,7 +156,7 @@ impl JournalWriter {
 }
 
 impl Files {
-    fn append(&self, events: &[EventResource]) -> io::Result<()> {
+    fn append(&self, events: &[Event]) -> io::Result<()> {
         // A host crash may have truncated the last line.
         let mut lines = vec![b'\n'];
         for event in events {
@@ -163,11 +171,11 @@ impl Files {
     }
 
     /// Ignores lines that a host crash truncated.
-    fn read(&self, query: &EventQuery) -> Vec<EventResource> {
+    fn read(&self, query: &EventQuery) -> Vec<Event> {
         let lines = [&self.older, &self.newer].into_iter().filter_map(|path| File::open(path).ok());
         let lines = lines.flat_map(|file| BufReader::new(file).split(b'\n').map_while(Result::ok));
         let events = lines.filter_map(|line| serde_json::from_slice(&line).ok());
-        let mut events: Vec<EventResource> = events.filter(|event| query.wants(event)).collect();
+        let mut events: Vec<Event> = events.filter(|event: &Event| event.matches(query)).collect();
         events.sort_by_key(|event| event.at_ms);
         events
     }
@@ -193,7 +201,7 @@ mod tests {
         let (journal, writer) = Journal::new(directory, "h1");
         let stop = CancellationToken::new();
         for text in texts {
-            journal.note(EventKind::Endpoint, Some("blue"), "web", &text);
+            journal.record((Severity::Info, Topic::Endpoint), Some("blue"), "web", &text);
         }
         stop.cancel();
         writer.run(stop).await;
@@ -208,7 +216,7 @@ mod tests {
         OpenOptions::new().append(true).open(&newer).unwrap().write_all(b"{\"at_ms\":3,").unwrap();
         let journal = journal_with(directory.path(), ["left".to_owned()].into_iter()).await;
         let texts = async |query| {
-            journal.read(query).await.into_iter().map(|event| event.text).collect::<Vec<_>>()
+            journal.events(query).await.into_iter().map(|event| event.text).collect::<Vec<_>>()
         };
         assert_eq!(texts(EventQuery::default()).await, ["joined", "left"]);
         let green = EventQuery { network: Some("green".to_owned()), ..EventQuery::default() };
@@ -228,7 +236,7 @@ mod tests {
         }
         let length = |name| fs::metadata(directory.path().join(name)).unwrap().len();
         assert!(length(NEWER) + length(OLDER) < 4 * BYTES_MAX);
-        let kept = journal.read(EventQuery::default()).await;
+        let kept = journal.events(EventQuery::default()).await;
         assert!(kept.last().unwrap().text.starts_with("5 1999 "));
         assert!(kept.iter().all(|event| event.text.len() == TEXT_MAX));
     }

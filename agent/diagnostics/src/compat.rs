@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use weft_api::control::{EventResource, TraceEnd, TraceReport};
 
-use crate::peer_messages::{self, EventFilter, PathRequest, PeerMessage};
+use crate::peer_messages::{self, EventFilter, EventPage, PathRequest, PeerMessage};
 use crate::trace::Side;
 use crate::trace::report::{self, HostResult};
 
@@ -33,7 +33,7 @@ impl From<Word> for PeerMessage {
             Word::Events { number, query } => Self::EventsRequest { request_id: number, query },
             Word::Traffic { number } => Self::TrafficRequest { request_id: number },
             Word::Follow {} => Self::Subscribe {},
-            Word::Event { event } => Self::Event { event },
+            Word::Event { event } => Self::Event { event: event.into() },
             Word::Told { number, part, parts, text } => {
                 Self::ResponseChunk { request_id: number, index: part, count: parts, text }
             }
@@ -45,7 +45,7 @@ impl Word {
     /// Returns `None` for a message that the release did not have.
     fn released(message: PeerMessage) -> Option<Self> {
         Some(match message {
-            PeerMessage::EngineNetworksRequest { .. } => return None,
+            PeerMessage::Call { .. } | PeerMessage::Resend { .. } => return None,
             PeerMessage::PathRequest { request_id, request } => {
                 Self::Trace { number: request_id, question: request }
             }
@@ -58,7 +58,7 @@ impl Word {
             }
             PeerMessage::TrafficRequest { request_id } => Self::Traffic { number: request_id },
             PeerMessage::Subscribe {} => Self::Follow {},
-            PeerMessage::Event { event } => Self::Event { event },
+            PeerMessage::Event { event } => Self::Event { event: event.into() },
             PeerMessage::ResponseChunk { request_id, index, count, text } => {
                 Self::Told { number: request_id, part: index, parts: count, text }
             }
@@ -73,6 +73,23 @@ impl Word {
     /// See [`PeerMessage::decode`].
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         PeerMessage::decode(bytes).and_then(Self::released)
+    }
+}
+
+/// The released form of [`EventPage`], which documents the fields.
+#[expect(missing_docs, reason = "documented on the successor")]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct EventsTold {
+    pub events: Vec<EventResource>,
+    pub more_until_ms: Option<u64>,
+}
+
+impl EventsTold {
+    /// See [`EventPage::newest_of`].
+    pub fn newest_of(all: Vec<EventResource>) -> Self {
+        let page = EventPage::newest_of(all.into_iter().map(Into::into).collect());
+        let events = page.events.into_iter().map(Into::into).collect();
+        Self { events, more_until_ms: page.more_until_ms }
     }
 }
 
@@ -143,7 +160,9 @@ mod tests {
             Word::Told { number: 1, part: 2, parts: 3, text: "{".to_owned() },
         ] {
             let released = serde_json::to_vec(&word).unwrap();
-            assert_eq!(word.encode(), released);
+            // An event also has a severity, which the release ignores.
+            assert!(word.encode() == released || matches!(word, Word::Event { .. }));
+            assert_eq!(serde_json::from_slice::<Word>(&word.encode()).unwrap(), word);
             assert_eq!(Word::decode(&released), Some(word));
         }
     }

@@ -9,11 +9,14 @@ pub mod engine;
 pub mod fast_path;
 pub mod host;
 pub mod membership;
+pub mod merge;
 pub mod swarm;
 pub mod tunnels;
 
 pub use endpoints::reached_by;
-pub use endpoints::{added_addresses, endpoints, lookups, services, unserved};
+pub use endpoints::{
+    added_addresses, endpoints, lookups, pools, service_health, services, unserved,
+};
 pub use host::{firewalld, neighbour_tables, open_forwarding};
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +41,7 @@ const RECENT: Duration = Duration::from_secs(3600);
 pub fn absent(error: &str, hint: &str, last: Option<&ExitReason>) -> Check {
     let Some(ExitReason { reason, ago }) = last else { return Check::fail("agent", error, hint) };
     let ago = ago.map_or_else(String::new, |ago| format!("{} ago ", short(ago)));
-    Check::fail("agent", format!("{error}; {ago}one ended: {reason}"), hint)
+    Check::fail("agent", format!("{error}; {ago}the agent exited: {reason}"), hint)
 }
 
 /// Formats a duration in its largest unit.
@@ -56,14 +59,14 @@ pub fn kernel(feature: &str, tried: Result<(), String>) -> Check {
     let name = format!("kernel {feature}");
     let Err(error) = tried else { return Check::ok(name, "works") };
     if feature.contains("nftables") {
-        let hint = "modprobe nf_tables; without it networks need --internal, there is no way out";
+        let hint = "run `modprobe nf_tables`; without nftables, only `--internal` networks work";
         return Check::warn(name, error, hint);
     }
     if feature.contains("IPv6") {
-        return Check::warn(name, error, "only an underlay of IPv6 needs it");
+        return Check::warn(name, error, "this matters only if the hosts are connected over IPv6");
     }
-    let hint = "modprobe bridge veth vxlan, or use a kernel with CONFIG_BRIDGE, CONFIG_VETH and \
-                CONFIG_VXLAN";
+    let hint = "run `modprobe -a bridge veth vxlan`, or use a kernel with CONFIG_BRIDGE, \
+                CONFIG_VETH and CONFIG_VXLAN";
     Check::fail(name, error, hint)
 }
 
@@ -71,12 +74,12 @@ pub fn kernel(feature: &str, tried: Result<(), String>) -> Check {
 pub fn obstacle(chain: &str, open: bool) -> Check {
     let name = format!("firewall {chain}");
     if open {
-        return Check::ok(name, "drops forwarded packets; our accept rules stand in it");
+        return Check::ok(name, "drops forwarded packets, but has Weft's accept rules");
     }
     Check::warn(
         name,
-        "drops forwarded packets, and its table is not one we write to",
-        "let packets from and to the links `weft-*` through, or endpoints have no way out",
+        "drops forwarded packets, and Weft does not write to its table",
+        "accept packets from and to the links `weft-*`, or containers have no egress",
     )
 }
 
@@ -92,15 +95,15 @@ pub fn pins(own: Option<u64>, first: Option<u64>, shared: bool) -> Check {
     if own.is_none() || first.is_none() {
         return Check::warn(
             "mounts",
-            "whether the agent has mounts of its own cannot be told from here",
-            "see that its start hides no mounts: `nsenter --net`, not `ip netns exec`",
+            "cannot determine whether the agent has its own mount namespace",
+            "start the agent with `nsenter --net`, not with `ip netns exec`",
         );
     }
     Check::warn(
         "mounts",
-        "the agent has mounts of its own: networks go down when it stops",
-        "start it in the host's mount namespace (`nsenter --net`, not `ip netns exec`), or share \
-         the run directory",
+        "the agent has its own mount namespace, so networks go down when it stops",
+        "start the agent in the host's mount namespace (`nsenter --net`, not `ip netns exec`), or \
+         mount its run directory with shared propagation",
     )
 }
 
@@ -120,10 +123,10 @@ pub fn data_path(failed: u64, last: Option<&str>, conflicts: &[String]) -> Vec<C
     let mut checks = vec![match last {
         Some(last) if failed > 0 => Check::warn(
             "data path",
-            format!("the kernel refused {failed} operations, at last: {last}"),
-            "the agent tries again every few seconds; its log says more",
+            format!("{failed} kernel operations failed; the last error was: {last}"),
+            "the agent retries every few seconds; check its log",
         ),
-        Some(_) | None => Check::ok("data path", "the kernel took everything"),
+        Some(_) | None => Check::ok("data path", "no kernel operation has failed"),
     }];
     checks.extend(conflicts.iter().map(|conflict| {
         Check::warn("conflict", conflict.clone(), "detach one of the two endpoints")
@@ -136,20 +139,25 @@ pub fn data_path(failed: u64, last: Option<&str>, conflicts: &[String]) -> Vec<C
 /// wrong object. Orphaned objects are harmless leftovers from an earlier run.
 pub fn repairs(repairs: &BTreeMap<String, u64>, last: Option<Duration>) -> Check {
     let counted: Vec<String> =
-        repairs.iter().map(|(kind, times)| format!("{} {times}", kind.replace('_', " "))).collect();
+        repairs.iter().map(|(kind, times)| format!("{} {times}", in_words(kind))).collect();
     let Some(last) = last else {
-        let detail = "nobody else changed what is ours in the kernel";
+        let detail = "no other program has changed Weft's kernel objects";
         return Check::ok("repairs", detail);
     };
     let detail = format!(
-        "somebody changed what is ours in the kernel: it was put right, at last {} ago ({})",
+        "another program changed Weft's kernel objects; last repaired {} ago ({})",
         short(last),
         counted.join(", ")
     );
     if last > RECENT {
         return Check::ok("repairs", detail);
     }
-    Check::warn("repairs", detail, "find out who: traffic may have been lost until then")
+    Check::warn("repairs", detail, "`weft events` shows when; compare that with firewall reloads")
+}
+
+/// Spells out a counter's name, such as `wayout_stray`.
+fn in_words(counter: &str) -> String {
+    counter.replace("wayout", "egress").replace("stray", "orphaned").replace('_', " ")
 }
 
 /// Minimum free disk space in bytes. The state file grows by doubling.
@@ -161,7 +169,7 @@ pub fn disk(directory: &Path, free: Result<u64, String>) -> Check {
     let free = match free {
         Ok(free) => free,
         Err(error) => {
-            let hint = "see that the data directory is there";
+            let hint = "check that the data directory exists";
             return Check::warn("disk", format!("`{directory}`: {error}"), hint);
         }
     };
@@ -169,25 +177,27 @@ pub fn disk(directory: &Path, free: Result<u64, String>) -> Check {
     if free >= DISK_FREE_MIN {
         return Check::ok("disk", detail);
     }
-    Check::warn("disk", detail, "make room: an agent that cannot keep its state ends")
+    Check::warn("disk", detail, "free some disk space; the agent exits if it cannot save its state")
 }
 
 /// Checks that changed MAC addresses are announced to local endpoints. A lost announcement only
 /// delays the update of their neighbour tables.
 pub fn announcements(failed: u64, last: Option<&str>, dropped: u64) -> Check {
-    let late = "endpoints find out by themselves, after up to a minute";
+    let late = "containers may use an old MAC address for up to a minute";
     match last {
         Some(last) if failed > 0 => Check::warn(
             "announcements",
-            format!("{failed} were not sent, at last: {last}; {late}"),
+            format!("{failed} ARP or neighbour announcements failed ({last}); {late}"),
             "give the agent CAP_NET_RAW (`NET_RAW` in its container or plugin)",
         ),
         Some(_) | None if dropped > 0 => Check::warn(
             "announcements",
-            format!("{dropped} had no room; {late}"),
-            "find what restarts containers, or gives addresses other MACs, so often",
+            format!("{dropped} ARP or neighbour announcements were dropped; {late}"),
+            "look for containers that restart or change their MAC address very often",
         ),
-        Some(_) | None => Check::ok("announcements", "all were sent"),
+        Some(_) | None => {
+            Check::ok("announcements", "all ARP and neighbour announcements were sent")
+        }
     }
 }
 
@@ -203,7 +213,7 @@ pub fn privileges(status: &str) -> Check {
         .find_map(|line| line.strip_prefix("CapEff:"))
         .and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok());
     let Some(effective) = effective else {
-        return Check::warn("privileges", "they cannot be read", "mount /proc");
+        return Check::warn("privileges", "cannot read the agent's capabilities", "mount /proc");
     };
     let missing: Vec<&str> = CAPABILITIES
         .iter()
@@ -213,8 +223,8 @@ pub fn privileges(status: &str) -> Check {
     if missing.is_empty() && effective & (1 << NET_RAW) == 0 {
         return Check::warn(
             "privileges",
-            "CAP_NET_RAW missing: endpoints learn late that an address has another MAC",
-            "give the capability",
+            "CAP_NET_RAW missing: traces are limited, and MAC changes are not announced",
+            "give the agent this capability",
         );
     }
     if missing.is_empty() {
@@ -223,7 +233,7 @@ pub fn privileges(status: &str) -> Check {
     Check::fail(
         "privileges",
         format!("{} missing", missing.join(" and ")),
-        "run as root, or give the capabilities",
+        "run the agent as root, or give it these capabilities",
     )
 }
 
@@ -244,15 +254,15 @@ pub enum PortHolder {
 pub fn port(name: &str, number: u16, holder: &PortHolder) -> Check {
     let check = format!("port {name}");
     match holder {
-        PortHolder::Us => Check::ok(check, format!("{number}, ours")),
+        PortHolder::Us => Check::ok(check, format!("{number}, used by Weft")),
         PortHolder::Free => Check::ok(check, format!("{number}, free")),
         PortHolder::Kernel => {
             Check::ok(check, format!("{number}, shared with VXLAN devices of another program"))
         }
         PortHolder::Another(error) => Check::fail(
             check,
-            format!("{number} is taken: {error}"),
-            "stop what holds it (`ss -lunp` shows), or choose another port on every node",
+            format!("{number} is in use: {error}"),
+            "stop the program that `ss -lunp` shows, or choose another port on every node",
         ),
     }
 }
@@ -275,15 +285,15 @@ pub fn mtu(uplink: u32, own: IpAddr, networks: &[NetworkResource]) -> Check {
     if !too_large.is_empty() {
         return Check::fail(
             "mtu",
-            format!("{detail}, and {} ask for more", too_large.join(", ")),
-            "full-size packets are lost: raise the uplink's MTU or make the networks anew",
+            format!("{detail}; the MTU of {} is larger", too_large.join(", ")),
+            "full-size packets are lost: raise the uplink's MTU, or recreate those networks",
         );
     }
     if room < MTU_MIN {
         return Check::warn(
             "mtu",
             detail,
-            format!("IPv6 needs {MTU_MIN} inside: raise the uplink's MTU"),
+            format!("IPv6 needs an overlay MTU of {MTU_MIN}: raise the uplink's MTU"),
         );
     }
     Check::ok("mtu", detail)
@@ -295,18 +305,18 @@ const LATENESS_MAX: Duration = Duration::from_millis(500);
 /// Checks that timers fire on time and that the process has not stalled. Clock skew is irrelevant,
 /// because Weft never compares wall clocks.
 pub fn clock(lateness: Duration, last: Option<Stall>, now: Instant) -> Check {
-    let hint = "the machine is overloaded or was paused, or somebody stopped the process: \
-                others may take this node for failed";
+    let hint = "check whether the machine is overloaded or was paused; peers may mark this node \
+                as failed";
     let timers = format!("timers fire up to {} ms late", lateness.as_millis());
     if let Some(Stall { length, ended }) = last {
         let ago = now.saturating_duration_since(ended);
         if ago <= RECENT {
             let detail =
-                format!("the agent stood still for {}, until {} ago", short(length), short(ago));
+                format!("the agent stalled for {}, until {} ago", short(length), short(ago));
             return Check::warn("clock", format!("{detail}; {timers}"), hint);
         }
     }
-    let detail = format!("{timers}; wall clocks do not matter");
+    let detail = timers;
     if lateness <= LATENESS_MAX {
         return Check::ok("clock", detail);
     }
@@ -326,9 +336,9 @@ pub fn peer_checks(members: &[MemberResource], foreign: &[ForeignHost]) -> Vec<C
         .iter()
         .filter(|member| !matches!(member.state, MemberState::Left | MemberState::Forgotten))
         .count();
-    let detail = format!("{alive} of {expected} answer");
+    let detail = format!("{alive} of {expected} are reachable");
     let mut checks = vec![if alive == 0 && expected > 1 {
-        let hint = "look at this host's own network first; traffic may flow all the same";
+        let hint = "check this host's own network first; container traffic may still work";
         Check::warn("peers", format!("{detail}: this node is cut off, or all others are"), hint)
     } else {
         Check::ok("peers", detail)
@@ -339,8 +349,8 @@ pub fn peer_checks(members: &[MemberResource], foreign: &[ForeignHost]) -> Vec<C
             MemberState::Alive | MemberState::Left | MemberState::Forgotten => {}
             MemberState::Suspect => checks.push(Check::warn(
                 check,
-                format!("{} does not answer at the moment", member.address),
-                "look again in a few seconds",
+                format!("{} has missed a recent probe", member.address),
+                "check again in a few seconds",
             )),
             MemberState::Failed => checks.push(membership::failed_peer(member, members, foreign)),
         }
@@ -356,7 +366,7 @@ const MISSED_SHARE: u32 = 8;
 
 /// Checks the underlay for packet loss, from the numbers of recently sent and missed gossip probes.
 pub fn probes(sent: u32, missed: u32) -> Check {
-    let detail = format!("{} of the last {sent} probes were answered", sent - missed);
+    let detail = format!("{} of the last {sent} gossip probes got a reply", sent - missed);
     let few = sent < PROBES_MIN || missed < PROBES_MISSED_MIN;
     if few || missed * MISSED_SHARE < sent {
         return Check::ok("probes", detail);
@@ -364,15 +374,14 @@ pub fn probes(sent: u32, missed: u32) -> Check {
     Check::warn(
         "probes",
         detail,
-        "packets get lost between hosts, or members went away or stand still: `peers` says who; \
-         else look at the network",
+        "if `peers` reports no unreachable node, check the network between the hosts for loss",
     )
 }
 
 fn reach_hint(address: SocketAddr) -> String {
     format!(
-        "start its agent, or let UDP and TCP port {} and the VXLAN port through the firewalls; if \
-         its address changed, `weft join` the new one; if it is gone for good, `weft forget` it",
+        "start its agent, or allow UDP and TCP port {} in the firewalls; if its address changed, \
+         run `weft join NEW_ADDRESS`; if it is gone for good, run `weft forget NAME`",
         address.port()
     )
 }
@@ -406,12 +415,12 @@ pub fn overlaps(networks: &[NetworkResource], routes: &[(String, IpNetwork)]) ->
                 checks.push(Check::warn(
                     format!("network {}", network.name),
                     format!(
-                        "its subnet {} overlaps {route}, which {node} reaches by a route of its \
-                         own: that route wins there",
+                        "its subnet {} overlaps the route to {route} on {node}, which takes \
+                         precedence there",
                         subnet.pool
                     ),
-                    "programs of that host reach no endpoint behind the route, and endpoints \
-                     nothing it leads to: move them to a network with another subnet",
+                    "that host cannot reach containers in the overlap, and containers cannot reach \
+                     the route's destinations; use a network with another subnet",
                 ));
             }
         }

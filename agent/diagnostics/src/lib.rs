@@ -5,9 +5,11 @@
 #[doc(hidden)]
 pub mod compat;
 pub mod doctor;
+pub mod health;
 pub mod other_clusters;
 pub mod peer_messages;
 pub mod ping;
+pub mod probe;
 pub mod stall;
 pub mod trace;
 pub mod tunnels;

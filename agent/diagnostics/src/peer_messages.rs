@@ -1,13 +1,18 @@
-//! Requests and responses between agents, for traces, events and traffic counts. Agents ignore
-//! unknown message types (the protocol, section 11).
+//! Requests and responses between agents, for diagnostics. Agents ignore unknown message types (the
+//! protocol, section 11).
+
+mod call;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use weft_api::control::{EventQuery, EventResource};
+use weft_agent_client::views::Event;
+use weft_api::control::EventQuery;
 use weft_api::{EndpointId, NodeId};
+
+pub use call::{Call, DoctorDepth, Observations, WatchRequest};
 
 /// Maximum size of a received message, in bytes.
 const BYTES_MAX: usize = 64 << 10;
@@ -60,12 +65,21 @@ pub enum PeerMessage {
         #[serde(rename = "number")]
         request_id: u64,
     },
-    /// Requests the cluster network behind each network name of the receiver's Docker Engine.
-    #[serde(rename = "engine_networks")]
-    EngineNetworksRequest {
+    /// A request that release 0.2.0 ignores. The response is a `Result` with a control API error.
+    #[serde(rename = "call")]
+    Call {
         /// Matches a response to its request.
-        #[serde(rename = "number")]
         request_id: u64,
+        /// The request.
+        call: Call,
+    },
+    /// Requests chunks of a response that has more than [`WINDOW`] of them.
+    #[serde(rename = "resend")]
+    Resend {
+        /// Matches a response to its request.
+        request_id: u64,
+        /// The positions of the chunks.
+        indexes: Vec<usize>,
     },
     /// Subscribes to the receiver's events for a few seconds.
     #[serde(rename = "follow")]
@@ -74,7 +88,7 @@ pub enum PeerMessage {
     #[serde(rename = "event")]
     Event {
         /// The event.
-        event: EventResource,
+        event: Event,
     },
     /// A part of a response. Chunks are small, so that they pass a path with a broken MTU.
     #[serde(rename = "told")]
@@ -144,23 +158,23 @@ impl From<EventFilter> for EventQuery {
 
 /// The newest matching events that fit in one response.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct EventsResponse {
+pub struct EventPage {
     /// The events, oldest first.
-    pub events: Vec<EventResource>,
+    pub events: Vec<Event>,
     /// The timestamp of the newest event that did not fit.
     pub more_until_ms: Option<u64>,
 }
 
-impl EventsResponse {
+impl EventPage {
     /// Takes as many events as fit from the end of `all`.
-    pub fn newest_of(mut all: Vec<EventResource>) -> Self {
+    pub fn newest_of(mut all: Vec<Event>) -> Self {
         fn length(of: &impl Serialize) -> usize {
             serde_json::to_string(of).expect("strings and numbers always serialise").len()
         }
         let mut used = length(&Self { events: Vec::new(), more_until_ms: Some(u64::MAX) });
         let fitting = all.iter().rev().take_while(|event| {
             used += length(event) + 1;
-            used <= RESPONSE_MAX
+            used <= CHUNK_LEN * WINDOW
         });
         let events = all.split_off(all.len() - fitting.count());
         Self { events, more_until_ms: all.last().map(|event| event.at_ms) }
@@ -178,11 +192,10 @@ pub struct Received {
 
 /// Characters per response chunk.
 const CHUNK_LEN: usize = 600;
-/// Maximum number of chunks in a response.
-const CHUNKS_MAX: usize = 64;
-
-/// Maximum number of characters in a response.
-const RESPONSE_MAX: usize = CHUNK_LEN * CHUNKS_MAX;
+/// The number of chunks that are sent at once. Release 0.2.0 accepts no longer response.
+pub const WINDOW: usize = 64;
+/// Maximum number of chunks in a response: about 20,000 containers.
+pub const CHUNKS_MAX: usize = 16_384;
 
 /// Serialises a response and splits it into chunks.
 pub fn chunks(request_id: u64, answer: &impl Serialize) -> Vec<PeerMessage> {
@@ -219,8 +232,14 @@ impl Reassembler {
         if part < parts && parts <= CHUNKS_MAX {
             self.texts.insert(part, text);
         }
-        let whole: String = self.texts.values().map(String::as_str).collect();
-        (self.texts.len() == parts).then(|| serde_json::from_str(&whole).ok())?
+        let whole = || self.texts.values().map(String::as_str).collect::<String>();
+        (self.texts.len() == parts).then(|| serde_json::from_str(&whole()).ok())?
+    }
+
+    /// Returns the positions of the next chunks to request, for a response longer than a window.
+    pub fn missing(&self) -> Option<Vec<usize>> {
+        let missing = (0..self.parts).filter(|index| !self.texts.contains_key(index));
+        (WINDOW + 1..=CHUNKS_MAX).contains(&self.parts).then(|| missing.take(WINDOW).collect())
     }
 }
 
@@ -246,7 +265,8 @@ impl PeerMessage {
             | Self::ResponseChunk { .. }
             | Self::EventsRequest { .. }
             | Self::TrafficRequest { .. }
-            | Self::EngineNetworksRequest { .. }
+            | Self::Call { .. }
+            | Self::Resend { .. }
             | Self::Subscribe {}
             | Self::Event { .. } => Some(message),
         }
@@ -256,6 +276,7 @@ impl PeerMessage {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use weft_agent_client::views::{Severity, Topic};
 
     use super::*;
     use crate::trace::{Ping, Side};
@@ -319,16 +340,17 @@ mod tests {
     #[test]
     fn events_fill_a_response_without_overflow() {
         for length in 0..60 {
-            let event = |at_ms| EventResource {
+            let event = |at_ms| Event {
                 at_ms,
                 host: "h1".to_owned(),
-                kind: weft_api::control::EventKind::Agent,
+                kind: Topic::Agent,
                 network: None,
                 subject: String::new(),
                 text: "x".repeat(length),
+                severity: Severity::Info,
             };
-            let response = EventsResponse::newest_of((1000..2000).map(event).collect());
-            assert_eq!(chunks(7, &response).len(), CHUNKS_MAX);
+            let response = EventPage::newest_of((1000..2000).map(event).collect());
+            assert_eq!(chunks(7, &response).len(), WINDOW);
             assert_eq!(response.more_until_ms, Some(response.events[0].at_ms - 1));
         }
     }

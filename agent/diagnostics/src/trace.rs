@@ -1,10 +1,14 @@
 //! `weft trace`: evaluates the hosts' observations of a packet's path.
 //!
-//! This module does no I/O. Each host evaluates its own part ([`side`]). The requesting node
-//! combines both parts and locates the fault ([`report`]).
+//! This module does no I/O. For a path, each host evaluates its own part ([`side`]), and the
+//! requesting node combines both parts ([`report`]). For a connection, the client's node evaluates
+//! the [`name`], locates the fault of each attempt ([`locate`]), and writes the [`summary`].
 
+pub mod locate;
+pub mod name;
 pub mod report;
 pub mod side;
+pub mod summary;
 
 use std::net::IpAddr;
 

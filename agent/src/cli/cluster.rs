@@ -193,6 +193,8 @@ pub struct StatusArgs {
 #[command(after_help = "\
 Examples:
   weft doctor
+  weft doctor --cluster
+  weft doctor h2
   weft doctor --json | jq '.checks[] | select(.status != \"ok\")'")]
 pub struct DoctorArgs {
     /// How to reach the agent.
@@ -201,6 +203,17 @@ pub struct DoctorArgs {
     /// How to format the output.
     #[command(flatten)]
     pub output: Output,
+}
+
+// The nodes that `weft doctor` checks. A doc comment would replace the command's help.
+#[derive(Debug, Default, Args)]
+pub(crate) struct DoctorScope {
+    /// Check this node instead of the local one: its name, ID or ID prefix
+    #[arg(value_parser = super::value::name)]
+    pub(crate) node: Option<String>,
+    /// Check all nodes, and merge equal results
+    #[arg(long, conflicts_with = "node")]
+    pub(crate) cluster: bool,
 }
 
 /// Shows the address pools and each node's share of them.

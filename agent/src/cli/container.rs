@@ -5,10 +5,10 @@ use clap::Args;
 use crate::cli::value::name;
 use crate::cli::{Connection, Output};
 
-/// Lists the containers of this node's networks on all hosts.
+/// Lists the containers on all hosts.
 ///
-/// A node only knows the containers of networks that it takes part in. It takes part in a network
-/// if it has a container there, or if its Docker Engine has that network.
+/// Containers on a failed node are marked as unreachable. If no node of a network responds, the
+/// command says that its containers are unknown.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft ps\n  weft ps blue --json")]
 pub struct PsArgs {

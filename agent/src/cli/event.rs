@@ -1,11 +1,11 @@
 //! `weft events`.
 
-use clap::Args;
+use clap::{ArgMatches, Args, FromArgMatches};
 
 use crate::cli::value::{moment, name};
 use crate::cli::{Connection, Output};
 
-/// Shows past or live events: changes to nodes, networks and endpoints, and repairs.
+/// Shows past or live events: changes to nodes, networks, containers, tunnels and services.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -22,7 +22,7 @@ pub struct EventsArgs {
     /// Keep printing new events as they occur
     #[arg(long, short)]
     pub follow: bool,
-    /// Show events since this long ago or this local time: `90m`, `2d`, `03:00`, `2026-12-23 03:00`
+    /// Show events since this long ago or this time: `90m`, `9:00`, `2026-12-23 03:00`, RFC 3339
     #[arg(long, default_value = "1h", value_name = "TIME", value_parser = moment)]
     pub since: u64,
     /// Show events until this time, in the same formats as `--since`
@@ -31,4 +31,16 @@ pub struct EventsArgs {
     /// Show only this network's events, plus all repairs and conflicts
     #[arg(long, value_parser = name)]
     pub network: Option<String>,
+}
+
+/// Parses the arguments. A time of day in `--until` is the first such time after `--since`, even if
+/// that is still ahead.
+pub(super) fn parse(matches: &ArgMatches) -> Result<EventsArgs, clap::Error> {
+    const DAY_MS: u64 = 24 * 3600 * 1000;
+    let mut args = EventsArgs::from_arg_matches(matches)?;
+    let text = matches.get_raw("until").into_iter().flatten().next().and_then(|text| text.to_str());
+    let is_time_of_day = text.and_then(|text| text.find(':')).is_some_and(|colon| colon <= 2);
+    let is_early = |until: u64| is_time_of_day && until < args.since;
+    args.until = args.until.map(|until| if is_early(until) { until + DAY_MS } else { until });
+    Ok(args)
 }

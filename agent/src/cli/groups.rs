@@ -8,7 +8,7 @@ use clap::Command;
 pub(super) const GROUPS: [(&str, &[&str]); 6] = [
     ("Common commands", &["status", "ps", "network", "service", "doctor", "trace"]),
     ("Cluster", &["init", "token", "join", "members", "leave", "forget", "evict", "key", "swarm"]),
-    ("Diagnostics", &["events", "ping", "resolve", "traffic", "ui"]),
+    ("Diagnostics", &["events", "ping", "resolve", "traffic", "ui", "bugreport"]),
     ("Containers outside Docker", &["attach", "detach", "endpoint", "cni", "pod"]),
     ("Advanced", &["agent", "ipam", "table", "lab"]),
     ("Other", &["version", "completions", "man"]),

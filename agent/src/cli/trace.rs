@@ -5,18 +5,21 @@ use clap::builder::NonEmptyStringValueParser;
 
 use crate::cli::{Connection, Output};
 
-/// Traces the path between two containers, and reports where and why packets are dropped.
+/// Tests a connection between containers, and reports where and why it fails.
 ///
-/// Each of the two hosts inspects its part of the path in the kernel and sends test packets, so
-/// both directions are checked. One end can also be an address outside the network. If the trace
-/// finds a fault, it suggests a fix and exits with code 1.
+/// With a port, the trace resolves the name as FROM does, connects to each address and each backend
+/// of a service, and observes how far the packets get. Without a port, it uses a service's health
+/// check port, or sends only pings. Both hosts also inspect their part of the path in the kernel.
+/// If the trace finds a fault, it suggests a fix and exits with code 1.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  weft trace web db
-  weft trace 10.64.0.2 10.64.16.3
-  weft trace web 192.0.2.80
-  weft trace web db --json | jq .fault")]
+  weft trace web db:5432
+  weft trace web dns:53/udp
+  weft trace h1 h2:8080                # a published port
+  weft trace web example.org:443
+  weft trace 10.64.0.2 10.64.16.3      # pings only
+  weft trace web db:5432 --json | jq .fault")]
 pub struct TraceArgs {
     /// How to reach the agent.
     #[command(flatten)]
@@ -24,10 +27,10 @@ pub struct TraceArgs {
     /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Source: the name, IP address or endpoint ID of a container on any host
+    /// Source: the name, IP address or endpoint ID of a container on any host, or a node
     #[arg(value_name = "FROM", value_parser = NonEmptyStringValueParser::new())]
     pub from: String,
-    /// Destination: a container, given in the same way, or an address outside the network
+    /// Destination: a container, service, node or outside host, then optionally :PORT or :PORT/udp
     #[arg(value_name = "TO", value_parser = NonEmptyStringValueParser::new())]
     pub to: String,
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use ipnetwork::IpNetwork;
 use jiff::civil::{DateTime, Time};
-use jiff::{Span, Zoned};
+use jiff::{Span, Timestamp, Zoned};
 use weft_agent_client::text;
 
 /// An option in the form `KEY=VALUE`.
@@ -46,18 +46,32 @@ pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
     })
 }
 
-/// Parses a duration before now, or a local wall-clock time, into milliseconds since the Unix
-/// epoch.
+/// Parses a duration before now, or a local time or an RFC 3339 time, into milliseconds since the
+/// Unix epoch.
 pub(crate) fn moment(text: &str) -> Result<u64, String> {
     moment_before(&Zoned::now(), text)
         .and_then(|at| u64::try_from(at.timestamp().as_millisecond()).ok())
-        .ok_or_else(|| "a time is `90m`, `2d`, `03:00` or `2026-12-23 03:00`".to_owned())
+        .ok_or_else(|| {
+            "a time is `90m`, `2d`, `9:00`, `2026-12-23 03:00` or `2026-12-23T03:00:00Z`".to_owned()
+        })
 }
 
 /// A time without a date refers to its most recent occurrence.
 fn moment_before(now: &Zoned, text: &str) -> Option<Zoned> {
-    if let Ok(ago) = text.parse::<Span>() {
+    // Otherwise `10:27:00` would be a duration.
+    if let Some(ago) = text.parse::<Span>().ok().filter(|_| !text.contains(':')) {
         return now.checked_sub(ago.abs()).ok();
+    }
+    let text = with_two_digit_hour(text);
+    let today_at = || format!("{}T{text}", now.date()).parse::<Timestamp>();
+    if let Ok(at) = text.parse::<Timestamp>() {
+        return Some(at.to_zoned(now.time_zone().clone()));
+    }
+    if let Ok(at) = today_at() {
+        // The date at that offset may differ from the local one by a day.
+        let days = [24, 0, -24].map(|hours| at.checked_add(Span::new().hours(hours)).ok());
+        let latest = days.into_iter().flatten().find(|at| *at <= now.timestamp())?;
+        return Some(latest.to_zoned(now.time_zone().clone()));
     }
     // Try this first: text with a date also parses as `Time`, which would drop the date.
     if let Ok(at) = text.parse::<DateTime>() {
@@ -65,6 +79,15 @@ fn moment_before(now: &Zoned, text: &str) -> Option<Zoned> {
     }
     let today = now.with().time(text.parse::<Time>().ok()?).build().ok()?;
     if today > *now { today.yesterday().ok() } else { Some(today) }
+}
+
+fn with_two_digit_hour(text: &str) -> String {
+    let Some((before, after)) = text.split_once(':').filter(|(before, _)| !before.is_empty())
+    else {
+        return text.to_owned();
+    };
+    let (date, hour) = before.split_at(before.rfind([' ', 'T']).map_or(0, |at| at + 1));
+    format!("{date}{hour:0>2}:{after}")
 }
 
 /// Accepts any non-empty name.
@@ -93,7 +116,6 @@ pub(crate) fn cni_name(text: &str) -> Result<String, String> {
 
 #[cfg(test)]
 mod tests {
-    use jiff::Timestamp;
     use jiff::tz::TimeZone;
 
     use super::*;
@@ -108,12 +130,19 @@ mod tests {
             ("2d", "2026-12-21T12:30:00"),
             ("1h 30m", "2026-12-23T11:00:00"),
             ("03:12", "2026-12-23T03:12:00"),
+            ("9:00", "2026-12-23T09:00:00"),
+            ("10:27:00", "2026-12-23T10:27:00"),
+            ("2026-12-20 9:05", "2026-12-20T09:05:00"),
+            ("2026-12-23T10:27:00Z", "2026-12-23T10:27:00"),
+            ("2026-12-23T10:27:00.5+02:00", "2026-12-23T08:27:00.5"),
+            ("14:00+02:00", "2026-12-23T12:00:00"),
+            ("13:00Z", "2026-12-22T13:00:00"),
             ("23:05", "2026-12-22T23:05:00"),
             ("2026-12-20 03:00", "2026-12-20T03:00:00"),
         ] {
             assert_eq!(read(text).as_deref(), Some(meant), "{text}");
         }
-        for wrong in ["", "yesterday", "90", "25:00"] {
+        for wrong in ["", "yesterday", "90", "25:00", ":30"] {
             assert_eq!(read(wrong), None, "{wrong}");
         }
     }

@@ -6,38 +6,70 @@ use std::time::Duration;
 use weft_agent_client::client::{Client, ClientError};
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::views::{DoctorQuery, Finding, Views};
 use weft_agent_daemon::diagnostics::kernel;
 use weft_agent_diagnostics::doctor;
 use weft_api::control::{Check, CheckStatus, DoctorReport};
 
-use crate::cli::DoctorArgs;
+use crate::cli::{DoctorArgs, DoctorScope};
 use crate::commands::output::{self, printable};
 use crate::commands::paint;
 use crate::commands::progress::with_progress;
 
 /// Timeout for the agent's checks; many times their usual duration.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum number of node names beside a finding.
+const NODES_SHOWN_MAX: usize = 4;
 
-/// Runs the doctor checks. If the agent does not respond, reports that first and runs the checks
-/// that need no agent in this process.
-pub(crate) async fn exec(args: DoctorArgs) -> Result<(), Failure> {
+/// Runs the doctor's checks, and fails if one of them does.
+pub(crate) async fn exec(args: DoctorArgs, scope: DoctorScope) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
-    let asked = tokio::time::timeout(TIMEOUT, client.doctor());
-    let report = match with_progress("running checks", asked).await {
-        Ok(Ok(report)) => report,
-        Ok(Err(error @ ClientError::Socket { .. })) => without_agent(absent(&client, &error)).await,
-        Ok(Err(error)) => return Err(error.into()),
-        Err(_) => without_agent(unresponsive(client.socket())).await,
-    };
-    if args.output.json {
-        output::json(&report)?;
+    let report = if scope.cluster || scope.node.is_some() {
+        let query = DoctorQuery { node: scope.node };
+        let findings = with_progress("running checks", Views(&client).doctor(&query)).await?;
+        if args.output.json {
+            output::json(&findings)?;
+        }
+        let check = |one: Finding| if scope.cluster { with_nodes(one) } else { one.check };
+        DoctorReport { checks: findings.checks.into_iter().map(check).collect() }
     } else {
+        let report = with_progress("running checks", local(&client)).await?;
+        if args.output.json {
+            output::json(&report)?;
+        }
+        report
+    };
+    if !args.output.json {
         output::painted(&render(&report, paint::state))?;
     }
     match report.worst() {
         CheckStatus::Ok | CheckStatus::Warn => Ok(()),
         CheckStatus::Fail => Err(Failure::failed("at least one check failed: see above")),
     }
+}
+
+/// Runs this host's checks. If the agent does not respond, reports that first and runs the checks
+/// that need no agent in this process.
+pub(super) async fn local(client: &Client) -> Result<DoctorReport, ClientError> {
+    match tokio::time::timeout(TIMEOUT, client.doctor()).await {
+        Ok(Err(error @ ClientError::Socket { .. })) => {
+            Ok(without_agent(absent(client, &error)).await)
+        }
+        Ok(result) => result,
+        Err(_) => Ok(without_agent(unresponsive(client.socket())).await),
+    }
+}
+
+/// Adds the nodes that report a finding to its text.
+fn with_nodes(Finding { check, nodes }: Finding) -> Check {
+    let shown = match nodes.len() {
+        count if count <= NODES_SHOWN_MAX => nodes.join(", "),
+        count if check.status == CheckStatus::Ok => format!("{count} nodes"),
+        count => {
+            format!("{} and {} more", nodes[..NODES_SHOWN_MAX].join(", "), count - NODES_SHOWN_MAX)
+        }
+    };
+    Check { detail: format!("on {shown}: {}", check.detail), ..check }
 }
 
 /// Returns the check for an unreachable agent, with the last exit reason if one was stored.
@@ -50,9 +82,9 @@ fn absent(client: &Client, error: &ClientError) -> Check {
 fn unresponsive(socket: &Path) -> Check {
     Check::fail(
         "agent",
-        format!("the agent at `{}` did not answer in {} s", socket.display(), TIMEOUT.as_secs()),
-        "it stands still, is overloaded or still starts: look at its process and its log. Traffic \
-         does not need it",
+        format!("the agent at `{}` did not respond in {} s", socket.display(), TIMEOUT.as_secs()),
+        "it is stalled, overloaded or still starting: check its process and its log. Traffic \
+         continues without it",
     )
 }
 

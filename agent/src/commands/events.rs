@@ -4,35 +4,53 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
-use weft_api::control::{EventQuery, EventResource};
+use weft_agent_client::views::{Event, Views};
+use weft_api::control::EventQuery;
 
 use crate::cli::EventsArgs;
 use crate::commands::output::{self, or_dash, printable};
 use crate::commands::progress::with_progress;
 
+/// The length of an id in listings.
+const SHORT_ID: usize = 8;
+
 /// Prints past events and, with `--follow`, new ones.
 pub(crate) async fn exec(args: EventsArgs) -> Result<(), Failure> {
     // Times are shown in seconds, so include the whole of the last second.
-    let until_ms = args.until.map(|until| until.saturating_add(999));
+    let until_ms = args.until.map(|until| if until % 1000 == 0 { until + 999 } else { until });
     if until_ms.is_some_and(|until| until < args.since) {
         return Err(Failure::usage("`--until` is before `--since`")
             .with_hint("use an earlier `--since`; the default is one hour ago"));
     }
-    let query = EventQuery { since_ms: args.since, until_ms, network: args.network };
+    let mut query = EventQuery { since_ms: args.since, until_ms, network: args.network };
     let client = Client::new(args.connection.socket);
     // Not an error: a removed network has past events, and a future network will have new ones.
     if let Some(name) = &query.network
         && let Ok(all) = client.networks(&Default::default()).await
         && all.iter().all(|network| network.name != *name)
     {
-        let name = printable(name);
-        output::say(&format!("no network is named `{name}`; `weft network ls` lists the networks"));
+        let mut by_id = all.iter().filter(|network| network.id.to_string().starts_with(name));
+        if let (Some(network), None) =
+            (by_id.next().filter(|_| name.len() >= SHORT_ID), by_id.next())
+        {
+            query.network = Some(network.name.clone());
+        } else {
+            let name = printable(name);
+            output::say(&format!(
+                "no network is named `{name}`; `weft network ls` lists the networks"
+            ));
+        }
     }
     if !args.follow {
-        let events = with_progress("querying all hosts", client.events(&query)).await?;
-        return output::list(&args.output, &events, &["TIME", "HOST", "NETWORK", "WHAT"], row);
+        let events = with_progress("querying all hosts", Views(&client).events(&query)).await?;
+        return output::list(
+            &args.output,
+            &events,
+            &["TIME", "SEVERITY", "HOST", "NETWORK", "WHAT"],
+            row,
+        );
     }
-    let mut events = client.follow_events(&query).await?;
+    let mut events = Views(&client).follow_events(&query).await?;
     while let Some(event) = events.next().await? {
         if args.output.json {
             output::json_line(&event)?;
@@ -43,9 +61,10 @@ pub(crate) async fn exec(args: EventsArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-fn row(event: &EventResource) -> Vec<String> {
+fn row(event: &Event) -> Vec<String> {
     vec![
         time(event.at_ms),
+        event.severity.name().to_owned(),
         event.host.clone(),
         or_dash(event.network.clone()),
         format!("{} {}", event.subject, event.text),

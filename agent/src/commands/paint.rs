@@ -7,8 +7,8 @@ const GOOD: Style = AnsiColor::Green.on_default();
 const WARNING: Style = AnsiColor::Yellow.on_default();
 const BAD: Style = AnsiColor::Red.on_default().bold();
 
-/// The name of the column whose values are coloured.
-const STATE: &str = "STATE";
+/// The names of the columns whose values are coloured.
+const COLOURED: [&str; 2] = ["STATE", "SEVERITY"];
 
 fn with(style: Style, text: &str) -> String {
     format!("{style}{text}{style:#}")
@@ -17,9 +17,10 @@ fn with(style: Style, text: &str) -> String {
 /// Colours a state by its severity.
 pub(super) fn state(word: &str) -> String {
     match word.trim_end() {
-        "ok" | "alive" | "joined" => with(GOOD, word),
-        "?" | "warn" | "suspect" => with(WARNING, word),
-        "FAIL" | "FAULT" | "failed" | "stale" => with(BAD, word),
+        "ok" | "OK" | "alive" | "joined" | "healthy" => with(GOOD, word),
+        "?" | "warn" | "warning" | "suspect" | "UNKNOWN" | "DEGRADED" => with(WARNING, word),
+        "FAIL" | "FAILED" | "FAULT" | "error" | "failed" | "stale" | "unhealthy"
+        | "unreachable" => with(BAD, word),
         _ => word.to_owned(),
     }
 }
@@ -36,7 +37,7 @@ pub(super) fn row(line: &str, header: &[&str], cells: &[String]) -> String {
         rest = rest.trim_start();
         // A cell that the table wrapped or changed is left uncoloured.
         let Some(behind) = rest.strip_prefix(cell.as_str()) else { break };
-        if *name == STATE {
+        if COLOURED.contains(name) {
             let before = &line[..line.len() - rest.len()];
             return format!("{before}{}{behind}", state(cell));
         }

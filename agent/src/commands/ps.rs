@@ -4,31 +4,37 @@ use std::collections::BTreeMap;
 
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::views::{ContainerView, Views};
 use weft_api::NodeId;
-use weft_api::control::{ContainerQuery, ContainerResource, MemberState};
+use weft_api::control::{ContainerQuery, ContainerResource};
 
 use crate::cli::PsArgs;
-use crate::commands::output;
+use crate::commands::{listing, output};
 
 /// Lists the containers of all hosts.
 pub(crate) async fn exec(args: PsArgs) -> Result<(), Failure> {
     let query = ContainerQuery { network: args.network, name: None };
     let client = Client::new(args.connection.socket);
-    let containers = client.containers(&query).await?;
+    let listing = listing::gather(Views(&client).containers(&query)).await?;
+    if query.network.is_some() && !listing.unknown.is_empty() {
+        return Err(Failure::failed("no node of the network responds")
+            .with_hint("`weft members` shows which nodes are reachable"));
+    }
+    let containers = listing.items;
     let now_s = output::now_s();
     let header = ["NAME", "NETWORK", "HOST", "ADDRESS", "SINCE", "ALSO"];
-    let mut hosts = host_labels(&containers);
-    for node in client.members().await?.iter().filter(|node| node.state == MemberState::Failed) {
-        hosts.entry(node.id).and_modify(|label| label.push_str(" (unreachable)"));
-    }
-    output::list(&args.output, &containers, &header, |container| {
-        row(container, &hosts[&container.node], now_s)
+    let hosts = host_labels(containers.iter().map(|one| &one.container));
+    output::list(&args.output, &containers, &header, |ContainerView { container, reachable }| {
+        let mark = if *reachable { "" } else { " (unreachable)" };
+        row(container, &format!("{}{mark}", hosts[&container.node]), now_s)
     })
 }
 
 /// Returns each node's name, followed by its short id if another listed node has the same name.
-fn host_labels(containers: &[ContainerResource]) -> BTreeMap<NodeId, String> {
-    let names: BTreeMap<_, _> = containers.iter().map(|c| (c.node, &c.host)).collect();
+fn host_labels<'a>(
+    containers: impl IntoIterator<Item = &'a ContainerResource>,
+) -> BTreeMap<NodeId, String> {
+    let names: BTreeMap<_, _> = containers.into_iter().map(|c| (c.node, &c.host)).collect();
     let mut uses = BTreeMap::<_, usize>::new();
     for name in names.values() {
         *uses.entry(*name).or_default() += 1;

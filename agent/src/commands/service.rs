@@ -7,11 +7,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
-use weft_api::control::{ContainerQuery, ServiceCreate, ServiceQuery, ServiceResource};
+use weft_agent_client::views::{ServiceView, Views};
+use weft_api::control::{ContainerResource, ServiceCreate, ServiceQuery, ServiceResource};
 
 use crate::cli::{
     ServiceCommand, ServiceCreateArgs, ServiceInspectArgs, ServiceLsArgs, ServiceRmArgs,
 };
+use crate::commands::listing;
 use crate::commands::output::{self, or_dash};
 
 /// How long to wait for the hosts to report their backends.
@@ -31,8 +33,8 @@ async fn create(args: ServiceCreateArgs) -> Result<(), Failure> {
     let request = ServiceCreate { name: args.name, network: args.network, port: args.port };
     let client = Client::new(args.connection.socket);
     let made = client.create_service(&request).await?;
-    let service = wait_for_backends(&client, made).await?;
-    if service.containers.is_empty() && knows_containers(&client, &service).await {
+    let ServiceView { service, unhealthy } = wait_for_backends(&client, made).await?;
+    if service.containers.is_empty() && unhealthy.is_some() {
         let at = service.port.map(|port| format!(" and accepts connections on port {port}"));
         let at = at.unwrap_or_default();
         output::say(&format!("no container is named `{}`{at} yet", service.name));
@@ -46,35 +48,29 @@ async fn create(args: ServiceCreateArgs) -> Result<(), Failure> {
 /// Waits briefly for a healthy backend, so that the service's address works once it is printed.
 async fn wait_for_backends(
     client: &Client,
-    mut service: ServiceResource,
-) -> Result<ServiceResource, Failure> {
-    let (begun, id) = (Instant::now(), service.network_id);
-    while service.containers.is_empty() && begun.elapsed() < BACKENDS_TIMEOUT {
+    service: ServiceResource,
+) -> Result<ServiceView, Failure> {
+    let (begun, query) =
+        (Instant::now(), ServiceQuery { network: Some(service.network_id.to_string()) });
+    let mut view = ServiceView { service, unhealthy: None };
+    while view.service.containers.is_empty() && begun.elapsed() < BACKENDS_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let query = ServiceQuery { network: Some(id.to_string()) };
-        let all = client.services(&query).await?;
-        service = all.into_iter().find(|one| one.name == service.name).unwrap_or(service);
+        let all = Views(client).services(&query).await?.items;
+        view = all.into_iter().find(|one| one.service.name == view.service.name).unwrap_or(view);
     }
-    Ok(service)
-}
-
-/// Returns whether this node takes part in the service's network, and so knows its containers.
-async fn knows_containers(client: &Client, service: &ServiceResource) -> bool {
-    let network = Some(service.network_id.to_string());
-    client.containers(&ContainerQuery { network, name: None }).await.is_ok()
+    Ok(view)
 }
 
 async fn list(args: ServiceLsArgs) -> Result<(), Failure> {
-    let query = ServiceQuery { network: args.network };
-    let services = Client::new(args.connection.socket).services(&query).await?;
-    if args.output.json {
-        return output::json(&services);
-    }
-    let header = ["NAME", "NETWORK", "ADDRESS", "PORT", "CONTAINERS", "HOSTS"];
-    output::table(&header, services.iter().map(row))
+    let (client, query) =
+        (Client::new(args.connection.socket), ServiceQuery { network: args.network });
+    let services = listing::gather(Views(&client).services(&query)).await?.items;
+    let header = ["NAME", "NETWORK", "ADDRESS", "PORT", "CONTAINERS", "HOSTS", "DOWN"];
+    output::list(&args.output, &services, &header, row)
 }
 
-fn row(service: &ServiceResource) -> Vec<String> {
+fn row(view: &ServiceView) -> Vec<String> {
+    let service = &view.service;
     let hosts: BTreeSet<&str> = service.containers.iter().map(|one| one.host.as_str()).collect();
     let hosts = hosts.into_iter().collect::<Vec<_>>().join(", ");
     vec![
@@ -82,18 +78,20 @@ fn row(service: &ServiceResource) -> Vec<String> {
         service.network.clone(),
         joined(&service.addresses),
         or_dash(service.port.map(|port| port.to_string())),
-        service.containers.len().to_string(),
+        view.health(),
         or_dash(Some(hosts).filter(|hosts| !hosts.is_empty())),
+        or_dash(Some(view.down().join(", ")).filter(|down| !down.is_empty())),
     ]
 }
 
-/// Shows one service and its healthy backends.
+/// Shows one service and its backends.
 pub(crate) async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
-    let mut found = client.services(&ServiceQuery { network: args.network.clone() }).await?;
-    found.retain(|service| service.name.eq_ignore_ascii_case(&args.name));
-    let service = match &found[..] {
-        [service] => service,
+    let query = ServiceQuery { network: args.network.clone() };
+    let mut found = listing::gather(Views(&client).services(&query)).await?.items;
+    found.retain(|one| one.service.name.eq_ignore_ascii_case(&args.name));
+    let view = match &found[..] {
+        [view] => view,
         [] => {
             let scope =
                 args.network.map(|network| format!(" in network `{network}`")).unwrap_or_default();
@@ -101,36 +99,37 @@ pub(crate) async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
                 .with_hint("list the services with `weft service ls`"));
         }
         several => {
-            let networks: Vec<&str> = several.iter().map(|one| one.network.as_str()).collect();
+            let networks: Vec<&str> =
+                several.iter().map(|one| one.service.network.as_str()).collect();
             let error =
                 format!("service `{}` exists in networks `{}`", args.name, networks.join("`, `"));
             return Err(Failure::failed(error).with_hint("select one with --network"));
         }
     };
     if args.output.json {
-        return output::json(service);
+        return output::json(view);
     }
-    let health_check = service.port.map(|port| format!("TCP port {port}"));
-    let is_known = !service.containers.is_empty() || knows_containers(&client, service).await;
-    let backends = if is_known {
-        service.containers.len().to_string()
-    } else {
-        "unknown, because this node has no container in the network".to_owned()
-    };
+    let service = &view.service;
     output::fields(&[
         ("name", service.name.clone()),
         ("network", service.network.clone()),
         ("address", joined(&service.addresses)),
-        ("health check", or_dash(health_check)),
-        ("healthy backends", backends),
+        ("health check", or_dash(service.port.map(|port| format!("TCP port {port}")))),
+        ("backends", view.health()),
     ])?;
-    if service.containers.is_empty() {
+    let row = |one: &ContainerResource, state: &str| {
+        vec![one.name.clone(), one.host.clone(), joined(&one.addresses), state.to_owned()]
+    };
+    let unhealthy = view.unhealthy.iter().flatten();
+    let mut rows: Vec<_> = unhealthy
+        .map(|one| row(&one.container, if one.reachable { "unhealthy" } else { "unreachable" }))
+        .collect();
+    rows.extend(service.containers.iter().map(|one| row(one, "healthy")));
+    if rows.is_empty() {
         return Ok(());
     }
     output::line("")?;
-    let backends = service.containers.iter();
-    let rows = backends.map(|one| vec![one.name.clone(), one.host.clone(), joined(&one.addresses)]);
-    output::table(&["BACKEND", "HOST", "ADDRESS"], rows)
+    output::table(&["BACKEND", "HOST", "ADDRESS", "STATE"], rows)
 }
 
 fn joined(addresses: &[IpAddr]) -> String {

@@ -9,7 +9,8 @@ use weft_agent_swarm::{LocalNode, deployment, installer, migration, relay, setup
 use crate::cli::{SwarmCommand, SwarmNodeArgs, SwarmSetupArgs};
 use crate::commands::{join, output};
 
-const READY: &str = "ready: use `driver: weft:latest` for the networks of your stacks";
+const READY: &str = "ready: use `driver: weft:latest` for the networks of your stacks; the Swarm \
+                     takes up to 20 s to notice the plugin";
 
 /// Runs a command, and shows its steps as it takes them.
 pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {

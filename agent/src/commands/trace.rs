@@ -8,11 +8,13 @@ use tokio::time::timeout;
 use weft_agent_client::client::{Client, ClientError};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::runtime_info::RuntimeInfo;
+use weft_agent_client::views::{Backend, Destination, Trace, TraceStatus, Views};
 use weft_agent_daemon::diagnostics::OfflineTracer;
-use weft_api::control::{HopState, TraceHop, TraceReport, TraceRequest};
+use weft_api::control::{ControlError, HopState, TraceHop, TraceRequest};
 
-use crate::cli::{Output, TraceArgs};
+use crate::cli::TraceArgs;
 use crate::commands::output::{self, printable};
+use crate::commands::paint;
 use crate::commands::progress::with_progress;
 
 /// Timeout for the agent's trace; many times its usual duration.
@@ -24,27 +26,49 @@ const NO_AGENT_HINT: &str = "\
     traffic continues without the agent; diagnose it with `weft doctor`, or run `weft trace` on \
     the other host to check that part of the path";
 
-/// Traces a packet's path and prints the result.
+/// Traces, and prints the result. A fault becomes a failure with a hint.
 pub(crate) async fn exec(args: TraceArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let request = TraceRequest { from: args.from, to: args.to };
-    let report = with_progress("tracing packets", follow(&client, &request)).await?;
+    let trace = with_progress("tracing packets", follow(&client, &request)).await?;
     if args.output.json {
-        output::json(&report)?;
+        output::json(&trace)?;
     } else {
-        output::table(&["HOST", "HOP", "STATE", "SEEN"], report.hops.iter().map(row))?;
+        print(&trace)?;
     }
-    conclude(&report, &args.output)
+    let Some(fault) = &trace.report.fault else { return Ok(()) };
+    let failure = Failure::failed(printable(&trace.report.verdict));
+    Err(match &fault.hint {
+        Some(hint) => failure.with_hint(printable(hint)),
+        None => failure,
+    })
+}
+
+/// Prints the verdict, the result at each address if there are several, and the hops.
+fn print(trace: &Trace) -> Result<(), Failure> {
+    let status = paint::state(match trace.status {
+        TraceStatus::Ok => "OK",
+        TraceStatus::Unknown => "UNKNOWN",
+        TraceStatus::Degraded => "DEGRADED",
+        TraceStatus::Failed => "FAILED",
+    });
+    output::painted(&format!("{status}: {}\n\n", printable(&trace.report.verdict)))?;
+    if trace.backends.len() > 1 {
+        let header = ["TARGET", "HOST", "ADDRESS", "STATE", "RESULT"];
+        output::table(&header, trace.backends.iter().map(backend_row))?;
+        output::line("")?;
+    }
+    output::table(&["HOST", "HOP", "STATE", "SEEN"], trace.report.hops.iter().map(hop_row))
 }
 
 /// Requests the trace from the agent. If the agent is unavailable, traces in this process from its
 /// stored state.
-async fn follow(client: &Client, request: &TraceRequest) -> Result<TraceReport, Failure> {
-    let asked = timeout(TRACE_TIMEOUT, client.trace(request));
+async fn follow(client: &Client, request: &TraceRequest) -> Result<Trace, Failure> {
+    let asked = timeout(TRACE_TIMEOUT, Views(client).trace(request));
     // A stalled agent still accepts connections. An agent that is only slow may still finish first.
     let beside = async {
         timeout(STALL_TIMEOUT, client.status()).await.err()?;
-        let report = alone(client).await.ok()?.trace(request).await.ok()?;
+        let report = trace_offline(&alone(client).await.ok()?, request).await.ok()?;
         timeout(STALL_TIMEOUT, client.status()).await.err().map(|_| report)
     };
     let answer = tokio::select! {
@@ -56,10 +80,12 @@ async fn follow(client: &Client, request: &TraceRequest) -> Result<TraceReport, 
     match answer {
         Ok(Err(error)) if is_absent(&error) => {
             let alone = alone(client).await.map_err(|why| failed(format!("{error}; {why}")))?;
-            Ok(alone.trace(request).await.map_err(ClientError::Refused)?)
+            Ok(trace_offline(&alone, request).await.map_err(ClientError::Refused)?)
         }
         Ok(answer) => Ok(answer?),
-        Err(_) => Err(failed(format!("the agent did not answer in {} s", TRACE_TIMEOUT.as_secs()))),
+        Err(_) => {
+            Err(failed(format!("the agent did not respond in {} s", TRACE_TIMEOUT.as_secs())))
+        }
     }
 }
 
@@ -75,24 +101,40 @@ async fn alone(client: &Client) -> anyhow::Result<OfflineTracer> {
     .await
 }
 
-fn row(hop: &TraceHop) -> Vec<String> {
-    let mark = match hop.state {
+/// Without an agent, only the path can be traced.
+async fn trace_offline(
+    tracer: &OfflineTracer,
+    request: &TraceRequest,
+) -> Result<Trace, ControlError> {
+    let Destination { host, port } = Destination::parse(&request.to)?;
+    let mut report = tracer.trace(&TraceRequest { from: request.from.clone(), to: host }).await?;
+    if port.is_some() {
+        report.verdict.push_str("; the port was not tested, because that needs the agent");
+    }
+    Ok(report.into())
+}
+
+fn mark(state: HopState) -> String {
+    let mark = match state {
         HopState::Ok => "ok",
         HopState::Fault => "FAULT",
         HopState::Unknown => "?",
     };
-    vec![hop.host.clone(), hop.hop.clone(), mark.to_owned(), hop.detail.clone()]
+    mark.to_owned()
 }
 
-/// Reports the verdict. A fault becomes a failure with a hint.
-fn conclude(report: &TraceReport, how: &Output) -> Result<(), Failure> {
-    let verdict = printable(&report.verdict);
-    let Some(fault) = &report.fault else {
-        return if how.json { Ok(()) } else { output::line(&format!("\n{verdict}")) };
+fn hop_row(hop: &TraceHop) -> Vec<String> {
+    vec![hop.host.clone(), hop.hop.clone(), mark(hop.state), hop.detail.clone()]
+}
+
+fn backend_row(one: &Backend) -> Vec<String> {
+    let result = match one.state {
+        HopState::Ok => one.outcome.words().to_owned(),
+        HopState::Fault if one.outcome.passes() => {
+            format!("{}, but {}", one.outcome.words(), one.detail)
+        }
+        HopState::Fault | HopState::Unknown => one.detail.clone(),
     };
-    let failure = Failure::failed(verdict);
-    Err(match &fault.hint {
-        Some(hint) => failure.with_hint(printable(hint)),
-        None => failure,
-    })
+    let host = output::or_dash(one.host.as_ref());
+    vec![one.name.clone(), host, one.address.to_string(), mark(one.state), result]
 }

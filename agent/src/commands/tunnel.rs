@@ -17,7 +17,7 @@ pub(crate) fn table<'t>(
     }
     let now_s = output::now_s();
     let rows = nodes.into_iter().map(|(row, tunnel)| [row, cells(tunnel, now_s).into()].concat());
-    output::table(&[header, &["KEYS SINCE", "RECEIVED", "SENT"]].concat(), rows)
+    output::table(&[header, &["LAST HANDSHAKE", "RECEIVED", "SENT"]].concat(), rows)
 }
 
 /// Returns the time since a tunnel's last handshake, and its received and sent bytes.

@@ -11,7 +11,7 @@ use netlink_packet_core::{
     DefaultNla, Emitable, NLM_F_CREATE, NLM_F_ECHO, NLM_F_EXCL, NLM_F_REPLACE,
 };
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::tc::{TcAttribute, TcHandle, TcHeader, TcMessage};
+use netlink_packet_route::tc::{TcAttribute, TcHandle, TcHeader, TcMessage, TcStats};
 use nix::errno::Errno;
 
 use crate::netlink::connection::Connection;
@@ -164,6 +164,25 @@ pub(super) async fn hooked(connection: &mut Connection) -> Result<BTreeSet<u32>,
     let found = connection.dump(|| "list qdiscs".to_owned(), request).await?;
     let found = found.iter().filter(|answer| kind(answer) == Some(Qdisc::Clsact));
     Ok(found.filter_map(index).collect())
+}
+
+/// `tc -s qdisc show dev LINK root`.
+pub(super) async fn root_stats(
+    connection: &mut Connection,
+    link: u32,
+) -> Result<Option<TcStats>, NetlinkError> {
+    let message = TcMessage::from_parts(header(link, TcHandle::ROOT), vec![]);
+    let request = (RouteNetlinkMessage::GetQueueDiscipline(message), NLM_F_ECHO);
+    let found = connection.request(|| format!("read the qdisc of link {link}"), request).await?;
+    let attributes = found.into_iter().flat_map(|answer| {
+        let RouteNetlinkMessage::NewQueueDiscipline(message) = answer else { return Vec::new() };
+        message.attributes
+    });
+    let mut stats = attributes.filter_map(|attribute| {
+        let TcAttribute::Stats(stats) = attribute else { return None };
+        Some(stats)
+    });
+    Ok(stats.next())
 }
 
 /// `tc qdisc show dev LINK ingress`.

@@ -11,7 +11,7 @@ use super::error::NetlinkError;
 use super::link::Link;
 use super::namespace::{Namespace, make_anonymous};
 use super::nft::{Firewall, Obstacle};
-use super::{address, bridge, egress, link, route, veth, vxlan};
+use super::{address, bridge, egress, link, route, tc, veth, vxlan};
 use crate::op::{Bridge, Egress, Flooded, Origin, Vxlan};
 
 /// Finds the link that has an address, if any. The tunnel MTU derives from this link's MTU.
@@ -24,6 +24,25 @@ pub async fn find(connection: &mut Connection, ip: IpAddr) -> Result<Option<Link
         return Ok(None);
     };
     Ok(link::list(connection).await?.into_iter().find(|link| link.index == index))
+}
+
+/// The state of a link's transmit queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct Queue {
+    /// The bytes that wait to be sent.
+    pub backlog_bytes: u32,
+    /// The packets dropped since the qdisc was created. The counter wraps.
+    pub drops: u32,
+}
+
+/// Reads the statistics of a link's root qdisc: `tc -s qdisc show dev LINK root`.
+///
+/// # Errors
+/// When the kernel query fails.
+pub async fn queue(connection: &mut Connection, link: u32) -> Result<Queue, NetlinkError> {
+    let stats = tc::root_stats(connection, link).await?;
+    Ok(stats.map(|of| Queue { backlog_bytes: of.backlog, drops: of.drops }).unwrap_or_default())
 }
 
 /// Lists the host's addresses, except loopback and link-local ones.

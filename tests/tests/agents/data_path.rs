@@ -192,7 +192,7 @@ async fn a_floating_address_is_reachable_from_other_hosts() {
     assert_eq!(seen, [gateway, floats]);
     let said: Vec<String> =
         testbed.hosts[1].doctor().checks.into_iter().map(|check| check.detail).collect();
-    for (address, why) in [("10.64.0.200", "all hosts"), ("10.64.0.1 ", "somebody else")] {
+    for (address, why) in [("10.64.0.200", "all hosts"), ("10.64.0.1 ", "duplicate address")] {
         assert!(said.iter().any(|s| s.starts_with(address) && s.contains(why)), "{said:?}");
     }
 }
@@ -210,7 +210,7 @@ async fn packets_take_the_fast_path_unless_it_is_disabled() {
     assert!(taken(0).await > Some(0) && taken(1).await > Some(0));
     let report = testbed.hosts[0].doctor();
     let found = report.checks.iter().find(|check| check.check == "shortcut").expect("the check");
-    assert_eq!(found.detail, "in use by 1 here, and to 1 on other hosts");
+    assert_eq!(found.detail, "eBPF fast path: on (1 local, 1 remote containers)");
 
     let testbed = Testbed::configured(2, "shortcut = false\n").await;
     testbed.hosts[0].client.create_network(&dual_stack("blue")).await.expect("blue");

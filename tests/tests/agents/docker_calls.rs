@@ -254,14 +254,14 @@ async fn doctor_reports_docker_networks_and_orphaned_endpoints() {
     assert_eq!(finding(&host.client, "docker networks").await, None);
     let pool = caller.whole_network(&engine_id(1), "blue", "10.87.0.0/24");
     let idle = finding(&host.client, "docker networks").await.expect("a line of networks");
-    assert_eq!(idle.detail, "1 held, 0 endpoints in containers; without endpoints: `blue`");
+    assert_eq!(idle.detail, "1 in use, 0 endpoints in containers; without endpoints: `blue`");
     let address = caller.address(&pool, "", MACS[0]);
     caller.endpoint(&engine_id(1), &engine_id(2), &address, MACS[0]);
     let join = json!({"NetworkID": engine_id(1), "EndpointID": engine_id(2),
         "SandboxKey": "/var/run/docker/netns/0123456789ab"});
     let joined = caller.call("NetworkDriver.Join", join);
     let counted = finding(&host.client, "docker networks").await.expect("a line of networks");
-    assert_eq!(counted.detail, "1 held, 1 endpoints in containers");
+    assert_eq!(counted.detail, "1 in use, 1 endpoints in containers");
     // The container exits, and the engine does not notify the plugin.
     let link = joined["InterfaceName"]["SrcName"].as_str().expect("a name").to_owned();
     let mut connection = Connection::open(&host.namespace).await.expect("netlink");

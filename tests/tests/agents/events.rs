@@ -28,13 +28,13 @@ async fn events_record_detaches_and_failures_and_survive_a_restart() {
     eventually("the node's failure is recorded", async || {
         let events = testbed.hosts[0].client.events(&EventQuery::default()).await.ok()?;
         let is_end = |event: &&EventResource| {
-            event.kind == EventKind::Member && event.text == "does not answer"
+            event.kind == EventKind::Member && event.text == "is unreachable"
         };
         events.iter().find(is_end).map(|event| event.subject.clone())
     })
     .await;
     let output = testbed.hosts[0].weft(&["events"]).stdout;
-    assert!(output.contains("h2 did not tell its events"), "{output}");
+    assert!(output.contains("h2 sent no events"), "{output}");
     testbed.hosts[1].start(&[]);
     testbed.hosts[1].answers().await;
     let output = testbed.hosts[1].weft(&["events", "--network", "blue"]).stdout;
@@ -86,7 +86,7 @@ async fn remote_repairs_and_lost_containers_are_listed_under_their_network() {
     };
     let inside = format!("--net={}", db.text());
     testbed.hosts[1].run("nsenter", &[&inside, "ip", "link", "set", "eth0", "down"]);
-    wait_for_event("was repaired").await;
+    wait_for_event("were repaired").await;
     db.vanish();
     wait_for_event("db lost its container").await;
 }

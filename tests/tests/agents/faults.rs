@@ -105,14 +105,14 @@ async fn a_frozen_agent_loses_no_traffic_and_reports_the_stall() {
     ];
     testbed.hosts[1].freeze();
     wait_until_failed(&testbed.hosts[0], "h2").await;
-    testbed.hosts[0].finds("peer h2", "does not answer").await;
+    testbed.hosts[0].finds("peer h2", "is unreachable").await;
     // The frozen agent processes requests and updates after it resumes.
-    testbed.hosts[1].finds("agent", "did not answer in").await;
+    testbed.hosts[1].finds("agent", "did not respond in").await;
     testbed.hosts[0].detach("old").await;
     let (new, endpoint) = testbed.attach(0, "blue", "new").await;
     testbed.hosts[1].thaw();
     testbed.settled().await;
-    testbed.hosts[1].finds("clock", "the agent stood still for").await;
+    testbed.hosts[1].finds("clock", "the agent stalled for").await;
     testbed.hosts[0].finds_well("peer h2").await;
     new.reaches(&containers[1].addresses).await;
     containers[1].sandbox.reaches(&addresses(&endpoint)).await;
@@ -136,9 +136,9 @@ async fn both_sides_of_a_partition_converge_after_it_heals() {
     testbed.cut(&[Cut::Both(2)]);
     containers[0].sandbox.reaches_none_of(&containers[2].addresses).await;
     for host in 0..2 {
-        testbed.hosts[host].finds("peer h3", "does not answer").await;
+        testbed.hosts[host].finds("peer h3", "is unreachable").await;
     }
-    testbed.hosts[2].finds("peers", "0 of 2 answer: this node is cut off").await;
+    testbed.hosts[2].finds("peers", "0 of 2 are reachable: this node is cut off").await;
     wait_until_failed(&testbed.hosts[0], "h3").await;
     // Both sides of the partition make changes.
     let (sandbox, late) = testbed.attach(0, "blue", "late").await;
@@ -176,9 +176,9 @@ async fn a_host_whose_gossip_is_dropped_is_declared_failed_and_keeps_its_traffic
     testbed.cut(&[Cut::Mute(2)]);
     for host in 0..2 {
         wait_until_failed(&testbed.hosts[host], "h3").await;
-        testbed.hosts[host].finds("peer h3", "does not answer").await;
+        testbed.hosts[host].finds("peer h3", "is unreachable").await;
     }
-    testbed.hosts[2].finds("peers", "0 of 2 answer").await;
+    testbed.hosts[2].finds("peers", "0 of 2 are reachable").await;
     let (sandbox, late) = testbed.attach(1, "blue", "late").await;
     containers[0].sandbox.reaches(&addresses(&late)).await;
     testbed.cut(&[]);
@@ -191,7 +191,7 @@ async fn a_host_whose_gossip_is_dropped_is_declared_failed_and_keeps_its_traffic
     let ping = containers[0].sandbox.stream_to(containers[1].addresses[0]);
     testbed.cut(&[Cut::From(2)]);
     containers[0].sandbox.reaches_none_of(&containers[2].addresses).await;
-    testbed.hosts[0].finds("peer h3", "does not answer").await;
+    testbed.hosts[0].finds("peer h3", "is unreachable").await;
     testbed.cut(&[]);
     testbed.settled().await;
     all_reach_all(&containers).await;
@@ -223,7 +223,7 @@ async fn the_cluster_works_with_30_percent_loss_and_doctor_reports_lost_probes()
     }
     all_reach_all(&containers).await;
     for host in &testbed.hosts {
-        host.finds("probes", "probes were answered").await;
+        host.finds("probes", "probes got a reply").await;
     }
     let seen = ping.end().await;
     let share = seen.answered as f64 / seen.sent as f64;
@@ -266,7 +266,7 @@ async fn a_full_disk_stops_the_agent_and_loses_no_acknowledged_write() {
             code = testbed.hosts[1].ends() => assert_eq!(code, Some(1)),
             () = fill => {}
         }
-        testbed.hosts[1].finds("agent", "one ended: cannot store the state").await;
+        testbed.hosts[1].finds("agent", "exited: cannot store the state").await;
         testbed.hosts[1].finds("agent", "No space left on device").await;
     }
     containers[1].sandbox.reaches(&containers[0].addresses).await;
@@ -389,7 +389,7 @@ async fn wall_clock_jumps_do_not_affect_a_running_or_starting_agent() {
         let report = testbed.hosts[1].doctor();
         let check = report.checks.iter().find(|check| check.check == "clock").expect("a check");
         assert_eq!(check.status, CheckStatus::Ok, "{check:?}");
-        assert!(check.detail.contains("wall clocks do not matter"), "{check:?}");
+        assert!(check.detail.contains("timers fire"), "{check:?}");
         // The next clock jump happens while the agent is stopped.
         testbed.hosts[1].stop();
         clock.set(-offset_s);
@@ -490,7 +490,7 @@ async fn deleted_entries_and_links_are_repaired_and_reported() {
     }
     by_hand(&host.namespace, &format!("ip link del {name}"));
     host.finds("repairs", "vxlan missing").await;
-    host.finds("repairs", "wayout wrong").await;
+    host.finds("repairs", "egress wrong").await;
     all_reach_all(&containers).await;
     containers[1].sandbox.reaches(&testbed.hosts[0].addresses()).await;
     // One kind at a time: the repair of a bridge also recreates a port that is deleted meanwhile.
@@ -521,7 +521,7 @@ async fn deleted_namespaces_are_recreated_or_reported() {
     let host = &testbed.hosts[1];
     // A container's namespace: the endpoint remains until it is detached, but is no longer a peer.
     going.vanish();
-    host.finds("endpoint going", "the namespace it was in is gone").await;
+    host.finds("endpoint going", "the container no longer exists").await;
     let found = host.client.endpoint(None, "going").await.expect("endpoint");
     assert_eq!(found.state, EndpointState::Stale);
     let mac = stale.mac.expect("a MAC");

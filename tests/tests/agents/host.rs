@@ -28,7 +28,7 @@ async fn sysctls_that_egress_needs_are_repaired() {
     ] {
         host.run("sysctl", &["-qw", setting]);
     }
-    host.finds("repairs", "wayout wrong").await;
+    host.finds("repairs", "egress wrong").await;
     sandbox.reaches(&outside).await;
     let link = host.kernel().await.pins.first().expect("a network").clone();
     host.run("sysctl", &["-qw", &format!("net.ipv6.conf.{link}.disable_ipv6=1")]);
@@ -88,7 +88,7 @@ async fn doctor_reports_a_forward_chain_that_docker_left_open() {
     // Docker's chains. Docker does not change the policy if forwarding was already enabled.
     host.run("iptables-nft", &["-N", "DOCKER-USER"]);
     host.run("iptables-nft", &["-I", "FORWARD", "-j", "DOCKER-USER"]);
-    host.finds(check, "it accepts by policy").await;
+    host.finds(check, "its policy is ACCEPT").await;
     host.run("iptables-nft", &["-P", "FORWARD", "DROP"]);
     host.finds_well(check).await;
     testbed.ends_clean().await;

@@ -3,8 +3,10 @@
 mod address_change;
 mod attachments;
 mod bad_input;
+mod bugreport;
 mod cleanup;
 mod cluster;
+mod cluster_views;
 mod cni_plugin;
 mod corpus;
 mod data_path;
@@ -38,5 +40,6 @@ mod service_connections;
 mod service_inspect;
 mod strangers;
 mod trace;
+mod trace_connections;
 mod tunnels;
 mod tutorial;

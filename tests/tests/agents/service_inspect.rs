@@ -5,7 +5,7 @@ use weft_api::control::NetworkCreate;
 use weft_tests::testbed::{Testbed, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn inspect_shows_the_backends_and_never_reports_missing_data_as_zero() {
+async fn inspect_shows_the_backends_on_every_node() {
     let testbed = Testbed::cluster(2).await;
     let (host, outsider) = (&testbed.hosts[0], &testbed.hosts[1]);
     let inspect = ["service", "inspect", "web"];
@@ -16,13 +16,13 @@ async fn inspect_shows_the_backends_and_never_reports_missing_data_as_zero() {
     let _backend = testbed.attach(0, "blue", "web").await;
     let address = host.weft(&["service", "create", "web", "--network", "blue"]).line();
     let shown = eventually("the backend is listed", async || {
-        Some(host.weft(&inspect).stdout).filter(|shown| shown.contains("healthy backends  1"))
+        Some(host.weft(&inspect).stdout).filter(|shown| shown.contains("1/1 healthy"))
     })
     .await;
     let backend = shown.lines().last().unwrap().split_whitespace().take(2).collect::<Vec<_>>();
     assert!(shown.contains(&address) && backend == ["web", "h1"], "{shown}");
-    eventually("a node outside the network knows no backends", async || {
-        outsider.weft(&inspect).stdout.contains("healthy backends  unknown").then_some(())
+    eventually("a node outside the network knows the backends too", async || {
+        outsider.weft(&inspect).stdout.contains("1/1 healthy").then_some(())
     })
     .await;
 

@@ -286,10 +286,10 @@ async fn underlay_faults_are_reported_from_both_ends() {
 async fn packet_loss_partitions_and_stalled_agents_are_reported() {
     let mut fixture = Fixture::new(Testbed::cluster(2).await).await;
     for (cut, hop, words) in [
-        (Cut::Loss(30), "underlay", "the hosts lose their own"),
-        (Cut::Mute(1), "agent", "it runs, and"),
-        (Cut::From(1), "underlay", "nothing comes back"),
-        (Cut::Both(1), "underlay", "nothing comes back"),
+        (Cut::Loss(30), "underlay", "and so are pings between the hosts"),
+        (Cut::Mute(1), "agent", "gossip port is blocked"),
+        (Cut::From(1), "underlay", "neither its agent nor its kernel"),
+        (Cut::Both(1), "underlay", "neither its agent nor its kernel"),
     ] {
         fixture.reports(&["h1", "h2"], hop, || fixture.testbed.cut(&[cut])).await;
         let says = async || trace(&fixture.testbed.hosts[0], "near", "far").1.verdict.find(words);
@@ -373,7 +373,7 @@ async fn egress_is_traced_and_a_blocking_firewall_is_reported() {
         assert_eq!((code, &report.fault), (0, &None), "{report:#?}");
         let (code, report) = trace(&testbed.hosts[0], ip, "near");
         assert_eq!((code, &report.fault, report.passes), (0, &None, None), "{report:#?}");
-        assert!(report.verdict.ends_with("begins was not tried"), "{report:#?}");
+        assert!(report.verdict.ends_with("were not tested"), "{report:#?}");
     }
     let nft = |rules: &str| testbed.hosts[0].run("nft", &[rules]);
     nft("add table inet wall");
@@ -400,7 +400,7 @@ async fn invalid_targets_and_separate_networks_are_reported() {
     host.weft(&["trace", "web", "web"]).fails(1, "the same container");
     host.weft(&["trace", "192.0.2.1", "192.0.2.2"]).fails(1, "neither");
     let address = host.weft(&["service", "create", "cache", "--network", "blue"]).line();
-    let unserved = "no container takes the connections of `cache`";
+    let unserved = "service `cache` in `blue` has no healthy backend";
     for service in ["cache", address.split([' ', ',', '\n']).next().expect("an address")] {
         host.weft(&["trace", "web", service]).fails(1, unserved);
     }

@@ -6,7 +6,7 @@ use weft_tests::testbed::{Cut, Host, Testbed, Underlay, addresses, eventually, w
 
 /// Waits until doctor reaches all members with full-size packets and reports no tunnel fault.
 async fn all_tunnels_carry(host: &Host, members: usize) {
-    let all = format!("reach {members} of {members} members and come back");
+    let all = format!("{members} of {members} tunnels carry");
     eventually(&format!("{} reaches all with full packets", host.name), async || {
         let checks = host.doctor().checks;
         let carries = checks.iter().any(|c| c.check == "tunnels" && c.detail.contains(&all));
@@ -28,14 +28,14 @@ async fn a_blocked_vxlan_port_is_reported_even_without_a_network() {
     nft("add chain inet wall in { type filter hook input priority 0; }");
     nft("add rule inet wall in udp dport 4789 drop");
     for host in [0, 2] {
-        testbed.hosts[host].finds("tunnel h2", "no packet passes").await;
+        testbed.hosts[host].finds("tunnel h2", "the path is blocked").await;
         testbed.hosts[host].finds_well("peer h2").await;
         testbed.hosts[host].finds_well("tunnel h1").await;
     }
     testbed.hosts[1].finds("tunnel h1", "UDP port 4789").await;
     let ping = testbed.hosts[0].weft(&["ping", "h2", "--count", "1"]);
     assert_eq!(ping.code, 1, "{ping:?}");
-    ping.refuses(&["no packet passes", "hint: ", "4789/udp"]);
+    ping.refuses(&["the path is blocked", "hint: ", "4789/udp"]);
     // A firewall that rejects instead of dropping.
     nft("flush chain inet wall in");
     nft("add rule inet wall in udp dport 4789 reject with icmpx type admin-prohibited");
@@ -60,13 +60,16 @@ async fn a_small_path_mtu_is_reported_with_its_size() {
         all_tunnels_carry(&testbed.hosts[0], 1).await;
         testbed.cut(&[Cut::Longer(1, 1400)]);
         for (host, other) in [(0, "h2"), (1, "h1")] {
-            let words =
-                format!("up to {} bytes pass, containers send {}", 1400 - around, 1500 - around);
+            let words = format!(
+                "up to {} bytes pass, but containers send {}",
+                1400 - around,
+                1500 - around
+            );
             testbed.hosts[host].finds(&format!("tunnel {other}"), &words).await;
         }
         let ping = testbed.hosts[0].weft(&["ping", "h2", "--count", "1"]);
         assert_eq!(ping.code, 1, "{ping:?}");
-        ping.refuses(&["larger ones are lost", "ip link set dev eth0 mtu"]);
+        ping.refuses(&["larger packets are lost", "lower the MTU of `eth0`"]);
         let small = testbed.hosts[0].weft(&["ping", "h2", "--size", "1300", "--count", "2"]);
         assert!(small.line().contains("1300 bytes to h2"), "{small:?}");
         // The path is sufficient for a network with a smaller MTU.
@@ -93,8 +96,8 @@ async fn mismatched_vxlan_ports_are_reported() {
     testbed.hosts[0].client.init(&Default::default()).await.expect("init");
     testbed.join(1).await;
     testbed.settled().await;
-    testbed.hosts[0].finds("tunnel h2", "at UDP port 4790, this node at 4789").await;
-    testbed.hosts[1].finds("tunnel h1", "at UDP port 4789, this node at 4790").await;
+    testbed.hosts[0].finds("tunnel h2", "VXLAN port 4790, and this node 4789").await;
+    testbed.hosts[1].finds("tunnel h1", "VXLAN port 4789, and this node 4790").await;
     testbed.hosts[1].stop();
     testbed.hosts[1].start(&[]);
     testbed.hosts[1].answers().await;

@@ -1,6 +1,7 @@
 //! Host changes under traffic: a seeded sequence of changes to three hosts that have Docker, CNI
 //! and `weft attach` endpoints. After each step, every allowed flow has recovered, flows that the
-//! step does not concern have lost nothing, and no forbidden datagram has arrived.
+//! step does not concern have lost nothing, no forbidden datagram has arrived, and `weft trace`
+//! agrees with a real client.
 //!
 //! `WEFT_SEEDS=A..B` selects the seeds. Each seed has its own cluster, so it can be repeated alone.
 //! `WEFT_STEPS` replaces the steps, in the JSON form that a failure prints, to narrow it down.
@@ -9,6 +10,7 @@ mod cluster;
 mod endpoints;
 mod plan;
 mod steps;
+mod trace;
 mod traffic;
 
 use std::ops::Range;
@@ -44,6 +46,7 @@ async fn run(seed: u64) {
         let recovered = cluster.traffic.recovers().await;
         cluster.traffic.lost_nothing(since..recovered, |flow| !step.may_interrupt(flow)).await;
         since = recovered;
+        cluster.traces_agree().await;
     }
     // Existing flows need no agent. New endpoints show that the control plane works too.
     for host in 0..HOSTS {

@@ -11,6 +11,7 @@ mod observer;
 mod options;
 mod probe;
 mod scenario;
+mod trace;
 mod upstream;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -41,12 +42,16 @@ async fn programs_observe_the_same_as_on_bridge_networks() {
     for seed in &seeds {
         comparison::run(*seed, &mut deployments, &mut summary);
     }
-    let Summary { checks, rows, successes, failed_seeds } = summary;
-    eprintln!("{} seeds, {checks} checks; documented differences: {rows:?}", seeds.len());
+    let Summary { checks, traces, rows, successes, failed_seeds } = summary;
+    eprintln!(
+        "{} seeds, {checks} checks, {traces} traces; documented differences: {rows:?}",
+        seeds.len()
+    );
     assert!(failed_seeds.is_empty(), "undocumented differences with seeds {failed_seeds:?}");
     if seeds != DEFAULT_SEEDS {
         return;
     }
+    assert!(traces > 0, "no flow was traced");
     // A broken probe would fail in both deployments alike.
     for resolver in [Resolver::Glibc, Resolver::Musl, Resolver::Busybox] {
         let resolved = |check: &Check| matches!(check, Check::Resolve(_, by, _) if *by == resolver);

@@ -6,6 +6,7 @@ mod connections;
 mod names;
 mod networks;
 mod options;
+mod outages;
 mod ports;
 mod restarts;
 mod services;

@@ -6,7 +6,7 @@ use serde_json::json;
 use weft_api::control::{
     AttachmentAdd, AttachmentKey, NamedAttachmentAdd, NetworkCreate, TrafficReport,
 };
-use weft_tests::testbed::{Browser, Page, Sandbox, Testbed, addresses};
+use weft_tests::testbed::{Browser, Page, Sandbox, Server, Testbed, addresses};
 
 /// Attaches a container to `blue` under a name that other containers may share.
 async fn pod(testbed: &Testbed, host: usize, name: &str) -> Sandbox {
@@ -60,7 +60,7 @@ async fn web_ui_shows_the_cluster_and_escapes_names() {
         "2 hosts, 1 network, 2 containers",
         "h1 → h2",
         "db joined at 10.",
-        "no container named <u>db on this or any other host",
+        "no container named <u>db was found on any host",
         "<u>job</u> left",
     ] {
         browser.shows(words);
@@ -99,7 +99,11 @@ async fn trace_between_replicas_works_by_keyboard_on_a_small_dark_screen() {
     let _third = testbed.attach(1, "blue", "third").await;
     browser.shows("3 containers");
     browser.types("\r");
+    tab_to(&mut browser, "#detail button[data-key=from]");
+    browser.types("\r");
     tab_to(&mut browser, "#containers li:last-child button");
+    browser.types("\r");
+    tab_to(&mut browser, "#detail button[data-key=to]");
     browser.types("\r\r");
     browser.shows("packets pass from web to web and back");
     assert_eq!(browser.value("document.documentElement.scrollWidth"), 360);
@@ -113,12 +117,55 @@ async fn web_ui_shows_events_and_failures_including_its_own_agents() {
     let page = Page::of(&testbed.hosts[0]);
     let mut browser = Browser::start();
     browser.open(&page.address());
-    browser.shows("h2 is there");
+    browser.shows("h2 is reachable");
     let _db = testbed.attach(1, "blue", "db").await;
     browser.shows("db joined at 10.");
     testbed.hosts[1].kill();
-    browser.shows("h2 does not answer");
+    browser.shows("h2 is unreachable");
     browser.shows("peer h2");
     testbed.hosts[0].kill();
-    browser.shows("agent is not reached");
+    browser.shows("agent: it is unreachable");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn web_ui_shows_a_dead_tunnel_and_unhealthy_backends_of_other_nodes() {
+    let testbed = Testbed::cluster(4).await;
+    testbed.hosts[0].weft(&["network", "create", "blue"]).line();
+    let pods = [
+        pod(&testbed, 1, "web").await,
+        pod(&testbed, 2, "web").await,
+        pod(&testbed, 3, "web").await,
+    ];
+    let _app = testbed.attach(3, "blue", "app").await;
+    let mut servers =
+        Vec::from(pods.each_ref().map(|one| Server::tcp(one.namespace(), "0.0.0.0:80")));
+    testbed.hosts[1].weft(&["service", "create", "web", "--network=blue", "--port=80"]).line();
+    let page = Page::of(&testbed.hosts[0]);
+    let mut browser = Browser::start();
+    browser.open(&page.address());
+    browser.shows("3/3 healthy");
+    browser.until("!/Checking|service/.test(problems.innerText)");
+
+    servers.truncate(1);
+    let rule = format!("ip daddr {} udp dport 4789 drop", testbed.hosts[2].address());
+    let wall =
+        format!("table ip wall {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}");
+    testbed.hosts[1].run("nft", &[&wall]);
+    for words in
+        ["1/3 healthy", "web on h3 unhealthy", "tunnel h3 on h2", "Failing tunnels: h2 – h3"]
+    {
+        browser.shows(words);
+    }
+    assert_eq!(browser.value("document.querySelectorAll('svg line.bad').length"), 1);
+    browser.value("document.querySelector('#services button').click()");
+    browser.shows("web (unhealthy)");
+    browser.value("severity.value = 'error'; severity.dispatchEvent(new Event('input'))");
+    let events = browser.value("events.innerText").to_string();
+    assert!(events.contains("is down") && !events.contains("joined"), "{events}");
+    if let Some(path) = std::env::var_os("WEFT_SCREENSHOT") {
+        browser.value("severity.value = 'info'; severity.dispatchEvent(new Event('input'))");
+        browser.value("trace.from.value = 'app'; trace.to.value = 'web:80'; trace.requestSubmit()");
+        browser.shows("1 of 3 backends respond");
+        browser.screenshot(path.as_ref());
+    }
 }

@@ -38,6 +38,10 @@ impl Target {
         self
     }
 
+    pub(crate) fn optional(self, key: &str, value: &Option<String>) -> Self {
+        value.iter().fold(self, |target, value| target.query(key, value))
+    }
+
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -9,6 +9,7 @@ mod network;
 mod service;
 mod table;
 mod traffic;
+mod view;
 
 use axum::Extension;
 use axum::Router;
@@ -37,6 +38,12 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/cluster/keys", get(cluster::keys).post(cluster::rotate_key))
         .route("/cluster/keys/{key}", delete(cluster::retire_key))
         .route("/cluster/token", get(cluster::token))
+        .route("/cluster/containers", get(view::containers))
+        .route("/cluster/services", get(view::services))
+        .route("/cluster/doctor", get(view::doctor))
+        .route("/cluster/trace", post(view::trace))
+        .route("/cluster/events", get(view::events))
+        .route("/cluster/events/follow", get(view::follow_events))
         .route("/members", get(cluster::members))
         .route("/members/{member}/ping", post(cluster::ping))
         .route("/trace", post(cluster::trace))

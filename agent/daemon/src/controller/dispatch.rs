@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
+use weft_agent_client::views::Severity;
 use weft_api::NetworkId;
 use weft_api::discovery::{Discovery, NodeDiscoveryData};
 use weft_api::driver::{Driver, EventType};
@@ -247,7 +248,9 @@ impl Dispatcher {
             lost
         });
         match vanished.await {
-            Ok(Some(lost)) => self.controller.note_endpoint(&lost, "lost its container"),
+            Ok(Some(lost)) => {
+                self.controller.note_endpoint(Severity::Warning, &lost, "lost its container");
+            }
             Ok(None) => {}
             Err(error) => tracing::debug!(%error, "ignoring a vanished sandbox outside a cluster"),
         }

@@ -7,6 +7,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::network_options;
 use weft_agent_diagnostics::doctor::encryption as judge;
+use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_agent_diagnostics::tunnels::ends::{self, EncryptedEnd};
 use weft_api::control::{
     Check, ControlError, EncryptedTunnel, MemberState, NetworkCreate, NetworkResource,
@@ -133,6 +134,21 @@ impl Controller {
         }
     }
 
+    /// Returns each peer that shares an encrypted network, with its name and, if it has no session,
+    /// the check that says so. Sends no packet.
+    pub(crate) async fn session_checks(&self) -> Vec<(NodeId, String, Option<Check>)> {
+        let peers =
+            self.node(|node, _| peers_in_encrypted_networks(node)).await.unwrap_or_default();
+        let tunnels =
+            if peers.is_empty() { BTreeMap::new() } else { self.encrypted_tunnels().await };
+        let check = |(id, EncryptedPeer { name, port, .. })| {
+            let has_session = tunnels.get(&id).is_some_and(has_session);
+            let check = (!has_session).then(|| judge::no_keys(&name, port));
+            (id, name, check)
+        };
+        peers.into_iter().map(check).collect()
+    }
+
     /// Passes this node's WireGuard key and its peers to the data path.
     pub(crate) async fn renew_encryption(&self) -> Answer<()> {
         let port = self.settings.wireguard_port;
@@ -227,8 +243,18 @@ impl Controller {
 
     /// Checks that this host supports encryption, and that it has a WireGuard session with every
     /// peer in the encrypted networks that it uses.
-    pub(crate) async fn encryption_checks(&self, networks: &[NetworkResource]) -> Vec<Check> {
-        let tried = self.try_encryption().await;
+    pub(crate) async fn encryption_checks(
+        &self,
+        networks: &[NetworkResource],
+        depth: DoctorDepth,
+    ) -> Vec<Check> {
+        let tried = match depth {
+            DoctorDepth::Full => self.try_encryption().await,
+            DoctorDepth::Quick if networks.iter().any(judge::is_encrypted) => {
+                self.encryption_error().await.map_or(Ok(()), Err)
+            }
+            DoctorDepth::Quick => return judge::misled(networks),
+        };
         let mut checks = vec![judge::ability(tried, &release(), networks)];
         checks.extend(judge::misled(networks));
         let Ok(others) = self.node(|node, _| peers_in_encrypted_networks(node)).await else {

@@ -1,31 +1,46 @@
 //! Records this node's events in the journal.
 
-use weft_api::control::EventKind;
+use weft_agent_client::views::{Severity, Topic};
 use weft_networkdb::MemberEvent;
 use weft_node::endpoints::Endpoint;
 
 use super::Controller;
 
 impl Controller {
-    pub(crate) fn note_endpoint(&self, endpoint: &Endpoint, text: &str) {
-        let network = Some(endpoint.network_name.as_str());
-        self.settings.journal.note(EventKind::Endpoint, network, &endpoint.called(), text);
+    pub(crate) fn note_endpoint(&self, severity: Severity, endpoint: &Endpoint, text: &str) {
+        let (class, network) = ((severity, Topic::Endpoint), Some(endpoint.network_name.as_str()));
+        self.settings.journal.record(class, network, &endpoint.called(), text);
+    }
+
+    /// Whether the engine has yet to report the name of an endpoint's container. Users would not
+    /// recognise the endpoint's own name, so its join is recorded when the name arrives.
+    pub(super) fn awaits_name(&self, endpoint: &Endpoint) -> bool {
+        endpoint.engine.is_some()
+            && endpoint.hostnames().is_empty()
+            && !self.dns.containers().is_unreadable
+    }
+
+    pub(super) fn note_join(&self, endpoint: &Endpoint) {
+        let at: Vec<_> = endpoint.addresses().map(|address| address.ip().to_string()).collect();
+        self.note_endpoint(Severity::Info, endpoint, &format!("joined at {}", at.join(", ")));
     }
 
     pub(crate) fn note_network(&self, name: &str, text: &str) {
-        self.settings.journal.note(EventKind::Network, Some(name), name, text);
+        self.settings.journal.record((Severity::Info, Topic::Network), Some(name), name, text);
     }
 
     pub(super) async fn note_member(&self, event: &MemberEvent) {
-        let (member, text) = match event {
-            MemberEvent::Up(member) => (member.id, "is there"),
-            MemberEvent::Renamed(member) => (member.id, "has this name now"),
-            MemberEvent::Failed(id) => (*id, "does not answer"),
-            MemberEvent::Left(id) => (*id, "left the cluster"),
-            MemberEvent::Forgotten(id) => (*id, "was forgotten"),
+        let (member, severity, text) = match event {
+            MemberEvent::Up(member) => (member.id, Severity::Info, "is reachable"),
+            MemberEvent::Renamed(member) => {
+                (member.id, Severity::Info, "is the new name of a node")
+            }
+            MemberEvent::Failed(id) => (*id, Severity::Error, "is unreachable"),
+            MemberEvent::Left(id) => (*id, Severity::Info, "left the cluster"),
+            MemberEvent::Forgotten(id) => (*id, Severity::Info, "was forgotten"),
         };
         let name = self.node(move |node, _| node.member_name(member)).await;
         let name = name.unwrap_or_else(|_| member.short());
-        self.settings.journal.note(EventKind::Member, None, &name, text);
+        self.settings.journal.record((severity, Topic::Member), None, &name, text);
     }
 }

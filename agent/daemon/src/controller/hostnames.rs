@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use weft_agent_client::views::ContainerView;
 use weft_api::control::{ContainerQuery, ContainerResource};
 use weft_api::{Definition, EndpointId};
-use weft_names::{InNetwork, TASKS};
+use weft_names::InNetwork;
+use weft_networkdb::MemberState;
 use weft_node::{HOSTNAMES_TABLE, Hostnames, Node};
 use weft_overlay::{PEER_TABLE, PeerRecord};
 
@@ -43,9 +45,16 @@ impl Controller {
     }
 }
 
-/// Returns the service of a Swarm task.
-pub(crate) fn swarm_service(container: &ContainerResource) -> Option<&str> {
-    container.names.iter().find_map(|name| name.strip_prefix(TASKS))
+/// Adds the reachability of a container's node.
+pub(crate) fn with_reachability(node: &Node, container: ContainerResource) -> ContainerView {
+    let member = node.db().member(container.node);
+    let reachable = member.is_none_or(|member| member.state != MemberState::Failed);
+    ContainerView { container, reachable }
+}
+
+/// Like [`containers`], with the reachability of each.
+pub(crate) fn container_views(node: &Node, network: &Definition) -> Vec<ContainerView> {
+    containers(node, network).into_iter().map(|one| with_reachability(node, one)).collect()
 }
 
 pub(crate) fn is_called(one: &ContainerResource, name: &str) -> bool {

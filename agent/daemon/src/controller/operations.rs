@@ -8,6 +8,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use weft_agent_client::views::Severity;
 use weft_agent_diagnostics::doctor::encryption;
 use weft_api::control::ControlError;
 use weft_api::driver::{DriverError, TableEntry};
@@ -212,9 +213,8 @@ impl Controller {
             sandbox.ifname = names::handed(endpoint.id);
         }
         sandbox.mtu = Some(definition.mtu.unwrap_or_else(|| self.largest_mtu(&definition.driver)));
-        if taken == SetupMode::First {
-            let at: Vec<_> = endpoint.addresses().map(|address| address.ip().to_string()).collect();
-            self.note_endpoint(endpoint, &format!("joined at {}", at.join(", ")));
+        if taken == SetupMode::First && !self.awaits_name(endpoint) {
+            self.note_join(endpoint);
         }
         let (table, key) = (PEER_TABLE.to_owned(), endpoint.id.to_string());
         Ok(Done::Joined(Box::new(sandbox), vec![TableEntry { table, key, value }]))
@@ -223,7 +223,10 @@ impl Controller {
     async fn leave(&self, network: NetworkId, endpoint: EndpointId, keep: bool) {
         let known = self.endpoints(move |all| all.get(endpoint).cloned()).await;
         if let Ok(Some(known)) = known {
-            self.note_endpoint(&known, "left");
+            if self.awaits_name(&known) {
+                self.note_join(&known);
+            }
+            self.note_endpoint(Severity::Info, &known, "left");
         }
         if self.third_party.drives(endpoint) {
             return self.third_party.leave(endpoint).await;

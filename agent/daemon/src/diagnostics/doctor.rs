@@ -1,5 +1,6 @@
 //! Collects the observations that [`weft_agent_diagnostics::doctor`] evaluates.
 
+mod cluster;
 mod compose;
 mod conflicts;
 mod engine;
@@ -12,23 +13,27 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use weft_agent_client::config::SystemHost;
 use weft_agent_diagnostics::doctor::{self, PortHolder, membership};
-use weft_api::control::{Check, DoctorReport, ListFilter, NetworkResource};
+use weft_agent_diagnostics::peer_messages::DoctorDepth;
+use weft_api::control::{Check, CheckStatus, ListFilter, NetworkResource};
 use weft_node::endpoints::Endpoint;
 use weft_overlay::netlink::namespace::Namespace;
 use weft_overlay::netlink::nft::{Handled, firewalld, forward_policy};
 use weft_overlay::netlink::{NetlinkError, neighbour_tables, uplink};
 
+use super::directory::Directory;
+use super::monitor::pool_usage;
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
-use crate::discovery::Services;
 
 /// Length of the sleep that measures timer delay.
 const TIMER_TEST: Duration = Duration::from_millis(20);
 
 impl Diagnostics {
-    pub(crate) async fn diagnose(&self) -> Answer<DoctorReport> {
+    pub(crate) async fn diagnose(&self, depth: DoctorDepth) -> Answer<Vec<Check>> {
         let mut checks = vec![doctor::privileges(&read("/proc/self/status"))];
-        checks.extend(kernel().await);
+        if depth == DoctorDepth::Full {
+            checks.extend(kernel().await);
+        }
         checks.push(self.pins());
         let address = self.controller.settings().local_address;
         checks
@@ -61,15 +66,19 @@ impl Diagnostics {
         checks.extend(self.engine_checks().await?);
         let alarms = self.controller.core(|core, _| core.alarms().clone()).await?;
         checks.extend(doctor::alarms(alarms));
-        checks.extend(self.cluster_checks().await?);
-        Ok(DoctorReport { checks })
+        checks.extend(self.cluster_checks(depth).await?);
+        if depth == DoctorDepth::Quick {
+            let passed = checks.iter_mut().filter(|check| check.status == CheckStatus::Ok);
+            passed.for_each(|check| check.detail.clear());
+        }
+        Ok(checks)
     }
 
     /// Checks members and networks, which exist only in a cluster.
-    async fn cluster_checks(&self) -> Answer<Vec<Check>> {
+    async fn cluster_checks(&self, depth: DoctorDepth) -> Answer<Vec<Check>> {
         if !self.controller.is_member().await {
-            let hint = "`weft init` makes one, `weft join ADDR` joins one";
-            return Ok(vec![Check::warn("cluster", "this node is in none", hint)]);
+            let hint = "create a cluster with `weft init`, or join one with `weft join ADDR`";
+            return Ok(vec![Check::warn("cluster", "this node is not in a cluster", hint)]);
         }
         let networks = self.controller.list_networks(ListFilter::default()).await?;
         self.controller.follow_uplink().await;
@@ -87,9 +96,9 @@ impl Diagnostics {
         checks.extend(eviction.map(|plan| membership::unfinished_eviction(plan.evicted())));
         // Without the address every probe fails, and the hint would blame the firewall.
         if !SystemHost::lacks_address(self.controller.settings().local_address) {
-            checks.extend(self.tunnel_checks(&members, &networks).await?);
+            checks.extend(self.tunnel_checks(&members, &networks, depth).await?);
         }
-        checks.extend(self.controller.encryption_checks(&networks).await);
+        checks.extend(self.controller.encryption_checks(&networks, depth).await);
         let (sent, missed) = self.controller.node(|node, _| node.db().probes()).await?;
         checks.push(doctor::probes(sent, missed));
         checks.extend(doctor::frozen(&networks));
@@ -99,7 +108,14 @@ impl Diagnostics {
         let (sandboxes, ended) = self.controller.dns().state();
         checks.push(doctor::lookups(&sandboxes, ended.as_deref()));
         checks.extend(doctor::services(&self.controller.dns().service_errors()));
-        checks.extend(doctor::unserved(&Services::new(self.controller.clone()).unserved().await?));
+        let health = self.controller.node(|node, _| {
+            let local = Directory::local(node);
+            let attached = node.db().own_attachments().into_iter();
+            let networks = attached.filter_map(|id| node.db().definition(id));
+            let pools = networks.flat_map(|network| pool_usage(node, network, &local.containers));
+            [doctor::service_health(&local.services), doctor::pools(&pools.collect::<Vec<_>>())]
+        });
+        checks.extend(health.await?.concat());
         checks.extend(self.added_address_checks().await?);
         checks.extend(self.swarm_checks().await?);
         checks.extend(self.compose_checks(&members, &networks).await?);
@@ -166,8 +182,8 @@ async fn obstacles(networks: &[NetworkResource]) -> Vec<Check> {
             .collect(),
         Err(error) => vec![Check::warn(
             "firewall",
-            format!("nftables was not read: {error}"),
-            "networks with a way out need it",
+            format!("cannot read the nftables ruleset: {error}"),
+            "run `modprobe nf_tables`; networks with egress need nftables",
         )],
     }
 }

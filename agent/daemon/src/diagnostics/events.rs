@@ -7,15 +7,18 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::{Instant, interval_at};
-use weft_agent_diagnostics::peer_messages::PeerMessage;
+use weft_agent_client::views::{Event, Severity, Topic};
+use weft_agent_diagnostics::peer_messages::{EventPage, PeerMessage};
 use weft_api::NodeId;
-use weft_api::control::{ControlError, EventKind, EventQuery, EventResource, WatchLine};
+use weft_api::control::{ControlError, EventQuery, WatchLine};
 use weft_networkdb::MemberState;
 
+use super::peer_client::Timeouts;
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
 use crate::journal::now_ms;
 
+const TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 3000);
 /// Capacity of each watcher's event queue.
 const LINES_QUEUED_MAX: usize = 256;
 /// Maximum number of concurrent event requests to peers.
@@ -28,15 +31,17 @@ const DUPLICATES_MAX: usize = 1024;
 const RENEW_EVERY: Duration = Duration::from_secs(5);
 /// Reports of the same membership change within this window count as one event.
 const DEDUP_WINDOW_MS: u64 = 30_000;
+const NOT_FOLLOWED: &str =
+    "sends no events while it is unreachable; list them later with `--since`";
 
 impl Diagnostics {
     /// Returns the events of all nodes, with a gap event for each incomplete list.
-    pub(crate) async fn list_events(&self, query: EventQuery) -> Vec<EventResource> {
+    pub(crate) async fn list_events(&self, query: EventQuery) -> Vec<Event> {
         self.gather_events(query, Instant::now() + PAGING_TIMEOUT).await
     }
 
     /// Requests each peer's newest events, then older ones until the deadline.
-    async fn gather_events(&self, query: EventQuery, deadline: Instant) -> Vec<EventResource> {
+    async fn gather_events(&self, query: EventQuery, deadline: Instant) -> Vec<Event> {
         let others = self.controller.node(|node, _| {
             let others = node.db().members().filter(|member| member.id != node.id());
             others.map(|member| (member.id, member.name.clone(), member.state)).collect::<Vec<_>>()
@@ -47,7 +52,7 @@ impl Diagnostics {
         let asked =
             stream::iter(asked).buffer_unordered(CONCURRENT_REQUESTS_MAX).collect::<Vec<_>>();
         let (own, others) =
-            tokio::join!(self.controller.settings().journal.read(query.clone()), asked);
+            tokio::join!(self.controller.settings().journal.events(query.clone()), asked);
         in_order(own.into_iter().chain(others.into_iter().flatten()).collect())
     }
 
@@ -56,34 +61,31 @@ impl Diagnostics {
         (id, name, state): (NodeId, String, MemberState),
         mut query: EventQuery,
         deadline: Instant,
-    ) -> Vec<EventResource> {
+    ) -> Vec<Event> {
         let mut events = Vec::new();
         let text = loop {
             let response = match state {
                 MemberState::Alive | MemberState::Suspect => {
-                    self.ask_events(id, query.clone()).await
+                    let message = |request_id| PeerMessage::EventsRequest {
+                        request_id,
+                        query: query.clone().into(),
+                    };
+                    self.request::<EventPage>(id, TIMEOUTS, message).await.ok()
                 }
                 MemberState::Failed => None,
                 MemberState::Left | MemberState::Forgotten => return events,
             };
             let Some(response) = response else {
-                break "did not tell its events up to here: it is away, or of an earlier release";
+                break "sent no events up to this time: it is unreachable, or runs 0.1.0";
             };
             events.extend(response.events);
             let Some(until_ms) = response.more_until_ms else { return events };
             let is_stuck = query.until_ms.replace(until_ms) == Some(until_ms);
             if is_stuck || Instant::now() >= deadline {
-                break "has more events up to here: `weft events --until` this time shows them";
+                break "has more events up to this time; list them with `--until`";
             }
         };
-        events.push(EventResource {
-            at_ms: query.until_ms.unwrap_or_else(now_ms),
-            host: name.clone(),
-            kind: EventKind::Gap,
-            network: None,
-            subject: name,
-            text: text.to_owned(),
-        });
+        events.push(gap(query.until_ms.unwrap_or_else(now_ms), name, text));
         events
     }
 
@@ -104,16 +106,16 @@ impl Diagnostics {
     }
 
     /// Streams the newest stored events that match the query, then live events.
-    pub(crate) async fn watch_events(
+    pub(crate) async fn watch_events<E: From<Event> + Send + 'static>(
         self: Arc<Self>,
         query: EventQuery,
-    ) -> Answer<mpsc::Receiver<WatchLine<EventResource>>> {
+    ) -> Answer<mpsc::Receiver<WatchLine<E>>> {
         // Subscribe before reading, so that no event is missed in between.
         let mut live = self
             .controller
             .settings()
             .journal
-            .follow()
+            .subscribe()
             .ok_or_else(|| ControlError::unavailable("this agent has no event journal"))?;
         self.subscribe_to_peers().await;
         let before = self.gather_events(query.clone(), Instant::now()).await;
@@ -125,7 +127,7 @@ impl Diagnostics {
             let last = before.len().saturating_sub(DUPLICATES_MAX);
             let read = before[last..].to_vec();
             for event in before {
-                if sender.send(WatchLine::Event(event)).await.is_err() {
+                if sender.send(WatchLine::Event(event.into())).await.is_err() {
                     return;
                 }
             }
@@ -137,8 +139,16 @@ impl Diagnostics {
                         continue;
                     }
                     event = live.recv() => match event {
-                        Ok(event) if !query.wants(&event) || read.contains(&event) => continue,
-                        Ok(event) => WatchLine::Event(event),
+                        Ok(event) if is_node_failure(&event) => {
+                            let missing = gap(event.at_ms, event.subject.clone(), NOT_FOLLOWED);
+                            if event.matches(&query) && !read.contains(&event) {
+                                // The next send notices a closed channel.
+                                drop(sender.send(WatchLine::Event(event.into())).await);
+                            }
+                            WatchLine::Event(missing.into())
+                        }
+                        Ok(event) if !event.matches(&query) || read.contains(&event) => continue,
+                        Ok(event) => WatchLine::Event(event.into()),
                         Err(broadcast::error::RecvError::Lagged(_)) => WatchLine::Error(
                             ControlError::unavailable(
                                 "events were dropped because the client read too slowly"
@@ -158,14 +168,32 @@ impl Diagnostics {
     }
 }
 
+fn is_node_failure(event: &Event) -> bool {
+    (event.kind, event.severity) == (Topic::Member, Severity::Error)
+}
+
+/// Marks that events of a node are missing.
+fn gap(at_ms: u64, node: String, text: &str) -> Event {
+    let (host, text) = (node.clone(), text.to_owned());
+    Event {
+        at_ms,
+        host,
+        kind: Topic::Gap,
+        network: None,
+        subject: node,
+        text,
+        severity: Severity::Warning,
+    }
+}
+
 /// Sorts events by time. A membership change appears once, from the first node that saw it. A
 /// second report from that same node is a new event.
-fn in_order(mut events: Vec<EventResource>) -> Vec<EventResource> {
+fn in_order(mut events: Vec<Event>) -> Vec<Event> {
     events.sort();
     events.dedup();
     let mut noticed: BTreeMap<(String, String), (u64, String)> = BTreeMap::new();
     events.retain(|event| {
-        if event.kind != EventKind::Member {
+        if event.kind != Topic::Member {
             return true;
         }
         let what = (event.subject.clone(), event.text.clone());
@@ -186,26 +214,27 @@ mod tests {
 
     #[test]
     fn membership_change_is_reported_once() {
-        let event = |at_ms, host: &str, kind, subject: &str| EventResource {
+        let event = |at_ms, host: &str, kind, subject: &str| Event {
             at_ms,
             host: host.to_owned(),
             kind,
             network: None,
             subject: subject.to_owned(),
-            text: "does not answer".to_owned(),
+            text: "is unreachable".to_owned(),
+            severity: Severity::Error,
         };
-        let first = event(1_000, "h2", EventKind::Member, "h3");
-        let again = event(90_000, "h1", EventKind::Member, "h3");
-        let other = event(1_500, "h1", EventKind::Repair, "fdb");
+        let first = event(1_000, "h2", Topic::Member, "h3");
+        let again = event(90_000, "h1", Topic::Member, "h3");
+        let other = event(1_500, "h1", Topic::Repair, "fdb");
         let response = in_order(vec![
             again.clone(),
             other.clone(),
-            event(1_700, "h1", EventKind::Member, "h3"),
+            event(1_700, "h1", Topic::Member, "h3"),
             first.clone(),
             first.clone(),
         ]);
         assert_eq!(response, [first.clone(), other, again]);
-        let soon = event(9_000, "h2", EventKind::Member, "h3");
+        let soon = event(9_000, "h2", Topic::Member, "h3");
         assert_eq!(in_order(vec![soon.clone(), first.clone()]), [first, soon]);
     }
 }

@@ -106,6 +106,7 @@ impl Diagnostics {
         // The remaining metrics exist only in a cluster.
         if let Some(known) = known {
             write_snapshot(&mut page, &known);
+            self.monitor.write_metrics(&mut page, &known.peers);
             let traffic = self.controller.overlay().tunnel_traffic(known.segments.clone());
             let (pools, traffic, peers, encrypted) = tokio::join!(
                 self.controller.list_ipam(),

@@ -15,13 +15,13 @@ use weft_networkdb::MemberState;
 use weft_node::Node;
 use weft_overlay::netlink::traffic::Traffic;
 
+use super::peer_client::Timeouts;
+use super::{Diagnostics, locked};
 use crate::control::Answer;
-use crate::diagnostics::Diagnostics;
 
 /// The measurement interval.
 const SPAN: Duration = Duration::from_secs(1);
-/// Timeout for a traffic request. Older releases never respond.
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(2500);
+const TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 2500);
 /// Maximum number of peers that are queried. The rest are listed as not reporting.
 const PEERS_QUERIED_MAX: usize = 128;
 /// A node reports only this many of its busiest peers.
@@ -96,17 +96,16 @@ impl Diagnostics {
     /// Sends one measurement to all peers that request it while it runs.
     pub(super) async fn answer_traffic(self: Arc<Self>) {
         let received = self.measure_received().await;
-        for (from, request_id) in self.requests.take_traffic_waiters() {
-            self.send_twice(from, &chunks(request_id, &received)).await;
+        let waiters = std::mem::take(&mut *locked(&self.incoming.traffic_waiters));
+        for key in waiters {
+            self.respond(key, chunks(key.1, &received)).await;
         }
     }
 
     /// Requests a peer's receive rates.
     async fn ask_traffic(&self, host: NodeId) -> (NodeId, Option<Vec<Received>>) {
         let request = |request_id| PeerMessage::TrafficRequest { request_id };
-        let responses: Option<Option<Vec<Received>>> =
-            self.ask_agent(host, REQUEST_TIMEOUT, request).await;
-        (host, responses.flatten())
+        (host, self.request(host, TIMEOUTS, request).await.unwrap_or_default())
     }
 
     /// Collects the receive rates of all nodes.

@@ -9,18 +9,25 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use weft_agent_diagnostics::doctor::encryption;
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe, Way};
+use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
 use weft_api::control::{
-    Check, ControlError, MemberResource, MemberState, NetworkResource, PingRequest, PingResource,
+    Check, CheckStatus, ControlError, MemberResource, MemberState, NetworkResource, PingRequest,
+    PingResource,
 };
 use weft_api::{Definition, NodeId};
 use weft_networkdb::MemberState as Standing;
+use weft_overlay::netlink::uplink::{self, Queue};
+use weft_overlay::netlink::{Connection, Namespace};
 
 use crate::control::{Answer, ErrorKind, resolve};
 use crate::diagnostics::Diagnostics;
 
 /// Maximum number of peers probed concurrently: about 100 kB in flight with full-size packets.
 const CONCURRENT_PROBES_MAX: usize = 64;
+/// The number of peers that each node probes for `weft doctor --cluster`. For the others, it
+/// reports the results of the background checks.
+const QUICK_PROBES_MAX: usize = 12;
 /// Maximum probe size in bytes. It leaves room for the encapsulation.
 const SIZE_MAX: u32 = 65_000;
 /// Time limit for the doctor's probes. Peers that were not probed by then are reported.
@@ -45,7 +52,7 @@ impl Diagnostics {
 
     /// Returns the largest MTU among these networks. Encryption overhead brings the packets of an
     /// encrypted network to the same size.
-    fn full_size(&self, networks: &[NetworkResource]) -> u32 {
+    pub(super) fn full_size(&self, networks: &[NetworkResource]) -> u32 {
         let largest = self.controller.largest_mtu(Definition::OVERLAY);
         let sizes = networks.iter().map(|network| network.mtu.unwrap_or(largest).min(largest));
         sizes.max().unwrap_or(largest)
@@ -61,6 +68,7 @@ impl Diagnostics {
         &self,
         members: &[MemberResource],
         networks: &[NetworkResource],
+        depth: DoctorDepth,
     ) -> Answer<Vec<Check>> {
         let way = self.way(self.full_size(networks)).await;
         if let Some(why) = self.tunnels.broken() {
@@ -71,6 +79,14 @@ impl Diagnostics {
         let size = way.size;
         let mut alive = members.to_vec();
         alive.retain(|member| !member.this && member.state == MemberState::Alive);
+        let mut known = self.monitor.failing_tunnels();
+        let mut unprobed = Vec::new();
+        if depth == DoctorDepth::Quick {
+            // Each node starts after its own id, so that the probes are spread over all nodes.
+            alive.sort_by_key(|peer| (!known.contains_key(&peer.id), peer.id < asker, peer.id));
+            unprobed = alive.split_off(alive.len().min(QUICK_PROBES_MAX));
+        }
+        let queue_before = self.uplink_queue().await;
         let explored = stream::iter(alive).map(|member| {
             let port = ports.get(&member.id).copied();
             let peer = Peer { asker, address: member.address.ip() };
@@ -97,7 +113,19 @@ impl Diagnostics {
             }
         }
         tried.sort_by(|one, other| one.name.cmp(&other.name));
-        Ok(tunnels::judge(&way, &tried))
+        let mut checks = tunnels::judge(&way, &tried);
+        let queue = [queue_before, self.uplink_queue().await];
+        if let Some((detail, hint)) =
+            tried.iter().find_map(|of| tunnels::congestion(&way, of.outcome, queue))
+        {
+            checks.insert(1, Check::fail("tunnels", detail, hint));
+        }
+        if depth == DoctorDepth::Quick && checks[0].status != CheckStatus::Ok {
+            // The summary would repeat each tunnel's check.
+            checks.remove(0);
+        }
+        checks.extend(unprobed.iter().filter_map(|peer| known.remove(&peer.id)));
+        Ok(checks)
     }
 
     pub(super) async fn try_path(
@@ -116,8 +144,8 @@ impl Diagnostics {
         timeout_at(deadline, explored).await.map_or(Outcome::Late, Outcome::Path)
     }
 
-    /// Sends one probe to a peer and waits for the reply.
-    pub(crate) async fn ping(&self, member: &str, request: PingRequest) -> Answer<PingResource> {
+    /// Finds a member that has not left, by name, id or id prefix.
+    pub(super) async fn find_member(&self, member: &str) -> Answer<MemberResource> {
         let members = self.controller.list_members().await?;
         let describe = |member: &MemberResource| (member.id.to_string(), member.name.clone());
         let present = members
@@ -126,12 +154,27 @@ impl Diagnostics {
         // A reinstalled host shares its name with its failed predecessor.
         let live = crate::controller::only_named(member, &members, MemberState::is_live);
         let member = live.map_or_else(|| member.to_owned(), |live| live.id.to_string());
-        let member = resolve("member", &member, present.cloned(), describe).map_err(|error| {
+        resolve("member", &member, present.cloned(), describe).map_err(|error| {
             if error.kind == ErrorKind::NotFound {
                 return error.with_hint("`weft members` lists the members");
             }
             error
-        })?;
+        })
+    }
+
+    /// Reads the uplink's transmit queue. An unreadable queue counts as empty.
+    pub(super) async fn uplink_queue(&self) -> Queue {
+        let read = async {
+            let link = self.controller.uplink().await?;
+            let mut connection = Connection::open(&Namespace::current().ok()?).await.ok()?;
+            uplink::queue(&mut connection, link.index).await.ok()
+        };
+        read.await.unwrap_or_default()
+    }
+
+    /// Sends one probe to a peer and waits for the reply.
+    pub(crate) async fn ping(&self, member: &str, request: PingRequest) -> Answer<PingResource> {
+        let member = self.find_member(member).await?;
         if member.this {
             let error = format!("`{}` is this node, so there is no tunnel to it", member.name);
             return Err(ControlError::invalid(error).with_hint("`weft members` lists the peers"));

@@ -1,21 +1,18 @@
 //! Services: virtual addresses that load-balance over all containers with one name, on all hosts.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 
+use weft_agent_client::views::Severity;
+use weft_agent_diagnostics::health;
 use weft_api::Definition;
-use weft_api::control::{
-    ContainerResource, ControlError, ServiceCreate, ServiceQuery, ServiceResource,
-};
+use weft_api::control::{ControlError, ServiceCreate, ServiceQuery, ServiceResource};
 use weft_ipam::Want;
-use weft_networkdb::MemberState;
 use weft_node::services::{Service, ServiceName, of_network};
 use weft_node::swarm::check_allocator;
 use weft_node::{IPAM, Node};
 
 use crate::control::{Answer, ErrorKind, NetworkRef};
-use crate::controller::{Controller, containers, swarm_service};
+use crate::controller::{Controller, container_views};
 
 /// Creates, lists and deletes services.
 #[derive(Debug)]
@@ -74,7 +71,7 @@ impl Services {
         self.controller.dns().moved.notify_one();
         if existing.is_empty() {
             self.controller
-                .note_network(&definition.name, &format!("got the service `{}`", name.name));
+                .note_network(&definition.name, &format!("has a new service `{}`", name.name));
         }
         let query = ServiceQuery { network: Some(definition.id.to_string()) };
         let mut made = self.list_services(query).await?.into_iter();
@@ -108,7 +105,8 @@ impl Services {
             return false;
         }
         tracing::warn!(endpoint = %endpoint.id, label, %error, "cannot create service from label");
-        self.controller.note_endpoint(&endpoint, &format!("gets no service `{label}`: {error}"));
+        let text = format!("has an unusable label `weft.service={label}`: {error}");
+        self.controller.note_endpoint(Severity::Warning, &endpoint, &text);
         true
     }
 
@@ -118,7 +116,7 @@ impl Services {
         if self.release_service(&definition, &name.to_ascii_lowercase()).await? {
             self.controller.dns().moved.notify_one();
             self.controller
-                .note_network(&definition.name, &format!("has the service `{name}` no more"));
+                .note_network(&definition.name, &format!("no longer has the service `{name}`"));
             return Ok(());
         }
         let text = format!("`{}` has no service `{name}`", definition.name);
@@ -167,57 +165,11 @@ impl Services {
             })
             .await
     }
-
-    /// Lists the services without backends, in the networks that this node is attached to.
-    pub(crate) async fn unserved(&self) -> Answer<Vec<ServiceResource>> {
-        self.controller
-            .node(|node, _| {
-                let attached = node.db().own_attachments().into_iter();
-                let networks = attached.filter_map(|id| node.db().definition(id));
-                let all = networks.flat_map(|network| services(node, network));
-                all.filter(|service| service.containers.is_empty()).collect()
-            })
-            .await
-    }
 }
 
-/// Returns a network's services, including Swarm services.
+/// Returns a network's services, including Swarm services, as far as this node's tables show them.
 fn services(node: &Node, network: &Definition) -> Vec<ServiceResource> {
-    let mut backends: BTreeMap<IpAddr, Vec<ContainerResource>> = BTreeMap::new();
-    let is_unreachable = |container: &ContainerResource| {
-        let member = node.db().member(container.node);
-        member.is_some_and(|member| member.state == MemberState::Failed)
-    };
-    for container in containers(node, network).into_iter().filter(|one| !is_unreachable(one)) {
-        for address in &container.serves {
-            backends.entry(*address).or_default().push(container.clone());
-        }
-    }
-    let service = |name, port, addresses, containers| ServiceResource {
-        name,
-        network: network.name.clone(),
-        network_id: network.id,
-        addresses,
-        port,
-        containers,
-    };
-    let own = of_network(node, network).into_iter().map(|Service { name, addresses, .. }| {
-        let its = addresses.iter().filter_map(|address| backends.remove(address));
-        // A dual-stack backend is listed under both addresses.
-        let its = its.max_by_key(Vec::len).unwrap_or_default();
-        service(name.name, name.port, addresses, its)
-    });
-    let mut all: Vec<ServiceResource> = own.collect();
-    let mut of_swarm: BTreeMap<String, ServiceResource> = BTreeMap::new();
-    for (address, its) in backends {
-        let Some(name) = its.first().and_then(swarm_service).map(str::to_owned) else { continue };
-        let new = || service(name.clone(), None, Vec::new(), Vec::new());
-        let known = of_swarm.entry(name.clone()).or_insert_with(new);
-        known.addresses.push(address);
-        if its.len() > known.containers.len() {
-            known.containers = its;
-        }
-    }
-    all.extend(of_swarm.into_values());
-    all
+    let containers = container_views(node, network);
+    let all = health::services::of_network(network, of_network(node, network), Some(&containers));
+    all.into_iter().map(|view| view.service).collect()
 }

@@ -5,7 +5,9 @@
 //! connects only after a sign that the engine runs, and does not inspect containers that exit.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
@@ -81,6 +83,7 @@ impl Plugin {
             loop {
                 if runs {
                     let ended = self.follow_engine(&mut pause).await;
+                    self.state.follows_engine.store(false, Ordering::Relaxed);
                     calls.mark_unchanged();
                     if let Err(error) = ended {
                         self.note_unreadable(&error);
@@ -97,6 +100,15 @@ impl Plugin {
             () = stop.cancelled() => {}
             () = follow => {}
         }
+    }
+
+    /// Whether a request might start a stopped engine: the system's engine has its socket, but no
+    /// PID file.
+    pub(crate) fn engine_is_stopped(&self) -> bool {
+        !self.state.follows_engine.load(Ordering::Relaxed)
+            && self.engine.canonicalize().is_ok_and(|path| path == Path::new("/run/docker.sock"))
+            && Path::new("/run/systemd/system").is_dir()
+            && !Path::new("/run/docker.pid").exists()
     }
 
     /// Detects a running engine that makes no calls, as after a broken event stream.
@@ -124,6 +136,7 @@ impl Plugin {
         let (loaded_by, mut received) = (Instant::now() + LOADING_MAX, 0);
         let names = self.controller.dns();
         names.containers_mut().is_unreadable = false;
+        self.state.follows_engine.store(true, Ordering::Relaxed);
         *pause = RETRY;
         let polled = engine.client.on_one_connection().await?;
         self.state.polled_engine.send_replace(Some(polled.clone()));

@@ -5,8 +5,9 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::doctor::swarm::{Refusal, Refused};
-use weft_api::control::{ControlError, EventKind};
+use weft_api::control::ControlError;
 
 use super::Plugin;
 
@@ -49,7 +50,7 @@ impl Plugin {
         if self.state.refusals.add(Refusal { refused, error: error.clone() }) {
             let (journal, text) =
                 (&self.controller.settings().journal, format!("refused: {error}"));
-            journal.note(EventKind::Network, network.as_deref(), &subject, &text);
+            journal.record((Severity::Error, Topic::Network), network.as_deref(), &subject, &text);
         }
     }
 

@@ -14,13 +14,14 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::docker_names::is_swarm_network;
 use weft_agent_client::engine::swarm::ListedVip;
+use weft_agent_diagnostics::health::services::swarm_service;
 use weft_api::{EndpointId, NetworkId};
 use weft_names::TASKS;
 use weft_node::Node;
 
 use super::Plugin;
 use crate::control::Answer;
-use crate::controller::{containers, swarm_service};
+use crate::controller::containers;
 
 /// The table of published VIPs. Key: `NODE/SERVICE/ADDRESS`. The value is empty.
 const TABLE: &str = "weft.swarm_vips";

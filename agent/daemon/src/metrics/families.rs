@@ -72,7 +72,13 @@ families! {
     POOL_ADDRESSES = Gauge "weft_pool_addresses",
         "This node's addresses in a pool: in use, in their reuse delay, or free to allocate \
          locally.";
+    POOL_AVAILABLE = Gauge "weft_pool_available_ratio",
+        "Share of a subnet's addresses that live nodes can allocate. One node reports it.";
+    SERVICE_BACKENDS = Gauge "weft_service_backends",
+        "Healthy and unhealthy backends of a service, on all hosts. One node reports it.";
 
+    TUNNEL_UP = Gauge "weft_tunnel_up",
+        "Whether the tunnel to a live peer passed its last background check.";
     TUNNEL_RECEIVED_BYTES = Counter "weft_tunnel_received_bytes_total",
         "Bytes received from endpoints on other hosts.";
     TUNNEL_SENT_BYTES = Counter "weft_tunnel_sent_bytes_total",

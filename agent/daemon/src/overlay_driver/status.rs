@@ -33,19 +33,19 @@ pub struct DataPathStatus {
     pub shortcut_failure: Option<String>,
 }
 
-/// Returns the name of a kind of drift in the counters of `weft status`.
-pub(super) const fn kind_name(kind: Kind) -> &'static str {
+/// Returns the name of a kind of drift in the counters of `weft status`, and in events.
+pub(super) const fn kind_names(kind: Kind) -> (&'static str, &'static str) {
     match kind {
-        Kind::Namespace => "namespace",
-        Kind::Bridge => "bridge",
-        Kind::Wireguard => "wireguard",
-        Kind::Vxlan => "vxlan",
-        Kind::Port => "port",
-        Kind::Limits => "limits",
-        Kind::Handed => "handed",
-        Kind::WayOut => "wayout",
-        Kind::Published => "published",
-        Kind::Fdb => "fdb",
-        Kind::Neighbour => "neighbour",
+        Kind::Namespace => ("namespace", "network namespaces"),
+        Kind::Bridge => ("bridge", "bridges"),
+        Kind::Wireguard => ("wireguard", "WireGuard settings"),
+        Kind::Vxlan => ("vxlan", "VXLAN devices"),
+        Kind::Port => ("port", "container links"),
+        Kind::Limits => ("limits", "bandwidth limits"),
+        Kind::Handed => ("handed", "links of Docker containers"),
+        Kind::WayOut => ("wayout", "egress routes and rules"),
+        Kind::Published => ("published", "published ports"),
+        Kind::Fdb => ("fdb", "FDB entries"),
+        Kind::Neighbour => ("neighbour", "neighbour entries"),
     }
 }

@@ -13,10 +13,11 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use weft_api::control::EventKind;
+use weft_agent_client::views::{Severity, Topic};
 use weft_api::driver::{DriverError, EventType};
 use weft_api::error::Error;
 use weft_api::{EndpointId, NetworkId};
+use weft_overlay::netlink::nft::Obstacle;
 use weft_overlay::netlink::{Executor, NetlinkError};
 use weft_overlay::observed::Observed;
 use weft_overlay::op::KernelOp;
@@ -137,6 +138,8 @@ pub struct OverlayTask {
     claimed: BTreeSet<Subject>,
     /// When a repair of each kind was last recorded in the journal.
     repairs_noted: BTreeMap<&'static str, Instant>,
+    /// The firewall chains that dropped forwarded packets before the last scan.
+    obstacles: BTreeSet<Obstacle>,
 }
 
 /// A planned request. Its reply waits for the `operations` range of the current batch.
@@ -215,6 +218,7 @@ impl OverlayTask {
             journal: Journal::default(),
             claimed: BTreeSet::new(),
             repairs_noted: BTreeMap::new(),
+            obstacles: BTreeSet::new(),
         }
     }
 
@@ -226,6 +230,7 @@ impl OverlayTask {
 
     /// Runs until `stop` or until all handles are dropped. The data path stays in the kernel.
     pub async fn run(mut self, stop: CancellationToken) {
+        self.obstacles = repair::obstacles().await;
         if let Err(error) = self.executor.subscribe() {
             tracing::warn!(%error, "drift is repaired only by the periodic scan");
         }
@@ -484,8 +489,8 @@ impl OverlayTask {
             };
             let hosts = std::iter::once(&conflict.winner).chain(&conflict.losers);
             let hosts: Vec<_> = hosts.map(|claimant| claimant.vtep.to_string()).collect();
-            let said = format!("is claimed by endpoints at {}", hosts.join(", "));
-            self.journal.note(EventKind::Conflict, None, &subject, &said);
+            let said = format!("is claimed by several endpoints, on hosts {}", hosts.join(", "));
+            self.journal.record((Severity::Error, Topic::Conflict), None, &subject, &said);
         }
         self.claimed = conflicts.into_iter().map(|conflict| conflict.subject).collect();
     }

@@ -12,18 +12,18 @@ const WIREGUARD_SINCE: (u32, u32) = (5, 6);
 /// WireGuard.
 pub fn remedy(error: &str, release: &str) -> String {
     if error != NetlinkError::NoWireguard.to_string() {
-        return "`ss -lunp` shows who has the port; another one is set by `wireguard_port`"
+        return "`ss -lunp` shows which program uses the port; or set another `wireguard_port`"
             .to_owned();
     }
     let mut parts = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
     let version = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     if version < WIREGUARD_SINCE {
-        return format!("Linux has it from 5.6 on, and this is {release}: boot a newer kernel");
+        return format!("WireGuard needs Linux 5.6, and this is {release}: boot a newer kernel");
     }
     format!(
-        "install the package with the other modules of this kernel (`linux-modules-extra-{release}` \
+        "install this kernel's package of extra modules (`linux-modules-extra-{release}` \
          on Ubuntu, `kernel-modules-{release}` on Fedora and RHEL 9), then `modprobe wireguard`; \
-         where there is none, boot a kernel with CONFIG_WIREGUARD"
+         if there is none, boot a kernel with CONFIG_WIREGUARD"
     )
 }
 
@@ -35,7 +35,7 @@ pub fn ability(tried: Result<(), String>, release: &str, networks: &[NetworkReso
     match tried {
         Ok(()) => Check::ok(name, format!("works; {} networks are encrypted", encrypted.len())),
         Err(error) if encrypted.is_empty() => {
-            Check::ok(name, format!("{error}; there is no such network"))
+            Check::ok(name, format!("{error}; no network is encrypted"))
         }
         Err(error) => {
             let detail =
@@ -49,10 +49,10 @@ pub fn ability(tried: Result<(), String>, release: &str, networks: &[NetworkReso
 pub fn no_keys(member: &str, port: u16) -> Check {
     Check::fail(
         format!("encrypted tunnel {member}"),
-        format!("no keys are agreed on: nothing comes back from its UDP port {port}"),
+        format!("the WireGuard handshake fails: no reply from the peer's UDP port {port}"),
         format!(
-            "let UDP port {port} through on both hosts and in the cloud's security groups; if it is \
-             open, see whether the clocks there jumped back"
+            "allow UDP port {port} on both hosts and in the cloud's security groups; if it is open, \
+             check whether either host's clock was set back"
         ),
     )
 }
@@ -66,9 +66,8 @@ pub fn misled(networks: &[NetworkResource]) -> Vec<Check> {
     let misled = networks.iter().filter(asks).map(|network| {
         Check::warn(
             format!("network {}", network.name),
-            "it was made with an option that asks for encryption, and is not encrypted: the release \
-             that made it did not know how",
-            "make another one with `--encrypted`, and move its containers there",
+            "it has the option `encrypted` but is not encrypted, because release 0.1.0 created it",
+            "create another network with `--encrypted`, and move the containers to it",
         )
     });
     misled.collect()

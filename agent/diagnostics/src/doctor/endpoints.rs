@@ -1,10 +1,16 @@
-//! Checks for local endpoints.
+//! Checks for local endpoints, and for the services and pools of their networks.
 
 use std::collections::BTreeMap;
+use std::slice::from_ref;
 
+use weft_agent_client::views::ServiceView;
 use weft_api::control::{
     AddedAddress, Check, EndpointResource, EndpointState, Reach, ServiceResource,
 };
+
+use crate::health::pools::PoolUsage;
+
+const BACKENDS_LISTED_MAX: usize = 5;
 
 /// Reports endpoints whose namespace no longer exists.
 pub fn endpoints(endpoints: &[EndpointResource]) -> Vec<Check> {
@@ -13,8 +19,8 @@ pub fn endpoints(endpoints: &[EndpointResource]) -> Vec<Check> {
         .map(|endpoint| {
             Check::warn(
                 format!("endpoint {}", endpoint.called()),
-                "the namespace it was in is gone; its addresses stay its",
-                format!("`weft detach {}` gives them back", endpoint.id),
+                "the container no longer exists, but its addresses are still reserved",
+                format!("run `weft detach {}` to release them", endpoint.id),
             )
         })
         .collect()
@@ -23,26 +29,28 @@ pub fn endpoints(endpoints: &[EndpointResource]) -> Vec<Check> {
 /// Checks that DNS is served in each endpoint's sandbox.
 pub fn lookups(sandboxes: &BTreeMap<String, Option<String>>, ended: Option<&str>) -> Check {
     let name = "lookups";
-    let hint = "containers find each other by address until then; the agent tries again by itself";
+    let hint = "the agent retries automatically; connections by IP address are not affected";
     if let Some(reason) = ended {
-        return Check::warn(name, format!("the resolver does not run: {reason}"), hint);
+        return Check::warn(name, format!("the DNS resolver is not running: {reason}"), hint);
     }
     let faults = || sandboxes.iter().filter_map(|(path, error)| Some((path, error.as_ref()?)));
     match faults().next() {
         Some((path, error)) => {
             let count = faults().count();
-            let detail =
-                format!("not answered in {count} of {}: `{path}`: {error}", sandboxes.len());
+            let detail = format!(
+                "DNS fails in {count} of {} containers: `{path}`: {error}",
+                sandboxes.len()
+            );
             Check::warn(name, detail, hint)
         }
-        None => Check::ok(name, format!("answered in {} places", sandboxes.len())),
+        None => Check::ok(name, format!("DNS is served in {} containers", sandboxes.len())),
     }
 }
 
 /// Reports sandboxes that cannot reach services. `faults` maps their paths to the errors.
 pub fn services(faults: &BTreeMap<String, String>) -> Option<Check> {
     let (path, error) = faults.first_key_value()?;
-    let detail = format!("not reached from {} places: `{path}`: {error}", faults.len());
+    let detail = format!("load balancing fails in {} containers: `{path}`: {error}", faults.len());
     let hint = "the kernel needs nftables with `numgen` and `nat` (modules nft_numgen, nft_nat)";
     Some(Check::warn("services", detail, hint))
 }
@@ -50,11 +58,50 @@ pub fn services(faults: &BTreeMap<String, String>) -> Option<Check> {
 /// Reports services without a healthy backend.
 pub fn unserved(all: &[ServiceResource]) -> Option<Check> {
     let ServiceResource { name, network, .. } = all.first()?;
-    let more =
-        if all.len() > 1 { format!(", and of {} more", all.len() - 1) } else { String::new() };
-    let detail = format!("no container takes the connections of `{name}` in `{network}`{more}");
-    let hint = "start one of that name that listens on its port; `weft service ls` lists them";
+    let more = if all.len() > 1 { format!(", like {} more", all.len() - 1) } else { String::new() };
+    let detail = format!("service `{name}` in `{network}` has no healthy backend{more}");
+    let hint = format!("start a container named `{name}` that passes the service's health check");
     Some(Check::warn("services", detail, hint))
+}
+
+/// Reports each service that has an unhealthy backend, or no backend.
+pub fn service_health(all: &[ServiceView]) -> Vec<Check> {
+    let check = |view: &ServiceView| {
+        let (service, down) = (&view.service, view.down());
+        let listed = match down.len().saturating_sub(BACKENDS_LISTED_MAX) {
+            0 => down.join(", "),
+            more => format!("{} and {more} more", down[..BACKENDS_LISTED_MAX].join(", ")),
+        };
+        if view.unhealthy.as_ref()?.is_empty() {
+            return service.containers.is_empty().then(|| unserved(from_ref(service)))?;
+        }
+        let ServiceResource { name, network, .. } = service;
+        let health = if service.containers.is_empty() {
+            format!("has no healthy backend ({})", view.health())
+        } else {
+            format!("is {}", view.health())
+        };
+        let port = service.port.map(|port| format!(":{port}")).unwrap_or_default();
+        Some(Check::warn(
+            "services",
+            format!("service `{name}` in `{network}` {health}; down: {listed}"),
+            format!("`weft trace CLIENT {name}{port}` tests each backend"),
+        ))
+    };
+    all.iter().filter_map(check).collect()
+}
+
+/// Reports the pools that are nearly full.
+pub fn pools(all: &[PoolUsage]) -> Vec<Check> {
+    let check = |usage: &PoolUsage| {
+        let hint = match usage.stranded.first() {
+            Some((node, _)) => format!("if `{node}` is gone for good, run `weft forget {node}`"),
+            None => "remove containers, or use a network with a larger subnet".to_owned(),
+        };
+        let detail = format!("{} {}", usage.pool, usage.problem()?);
+        Some(Check::warn(format!("pool {}", usage.network), detail, hint))
+    };
+    all.iter().filter_map(check).collect()
 }
 
 /// Reports addresses that were added inside an endpoint's container.
@@ -63,20 +110,19 @@ pub fn added_addresses(endpoint: &str, added: &[AddedAddress]) -> Vec<Check> {
     let check = |reach: Reach| {
         let such = added.iter().filter(|one| one.reach == reach);
         let such: Vec<String> = such.map(|one| one.address.to_string()).collect();
-        let said = format!("{} was added inside: {}", such.join(", "), reached_by(reach));
+        let said =
+            format!("{} was added inside the container: {}", such.join(", "), reached_by(reach));
         (!such.is_empty()).then_some(match reach {
             Reach::AllHosts => Check::ok(name(), said),
             Reach::ThisHost => Check::warn(
                 name(),
                 said,
-                "give a container the address with `--ip`; addresses that move by themselves need \
-                 a network that is made with `--floating`",
+                "assign the address with `--ip`, or use a network created with `--floating`",
             ),
             Reach::Nobody => Check::warn(
                 name(),
                 said,
-                "take it off, or take one that the network gives to nobody: outside of its \
-                 `--ip-range`",
+                "remove the address, or use one outside the network's `--ip-range`",
             ),
         })
     };
@@ -86,8 +132,8 @@ pub fn added_addresses(endpoint: &str, added: &[AddedAddress]) -> Vec<Check> {
 /// Describes from where an added address is reachable.
 pub const fn reached_by(reach: Reach) -> &'static str {
     match reach {
-        Reach::AllHosts => "endpoints of all hosts reach it",
-        Reach::ThisHost => "only endpoints of this host reach it",
-        Reach::Nobody => "it was given to somebody else, who keeps it",
+        Reach::AllHosts => "reachable from all hosts",
+        Reach::ThisHost => "reachable only from this host",
+        Reach::Nobody => "duplicate address, allocated to another endpoint or the gateway",
     }
 }

@@ -48,16 +48,16 @@ pub fn plugin(served: Option<(&Path, Scope, &SocketListener)>, networks: &Engine
         }
         return Check::warn(
             name,
-            "not served, and there are networks of an engine",
-            "set `docker_socket` again, or end what the engine had: `weft network rm --force`",
+            "not served, but a Docker Engine still has Weft networks",
+            "set `docker_socket` again, or remove the networks with `weft network rm --force`",
         );
     };
     let place = format!("`{}`, scope {scope}", socket.display());
-    let hint = "restart the agent: an engine finds it there and nowhere else";
+    let hint = "restart the agent, so that the engine finds the plugin at this socket";
     match answers {
         SocketListener::Us => Check::ok(name, format!("served at {place}")),
         SocketListener::Another => {
-            Check::fail(name, format!("another process answers at {place}"), hint)
+            Check::fail(name, format!("another process listens at {place}"), hint)
         }
         SocketListener::Nobody(error) => Check::fail(name, format!("{place}: {error}"), hint),
     }
@@ -67,14 +67,19 @@ pub fn plugin(served: Option<(&Path, Scope, &SocketListener)>, networks: &Engine
 pub fn names(engine: &Path, result: Result<(), String>) -> Check {
     let name = "docker names";
     match result {
-        Ok(()) => Check::ok(name, format!("the engine tells them at `{}`", engine.display())),
+        Ok(()) => Check::ok(name, format!("read from the engine at `{}`", engine.display())),
         Err(error) => Check::warn(
             name,
-            format!("containers are known by their ids alone: {error}"),
+            format!("cannot read container names from the engine: {error}"),
             "set `docker_engine` to the engine's own socket; an agent in a container needs it \
              mounted (`-v /run/docker.sock:/run/docker.sock`)",
         ),
     }
+}
+
+/// Stands for [`names`] while the engine is stopped.
+pub fn stopped() -> Check {
+    Check::warn("docker names", "the engine is stopped", "run `systemctl start docker`")
 }
 
 /// Counts the engines' networks and endpoints, and reports apparent orphans.
@@ -88,21 +93,21 @@ pub fn networks(networks: &EngineNetworks) -> Vec<Check> {
         let Some(name) = &network.name else {
             checks.push(Check::warn(
                 format!("docker network {id}"),
-                "the cluster deleted it, and the engine did not",
-                format!("`docker network rm {id}`; then make it anew where it is needed"),
+                "deleted in the cluster, but still present in the engine",
+                format!("run `docker network rm {id}`, then create the network again if needed"),
             ));
             continue;
         };
         if is_engine_local(name) {
-            let detail = "this engine's alone: no container of another host is on it";
+            let detail = "local to this engine: containers on other hosts cannot join it";
             checks.push(Check::ok(format!("docker network {name}"), detail));
         }
         if !network.gone.is_empty() {
             checks.push(Check::warn(
                 format!("docker network {name}"),
                 format!("endpoints without an interface: {}", list_names(&network.gone)),
-                "they end two minutes after the engine's next call; `weft endpoint rm` ends one \
-                 at once, `weft network rm --force` all of a network that the engine forgot",
+                "Weft deletes them two minutes after the engine's next call; `weft endpoint rm` \
+                 deletes one now, and `weft network rm --force` deletes a whole network",
             ));
         }
     }
@@ -112,9 +117,9 @@ pub fn networks(networks: &EngineNetworks) -> Vec<Check> {
 fn counted(networks: &EngineNetworks) -> String {
     let joined: usize = networks.values().map(|network| network.in_containers).sum();
     let apart: usize = networks.values().map(|network| network.apart).sum();
-    let mut detail = format!("{} held, {joined} endpoints in containers", networks.len());
+    let mut detail = format!("{} in use, {joined} endpoints in containers", networks.len());
     if apart > 0 {
-        detail += &format!(", {apart} in none at the moment");
+        detail += &format!(", {apart} without a container");
     }
     let unused = |n: &&EngineNetwork| n.in_containers + n.apart + n.gone.len() == 0;
     let unused: Vec<String> =

@@ -9,22 +9,24 @@ pub fn shortcut(status: Option<&Status>, failure: Option<&str>) -> Check {
     let name = "shortcut";
     let Some(status) = status else {
         let detail = match failure {
-            Some(failure) => format!("not on this host: {failure}"),
-            None => "off (`shortcut = false`)".to_owned(),
+            Some(failure) => format!("the eBPF fast path is unavailable: {failure}"),
+            None => "the eBPF fast path is off (`shortcut = false`)".to_owned(),
         };
         return Check::ok(name, detail);
     };
-    let taken = format!("in use by {} here, and to {} on other hosts", status.ports, status.peers);
-    let within = format!("in use by {} here, but not to other hosts", status.ports);
+    let taken =
+        format!("eBPF fast path: on ({} local, {} remote containers)", status.ports, status.peers);
+    let within =
+        format!("eBPF fast path: on for {} local containers, but not to other hosts", status.ports);
     let detail = match status.obstacle {
         None => taken,
         Some(Obstacle::NoUplink) => format!("{within}: the uplink is not an Ethernet interface"),
         Some(Obstacle::Kernel) => format!("{within}: that needs Linux 6.1"),
         Some(Obstacle::Firewall) => {
-            format!("{within}: this one's firewall has a rule for what tunnels send")
+            format!("{within}: the firewall has a rule for outgoing VXLAN packets")
         }
         Some(Obstacle::Ipsec) => {
-            format!("{within}: this one has IPsec policies")
+            format!("{within}: the host has IPsec policies")
         }
     };
     // Programs attached with tcx run before all tc filters, and only the counters show that.
@@ -46,7 +48,7 @@ mod tests {
         let status = Status { ports: 2, peers: 7, ..Status::default() };
         assert_eq!(
             shortcut(Some(&status), None).detail,
-            "in use by 2 here, and to 7 on other hosts"
+            "eBPF fast path: on (2 local, 7 remote containers)"
         );
         let status = Status { obstacle: Some(Obstacle::Ipsec), ..status };
         assert!(shortcut(Some(&status), None).detail.contains("IPsec"));

@@ -16,7 +16,7 @@ pub fn firewalld(networks: &[NetworkResource]) -> Check {
     };
     Check::warn(
         format!("firewall {}", "firewalld"),
-        "it rejects forwarded packets: endpoints have no way out",
+        "it rejects forwarded packets, so containers have no egress",
         format!(
             "trust the networks' subnets: `firewall-cmd --permanent --zone=trusted{sources} && \
              firewall-cmd --reload`"
@@ -28,11 +28,9 @@ pub fn firewalld(networks: &[NetworkResource]) -> Check {
 pub fn open_forwarding() -> Check {
     Check::warn(
         format!("firewall {}", "ip filter FORWARD"),
-        "it accepts by policy: other hosts may reach ports of Docker's containers that were not \
-         published",
-        "forwarding was on before Docker started, so Docker left it open. Unless this host routes \
-         for others, close it at each boot: `iptables -P FORWARD DROP`; Weft's endpoints keep \
-         their way out",
+        "its policy is ACCEPT, so other hosts may reach unpublished ports of Docker's containers",
+        "unless this host is a router, run `iptables -P FORWARD DROP` at each boot; egress from \
+         Weft's networks keeps working",
     )
 }
 
@@ -45,8 +43,8 @@ pub fn neighbour_tables(low: &[LowThreshold]) -> Option<Check> {
     });
     Some(Check::warn(
         "neighbour tables",
-        format!("`{}` is {}: with many containers, neighbours get lost", first.key, first.is),
-        format!("the agent could not raise it: `sysctl -w{}`", settings.collect::<String>()),
+        format!("`{}` is {}: with many containers, ARP entries are evicted", first.key, first.is),
+        format!("the agent could not raise it; run `sysctl -w{}`", settings.collect::<String>()),
     ))
 }
 

@@ -41,7 +41,7 @@ pub(super) fn failed_peer(
     if let Some(new) = replacement(peer, members) {
         return Check::fail(
             check,
-            format!("node {id} does not answer: node {} replaced it at {address}", new.id.short()),
+            format!("node {id} is unreachable: node {} replaced it at {address}", new.id.short()),
             format!("`weft forget {id}` releases the old node's addresses and endpoint names"),
         );
     }
@@ -55,7 +55,7 @@ pub(super) fn failed_peer(
             ),
         );
     }
-    Check::fail(check, format!("{address} does not answer"), super::reach_hint(address))
+    Check::fail(check, format!("{address} is unreachable"), super::reach_hint(address))
 }
 
 /// Names other clusters that dial this node. Clusters also dial hosts that they have forgotten, so
@@ -69,7 +69,7 @@ pub fn other_clusters(foreign: &[ForeignHost], members: &[MemberResource]) -> Ve
     }
     let describe = |(cluster, hosts): (ClusterId, Vec<String>)| {
         let detail =
-            format!("another cluster, {cluster}, dials this node from {}", hosts.join(", "));
+            format!("another cluster, {cluster}, contacts this node from {}", hosts.join(", "));
         if members.len() > 1 {
             return Check::ok("cluster", detail);
         }

@@ -1,7 +1,10 @@
 //! Evaluates the probes of the tunnels to other hosts.
 
+use std::time::Duration;
+
 use weft_api::NodeId;
 use weft_api::control::{Check, CheckStatus};
+use weft_overlay::netlink::uplink::Queue;
 
 use crate::tunnels::{Fault, Path};
 
@@ -42,7 +45,7 @@ pub enum Outcome {
 
 /// Reports that this node cannot receive probes.
 pub fn broken(why: &str) -> Check {
-    let hint = "`port vxlan` says who has the port; the agent tries again by itself";
+    let hint = "see the `port vxlan` check; the agent retries automatically";
     Check::warn("tunnels", format!("not probed: {why}"), hint)
 }
 
@@ -58,28 +61,54 @@ pub fn judge(way: &Way, tried: &[PeerProbe]) -> Vec<Check> {
     let whole = tried.iter().filter(|t| matches!(t.outcome, Outcome::Path(Path::Whole(_))));
     let (whole, size) = (whole.count(), way.size);
     let detail = match tried.len() {
-        0 => "no other member answers".to_owned(),
-        all => format!("packets of {size} bytes reach {whole} of {all} members and come back"),
+        0 => "no peer is reachable, so no tunnel was probed".to_owned(),
+        all => format!("{whole} of {all} tunnels carry packets of {size} bytes"),
     };
-    let mut checks = vec![Check::ok("tunnels", detail)];
-    checks.extend(tried.iter().filter_map(|tried| peer_check(way, tried)));
+    let mut checks: Vec<Check> = tried.iter().filter_map(|tried| peer_check(way, tried)).collect();
+    let summary = if checks.iter().all(|check| check.status == CheckStatus::Ok) {
+        Check::ok("tunnels", detail)
+    } else {
+        Check::warn("tunnels", detail, "see the check of each tunnel")
+    };
+    checks.insert(0, summary);
     checks
+}
+
+/// A probe that takes longer than this may have waited in a queue.
+const QUEUED_AFTER: Duration = Duration::from_millis(200);
+
+/// Returns the problem and a hint if a full transmit queue explains a probe's outcome. `queue` has
+/// the uplink's state before and after the probe.
+pub fn congestion(way: &Way, outcome: Outcome, queue: [Queue; 2]) -> Option<(String, String)> {
+    let is_bad = match outcome {
+        Outcome::Path(Path::Whole(time)) => time > QUEUED_AFTER,
+        Outcome::Path(Path::Narrow { .. } | Path::Blocked(Fault::Silence)) | Outcome::Late => true,
+        Outcome::Path(Path::Blocked(_)) | Outcome::Older | Outcome::OtherPort(_) => false,
+    };
+    let (uplink, [before, after]) = (way.uplink.as_deref()?, queue);
+    let (backlog, drops) = (after.backlog_bytes, after.drops.wrapping_sub(before.drops));
+    (is_bad && backlog > 0 && (drops > 0 || before.backlog_bytes > 0)).then(|| {
+        (
+            format!("`{uplink}` is congested: {backlog} bytes are queued, {drops} packets dropped"),
+            format!(
+                "check `tc -s qdisc show dev {uplink}`, and find the sender with `weft traffic`"
+            ),
+        )
+    })
 }
 
 /// Returns the problem and a hint if full-size packets do not reach a peer.
 pub fn explain(way: &Way, tried: &PeerProbe) -> (Option<String>, Option<String>) {
     if tried.outcome == Outcome::Older {
-        let why = "its release of Weft answers no probes".to_owned();
-        return (
-            Some(why),
-            Some("upgrade it; containers reach each other all the same".to_owned()),
-        );
+        let why = "the peer's release does not reply to probes".to_owned();
+        return (Some(why), Some("upgrade the peer; container traffic is not affected".to_owned()));
     }
     let check = peer_check(way, tried);
     check.map_or((None, None), |check| (Some(check.detail), check.hint))
 }
 
-fn peer_check(way: &Way, tried: &PeerProbe) -> Option<Check> {
+/// Returns the check for one tunnel, unless it carries full-size packets.
+pub fn peer_check(way: &Way, tried: &PeerProbe) -> Option<Check> {
     let check = format!("tunnel {}", tried.name);
     let port = way.port;
     let (status, detail, hint) = match tried.outcome {
@@ -89,13 +118,13 @@ fn peer_check(way: &Way, tried: &PeerProbe) -> Option<Check> {
         }
         Outcome::Late => (
             CheckStatus::Warn,
-            "not probed: too many others did not answer".to_owned(),
-            format!("`weft ping {}` probes it", tried.name),
+            "not probed, because other probes used up the time".to_owned(),
+            format!("run `weft ping {}`", tried.name),
         ),
         Outcome::OtherPort(theirs) => (
             CheckStatus::Fail,
-            format!("nothing passes: it takes tunnels at UDP port {theirs}, this node at {port}"),
-            format!("start all agents with one port: `weft agent --vxlan-port {port}`"),
+            format!("the path is blocked: the peer uses VXLAN port {theirs}, and this node {port}"),
+            format!("start all agents with the same port: `weft agent --vxlan-port {port}`"),
         ),
         Outcome::Path(Path::Narrow { passes, in_pieces }) => narrow(way, passes, in_pieces),
         Outcome::Path(Path::Blocked(fault)) => {
@@ -107,49 +136,52 @@ fn peer_check(way: &Way, tried: &PeerProbe) -> Option<Check> {
 
 fn narrow(way: &Way, passes: usize, in_pieces: bool) -> (CheckStatus, String, String) {
     let Way { size, uplink, .. } = way;
-    let passing = format!("packets of up to {passes} bytes pass, containers send {size}");
+    let passing = format!("packets of up to {passes} bytes pass, but containers send {size}");
     let (status, rest) = if in_pieces {
-        (CheckStatus::Warn, "larger ones are cut up on the way, which is slow")
+        (CheckStatus::Warn, "larger packets are fragmented, which is slow")
     } else {
-        (CheckStatus::Fail, "larger ones are lost")
+        (CheckStatus::Fail, "larger packets are lost")
     };
     let uplink = uplink.as_deref().unwrap_or("UPLINK");
     // The encapsulation overhead does not depend on the packet size.
     let less = (*size as usize).saturating_sub(passes);
     let hint = format!(
-        "raise the MTU of the path, or lower both hosts' uplinks by {less} (`ip link set dev \
-         {uplink} mtu ...`) and start containers anew; new networks can have `--mtu {passes}`"
+        "raise the path's MTU, or lower the MTU of `{uplink}` on both hosts by {less}; new networks \
+         can use `--mtu {passes}`"
     );
     (status, format!("{passing}: {rest}"), hint)
 }
 
 fn blocked(port: u16, fault: Fault) -> String {
     let why = match fault {
-        Fault::Silence | Fault::TooLong => "its agent answers, and nothing comes back from",
-        Fault::Closed => "nobody listens there at",
+        Fault::Silence | Fault::TooLong => "probes get no reply on",
+        Fault::Closed => "the peer does not listen on",
         Fault::Rejected => "a firewall rejects",
-        Fault::Forbidden => "this host's own firewall does not let out packets to",
-        Fault::Unreachable => "no route leads to its address for",
+        Fault::Forbidden => "this host's firewall blocks outgoing packets to",
+        Fault::Unreachable => "this host has no route to the peer's",
     };
-    format!("no packet passes: {why} UDP port {port}")
+    format!("the path is blocked: {why} UDP port {port}")
 }
 
 fn open(port: u16, fault: Fault) -> String {
     match fault {
-        Fault::Closed => "run `weft doctor` there: `port vxlan` and `tunnels` say why".to_owned(),
-        Fault::Unreachable => "`ip route get` its address, which `weft members` shows".to_owned(),
-        Fault::Silence | Fault::TooLong | Fault::Rejected | Fault::Forbidden => format!(
-            "let it through on both hosts: `firewall-cmd --add-port={port}/udp`, `ufw allow \
-             {port}/udp`, or `iptables -I INPUT -p udp --dport {port} -j ACCEPT`, and in the \
-             cloud's security groups; and see that the other host has a route back"
+        Fault::Closed => "run `weft doctor` on the peer".to_owned(),
+        Fault::Unreachable => "run `ip route get` for the address in `weft members`".to_owned(),
+        Fault::Forbidden => {
+            format!(
+                "allow it, for example with `iptables -I OUTPUT -p udp --dport {port} -j ACCEPT`"
+            )
+        }
+        Fault::Silence | Fault::TooLong | Fault::Rejected => format!(
+            "allow the port in both directions on both hosts, and in the cloud's security groups: \
+             `firewall-cmd --add-port={port}/udp`, `ufw allow {port}/udp` or `iptables -I INPUT -p \
+             udp --dport {port} -j ACCEPT`"
         ),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn judged(outcome: Outcome) -> Vec<Check> {
@@ -161,7 +193,7 @@ mod tests {
     #[test]
     fn working_tunnel_yields_only_the_summary() {
         let checks = judged(Outcome::Path(Path::Whole(Duration::from_millis(1))));
-        let all = "packets of 1450 bytes reach 1 of 1 members and come back";
+        let all = "1 of 1 tunnels carry packets of 1450 bytes";
         assert_eq!(checks, [Check::ok("tunnels", all)]);
     }
 
@@ -171,15 +203,17 @@ mod tests {
         let narrow = |in_pieces| path(Path::Narrow { passes: 1350, in_pieces });
         let cases = [
             (narrow(false), CheckStatus::Fail, "up to 1350 bytes pass", "eth0"),
-            (narrow(true), CheckStatus::Warn, "cut up", "--mtu 1350"),
+            (narrow(true), CheckStatus::Warn, "fragmented", "--mtu 1350"),
             (Outcome::OtherPort(4790), CheckStatus::Fail, "port 4790", "--vxlan-port 4789"),
             (path(Path::Blocked(Fault::Silence)), CheckStatus::Fail, "port 4789", "4789/udp"),
-            (path(Path::Blocked(Fault::Closed)), CheckStatus::Fail, "nobody listens", "doctor"),
+            (path(Path::Blocked(Fault::Closed)), CheckStatus::Fail, "does not listen", "doctor"),
+            (path(Path::Blocked(Fault::Forbidden)), CheckStatus::Fail, "outgoing", "OUTPUT"),
             (Outcome::Late, CheckStatus::Warn, "not probed", "weft ping b"),
         ];
         for (outcome, status, detail, hint) in cases {
             let checks = judged(outcome);
-            let [_, check] = &checks[..] else { panic!("{checks:?}") };
+            let [summary, check] = &checks[..] else { panic!("{checks:?}") };
+            assert_eq!(summary.status, CheckStatus::Warn);
             assert_eq!((check.check.as_str(), check.status), ("tunnel b", status));
             assert!(check.detail.contains(detail), "{check:?}");
             assert!(check.hint.as_ref().unwrap().contains(hint), "{check:?}");

@@ -2,13 +2,13 @@
 
 use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
 
+use super::name::NAME;
 use super::side::REPAIR_HINT;
 use super::{Hops, Loss, Ping, Side, listed};
 
 /// The last hop: the result of the end-to-end pings.
 const PACKETS: &str = "packets";
 /// Hops whose faults are inferred from timeouts.
-const NAME: &str = "name";
 const FIREWALL: &str = "firewall";
 const OUTSIDE: &str = "outside";
 const ENCRYPTION: &str = "encryption";
@@ -115,7 +115,7 @@ pub fn report(
             && [&near, &far].contains(&&HostResult::NoLocalAgent)
         {
             let there = other.host.as_deref().unwrap_or_default();
-            hop.hint = Some(format!("no agent runs here to ask further: trace on `{there}`"));
+            hop.hint = Some(format!("no agent runs on this host, so trace on `{there}`"));
         }
         // Packet loss between the hosts replaces the result of their probes.
         hops.retain(|hop| last.as_ref().is_none_or(|last| last.hop != hop.hop));
@@ -125,8 +125,8 @@ pub fn report(
     let fault = first(&hops).cloned();
     if near == HostResult::External {
         // Weft cannot send from an external address, so only the reverse direction was tested.
-        let detail = format!("what {} begins was not tried", from.name);
-        let hint = "only published ports lead in: connect to one from there";
+        let detail = format!("connections from {} were not tested", from.name);
+        let hint = "only published ports are reachable from outside; connect to one from there";
         let verdict = format!("{}; {detail}", verdict(&to, &from, fault.as_ref(), passes));
         let host = to.host.as_deref().unwrap_or_default();
         hops.insert(0, Hops { host }.unknown("way in", detail, hint));
@@ -140,26 +140,26 @@ pub fn report(
 /// is evaluated with pings.
 pub fn unattended(host: &str, mut side: Side) -> Side {
     let hops = Hops { host };
-    let start = "start the agent (`weft doctor` says why it ended)";
+    let start = "start the agent (`weft doctor` shows why it exited)";
     let passes = side.pings.iter().any(|ping| ping.time_us.is_some());
     for hop in &mut side.hops {
         if hop.hint.as_deref() == Some(REPAIR_HINT) {
-            hop.hint = Some(format!("{start}: it puts this right"));
+            hop.hint = Some(format!("{start}, which repairs this"));
         } else if hop.hop == "tunnel neighbour" && is_fault(hop) {
-            let why = "no container has that address, or it came since, or its entry was removed";
+            let why = "the address is unused, is newer than the agent's exit, or lost its entry";
             hop.hint = Some(format!("{why}: {start}"));
             hop.state = if passes { HopState::Unknown } else { HopState::Fault };
         } else if is_inter_host(hop) && passes {
-            *hop = hops.ok("underlay", "packets reach the other host and come back");
+            *hop = hops.ok("underlay", "the other host is reachable");
         } else if is_inter_host(hop) && side.host_answers == Some(false) {
-            let hint = "see that it runs and is reached; if it never answers pings, trace there";
-            *hop = hops.fault("underlay", "the other host answers no ping", hint);
+            let hint = "check that the host is up; if it always ignores pings, trace there";
+            *hop = hops.fault("underlay", "the other host does not reply to pings", hint);
         } else if is_inter_host(hop) {
             hop.hint = Some(start.to_owned());
         }
     }
-    let detail = "it does not answer, so this host hears of no change and asks no other one";
-    let hint = format!("{start}; until then `weft trace` on another host tells that one's part");
+    let detail = "the agent does not respond, so this host receives no updates";
+    let hint = format!("{start}; to check the other host, trace there");
     // Forwarding does not need the agent, so packet loss has another cause.
     let is_all = side.pings.iter().all(Ping::is_well) && side.loss.is_none();
     let state = if is_all { HopState::Fault } else { HopState::Unknown };
@@ -172,13 +172,18 @@ pub fn apart(from: TraceEnd, to: TraceEnd) -> TraceReport {
     let host = from.host.clone().unwrap_or_default();
     let network = |end: &TraceEnd| end.network.clone().unwrap_or_default();
     let detail = format!(
-        "`{}` is in `{}`, `{}` in `{}`, and networks do not reach each other",
+        "`{}` is in network `{}` and `{}` is in `{}`; networks are isolated",
         from.name,
         network(&from),
         to.name,
         network(&to)
     );
-    let hint = format!("attach `{}` to `{}` as well", from.name, network(&to));
+    let hint = format!(
+        "attach `{}` to `{}`; in Docker, create a shared network with `--ipam-opt network=NAME` on \
+         every host",
+        to.name,
+        network(&from)
+    );
     let hop = Hops { host: &host }.fault("network", detail, hint);
     let verdict = verdict(&from, &to, Some(&hop), None);
     let (hops, fault) = (vec![hop.clone()], Some(hop));
@@ -201,7 +206,7 @@ fn part_of(
     others: &HostResult,
     passes: Option<bool>,
 ) -> Vec<TraceHop> {
-    let there = format!("`weft trace {} {}` there tells its part", own.name, other.name);
+    let there = format!("run `weft trace {} {}` on that host", own.name, other.name);
     match part {
         HostResult::Observed(side) => {
             let mut its = side.hops.clone();
@@ -223,43 +228,45 @@ fn part_of(
                 && passes != Some(true)
                 && !its.iter().any(|hop| is_fault(hop) && cause_rank(hop) == 0)
             {
-                let detail = format!("`{}` does not answer pings of its own host", own.name);
-                let hint = "a firewall in the container drops them (`nft list ruleset` there), or \
-                            it answers no pings and is well otherwise";
+                let detail = format!("`{}` does not reply to pings from its own host", own.name);
+                let hint = "check `nft list ruleset` in the container; it may block only ping, so \
+                            trace a port (NAME:PORT)";
                 its.push(hops.fault(FIREWALL, detail, hint));
             }
             its
         }
         HostResult::OlderRelease => {
-            let detail = "its release does not tell what it sees";
-            vec![hops.unknown(AGENT, detail, "upgrade it; `weft doctor` there looks at the host")]
+            let detail = "the agent's release does not support traces";
+            vec![hops.unknown(
+                AGENT,
+                detail,
+                "upgrade the agent, or run `weft doctor` on that host",
+            )]
         }
         HostResult::GossipBlocked(port) => {
-            let detail = "it runs, and what agents tell each other does not pass";
+            let detail = "the agent is running, but its gossip port is blocked";
             vec![hops.fault(
                 AGENT,
                 detail,
-                format!("let UDP and TCP port {port} through both ways"),
+                format!("allow UDP and TCP port {port} in both directions"),
             )]
         }
         HostResult::Failed(why) => {
-            let detail = format!("what is there was not seen: {why}");
-            vec![hops.unknown(AGENT, detail, "trace again; the agent's log says more")]
+            let detail = format!("the host was not inspected: {why}");
+            vec![hops.unknown(AGENT, detail, "trace again, and check the agent's log")]
         }
         HostResult::NoResponse => {
             let detail = if passes == Some(true) {
-                "it does not answer"
+                "the agent does not respond"
             } else {
-                "it does not answer, so its part was not looked at"
+                "the agent does not respond, so its host was not inspected"
             };
-            let hint = format!(
-                "see that the host runs, and start the agent (`weft doctor` there says why it \
-                 ended); then {there}"
-            );
+            let hint =
+                format!("check that the host is up, and run `weft doctor` there; then {there}");
             vec![hops.fault(AGENT, detail, hint)]
         }
         HostResult::NoLocalAgent => {
-            vec![hops.unknown(AGENT, "not asked, as no agent answers here", there)]
+            vec![hops.unknown(AGENT, "not inspected, because the local agent is down", there)]
         }
         HostResult::External => Vec::new(),
     }
@@ -281,8 +288,8 @@ fn blocked_encrypted_tunnel(
     };
     let port = side.deaf_at.filter(|_| sends_without_reply(side) && sends_without_reply(others))?;
     let host = other.host.as_deref()?;
-    let detail = format!("keys were agreed on with `{host}`, and now nothing comes from there");
-    Some(hops.fault(ENCRYPTION, detail, format!("let UDP port {port} through to this host")))
+    let detail = format!("the WireGuard session with `{host}` is valid, but no packet arrives");
+    Some(hops.fault(ENCRYPTION, detail, format!("allow incoming UDP port {port} on this host")))
 }
 
 /// Describes the underlay to a host whose agent does not respond to probes.
@@ -294,27 +301,27 @@ fn unanswered(
 ) -> Option<TraceHop> {
     let host = other.host.as_deref()?;
     if side.host_answers == Some(true) || passes == Some(true) {
-        let detail = format!("`{host}` is reached; its agent does not answer probes");
+        let detail = format!("`{host}` is reachable, but its agent does not reply to probes");
         return Some(hops.ok("underlay", detail));
     }
-    let detail = format!("nothing comes back from `{host}`, neither its agent's word nor a ping");
+    let detail = format!("`{host}` is unreachable: neither its agent nor its kernel replies");
     let hint =
-        format!("see that `{host}` runs, and that the hosts reach each other: `weft members`");
+        format!("check that `{host}` is up, and that the network to it is not down or congested");
     Some(hops.fault("underlay", detail, hint))
 }
 
 fn lost(hops: Hops<'_>, other: &TraceEnd, Loss { lost, by_hosts }: Loss) -> TraceHop {
-    let detail = format!("{lost} of {} pings to `{}` were not answered", Loss::OF, other.name);
+    let detail = format!("{lost} of {} pings to `{}` were lost", Loss::OF, other.name);
     if by_hosts {
-        let hint = "look at the network between the hosts: `ip -s link` on both, and `mtr`";
+        let hint = "check the network between the hosts, with `ip -s link` on both and `mtr`";
         return hops.fault(
             "underlay",
-            format!("{detail}, and the hosts lose their own, too"),
+            format!("{detail}, and so are pings between the hosts"),
             hint,
         );
     }
-    let hint = "something on the way limits or loses them: `weft ping` the other host, and see \
-                `nft list ruleset` and `tc -s qdisc` in both containers";
+    let hint = "run `weft ping` to the other host, and check `nft list ruleset` and `tc -s qdisc` \
+                in both containers";
     hops.fault(PACKETS, detail, hint)
 }
 
@@ -325,21 +332,21 @@ fn packets(hops: Hops<'_>, own: &TraceEnd, other: &TraceEnd, pings: &[Ping]) -> 
     let (from, to) = (&own.name, &other.name);
     let silent = pings.iter().filter(|ping| ping.time_us.is_none()).map(|ping| ping.to);
     let silent: Vec<_> = silent.collect();
-    let look = "listen where they go: `tcpdump -ni any icmp or icmp6` in both containers";
+    let look = "trace a port (NAME:PORT), which shows how far its packets get";
     if !silent.is_empty() {
-        let detail = format!("{} does not answer `{from}`", listed(silent));
+        let detail =
+            format!("`{from}` gets no ping reply from {}; the cause is unknown", listed(silent));
         return Some(hops.fault(PACKETS, detail, look));
     }
     if let Some(ping) = pings.iter().find(|ping| !ping.is_well()) {
         let size = ping.size.unwrap_or_default();
-        let detail = format!("small packets reach {}, those of {size} bytes do not", ping.to);
-        let hint = "something on the way carries less than the containers' MTU: `weft ping` the \
-                    other host says how much";
+        let detail = format!("small packets reach {}, but packets of {size} bytes do not", ping.to);
+        let hint = "check the MTU of both containers, and run `weft ping` to the other host";
         return Some(hops.fault(PACKETS, detail, hint));
     }
     let size = pings.iter().filter_map(|ping| ping.size).min();
     let size = size.map_or_else(String::new, |size| format!(" of up to {size} bytes"));
-    Some(hops.ok(PACKETS, format!("those{size} reach `{to}` and are answered")))
+    Some(hops.ok(PACKETS, format!("`{to}` replies to pings{size}")))
 }
 
 /// Returns whether a hop describes the path between the hosts.
@@ -354,7 +361,7 @@ fn has_explicit_error(side: &Side) -> bool {
 
 /// Ranks a fault, with 0 as the most likely root cause. Kernel state is certain, whereas a timeout
 /// often has another cause.
-fn cause_rank(hop: &TraceHop) -> u8 {
+pub(super) fn cause_rank(hop: &TraceHop) -> u8 {
     match hop.hop.as_str() {
         NAME => 4,
         PACKETS => 3,
@@ -387,17 +394,18 @@ fn verdict(
 ) -> String {
     let (from, to) = (&from.name, &to.name);
     match (fault, passes) {
-        (None, Some(true)) => format!("packets pass from `{from}` to `{to}` and back"),
+        (None, Some(true)) => format!(
+            "packets pass from `{from}` to `{to}` and back. Only pings were sent; add `:PORT` to \
+             test a port"
+        ),
         (None, _) => {
-            format!(
-                "no fault was found from `{from}` to `{to}`, and no packet could be sent to try"
-            )
+            format!("no fault was found from `{from}` to `{to}`, but no ping could be sent")
         }
         (Some(TraceHop { host, hop, detail, .. }), Some(true)) => {
-            format!("packets pass, but look at `{hop}` on `{host}`: {detail}")
+            format!("pings pass, but {detail} (`{hop}` on `{host}`)")
         }
         (Some(TraceHop { host, hop, detail, .. }), _) => {
-            format!("it ends at `{hop}` on `{host}`: {detail}")
+            format!("`{from}` to `{to}`: {detail} (`{hop}` on `{host}`)")
         }
     }
 }

@@ -16,8 +16,17 @@ use crate::tunnels::{Fault, Path};
 
 /// The hint for any fault that the agent repairs automatically.
 pub(super) const REPAIR_HINT: &str = "\
-    the agent puts it back within seconds; if it goes again, another program of this host \
-    changes it: `weft doctor` (`repairs`) counts how often";
+    the agent repairs this within seconds; if it returns, another program on that host is changing \
+    Weft's devices, which `weft doctor` reports under `repairs`";
+
+/// What is known about MAC addresses beyond a [`HostObservation`].
+#[derive(Debug, Clone, Default)]
+pub struct Macs {
+    /// The container that has each MAC in the network, with its host.
+    pub owners: BTreeMap<Mac, String>,
+    /// The interface's MAC and the endpoint's, if they differ.
+    pub changed: Option<(Mac, Mac)>,
+}
 
 /// One host's observations of the path.
 #[derive(Debug, Clone)]
@@ -69,7 +78,7 @@ pub struct Kernel {
 impl Kernel {
     /// Describes an object that needs no repair.
     const fn ok_text(&self) -> &'static str {
-        if self.is_unattended { "there" } else { "as planned" }
+        if self.is_unattended { "present" } else { "correctly configured" }
     }
 }
 
@@ -173,9 +182,14 @@ pub struct Outside {
 
 /// Evaluates the hops, in the order in which an outgoing packet passes them.
 pub fn judge(seen: &HostObservation) -> Vec<TraceHop> {
+    judge_with_macs(seen, &Macs::default())
+}
+
+/// Like [`judge`], and names the owners of wrong MAC addresses.
+pub fn judge_with_macs(seen: &HostObservation, macs: &Macs) -> Vec<TraceHop> {
     let hops = Hops { host: &seen.host };
     let mut judged: Vec<_> = seen.lookup.iter().map(|lookup| found(hops, lookup)).collect();
-    judged.extend(seen.container(hops));
+    judged.extend(seen.container(hops, macs));
     match &seen.kernel {
         Some(kernel) => {
             judged.extend(seen.port(hops, kernel));
@@ -190,8 +204,8 @@ pub fn judge(seen: &HostObservation) -> Vec<TraceHop> {
         }
         None => judged.push(hops.unknown(
             "bridge",
-            "the kernel was not read: the agent takes up what an earlier one left",
-            "trace again in some seconds",
+            "not inspected, because the agent is still restoring its state",
+            "trace again in a few seconds",
         )),
     }
     if let PeerLocation::Elsewhere(far) = &seen.far {
@@ -206,49 +220,54 @@ impl HostObservation {
         self.pings.iter().any(|ping| ping.to == ip && ping.time_us.is_some())
     }
 
-    fn container(&self, hops: Hops<'_>) -> Vec<TraceHop> {
+    fn container(&self, hops: Hops<'_>, macs: &Macs) -> Vec<TraceHop> {
         let name = &self.name;
         let interface = match &self.inside {
             ContainerState::Nowhere => {
-                let detail = format!("`{name}` is in no container");
-                let hint = "`weft endpoint join` puts it into one, `weft endpoint rm` ends it";
+                let detail = format!("endpoint `{name}` is not joined to a container");
+                let hint =
+                    "join it with `weft endpoint join`, or delete it with `weft endpoint rm`";
                 return vec![hops.fault("container", detail, hint)];
             }
             ContainerState::Gone => {
-                let detail = format!("the namespace of `{name}` is gone");
-                let hint = format!(
-                    "start the container anew; `weft detach {name}` ends what is \
-                                    left of it"
-                );
+                let detail = format!("the network namespace of `{name}` no longer exists");
+                let hint = format!("restart the container, or run `weft detach {name}`");
                 return vec![hops.fault("container", detail, hint)];
             }
             ContainerState::Hidden(why) => {
-                let detail = format!("`{name}` cannot be looked into: {why}");
+                let detail = format!("cannot inspect `{name}`: {why}");
                 let hint = "an agent in a container needs `--pid host` and the engine's namespaces";
                 return vec![hops.unknown("container", detail, hint)];
             }
             ContainerState::Bare => {
-                let there = hops.ok("container", format!("`{name}` is there"));
-                let hint = "start the container anew: somebody removed it there";
-                let detail = "the network's interface is not in the container";
+                let there = hops.ok("container", format!("`{name}` exists"));
+                let hint = "restart the container";
+                let detail = "the container's interface on this network was removed";
                 return vec![there, hops.fault("interface", detail, hint)];
             }
             ContainerState::Interface(interface) => interface,
         };
-        let mut judged = vec![hops.ok("container", format!("`{name}` is there"))];
+        let mut judged = vec![hops.ok("container", format!("`{name}` exists"))];
         let Interface { name: link, up, mtu, .. } = interface;
         if !up {
-            let hint = format!("`ip link set {link} up` in the container, and see who set it down");
-            judged.push(hops.fault("interface", format!("`{link}` is down"), hint));
+            let hint = format!("run `ip link set {link} up` in the container");
+            judged.push(hops.fault("interface", format!("`{link}` of `{name}` is down"), hint));
             // Its missing addresses and routes are only a consequence.
             return judged;
         }
-        judged.push(hops.ok("interface", format!("`{link}` is up, its MTU is {mtu}")));
+        let is_answered = self.to.iter().any(|ip| self.is_answered(*ip));
+        if let Some((actual, expected)) = macs.changed.filter(|_| !is_answered) {
+            let detail = format!("`{link}` of `{name}` has MAC {actual}, expected {expected}");
+            let hint = format!("run `ip link set {link} address {expected}` in the container");
+            judged.push(hops.fault("interface", detail, hint));
+            return judged;
+        }
+        judged.push(hops.ok("interface", format!("`{link}` is up, MTU {mtu}")));
         let lacks = |ip: &&IpAddr| !interface.addresses.contains(ip);
         let missing: Vec<_> = self.addresses.iter().filter(lacks).collect();
         if !missing.is_empty() {
-            let detail = format!("`{link}` has not got {}", listed(missing));
-            let hint = "start the container anew, and see who took the address from it";
+            let detail = format!("`{link}` of `{name}` lacks the address {}", listed(missing));
+            let hint = "restart the container, and find out what removed the address";
             judged.push(hops.fault("address", detail, hint));
             // The missing route is only a consequence.
             return judged;
@@ -258,19 +277,20 @@ impl HostObservation {
         if !self.is_internal_only() {
             judged.push(self.route(hops, interface));
         }
-        judged.extend(self.memory(hops, interface));
+        judged.extend(self.memory(hops, interface, macs));
         judged
     }
 
     fn route(&self, hops: Hops<'_>, interface: &Interface) -> TraceHop {
         for (ip, way) in &interface.ways {
             let Some(way) = way else {
-                let hint = "start the container anew; `ip route` in it shows what is left";
-                return hops.fault("route", format!("no route leads to {ip}"), hint);
+                let hint = "check `ip route` and `ip rule` in the container, or restart it";
+                return hops.fault("route", format!("`{}` has no route to {ip}", self.name), hint);
             };
             if way.link != interface.index && !self.is_answered(*ip) && !self.is_outside() {
-                let detail = format!("packets to {ip} do not leave by `{}`", interface.name);
-                let hint = format!("`ip route get {ip}` in the container says by what they do");
+                let detail =
+                    format!("`{}` does not route {ip} through `{}`", self.name, interface.name);
+                let hint = format!("run `ip route get {ip}` in the container");
                 return hops.fault("route", detail, hint);
             }
         }
@@ -278,9 +298,9 @@ impl HostObservation {
             interface.ways.values().flatten().filter_map(|way| way.via).collect();
         let by = |how: String| format!("{} {how}", listed(interface.ways.keys()));
         if via.is_empty() {
-            return hops.ok("route", by("on the link".to_owned()));
+            return hops.ok("route", by("is on the link".to_owned()));
         }
-        hops.ok("route", by(format!("by {}", listed(via))))
+        hops.ok("route", by(format!("is reached via {}", listed(via))))
     }
 
     const fn is_outside(&self) -> bool {
@@ -296,7 +316,7 @@ impl HostObservation {
 
     /// Checks the container's neighbour table. An unresolved entry is left to a later hop to
     /// explain.
-    fn memory(&self, hops: Hops<'_>, interface: &Interface) -> Option<TraceHop> {
+    fn memory(&self, hops: Hops<'_>, interface: &Interface, macs: &Macs) -> Option<TraceHop> {
         let far_mac = match &self.far {
             PeerLocation::Here(mac) => *mac,
             // Without the peer table, it is unknown which of two entries is correct.
@@ -316,15 +336,27 @@ impl HostObservation {
             };
             let memory = interface.memory.iter().find(|memory| memory.ip == next);
             let Some(mac) = memory.and_then(|memory| memory.mac) else { continue };
-            if let Some(wanted) = wanted.filter(|wanted| *wanted != mac && !self.is_answered(*ip)) {
-                let detail = format!("the container takes {next} for {mac}; it is {wanted}");
+            let owner = macs.owners.get(&mac);
+            // A container with two interfaces in the network may answer with either one's MAC.
+            let is_wrong = |wanted: &Mac| {
+                *wanted != mac
+                    && (owner.is_none() || owner != macs.owners.get(wanted))
+                    && (way.via.is_none() || !self.is_answered(*ip))
+            };
+            if let Some(wanted) = wanted.filter(is_wrong) {
+                let owner = owner.map(|owner| format!(", which is {owner},")).unwrap_or_default();
+                let name = &self.name;
+                let detail = format!(
+                    "`{name}` sends packets for {next} to {mac}{owner} instead of {wanted}"
+                );
                 let hint = format!(
-                    "`ip neigh del {next} dev {}` in the container, and see who set it",
+                    "check that no other container has added {next}, then run `ip neigh del {next} \
+                     dev {}` in `{name}`",
                     interface.name
                 );
                 return Some(hops.fault("neighbour", detail, hint));
             }
-            known.push(format!("{next} is {mac}"));
+            known.push(format!("{next} has MAC {mac}"));
         }
         known.dedup();
         (!known.is_empty()).then(|| hops.ok("neighbour", known.join(", ")))
@@ -337,19 +369,19 @@ impl HostObservation {
         }
         let fault = |detail: String| Some(hops.fault("port", detail, REPAIR_HINT));
         let Some(there) = kernel.there.ports.get(port) else {
-            return fault(format!("`{port}`, the bridge's end of the container's link, is gone"));
+            return fault(format!("the container's bridge port `{port}` is missing"));
         };
         if there.bridge != *bridge {
-            return fault(format!("`{port}` is no port of the bridge `{bridge}`"));
+            return fault(format!("`{port}` is not attached to the bridge `{bridge}`"));
         }
         if !there.up {
             return fault(format!("`{port}` is down"));
         }
         if !there.carrier && matches!(self.inside, ContainerState::Hidden(_)) {
-            let hint = "`ip link` in the container shows it";
+            let hint = "check `ip link` in the container";
             return Some(hops.fault("interface", "the container's interface is down", hint));
         }
-        Some(hops.ok("port", format!("`{port}` is up, on the bridge")))
+        Some(hops.ok("port", format!("`{port}` is up and attached to the bridge")))
     }
 
     fn bridge(&self, hops: Hops<'_>, kernel: &Kernel) -> TraceHop {
@@ -359,7 +391,7 @@ impl HostObservation {
                 || matches!(op, KernelOp::EnsureBridge { bridge, .. } if bridge.name == *name)
         };
         if kernel.amiss.iter().any(needs_repair) || !kernel.there.bridges.contains_key(name) {
-            let detail = format!("`{name}` is down, gone or changed");
+            let detail = format!("`{name}` is down, missing or modified");
             return hops.fault("bridge", detail, REPAIR_HINT);
         }
         hops.ok("bridge", format!("`{name}` is {}", kernel.ok_text()))
@@ -373,7 +405,7 @@ impl HostObservation {
         };
         let there = kernel.there.vxlans.get(device);
         let Some(there) = there.filter(|_| !kernel.amiss.iter().any(needs_repair)) else {
-            let detail = format!("`{device}` is down, gone or changed");
+            let detail = format!("`{device}` is down, missing or modified");
             return vec![hops.fault("tunnel", detail, REPAIR_HINT)];
         };
         let shown = format!("`{device}` is {}", kernel.ok_text());
@@ -401,18 +433,18 @@ impl HostObservation {
             match found.map(|found| found.mac) {
                 Some(mac) if mac == wanted => {}
                 Some(mac) => {
-                    let detail = format!("{ip} is taken for {mac}; it is {wanted}");
-                    let claimed = "two endpoints claim the address: `weft doctor` (`conflict`) \
-                                   names them";
+                    let detail =
+                        format!("the neighbour entry for {ip} has MAC {mac}, expected {wanted}");
+                    let claimed = "two endpoints claim the address; `weft doctor` names them";
                     return hops.fault(hop, detail, if is_planned { REPAIR_HINT } else { claimed });
                 }
                 None => {
-                    let detail = format!("no entry says which MAC {ip} has");
+                    let detail = format!("the neighbour entry for {ip} is missing");
                     return hops.fault(hop, detail, REPAIR_HINT);
                 }
             }
         }
-        hops.ok(hop, format!("{} is {wanted}", listed(&self.to)))
+        hops.ok(hop, format!("{} has MAC {wanted}", listed(&self.to)))
     }
 
     fn way_out(&self, hops: Hops<'_>, kernel: &Kernel, outside: &Outside) -> Vec<TraceHop> {
@@ -429,21 +461,22 @@ impl HostObservation {
         let mut judged = Vec::new();
         // A floating address is in no table either, but replies from inside the network.
         if self.is_internal_only() || leaves_here && outside.is_internal && !is_answered {
-            let hint = "attach the container to another network as well: this one was made so";
-            let detail = "the network is internal: nothing leaves it";
+            let hint = "also attach the container to a network that is not internal";
+            let detail = "the network is internal, so it has no egress";
             return vec![hops.fault("way out", detail, hint)];
         }
         if leaves_here {
             let needs_repair = |op: &KernelOp| matches!(op, KernelOp::EnsureWayOut { .. });
             let is_gone = kernel.is_unattended && kernel.there.way_out.is_none() && !is_answered;
             if is_gone || kernel.amiss.iter().any(needs_repair) {
-                let detail = "links, routes or rules of the network's way out are gone or changed";
+                let detail = "an egress link, route or rule of the network is missing or modified";
                 judged.push(hops.fault("way out", detail, REPAIR_HINT));
                 return judged;
             }
-            judged.push(
-                hops.ok("way out", format!("its links, routes and rules are {}", kernel.ok_text())),
-            );
+            judged.push(hops.ok(
+                "way out",
+                format!("the egress links, routes and rules are {}", kernel.ok_text()),
+            ));
         }
         let to = listed(&self.to);
         match outside.host_reaches {
@@ -454,17 +487,17 @@ impl HostObservation {
                     chains => format!(" (`{}`)", chains.join("`, `")),
                 };
                 let detail = format!(
-                    "{to} answers this host and not the container: what is forwarded is dropped\
-                     {chains}"
+                    "{to} replies to the host but not to the container: forwarded packets are \
+                     dropped{chains}"
                 );
-                let hint = "`nft list ruleset` shows the rules of the hook `forward`; let through \
-                            what comes from and goes to links `weft-*`";
+                let hint = "check the `forward` chains in `nft list ruleset`, and accept packets \
+                            from and to the links `weft-*`";
                 judged.push(hops.fault("firewall", detail, hint));
             }
             Some(false) => {
-                let detail = format!("{to} answers this host as little as the container");
-                let hint = "it does not answer pings, or the fault is beyond this host: \
-                            `ip route get` it, and look at the host's own network";
+                let detail = format!("{to} replies neither to the host nor to the container");
+                let hint = "it may only ignore pings, so trace a port (ADDRESS:PORT); otherwise \
+                            check the host's own network";
                 judged.push(hops.fault("outside", detail, hint));
             }
             None => {}
@@ -475,35 +508,37 @@ impl HostObservation {
 
 fn found(hops: Hops<'_>, Lookup { name, outcome }: &Lookup) -> TraceHop {
     match outcome {
-        Ok(()) => hops.ok("name", format!("`{name}` is found by name")),
+        Ok(()) => hops.ok("name", format!("`{name}` resolves to the destination")),
         Err(why) => {
-            let detail = format!("`{name}` is not found by name: {why}");
-            let hint = "use the address until then; `weft doctor` (`lookups`) says more";
+            let detail = format!("`{name}` does not resolve to the destination: {why}");
+            let hint =
+                "check the container's /etc/hosts and /etc/resolv.conf, and run `weft doctor`";
             hops.fault("name", detail, hint)
         }
     }
 }
 
 fn unknown_peer(hops: Hops<'_>, hop: &str, seen: &HostObservation, host: &str) -> TraceHop {
-    let detail = format!("this host has not heard where {} is", listed(&seen.to));
-    let hint = format!("`weft members` here and on `{host}`: each should see the other `alive`");
+    let detail = format!("this node has no record of the endpoint {}", listed(&seen.to));
+    let hint =
+        format!("check with `weft members` that this node and `{host}` see each other as alive");
     hops.fault(hop, detail, hint)
 }
 
 fn fdb(hops: Hops<'_>, there: &ObservedVxlan, far: &Elsewhere) -> TraceHop {
     let hop = "tunnel fdb";
     let Some((mac, wanted)) = far.peer else {
-        return hops.unknown(hop, "nothing is known of the other end", "see above");
+        return hops.unknown(hop, "the destination has no record", "see the previous hop");
     };
     let found = there.fdb.iter().find(|entry| entry.mac == mac).map(|entry| entry.vtep);
     match (found, wanted) {
         (Some(vtep), Some(wanted)) if vtep != wanted => {
-            let detail = format!("{mac} is looked for behind {vtep}; it is behind {wanted}");
+            let detail = format!("the FDB entry for {mac} points to {vtep}, expected {wanted}");
             hops.fault(hop, detail, REPAIR_HINT)
         }
-        (Some(vtep), _) => hops.ok(hop, format!("{mac} is behind {vtep}")),
+        (Some(vtep), _) => hops.ok(hop, format!("{mac} is on host {vtep}")),
         (None, _) => {
-            let detail = format!("no entry says behind which host {mac} is");
+            let detail = format!("the FDB entry for {mac} is missing");
             hops.fault(hop, detail, REPAIR_HINT)
         }
     }
@@ -515,27 +550,30 @@ fn underlay(hops: Hops<'_>, far: &Elsewhere) -> TraceHop {
         Underlay::Plain(way, tried) => match (tried.outcome, tunnels::explain(way, tried)) {
             (Outcome::Path(Path::Whole(_)), _) => {
                 let size = way.size;
-                hops.ok("underlay", format!("packets of {size} bytes reach `{host}` and come back"))
+                hops.ok(
+                    "underlay",
+                    format!("the tunnel to `{host}` carries packets of {size} bytes"),
+                )
             }
             (Outcome::Older | Outcome::Late, (why, hint)) => {
                 hops.unknown("underlay", why.unwrap_or_default(), hint.unwrap_or_default())
             }
             (_, (why, hint)) => {
-                let why = format!("to `{host}`: {}", why.unwrap_or_default());
+                let why = format!("tunnel to `{host}`: {}", why.unwrap_or_default());
                 hops.fault("underlay", why, hint.unwrap_or_default())
             }
         },
         Underlay::Encrypted { agreed: true, .. } => {
-            hops.ok("encryption", format!("keys are agreed on with `{host}`"))
+            hops.ok("encryption", format!("the WireGuard handshake with `{host}` succeeded"))
         }
         Underlay::Encrypted { agreed: false, port } => {
             let port = port.map_or_else(|| "of WireGuard".to_owned(), |port| port.to_string());
-            let detail = format!("no keys are agreed on with `{host}`");
-            let hint = format!("let UDP port {port} through on both hosts, and see that both run");
+            let detail = format!("the WireGuard handshake with `{host}` fails");
+            let hint = format!("allow UDP port {port} on both hosts, and check that both are up");
             hops.fault("encryption", detail, hint)
         }
         Underlay::Untried(why) => {
-            hops.unknown("underlay", why.clone(), "`weft doctor` (`tunnels`) says more")
+            hops.unknown("underlay", why.clone(), "run `weft doctor`, and see its `tunnels` check")
         }
     }
 }

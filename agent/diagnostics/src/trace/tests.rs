@@ -145,6 +145,21 @@ fn each_injected_fault_is_the_only_one_reported() {
 }
 
 #[test]
+fn a_wrong_mac_is_a_fault_even_if_its_owner_replies() {
+    let mut seen = healthy();
+    interface(&mut seen).memory[0].mac = Some(OTHER);
+    seen.pings = side("h1", &[], Some(300)).pings;
+    let faults = |owner: &str| {
+        let owners = [(FAR, "`db`".to_owned()), (OTHER, owner.to_owned())].into();
+        let hops =
+            super::side::judge_with_macs(&seen, &super::side::Macs { owners, changed: None });
+        hops.into_iter().filter(|hop| hop.state == HopState::Fault).collect::<Vec<_>>()
+    };
+    assert!(faults("`other`")[0].detail.contains("which is `other`"));
+    assert_eq!(faults("`db`"), []);
+}
+
+#[test]
 fn unresolved_neighbour_is_not_a_container_fault() {
     let mut seen = healthy();
     interface(&mut seen).memory[0].mac = None;
@@ -203,7 +218,7 @@ fn kernel_faults_rank_before_timeouts() {
     let far = side("h2", &[("port", HopState::Fault)], None);
     let report = reported(HostResult::Observed(near), HostResult::Observed(far));
     assert_eq!(named(&report), Some(("h2", "port")));
-    assert!(report.verdict.starts_with("it ends at `port` on `h2`"), "{}", report.verdict);
+    assert!(report.verdict.ends_with("(`port` on `h2`)"), "{}", report.verdict);
 }
 
 #[test]

@@ -5,6 +5,7 @@
 
 mod addresses;
 mod attach;
+mod background;
 mod bed;
 mod cni;
 mod docker;
@@ -38,7 +39,7 @@ use table::{Row, Table};
 const PART_MAX: Duration = Duration::from_secs(240);
 
 const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...
-parts: entries attach peers addresses race idle metrics insight trace page
+parts: entries attach peers addresses race idle metrics insight background trace page
        strangers docker names services cni repair";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +52,7 @@ enum Part {
     Idle,
     Metrics,
     Insight,
+    Background,
     Trace,
     Page,
     Strangers,
@@ -62,7 +64,7 @@ enum Part {
 }
 
 /// In the order of the table.
-const PARTS: [(&str, Part); 16] = [
+const PARTS: [(&str, Part); 17] = [
     ("entries", Part::Entries),
     ("attach", Part::Attach),
     ("peers", Part::Peers),
@@ -71,6 +73,7 @@ const PARTS: [(&str, Part); 16] = [
     ("idle", Part::Idle),
     ("metrics", Part::Metrics),
     ("insight", Part::Insight),
+    ("background", Part::Background),
     ("trace", Part::Trace),
     ("page", Part::Page),
     ("strangers", Part::Strangers),
@@ -189,6 +192,7 @@ async fn one(part: Part, beds: Fixtures) -> anyhow::Result<Vec<Row>> {
         Part::Idle => idle::measure(&beds).await,
         Part::Metrics => metrics::measure().await,
         Part::Insight => insight::measure().await,
+        Part::Background => background::measure().await,
         Part::Trace => trace::measure().await,
         Part::Page => page::measure().await,
         Part::Strangers => strangers::measure(&beds).await,

@@ -1,6 +1,7 @@
-//! Measures how fast a real browser shows the web UI, and shows an event from another host.
+//! Measures how fast a real browser shows the web UI, an event from another host and a dead tunnel,
+//! and how long `weft doctor --cluster` takes.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use serde_json::Value;
@@ -12,6 +13,7 @@ use crate::bed::settle;
 use crate::table::{Row, spread};
 
 const HOSTS: usize = 100;
+const TUNNEL_HOSTS: usize = 10;
 const TIMES: usize = 10;
 const PAINT: &str = "performance.getEntriesByName('first-contentful-paint')";
 /// Measures from the next endpoint event's timestamp to the frame that shows it.
@@ -23,7 +25,11 @@ const WATCH: &str = "void (window.next = new Promise((done) => new MutationObser
 
 /// Runs on its own thread, because it blocks on the browser.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
-    tokio::task::spawn_blocking(|| Runtime::new()?.block_on(of_a_hundred())).await?
+    let both = async || {
+        let tunnel = dead_tunnel().await?;
+        Ok(of_a_hundred().await?.into_iter().chain([tunnel]).collect())
+    };
+    tokio::task::spawn_blocking(move || Runtime::new()?.block_on(both())).await?
 }
 
 async fn of_a_hundred() -> anyhow::Result<Vec<Row>> {
@@ -51,14 +57,50 @@ async fn of_a_hundred() -> anyhow::Result<Vec<Row>> {
         sandboxes.push(testbed.attach(host, "bench", &format!("on-{host}")).await);
         event_delays.push(time(&browser.value("window.next"))?);
     }
-    let row = |what, target_ms: u128, times: &[Duration]| {
-        let met = times.iter().all(|time| time.as_millis() <= target_ms);
-        Row::judged(what, &format!("<= {target_ms} ms"), spread(times), met)
-    };
+    drop(browser);
+    let mut doctor = Vec::new();
+    for _ in 0..TIMES {
+        settle(Duration::from_secs(2)).await;
+        let begin = Instant::now();
+        let ran = testbed.hosts[0].weft(&["doctor", "--cluster"]);
+        doctor.push(begin.elapsed());
+        let is_complete = ran.stdout.contains(&format!("on {HOSTS} nodes"))
+            && !ran.stdout.contains("are missing");
+        anyhow::ensure!(is_complete, "{ran:?}");
+    }
     Ok(vec![
         row("first paint of the page, 100 hosts", 300, &painted),
         row("  an event of another host until it is on the page", 200, &event_delays),
+        row("`weft doctor --cluster`, 100 hosts", 3000, &doctor),
     ])
+}
+
+/// Blocks the tunnel between two hosts, other than the one whose page is open.
+async fn dead_tunnel() -> anyhow::Result<Row> {
+    let testbed = Testbed::cluster(TUNNEL_HOSTS).await;
+    testbed.hosts[0].client.create_network(&NetworkCreate::named("bench")).await?;
+    let page = Page::of(&testbed.hosts[0]);
+    let mut browser = Browser::start();
+    browser.open(&page.address());
+    let mut delays = Vec::new();
+    for peer in 2..7 {
+        browser.until("topology.innerText && !/Checking|tunnel/.test(problems.innerText)");
+        settle(Duration::from_millis(1700) * peer).await;
+        let to = testbed.hosts[peer as usize].address();
+        let rule =
+            format!("type filter hook output priority 0; ip daddr {to} udp dport 4789 drop;");
+        testbed.hosts[1].run("nft", &[&format!("table ip wall {{ chain out {{ {rule} }}; }}")]);
+        let begin = Instant::now();
+        browser.shows("Failing tunnels: h2");
+        delays.push(begin.elapsed());
+        testbed.hosts[1].run("nft", &["delete table ip wall"]);
+    }
+    Ok(row("a dead tunnel of two other hosts until it is on the page, 10 hosts", 15_000, &delays))
+}
+
+fn row(what: &str, target_ms: u128, times: &[Duration]) -> Row {
+    let met = times.iter().all(|time| time.as_millis() <= target_ms);
+    Row::judged(what, &format!("<= {target_ms} ms"), spread(times), met)
 }
 
 fn time(ms: &Value) -> anyhow::Result<Duration> {

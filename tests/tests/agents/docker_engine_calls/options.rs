@@ -128,5 +128,5 @@ async fn an_unknown_option_gets_a_suggestion() {
     let alone = listed.lines().find(|line| line.contains("docker-000000000001"));
     assert!(alone.is_some_and(|line| line.contains("alone")), "{listed}");
     let doctor = host.weft(&["doctor"]).stdout;
-    assert!(doctor.contains("no container of another host is on it"), "{doctor}");
+    assert!(doctor.contains("containers on other hosts cannot join it"), "{doctor}");
 }

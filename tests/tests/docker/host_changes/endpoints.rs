@@ -35,8 +35,8 @@ const LAYOUT: [&[(usize, Frontend)]; HOSTS] = {
 pub(super) struct Endpoint {
     pub(super) party: Party,
     pub(super) sandbox: Sandbox,
-    network: usize,
-    addresses: [IpAddr; 2],
+    pub(super) network: usize,
+    pub(super) addresses: [IpAddr; 2],
 }
 
 impl Cluster {

@@ -12,6 +12,7 @@ use super::differences::{self, Mismatch};
 use super::observer::Observer;
 use super::probe::NO_REPLY;
 use super::scenario::{Action, Scenario, Step};
+use super::trace;
 
 /// Short, because many checks must get no reply. A check whose results differ is repeated.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(300);
@@ -22,6 +23,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub(super) struct Summary {
     pub(super) checks: usize,
+    /// The number of flows that were also traced.
+    pub(super) traces: usize,
     /// Rows of the table of differences that were observed.
     pub(super) rows: BTreeSet<&'static str>,
     /// The checks that got the same answer, other than an error, in both deployments.
@@ -110,6 +113,25 @@ impl Comparison<'_> {
         }
         self.update_flows(&answered);
         self.summary.successes.append(&mut answered);
+        self.compare_traces();
+    }
+
+    /// Checks that `weft trace` agrees with the real client.
+    fn compare_traces(&mut self) {
+        let mut pending = trace::select(&self.scenario, self.summary.traces);
+        self.summary.traces += pending.len();
+        let (deadline, mut timeout) = (Instant::now() + PATIENCE / 2, FIRST_TIMEOUT);
+        while !pending.is_empty() {
+            let is_last = Instant::now() > deadline;
+            let found =
+                trace::disagreements(&mut self.observers[1], &self.scenario, &pending, timeout);
+            for (flow, text) in found.iter().filter(|_| is_last) {
+                eprintln!("    TRACE DISAGREES {flow:?}: {text}");
+                self.summary.failed_seeds.insert(self.scenario.seed);
+            }
+            pending = found.into_iter().map(|(flow, _)| flow).filter(|_| !is_last).collect();
+            timeout = RETRY_TIMEOUT;
+        }
     }
 
     /// Keeps the oldest working flow for each client, target and protocol.

@@ -105,7 +105,8 @@ impl<'d> Observer<'d> {
         }
     }
 
-    fn destination(&self, scenario: &Scenario, target: Target) -> String {
+    /// Returns the address and the port, separated by a space.
+    pub(super) fn destination(&self, scenario: &Scenario, target: Target) -> String {
         match target {
             Target::Endpoint(index, network) => {
                 let all = &self.addresses[&index];

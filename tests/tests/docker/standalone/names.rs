@@ -72,7 +72,7 @@ async fn running_containers_resolve_by_name_on_all_hosts() {
 
     // The agent also catches up after the engine is killed while its containers keep running.
     docker.engines[1].kill();
-    docker.testbed.hosts[1].finds("docker names", "known by their ids alone").await;
+    docker.testbed.hosts[1].finds("docker names", "cannot read container names").await;
     wait_for_matches(&docker, "late", 1).await;
     docker.engines[1].start(&["--live-restore"]);
     docker.engines[1].answers().await;

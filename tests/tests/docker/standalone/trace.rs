@@ -33,6 +33,6 @@ async fn trace_follows_the_path_between_named_containers() {
     }
     docker.testbed.hosts[1].kill();
     let alone = docker.testbed.hosts[1].weft_there(&["trace", "db", "web"]);
-    assert!(alone.stderr.contains("it ends at `interface` on `h2`"), "{alone:?}");
+    assert!(alone.stderr.contains("(`interface` on `h2`)"), "{alone:?}");
     drop(web);
 }

@@ -235,6 +235,6 @@ async fn a_release_that_cannot_encrypt_never_builds_an_encrypted_network() {
                 .refuses(&["`h2` runs 0.1.0"]);
         }
         let events = testbed.hosts[0].weft(&["events"]).stdout;
-        assert!(events.contains("h2 did not tell its events"), "{events}");
+        assert!(events.contains("h2 sent no events"), "{events}");
     }
 }

@@ -186,12 +186,10 @@ impl Controller {
     ) -> Answer<()> {
         match self.engine_endpoint(engine_endpoint).await? {
             Some(endpoint) => {
-                let name = names.first().filter(|_| endpoint.hostnames().is_empty()).cloned();
-                self.order(endpoint.id, EndpointCommand::Rename(names)).await?;
-                if let Some(name) = name {
-                    let before = endpoint.called();
-                    let renamed = Endpoint { name, ..endpoint };
-                    self.note_endpoint(&renamed, &format!("is the container of {before}"));
+                let is_unrecorded = self.awaits_name(&endpoint) && endpoint.sandbox.is_some();
+                self.order(endpoint.id, EndpointCommand::Rename(names.clone())).await?;
+                if is_unrecorded && !names.is_empty() {
+                    self.note_join(&Endpoint { hostnames: names, ..endpoint });
                 }
                 Ok(())
             }

@@ -1,19 +1,18 @@
 //! Compares the containers and networks of standalone engines for `weft doctor`.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use weft_agent_client::docker_names::is_engine_local;
 use weft_agent_diagnostics::doctor::compose::{self, NetworksByName};
-use weft_agent_diagnostics::peer_messages::PeerMessage;
+use weft_agent_diagnostics::peer_messages::Call;
 use weft_api::control::{Check, ContainerQuery, MemberResource, MemberState, NetworkResource};
 
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
+use crate::diagnostics::peer_client::Timeouts;
 
-/// Older releases never respond.
-const PEER_TIMEOUT: Duration = Duration::from_millis(1500);
+const TIMEOUTS: Timeouts = Timeouts::from_millis(1000, 1500);
 
 impl Diagnostics {
     pub(super) async fn compose_checks(
@@ -30,8 +29,7 @@ impl Diagnostics {
         own.retain(|_, id| networks.iter().any(|one| one.id == *id && is_engine_local(&one.name)));
         if !own.is_empty() {
             let peers = alive().filter(|member| !member.this).map(|member| async move {
-                let request = |request_id| PeerMessage::EngineNetworksRequest { request_id };
-                let theirs = self.ask_agent(member.id, PEER_TIMEOUT, request).await;
+                let theirs = self.call(member.id, TIMEOUTS, Call::EngineNetworks).await;
                 (member.name.clone(), theirs.unwrap_or_default())
             });
             let peers: Vec<_> = peers.collect();

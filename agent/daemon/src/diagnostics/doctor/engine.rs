@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use tokio::net::UnixStream;
+use tokio::time::timeout;
 use weft_agent_client::engine::Engine;
 use weft_agent_diagnostics::doctor::engine::{self, EngineNetworks, SocketListener};
 use weft_api::NetworkId;
@@ -12,6 +13,9 @@ use weft_node::endpoints::Endpoints;
 
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
+
+/// A starting engine does not respond, nor does a manager without a quorum.
+pub(super) const ENGINE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
 impl Diagnostics {
     pub(super) async fn engine_checks(&self) -> Answer<Vec<Check>> {
@@ -24,12 +28,18 @@ impl Diagnostics {
             None => engine::plugin(None, &networks),
         };
         let mut checks = vec![plugin];
-        // The package enables the plugin on every host, even on one without Docker.
-        if let Some(docker) = &self.controller.settings().docker
+        if self.docker.as_ref().is_some_and(|plugin| plugin.engine_is_stopped()) {
+            checks.push(engine::stopped());
+        } else if let Some(docker) = &self.controller.settings().docker
+            // The package enables the plugin on every host, even on one without Docker.
             && (docker.engine.exists() || !networks.is_empty())
         {
-            let result = Engine::new(&docker.engine).get("/_ping").await.map(drop);
-            checks.push(engine::names(&docker.engine, result.map_err(|error| error.to_string())));
+            let result =
+                match timeout(ENGINE_TIMEOUT, Engine::new(&docker.engine).get("/_ping")).await {
+                    Ok(response) => response.map(drop).map_err(|error| error.to_string()),
+                    Err(_) => Err("the request timed out".to_owned()),
+                };
+            checks.push(engine::names(&docker.engine, result));
         }
         checks.extend(engine::networks(&networks));
         Ok(checks)

@@ -1,7 +1,6 @@
 //! Observes the engine's Swarm for `weft doctor`.
 
 use std::path::Path;
-use std::time::Duration;
 
 use tokio::time::timeout;
 use weft_agent_client::engine::swarm::{SwarmNetwork, SwarmNode};
@@ -9,12 +8,10 @@ use weft_agent_client::engine::{Engine, EngineError};
 use weft_agent_diagnostics::doctor::swarm;
 use weft_api::control::{Check, ServiceQuery};
 
+use super::engine::ENGINE_TIMEOUT;
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
 use crate::discovery::Services;
-
-/// A manager without a quorum does not respond.
-const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Diagnostics {
     pub(super) async fn swarm_checks(&self) -> Answer<Vec<Check>> {
@@ -25,6 +22,9 @@ impl Diagnostics {
         else {
             return Ok(checks);
         };
+        if plugin.engine_is_stopped() {
+            return Ok(checks);
+        }
         // The check `docker names` reports an engine that cannot be read.
         let objects = timeout(ENGINE_TIMEOUT, objects(&docker.engine)).await;
         let objects = objects.ok().and_then(Result::ok).flatten();

@@ -1,24 +1,26 @@
 //! Adds the agent's data to a [walk](super::walk) from a local container: the planned kernel state,
 //! the replicated tables and tunnel probes.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weft_agent_diagnostics::doctor::tunnels::PeerProbe;
+use weft_agent_diagnostics::doctor::tunnels::{PeerProbe, congestion};
 use weft_agent_diagnostics::peer_messages::{FarEnd, PathRequest};
 use weft_agent_diagnostics::trace::Side;
+use weft_agent_diagnostics::trace::name::{self, Expected};
 use weft_agent_diagnostics::trace::side::{Elsewhere, Kernel, Lookup, PeerLocation, Underlay};
 use weft_agent_diagnostics::tunnels::{Peer, ends};
-use weft_api::control::ControlError;
+use weft_api::control::{ContainerResource, ControlError, HopState, TraceHop};
 use weft_api::driver::DriverError;
 use weft_api::{Definition, Mac, NetworkId, NodeId};
 use weft_node::Node;
 use weft_overlay::{PEER_TABLE, PeerRecord, names};
 
 use super::walk::{Destination, HostContext, QUICK, SLOW, Walk};
-use super::{container, dns};
 use crate::control::Answer;
+use crate::controller::containers;
 use crate::diagnostics::Diagnostics;
 
 /// Timeout for probing a tunnel.
@@ -74,8 +76,23 @@ impl Plan {
             Location::Elsewhere(far) => Destination::Network(Some(far.address)),
             Location::Outside => Destination::Outside,
         };
-        Ok(Self { walk: Walk { host, endpoint, definition, to: question.to, destination }, far })
+        let (owners, to) = (mac_owners(node, &definition), question.to);
+        Ok(Self { walk: Walk { host, endpoint, definition, to, destination, owners }, far })
     }
+}
+
+/// Returns the container that has each MAC in a network.
+fn mac_owners(node: &Node, network: &Definition) -> BTreeMap<Mac, String> {
+    let describe = |one: ContainerResource| {
+        (one.endpoint.to_string(), format!("`{}` on `{}`", one.name, one.host))
+    };
+    let mut names: BTreeMap<_, _> = containers(node, network).into_iter().map(describe).collect();
+    let entries = node.db().walk_counting(network.id, PEER_TABLE).into_iter();
+    entries
+        .filter_map(|entry| {
+            Some((PeerRecord::decode(&entry.value).ok()?.mac, names.remove(&*entry.key)?))
+        })
+        .collect()
 }
 
 impl Peering {
@@ -116,7 +133,28 @@ impl Diagnostics {
         };
         let lookup = async { self.look_up(&plan, question.name.as_deref()?).await };
         let decrypted_bytes = self.decrypted_bytes(&plan).await;
-        let side = plan.walk.take(context, self.explore(&plan), lookup).await;
+        let mut congested = None;
+        let far = async {
+            let before = self.uplink_queue().await;
+            let far = self.explore(&plan).await;
+            if let PeerLocation::Elsewhere(far) = &far
+                && let Underlay::Plain(way, probe) = &far.underlay
+            {
+                congested = congestion(way, probe.outcome, [before, self.uplink_queue().await]);
+            }
+            far
+        };
+        let mut side = plan.walk.take(context, far, lookup).await;
+        if let Some((detail, hint)) = congested {
+            let (host, hop) = (plan.walk.host.clone(), "uplink".to_owned());
+            side.hops.push(TraceHop {
+                host,
+                hop,
+                state: HopState::Fault,
+                detail,
+                hint: Some(hint),
+            });
+        }
         let received_nothing =
             decrypted_bytes.is_some() && decrypted_bytes == self.decrypted_bytes(&plan).await;
         Ok(Side {
@@ -140,18 +178,16 @@ impl Diagnostics {
         Ok((plan, kernel))
     }
 
-    /// Resolves the other end's name from inside the container. Returns `None` if Weft does not
-    /// serve its DNS.
+    /// Resolves the other end's name for a requester of release 0.2.0.
     async fn look_up(&self, plan: &Plan, name: &str) -> Option<Lookup> {
-        let sandbox = &plan.walk.endpoint.sandbox.as_ref()?.key;
-        let namespace = container::open(sandbox).ok()?;
-        let (served, ended) = self.controller.dns().state();
-        let outcome = match (served.get(sandbox), &ended) {
-            (Some(None), _) => dns::look_up(&namespace, name, &plan.walk.to).await,
-            (Some(Some(error)), _) | (None, Some(error)) => Err(error.clone()),
-            (None, None) => return None,
+        let expected = Expected { name: name.to_owned(), addresses: plan.walk.to.clone() };
+        let found = self.resolve_in(Some(plan.walk.endpoint.id), &expected).await.ok()??;
+        let outcome = if found.addresses.iter().any(|ip| expected.addresses.contains(ip)) {
+            Ok(())
+        } else {
+            Err(name::judge(&plan.walk.host, &expected, &found).detail)
         };
-        Some(Lookup { name: name.to_owned(), outcome })
+        Some(Lookup { name: expected.name, outcome })
     }
 
     /// Returns the MTU of a network's containers.

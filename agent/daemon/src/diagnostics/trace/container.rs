@@ -14,19 +14,29 @@ pub(super) struct InterfaceId {
     pub(super) mac: Option<Mac>,
     /// The interface's name, if Weft assigned it.
     pub(super) ifname: Option<String>,
+    pub(super) addresses: Vec<IpAddr>,
 }
 
-/// Inspects a namespace without changing it.
+/// Inspects a namespace without changing it. Also returns the interface's MAC.
 pub(super) async fn look(
     namespace: &Namespace,
     placed: &InterfaceId,
     to: &[IpAddr],
-) -> ContainerState {
+) -> (ContainerState, Option<Mac>) {
     match try_inspect(namespace, placed, to).await {
-        Ok(Some(interface)) => ContainerState::Interface(interface),
-        Ok(None) => ContainerState::Bare,
-        Err(error) => ContainerState::Hidden(error.to_string()),
+        Ok(Some((interface, mac))) => (ContainerState::Interface(interface), mac),
+        Ok(None) => (ContainerState::Bare, None),
+        Err(error) => (ContainerState::Hidden(error.to_string()), None),
     }
+}
+
+/// Returns the next hop to an address, if ARP or neighbour discovery for it got no reply.
+pub(super) async fn unresolved(namespace: &Namespace, to: IpAddr) -> Option<IpAddr> {
+    let mut connection = Connection::open(namespace).await.ok()?;
+    let way = route::way_to(&mut connection, to).await.ok()??;
+    let next = way.via.unwrap_or(to);
+    let neighbours = neigh::remembered(&mut connection, way.link).await.ok()?;
+    neighbours.iter().any(|one| one.ip == next && one.mac.is_none()).then_some(next)
 }
 
 /// Opens the namespace of a container.
@@ -42,14 +52,18 @@ async fn try_inspect(
     namespace: &Namespace,
     placed: &InterfaceId,
     to: &[IpAddr],
-) -> Result<Option<Interface>, NetlinkError> {
+) -> Result<Option<(Interface, Option<Mac>)>, NetlinkError> {
     let mut connection = Connection::open(namespace).await?;
     let links = link::list(&mut connection).await?;
     let has_mac = |link: &&Link| placed.mac.is_some() && link.mac == placed.mac;
     let has_name = |link: &&Link| Some(&link.name) == placed.ifname.as_ref();
-    let found = links.iter().find(has_mac).or_else(|| links.iter().find(has_name));
-    let Some(Link { index, name, up, mtu, .. }) = found.cloned() else { return Ok(None) };
     let addresses = address::list(&mut connection).await?;
+    let has_address = |link: &&Link| {
+        addresses.iter().any(|(of, one)| *of == link.index && placed.addresses.contains(&one.ip()))
+    };
+    let found = links.iter().find(has_mac).or_else(|| links.iter().find(has_name));
+    let found = found.or_else(|| links.iter().find(has_address));
+    let Some(Link { index, name, up, mtu, mac, .. }) = found.cloned() else { return Ok(None) };
     let own = addresses.into_iter().filter(|(link, _)| *link == index);
     let mut ways = BTreeMap::new();
     for ip in to {
@@ -57,5 +71,5 @@ async fn try_inspect(
     }
     let memory = neigh::remembered(&mut connection, index).await?;
     let addresses = own.map(|(_, address)| address.ip()).collect();
-    Ok(Some(Interface { name, index, up, mtu, addresses, ways, memory }))
+    Ok(Some((Interface { name, index, up, mtu, addresses, ways, memory }, mac)))
 }

@@ -1,95 +1,92 @@
-//! Resolves a name from inside a container.
+//! Resolves a name as a local container's programs do.
 
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
 use std::time::Duration;
 
-use simple_dns::rdata::RData;
-use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE};
-use tokio::net::UdpSocket;
-use tokio::time::timeout;
+use weft_agent_diagnostics::probe::processes::{application, read_below};
+use weft_agent_diagnostics::probe::resolver::{
+    Files, FilesOrigin, LOCAL_TIMEOUT, OUTSIDE_TIMEOUT, Resolution, resolve,
+};
+use weft_agent_diagnostics::trace::name::Expected;
+use weft_api::EndpointId;
+use weft_api::control::ControlError;
+use weft_node::endpoints::{PlacedBy, Sandbox};
 use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
 
-/// The DNS server that containers query.
-const SERVER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
-/// Number of attempts, and the timeout of each. A new record may still be propagating.
-const TRIES: u16 = 3;
-const QUERY_TIMEOUT: Duration = Duration::from_millis(200);
+use crate::control::Answer;
+use crate::diagnostics::Diagnostics;
 
-/// Checks that a name resolves to one of the `wanted` addresses in a container.
-///
-/// # Errors
-/// A description of the actual response, for the user.
-pub(super) async fn look_up(
-    namespace: &Namespace,
-    name: &str,
-    wanted: &[IpAddr],
-) -> Result<(), String> {
-    let socket = open(namespace)?;
-    let kind = if wanted.iter().any(IpAddr::is_ipv4) { TYPE::A } else { TYPE::AAAA };
-    let mut why = "nobody answers".to_owned();
-    for number in 1..=TRIES {
-        match timeout(QUERY_TIMEOUT, ask(&socket, name, kind, number)).await {
-            Ok(Ok(found)) if found.iter().any(|ip| wanted.contains(ip)) => return Ok(()),
-            Ok(Ok(found)) => {
-                why = match found.first() {
-                    Some(other) => format!("it is said to be {other}"),
-                    None => "it is said to be unknown".to_owned(),
-                };
-                tokio::time::sleep(QUERY_TIMEOUT).await;
-            }
-            Ok(Err(error)) => why = error.to_string(),
-            Err(_) => {}
+/// Time allowed for a new record to reach the container's DNS server.
+const PROPAGATION_DELAY: Duration = Duration::from_millis(400);
+
+impl Diagnostics {
+    /// Resolves a name in an endpoint's container, or on this host. Returns `None` for a
+    /// container's name in a namespace that has neither known files nor Weft's DNS server.
+    pub(in crate::diagnostics) async fn resolve_in(
+        &self,
+        endpoint: Option<EndpointId>,
+        expected: &Expected,
+    ) -> Answer<Option<Resolution>> {
+        let (namespace, sandbox) = self.namespace_of(endpoint).await?;
+        let (served, error) = self.controller.dns().state();
+        let has_dns =
+            error.is_some() || sandbox.as_ref().is_some_and(|of| served.contains_key(&of.key));
+        let read = tokio::task::spawn_blocking(move || (files(&namespace, sandbox), namespace));
+        let (files, namespace) =
+            read.await.map_err(|error| ControlError::internal(error.to_string()))?;
+        if files.origin == FilesOrigin::NoProcess && !has_dns && !expected.addresses.is_empty() {
+            return Ok(None);
         }
+        let wait = if expected.addresses.is_empty() { OUTSIDE_TIMEOUT } else { LOCAL_TIMEOUT };
+        let found = resolve(&namespace, &files, &expected.name, wait).await;
+        if !expected.may_be_pending(&found) {
+            return Ok(Some(found));
+        }
+        tokio::time::sleep(PROPAGATION_DELAY).await;
+        Ok(Some(resolve(&namespace, &files, &expected.name, wait).await))
     }
-    Err(why)
-}
 
-/// Resolves a name in a container. Returns no addresses if the server does not respond.
-pub(super) async fn addresses(namespace: &Namespace, name: &str) -> Vec<IpAddr> {
-    let of = async |kind| {
-        timeout(QUERY_TIMEOUT * TRIES.into(), ask(&open(namespace).ok()?, name, kind, 1))
-            .await
-            .ok()?
-            .ok()
-    };
-    let (v4, v6) = tokio::join!(of(TYPE::A), of(TYPE::AAAA));
-    v4.into_iter().chain(v6).flatten().collect()
-}
-
-fn open(namespace: &Namespace) -> Result<UdpSocket, String> {
-    let opened = run_in(namespace, || {
-        let socket = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
-        socket.set_nonblocking(true)?;
-        socket.connect(SERVER)?;
-        Ok::<_, io::Error>(socket)
-    });
-    let opened = opened.map_err(|error| error.to_string())?;
-    opened.and_then(UdpSocket::from_std).map_err(|error| error.to_string())
-}
-
-async fn ask(socket: &UdpSocket, name: &str, kind: TYPE, number: u16) -> io::Result<Vec<IpAddr>> {
-    let mut query = Packet::new_query(number);
-    query.set_flags(PacketFlag::RECURSION_DESIRED);
-    let name = Name::new(name).map_err(io::Error::other)?;
-    query.questions.push(Question::new(name, kind.into(), CLASS::IN.into(), false));
-    socket.send(&query.build_bytes_vec().map_err(io::Error::other)?).await?;
-    let mut answer = [0; 4096];
-    loop {
-        let length = socket.recv(&mut answer).await?;
-        // A response to an earlier attempt is accepted too.
-        if !(1..=number).contains(&u16::from_be_bytes([answer[0], answer[1]])) {
-            continue;
-        }
-        let packet = Packet::parse(&answer[..length]).map_err(io::Error::other)?;
-        let address = |data: &RData<'_>| {
-            if let RData::A(a) = data {
-                return Some(IpAddr::from(Ipv4Addr::from(a.address)));
+    /// Opens the namespace of a local endpoint's container, or this host's.
+    pub(super) async fn namespace_of(
+        &self,
+        endpoint: Option<EndpointId>,
+    ) -> Answer<(Namespace, Option<Sandbox>)> {
+        let (opened, sandbox) = match endpoint {
+            None => (Namespace::current(), None),
+            Some(id) => {
+                let sandbox = self.controller.endpoints(move |all| all.get(id)?.sandbox.clone());
+                let sandbox = sandbox.await?;
+                let sandbox = sandbox
+                    .ok_or_else(|| ControlError::not_found("the endpoint has no container"))?;
+                (Namespace::open(Path::new(&sandbox.key)), Some(sandbox))
             }
-            let RData::AAAA(a) = data else { return None };
-            Some(IpAddr::from(Ipv6Addr::from(a.address)))
         };
-        return Ok(packet.answers.iter().filter_map(|record| address(&record.rdata)).collect());
+        Ok((opened.map_err(|error| ControlError::unavailable(error.to_string()))?, sandbox))
     }
+}
+
+/// Reads the files of a container, or those of the host. This blocks.
+fn files(namespace: &Namespace, sandbox: Option<Sandbox>) -> Files {
+    let below = |root: &Path| Files {
+        origin: FilesOrigin::Container,
+        hosts: read_below(root, "/etc/hosts").unwrap_or_default(),
+        resolv_conf: read_below(root, "/etc/resolv.conf").unwrap_or_default(),
+    };
+    let Some(sandbox) = sandbox else { return below(Path::new("/")) };
+    match application(namespace).map(|process| process.root()) {
+        Some(root) if root.join(".").is_dir() => below(&root),
+        None if sandbox.placed_by == PlacedBy::Driver => {
+            of_ip_netns(&sandbox.key).unwrap_or(Files::assumed(FilesOrigin::NoProcess))
+        }
+        Some(_) | None => Files::assumed(FilesOrigin::Hidden),
+    }
+}
+
+/// Reads the files that `ip netns exec` would mount for a namespace.
+fn of_ip_netns(key: &str) -> Option<Files> {
+    let name = key.trim_start_matches("/var").strip_prefix("/run/netns/")?;
+    let read = |path: &str| read_below(Path::new("/"), path);
+    let hosts = read(&format!("/etc/netns/{name}/hosts")).or_else(|| read("/etc/hosts"));
+    let resolv_conf = read(&format!("/etc/netns/{name}/resolv.conf"))?;
+    Some(Files { origin: FilesOrigin::Container, hosts: hosts.unwrap_or_default(), resolv_conf })
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use weft_agent_client::runtime_info::RuntimeInfo;
+use weft_agent_diagnostics::probe::resolver::{Files, FilesOrigin, LOCAL_TIMEOUT, resolve};
 use weft_agent_diagnostics::trace::report::{HostResult, report, unattended};
 use weft_agent_diagnostics::trace::side::{Elsewhere, Kernel, PeerLocation, Underlay};
 use weft_api::control::{ContainerResource, ControlError, TraceEnd, TraceReport, TraceRequest};
@@ -17,10 +18,10 @@ use weft_overlay::names;
 use weft_overlay::netlink::{Namespace, observe_network};
 use weft_overlay::observed::ObservedNamespace;
 
+use super::container;
+use super::ends::{End, Pair, Paired, Resolved, describe, matching, own, pair};
 use super::walk::{Destination, HostContext, SLOW, Walk};
-use super::{End, Pair, Paired, Resolved, SHORT_ID, container, describe, dns, own, pair};
 use crate::control::Answer;
-use crate::controller::is_called;
 use crate::core::Settings;
 use crate::core::cluster::restore_node;
 use crate::identity::Identity;
@@ -105,13 +106,9 @@ impl OfflineTracer {
 
     /// Returns the local containers that `text` matches.
     fn find_local(&self, text: &str) -> Vec<ContainerResource> {
-        let is_meant = |one: &ContainerResource| {
-            text.parse().is_ok_and(|ip| one.addresses.contains(&ip))
-                || is_called(one, &text.trim_end_matches('.').to_ascii_lowercase())
-                || text.len() >= SHORT_ID && one.endpoint.to_string().starts_with(text)
-        };
         let endpoints = self.networks.keys().flat_map(|id| self.node.endpoints().of(*id));
-        endpoints.map(|endpoint| own(&self.node, endpoint)).filter(is_meant).collect()
+        let all: Vec<_> = endpoints.map(|endpoint| own(&self.node, endpoint)).collect();
+        matching(all.iter(), text)
     }
 
     /// Resolves `text` as a local container would, to a remote container or an external address.
@@ -159,13 +156,15 @@ impl OfflineTracer {
     async fn look_up(&self, near: &[ContainerResource], text: &str) -> Option<Vec<IpAddr>> {
         let sandbox = self.node.endpoints().get(near.first()?.endpoint)?.sandbox.as_ref()?;
         let namespace = container::open(&sandbox.key).ok()?;
-        let found = dns::addresses(&namespace, text).await;
+        let files = Files::assumed(FilesOrigin::Hidden);
+        let found = resolve(&namespace, &files, text, LOCAL_TIMEOUT).await.addresses;
         let first = *found.first()?;
         if near.iter().any(|one| self.entries(one.network_id, first).is_some()) {
             return Some(found);
         }
         // A service's virtual address has no FDB entry, so resolve its backends instead.
-        let behind = dns::addresses(&namespace, &format!("tasks.{text}")).await;
+        let tasks = format!("tasks.{text}");
+        let behind = resolve(&namespace, &files, &tasks, LOCAL_TIMEOUT).await.addresses;
         Some(if behind.is_empty() { found } else { behind })
     }
 
@@ -194,6 +193,7 @@ impl OfflineTracer {
                 End::Container(_) => Destination::Network(peer.and_then(|(_, vtep)| vtep)),
                 End::Outside(_) => Destination::Outside,
             },
+            owners: BTreeMap::new(),
         };
         let far = async {
             let End::Container(other) = other else { return walk.outside().await };

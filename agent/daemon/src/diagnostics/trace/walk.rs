@@ -1,16 +1,18 @@
 //! Sends a trace's probes from one container and observes their path. This needs no agent.
 //! [`weft_agent_diagnostics::trace::side`] evaluates the result.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use weft_agent_diagnostics::ping::{Families, PingTiming, Probe, Source};
 use weft_agent_diagnostics::trace::side::{
-    ContainerState, HostObservation, Kernel, Lookup, Outside, PeerLocation, Underlay, judge,
+    ContainerState, HostObservation, Kernel, Lookup, Macs, Outside, PeerLocation, Underlay,
+    judge_with_macs,
 };
 use weft_agent_diagnostics::trace::{Loss, Ping, Side};
-use weft_api::Definition;
+use weft_api::{Definition, Mac};
 use weft_node::endpoints::{Endpoint, PlacedBy};
 use weft_overlay::names;
 use weft_overlay::netlink::nft::Handled;
@@ -34,6 +36,8 @@ pub(super) struct Walk {
     pub(super) definition: Definition,
     pub(super) to: Vec<IpAddr>,
     pub(super) destination: Destination,
+    /// The container that has each MAC in the network, as far as that is known.
+    pub(super) owners: BTreeMap<Mac, String>,
 }
 
 /// The location of the other end.
@@ -73,14 +77,15 @@ impl Walk {
         let placed = InterfaceId {
             mac: self.endpoint.mac,
             ifname: sandbox.filter(|s| s.placed_by == PlacedBy::Driver).map(|s| s.ifname.clone()),
+            addresses: self.endpoint.addresses().map(|address| address.ip()).collect(),
         };
         let opened = match sandbox {
             Some(sandbox) => container::open(&sandbox.key),
             None => Err(ContainerState::Nowhere),
         };
-        let before = match &opened {
+        let (before, mac) = match &opened {
             Ok(namespace) => container::look(namespace, &placed, &self.to).await,
-            Err(inside) => inside.clone(),
+            Err(inside) => (inside.clone(), None),
         };
         let sent = self.send(&context, opened.as_ref().ok(), &before);
         let (sent, far, lookup) = tokio::join!(sent, far, lookup);
@@ -99,14 +104,15 @@ impl Walk {
         };
         if let Ok(namespace) = &opened {
             // The probes have filled the neighbour table by now.
-            seen.inside = container::look(namespace, &placed, &self.to).await;
+            seen.inside = container::look(namespace, &placed, &self.to).await.0;
         }
         if let PeerLocation::Elsewhere(far) = &mut seen.far
             && let Underlay::Encrypted { agreed, .. } = &mut far.underlay
         {
             *agreed |= sent.pings.iter().any(|ping| ping.time_us.is_some());
         }
-        let hops = judge(&seen);
+        let changed = mac.zip(self.endpoint.mac).filter(|(actual, expected)| actual != expected);
+        let hops = judge_with_macs(&seen, &Macs { owners: self.owners.clone(), changed });
         let is_silent =
             matches!(&seen.far, PeerLocation::Elsewhere(far) if far.underlay.is_silent());
         let ProbeResults { pings, loss, answers_here, host_answers } = sent;

@@ -1,14 +1,17 @@
 //! Repairs drift between the kernel and the plan.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use weft_api::control::EventKind;
+use weft_agent_client::views::{Severity, Topic};
+use weft_overlay::netlink::nft::Obstacle;
 use weft_overlay::netlink::watch::Notification;
-use weft_overlay::{Drift, names};
+use weft_overlay::netlink::{Namespace, uplink};
+use weft_overlay::{Drift, Kind, names};
 
 use super::schedule::Scan;
 use super::{GracePeriod, OverlayTask, Sandbox, inode};
-use crate::overlay_driver::status::kind_name;
+use crate::overlay_driver::status::kind_names;
 
 /// Minimum interval between journal events for repairs of one kind.
 const REPAIRS_NOTED_EVERY: Duration = Duration::from_secs(600);
@@ -38,6 +41,7 @@ impl OverlayTask {
 
     /// Compares the kernel with the plan and repairs it.
     pub(super) async fn reconcile(&mut self) -> Scan {
+        let earlier_obstacles = std::mem::replace(&mut self.obstacles, obstacles().await);
         let start = Instant::now();
         let observed = match self.executor.observe().await {
             Ok(observed) => observed,
@@ -50,14 +54,19 @@ impl OverlayTask {
         self.leave_vanished(&observed, GracePeriod::Full).await;
         let repair = self.planner.reconcile(&observed, self.knowledge);
         for (kind, drift) in &repair.drift {
-            let (kind, Drift { missing, wrong, stray }) = (kind_name(*kind), *drift);
+            // A new firewall chain lacks Weft's accept rules, but nothing was damaged.
+            if *kind == Kind::WayOut && !obstacles().await.is_subset(&earlier_obstacles) {
+                continue;
+            }
+            let ((kind, objects), Drift { missing, wrong, stray }) = (kind_names(*kind), *drift);
             tracing::warn!(kind, missing, wrong, stray, "drift repaired");
             // Another program may make the same change repeatedly.
             let noted = self.repairs_noted.get(kind);
             if noted.is_none_or(|noted| noted.elapsed() >= REPAIRS_NOTED_EVERY) {
-                let said =
-                    format!("was repaired: {missing} missing, {wrong} wrong, {stray} too many");
-                self.journal.note(EventKind::Repair, None, kind, &said);
+                let text =
+                    format!("were repaired: {missing} missing, {wrong} wrong, {stray} orphaned");
+                let severity = if missing + wrong > 0 { Severity::Warning } else { Severity::Info };
+                self.journal.record((severity, Topic::Repair), None, objects, &text);
                 self.repairs_noted.insert(kind, Instant::now());
             }
             if drift.missing > 0 || drift.wrong > 0 {
@@ -75,4 +84,10 @@ impl OverlayTask {
         self.note_conflicts();
         Scan { took, failed }
     }
+}
+
+/// Returns the host's firewall chains that drop forwarded packets.
+pub(super) async fn obstacles() -> BTreeSet<Obstacle> {
+    let Ok(host) = Namespace::current() else { return BTreeSet::new() };
+    uplink::obstacles(&host).await.unwrap_or_default()
 }

@@ -1,0 +1,86 @@
+//! Views of the whole cluster, which any agent gathers from its peers: the routes below `/cluster`
+//! that `weft ps`, `service ls`, `doctor`, `trace`, `events` and the web UI read.
+//!
+//! Each type serialises as the released resource of the control API, with further fields. An
+//! agent of release 0.2.0 lacks these routes, so its own resources are read instead.
+
+mod event;
+mod finding;
+mod listing;
+mod trace;
+
+use hyper::Method;
+use weft_api::control::{ContainerQuery, ErrorKind, EventQuery, ServiceQuery, TraceRequest};
+
+pub use event::{Event, Severity, Topic};
+pub use finding::{DoctorQuery, Finding, Findings};
+pub use listing::{ContainerView, Listing, ServiceView, UnknownNetwork};
+pub use trace::{Backend, Destination, Outcome, Port, Protocol, Trace, TraceStatus};
+
+use crate::client::{Called, Client, ClientError, Target, WatchStream, events_target};
+
+/// Reads the views through one agent.
+#[derive(Debug, Clone, Copy)]
+pub struct Views<'a>(pub &'a Client);
+
+impl Views<'_> {
+    /// Lists the containers of all networks, or of one.
+    pub async fn containers(self, query: &ContainerQuery) -> Called<Listing<ContainerView>> {
+        let target = Target::new("/cluster/containers").optional("network", &query.network);
+        let released = async {
+            let view = |container| ContainerView { container, reachable: true };
+            let items = self.0.containers(query).await?.into_iter().map(view).collect();
+            Ok(Listing { items, unknown: Vec::new() })
+        };
+        or_released(self.0.get(target.optional("name", &query.name)).await, released).await
+    }
+
+    /// Lists the services of all networks, or of one.
+    pub async fn services(self, query: &ServiceQuery) -> Called<Listing<ServiceView>> {
+        let released = async {
+            let view = |service| ServiceView { service, unhealthy: None };
+            let items = self.0.services(query).await?.into_iter().map(view).collect();
+            Ok(Listing { items, unknown: Vec::new() })
+        };
+        let target = Target::new("/cluster/services").optional("network", &query.network);
+        or_released(self.0.get(target).await, released).await
+    }
+
+    /// Runs the doctor's checks on one node, or on all.
+    pub async fn doctor(self, query: &DoctorQuery) -> Called<Findings> {
+        self.0.get(Target::new("/cluster/doctor").optional("node", &query.node)).await
+    }
+
+    /// Traces a path or a connection.
+    pub async fn trace(self, request: &TraceRequest) -> Called<Trace> {
+        let response = self.0.send(Method::POST, Target::new("/cluster/trace"), request).await;
+        or_released(response, async { self.0.trace(request).await.map(Trace::from) }).await
+    }
+
+    /// Lists the events of all nodes.
+    pub async fn events(self, query: &EventQuery) -> Called<Vec<Event>> {
+        let get = |path| self.0.get(events_target(path, query));
+        or_released(get("/cluster/events").await, get("/events")).await
+    }
+
+    /// Streams the past events that match `query`, then new ones.
+    pub async fn follow_events(self, query: &EventQuery) -> Called<WatchStream<Event>> {
+        let open = |path| self.0.open_watch(events_target(path, query));
+        or_released(open("/cluster/events/follow").await, open("/events/follow")).await
+    }
+}
+
+/// Makes the `released` request if the agent has no route for the first one.
+async fn or_released<T>(
+    response: Called<T>,
+    released: impl Future<Output = Called<T>>,
+) -> Called<T> {
+    match response {
+        Err(ClientError::Refused(error))
+            if error.kind == ErrorKind::NotFound && error.error.ends_with("of the control API") =>
+        {
+            released.await
+        }
+        response => response,
+    }
+}

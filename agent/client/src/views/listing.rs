@@ -1,0 +1,61 @@
+//! The containers and services of all networks.
+
+use serde::{Deserialize, Serialize};
+use weft_api::control::{ContainerResource, ServiceResource};
+
+/// A list that may lack the items of some networks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Listing<T> {
+    /// The known items.
+    pub items: Vec<T>,
+    /// The networks whose containers could not be listed.
+    pub unknown: Vec<UnknownNetwork>,
+}
+
+/// A network none of whose nodes responded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnknownNetwork {
+    /// The network's name.
+    pub network: String,
+    /// A sentence for the user.
+    pub reason: String,
+}
+
+/// A container on any host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerView {
+    /// The released fields.
+    #[serde(flatten)]
+    pub container: ContainerResource,
+    /// False if the container's node has failed. The container may still be running.
+    pub reachable: bool,
+}
+
+/// A service and the health of its backends.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceView {
+    /// The released fields. `containers` has the healthy backends.
+    #[serde(flatten)]
+    pub service: ServiceResource,
+    /// The backends that receive no connections. `None` if the backends are unknown.
+    pub unhealthy: Option<Vec<ContainerView>>,
+}
+
+impl ServiceView {
+    /// Returns `1/3 healthy`, or `unknown`.
+    pub fn health(&self) -> String {
+        let healthy = self.service.containers.len();
+        self.unhealthy.as_ref().map_or("unknown".to_owned(), |unhealthy| {
+            format!("{healthy}/{} healthy", healthy + unhealthy.len())
+        })
+    }
+
+    /// Lists the unhealthy backends with their hosts.
+    pub fn down(&self) -> Vec<String> {
+        let describe = |ContainerView { container, reachable }: &ContainerView| {
+            let mark = if *reachable { "" } else { " (unreachable)" };
+            format!("{} on {}{mark}", container.name, container.host)
+        };
+        self.unhealthy.iter().flatten().map(describe).collect()
+    }
+}

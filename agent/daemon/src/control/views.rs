@@ -1,0 +1,32 @@
+//! The operations that gather a view of the whole cluster.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use tokio::sync::mpsc;
+use weft_agent_client::views::{
+    ContainerView, DoctorQuery, Event, Findings, Listing, ServiceView, Trace,
+};
+use weft_api::control::{ContainerQuery, EventQuery, ServiceQuery, TraceRequest, WatchLine};
+
+use super::Answer;
+
+/// The server side of [`weft_agent_client::views::Views`], which documents the methods.
+#[expect(missing_docs, reason = "documented on the client")]
+#[async_trait]
+pub trait ClusterViews: Send + Sync + 'static {
+    async fn containers(&self, query: ContainerQuery) -> Answer<Listing<ContainerView>>;
+
+    async fn services(&self, query: ServiceQuery) -> Answer<Listing<ServiceView>>;
+
+    async fn doctor(&self, query: DoctorQuery) -> Answer<Findings>;
+
+    async fn trace(&self, request: TraceRequest) -> Answer<Trace>;
+
+    async fn events(&self, query: EventQuery) -> Answer<Vec<Event>>;
+
+    async fn follow_events(
+        self: Arc<Self>,
+        query: EventQuery,
+    ) -> Answer<mpsc::Receiver<WatchLine<Event>>>;
+}

@@ -1,0 +1,146 @@
+//! Lists the containers and services of all networks. A node has only the tables of the networks
+//! that it is attached to, so it requests the others from a node that is attached.
+
+use std::time::Duration;
+
+use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt, stream};
+use weft_agent_client::views::{ContainerView, ServiceView, UnknownNetwork};
+use weft_agent_diagnostics::health;
+use weft_agent_diagnostics::peer_messages::Call;
+use weft_api::control::{ContainerResource, ControlError};
+use weft_api::{NetworkId, NodeId};
+use weft_networkdb::MemberState;
+use weft_node::{Node, services};
+
+use super::Diagnostics;
+use super::peer_client::Timeouts;
+use crate::control::{Answer, NetworkRef};
+use crate::controller::{container_views, containers, with_reachability};
+
+const TIMEOUTS: Timeouts = Timeouts::from_millis(1000, 10_000);
+/// The number of a network's nodes that are tried, and the delay before each further one.
+const SOURCES_MAX: usize = 4;
+const NEXT_SOURCE_DELAY: Duration = Duration::from_millis(250);
+const CONCURRENT_REQUESTS_MAX: usize = 8;
+
+/// The containers and services of some networks, sorted by network and name.
+#[derive(Debug, Default)]
+pub(super) struct Directory {
+    pub(super) containers: Vec<ContainerView>,
+    pub(super) services: Vec<ServiceView>,
+    pub(super) unknown: Vec<UnknownNetwork>,
+}
+
+/// The containers of a network that this node is not attached to, or why they are unknown.
+type Fetched = (NetworkId, Result<Vec<ContainerResource>, String>);
+
+impl Directory {
+    /// Reads the networks that this node is attached to.
+    pub(super) fn local(node: &Node) -> Self {
+        Self::of(node, &node.db().own_attachments(), Vec::new())
+    }
+
+    fn of(node: &Node, attached: &[NetworkId], fetched: Vec<Fetched>) -> Self {
+        let mut directory = Self::default();
+        let local = attached.iter().map(|id| (*id, None));
+        for (id, fetched) in local.chain(fetched.into_iter().map(|(id, all)| (id, Some(all)))) {
+            let Some(network) = node.db().definition(id) else { continue };
+            let containers = match fetched {
+                None => Some(container_views(node, network)),
+                Some(Ok(all)) => {
+                    Some(all.into_iter().map(|one| with_reachability(node, one)).collect())
+                }
+                Some(Err(reason)) => {
+                    directory
+                        .unknown
+                        .push(UnknownNetwork { network: network.name.clone(), reason });
+                    None
+                }
+            };
+            let own = services::of_network(node, network);
+            directory.services.extend(health::services::of_network(
+                network,
+                own,
+                containers.as_deref(),
+            ));
+            directory.containers.extend(containers.unwrap_or_default());
+        }
+        directory.containers.sort_by_cached_key(|ContainerView { container: one, .. }| {
+            (one.network.clone(), one.name.clone(), one.host.clone(), one.endpoint)
+        });
+        directory
+            .services
+            .sort_by_cached_key(|one| (one.service.network.clone(), one.service.name.clone()));
+        directory.unknown.sort_by(|one, other| one.network.cmp(&other.network));
+        directory
+    }
+}
+
+impl Diagnostics {
+    /// Lists one network, or all.
+    pub(super) async fn directory(&self, network: Option<String>) -> Answer<Directory> {
+        let only = match network {
+            Some(network) => Some(self.controller.definition(&NetworkRef::new(network)).await?.id),
+            None => None,
+        };
+        let networks = self.controller.node(move |node, _| {
+            let all = node.db().definitions().map(|network| network.id);
+            let all = all.filter(|id| only.is_none_or(|only| only == *id));
+            let (attached, others): (Vec<_>, Vec<_>) =
+                all.partition(|id| node.db().is_attached(*id));
+            (attached, others.into_iter().map(|id| (id, sources(node, id))).collect::<Vec<_>>())
+        });
+        let (attached, others) = networks.await?;
+        let fetches = stream::iter(others).map(|(id, sources)| self.fetch(id, sources));
+        let fetched = fetches.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
+        self.controller.node(move |node, _| Directory::of(node, &attached, fetched)).await
+    }
+
+    async fn fetch(&self, network: NetworkId, sources: Vec<(NodeId, String, bool)>) -> Fetched {
+        let mut reasons = Vec::new();
+        let mut requests = FuturesUnordered::new();
+        for ((id, name, is_live), position) in sources.into_iter().zip(0..) {
+            if !is_live {
+                reasons.push(format!("`{name}` is unreachable"));
+                continue;
+            }
+            requests.push(async move {
+                tokio::time::sleep(NEXT_SOURCE_DELAY * position).await;
+                let response = self.call(id, TIMEOUTS, Call::Containers(network)).await;
+                response.map_err(|error| format!("`{name}`: {}", error.error))
+            });
+        }
+        while let Some(response) = requests.next().await {
+            match response {
+                Ok(containers) => return (network, Ok(containers)),
+                Err(reason) => reasons.push(reason),
+            }
+        }
+        // A network without any attached node has no containers.
+        (network, if reasons.is_empty() { Ok(Vec::new()) } else { Err(reasons.join("; ")) })
+    }
+
+    /// Lists a network's containers for a peer.
+    pub(super) async fn attached_containers(
+        &self,
+        id: NetworkId,
+    ) -> Answer<Vec<ContainerResource>> {
+        let listed = self.controller.node(move |node, now| {
+            let db = node.db();
+            let is_complete = db.is_ready() && db.is_attached(id) && !db.is_fetching(id, now);
+            Some(containers(node, db.definition(id).filter(|_| is_complete)?))
+        });
+        listed.await?.ok_or_else(|| ControlError::unavailable("it lacks the network's tables"))
+    }
+}
+
+/// Returns some of the nodes that are attached to a network, live ones first.
+fn sources(node: &Node, network: NetworkId) -> Vec<(NodeId, String, bool)> {
+    let members = node.db().attached(network).into_iter().filter_map(|id| node.db().member(id));
+    let mut members: Vec<_> = members.filter(|member| !member.state.is_gone()).collect();
+    members.sort_by_key(|one| (one.state == MemberState::Failed, one.state != MemberState::Alive));
+    let source =
+        |one: &weft_networkdb::Member| (one.id, one.name.clone(), one.state != MemberState::Failed);
+    members.into_iter().take(SOURCES_MAX).map(source).collect()
+}

@@ -1,0 +1,72 @@
+//! Background checks, which record events and feed the metrics. Their cost does not depend on the
+//! size of the cluster: [`tunnels`] sends one probe per second, and [`networks`] limits its own
+//! share of CPU time.
+
+mod networks;
+mod tunnels;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+use weft_api::NodeId;
+use weft_api::control::Check;
+
+use super::{Diagnostics, locked};
+use crate::metrics::Page;
+use crate::metrics::families as f;
+
+pub(super) use networks::pool_usage;
+
+/// Interval at which unused responses and captures are released.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The latest results of the background checks.
+#[derive(Debug, Default)]
+pub(super) struct Monitor {
+    tunnels: Mutex<BTreeMap<(NodeId, tunnels::Kind), tunnels::Status>>,
+    networks: Mutex<networks::Gauges>,
+}
+
+impl Monitor {
+    /// Returns the check of each unencrypted tunnel that failed its last probe.
+    pub(super) fn failing_tunnels(&self) -> BTreeMap<NodeId, Check> {
+        let all = locked(&self.tunnels);
+        let vxlan = all.iter().filter(|((_, kind), _)| *kind == tunnels::Kind::Vxlan);
+        vxlan.filter_map(|((peer, _), status)| Some((*peer, status.problem.clone()?))).collect()
+    }
+
+    /// `peers` has the label of each peer.
+    pub(super) fn write_metrics(&self, page: &mut Page, peers: &BTreeMap<NodeId, String>) {
+        let tunnels = locked(&self.tunnels);
+        let up = tunnels.iter().filter_map(|((peer, kind), status)| {
+            let labels = [peers.get(peer)?.clone(), kind.name().to_owned()];
+            Some((labels, f64::from(status.problem.is_none())))
+        });
+        page.each(&f::TUNNEL_UP, ["peer", "kind"], up);
+        let gauges = locked(&self.networks);
+        page.each(&f::SERVICE_BACKENDS, ["network", "service", "state"], gauges.backends.clone());
+        page.each(&f::POOL_AVAILABLE, ["network", "pool"], gauges.available.clone());
+    }
+}
+
+impl Diagnostics {
+    /// Runs the background checks until `stop`.
+    pub(crate) async fn monitor(self: Arc<Self>, stop: CancellationToken) {
+        let expire = async {
+            loop {
+                tokio::time::sleep(EXPIRY_INTERVAL).await;
+                self.incoming.expire();
+                self.watches.expire();
+            }
+        };
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = self.monitor_vxlan() => {}
+            () = self.monitor_wireguard() => {}
+            () = self.monitor_networks() => {}
+            () = expire => {}
+        }
+    }
+}

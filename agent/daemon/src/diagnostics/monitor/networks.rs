@@ -1,0 +1,134 @@
+//! Checks services and pools. One node does that for each network, so that a change causes one
+//! event: the live attached node with the lowest id.
+
+use std::time::{Duration, Instant};
+
+use weft_agent_client::views::ContainerView;
+use weft_agent_diagnostics::health::pools::PoolUsage;
+use weft_agent_diagnostics::health::services;
+use weft_agent_diagnostics::health::tracker::{Condition, Tracker};
+use weft_api::{Definition, NodeId};
+use weft_ipam::Space;
+use weft_networkdb::MemberState;
+use weft_node::Node;
+
+use crate::controller::container_views;
+use crate::diagnostics::{Diagnostics, locked};
+
+const INTERVAL_MIN: Duration = Duration::from_secs(2);
+const INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// The pause after a check is this many times its duration: 0.05 % of a core.
+const PAUSE_FACTOR: u32 = 2000;
+
+/// The values of the metrics, with their labels.
+#[derive(Debug, Default)]
+pub(super) struct Gauges {
+    pub(super) backends: Vec<([String; 3], f64)>,
+    pub(super) available: Vec<([String; 2], f64)>,
+}
+
+/// Changes whenever a table, a fact or the set of live nodes does.
+type Version = (u64, u64, usize);
+
+impl Diagnostics {
+    pub(super) async fn monitor_networks(&self) {
+        let (mut tracker, mut version, mut pause) = (Tracker::default(), None, INTERVAL_MIN);
+        let mut conditions = Vec::new();
+        loop {
+            tokio::time::sleep(pause).await;
+            let read = self.controller.node(move |node, now| {
+                let (begun, current) = (Instant::now(), version_of(node));
+                let is_due = node.db().is_ready() && version != Some(current);
+                is_due
+                    .then(|| evaluate(node, now))
+                    .flatten()
+                    .map(|all| (current, all, begun.elapsed()))
+            });
+            pause = INTERVAL_MIN;
+            match read.await {
+                Ok(Some((current, (now, gauges), took))) => {
+                    (version, conditions) = (Some(current), now);
+                    *locked(&self.monitor.networks) = gauges;
+                    pause = (took * PAUSE_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);
+                }
+                Ok(None) if tracker.is_waiting() => {}
+                Ok(None) => continue,
+                // The node is in no cluster.
+                Err(_) => {
+                    (version, conditions, *locked(&self.monitor.networks)) = Default::default()
+                }
+            }
+            for (subject, severity, text) in tracker.update(conditions.clone(), Instant::now()) {
+                let (journal, network) = (&self.controller.settings().journal, &subject.network);
+                journal.record((severity, subject.topic), Some(network), &subject.name, &text);
+            }
+        }
+    }
+}
+
+fn is_live(node: &Node, id: NodeId) -> bool {
+    let state = node.db().member(id).map(|member| member.state);
+    matches!(state, Some(MemberState::Alive | MemberState::Suspect))
+}
+
+fn version_of(node: &Node) -> Version {
+    let live = node.db().members().filter(|member| member.state != MemberState::Failed);
+    (node.db().lamport(), node.db().sync_counters().records_in, live.count())
+}
+
+/// Evaluates the networks that this node reports on. Returns `None` while tables are being fetched.
+#[expect(clippy::cast_precision_loss, reason = "Prometheus values are floats")]
+fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
+    let db = node.db();
+    let first_live = db.members().map(|member| member.id).filter(|id| is_live(node, *id)).min();
+    let (mut conditions, mut gauges) = (Vec::new(), Gauges::default());
+    for network in db.definitions() {
+        let attached = db.attached(network.id);
+        let reporter = attached.iter().copied().find(|id| is_live(node, *id));
+        // A network without attached nodes has no containers, which every node knows.
+        if reporter.or(first_live.filter(|_| attached.is_empty())) != Some(node.id()) {
+            continue;
+        }
+        if db.is_fetching(network.id, now) {
+            return None;
+        }
+        let containers = container_views(node, network);
+        let own = weft_node::services::of_network(node, network);
+        for view in services::of_network(network, own, Some(&containers)) {
+            conditions.extend(Condition::of_service(&view));
+            let unhealthy = view.unhealthy.as_ref().map_or(0, Vec::len);
+            for (state, count) in
+                [("healthy", view.service.containers.len()), ("unhealthy", unhealthy)]
+            {
+                let labels = [&network.name, &view.service.name, state].map(str::to_owned);
+                gauges.backends.push((labels, count as f64));
+            }
+        }
+        for usage in pool_usage(node, network, &containers) {
+            conditions.push(Condition::of_pool(&usage));
+            let labels = [network.name.clone(), usage.pool.to_string()];
+            gauges.available.push((labels, usage.available() as f64 / usage.size.max(1) as f64));
+        }
+    }
+    Some((conditions, gauges))
+}
+
+/// Returns the usage of a network's subnets. `containers` may include those of other networks.
+pub(in crate::diagnostics) fn pool_usage(
+    node: &Node,
+    network: &Definition,
+    containers: &[ContainerView],
+) -> Vec<PoolUsage> {
+    let own = containers.iter().filter(|one| one.container.network_id == network.id);
+    let own: Vec<ContainerView> = own.cloned().collect();
+    let has_failed = node.db().members().any(|member| member.state == MemberState::Failed);
+    let holdings = if has_failed { node.ipam().holdings() } else { Vec::new() };
+    let usage = |subnet: &weft_api::definition::Subnet| {
+        let space = Space::Subnet { network: network.id, pool: subnet.pool };
+        let reserved = node.ipam().allocations(space).into_iter().map(|(address, _)| address);
+        let failed = holdings.iter().filter(|of| of.space == space && !is_live(node, of.owner));
+        let failed = failed.map(|of| (of.owner, (node.member_name(of.owner), of.owned)));
+        PoolUsage::of(&network.name, subnet, &own, reserved, failed.collect())
+    };
+    network.subnets.iter().map(usage).collect()
+}

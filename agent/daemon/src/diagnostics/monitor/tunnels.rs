@@ -1,0 +1,199 @@
+//! Checks the tunnel to one peer after the other.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until};
+use weft_agent_client::views::{Severity, Topic};
+use weft_agent_diagnostics::doctor::encryption::is_encrypted;
+use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe};
+use weft_agent_diagnostics::peer_messages::Call;
+use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
+use weft_api::NodeId;
+use weft_api::control::{Check, CheckStatus};
+use weft_networkdb::MemberState;
+
+use crate::control::Answer;
+use crate::diagnostics::peer_client::Timeouts;
+use crate::diagnostics::{Diagnostics, locked};
+
+/// The minimum time between two probes, and between two probes of the same peer.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const ROUND_MIN: Duration = Duration::from_secs(5);
+/// The size of most probes. Full-size ones are so rare that they add no more bytes than these.
+const SMALL_BYTES: u32 = 128;
+/// Time limit for finding out why a probe failed.
+const EXPLORE_TIMEOUT: Duration = Duration::from_secs(4);
+const STATUS_TIMEOUTS: Timeouts = Timeouts::from_millis(800, 800);
+/// Longer than the interval at which the controller starts a handshake with each peer.
+const SESSION_INTERVAL: Duration = Duration::from_secs(25);
+
+/// The kinds of tunnel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    Vxlan,
+    Wireguard,
+}
+
+impl Kind {
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Vxlan => "vxlan",
+            Self::Wireguard => "wireguard",
+        }
+    }
+}
+
+/// The result of a tunnel's last check.
+#[derive(Debug, Default)]
+pub(super) struct Status {
+    pub(super) problem: Option<Check>,
+    /// Small packets pass despite the problem, so only a full-size probe can clear it.
+    is_narrow: bool,
+    /// In the last round, the peer's agent responded neither to the probe nor to a request.
+    was_silent: bool,
+}
+
+struct Target {
+    id: NodeId,
+    name: String,
+    peer: Peer,
+    port: u16,
+}
+
+impl Diagnostics {
+    pub(super) async fn monitor_vxlan(&self) {
+        // Peers get the time of one round to notice a new agent.
+        let mut next_round = Instant::now() + ROUND_MIN;
+        for round in 0_usize.. {
+            sleep_until(next_round).await;
+            next_round = Instant::now() + ROUND_MIN;
+            let (targets, size) = self.probe_targets().await.unwrap_or_default();
+            self.keep_tunnels(Kind::Vxlan, &targets.iter().map(|target| target.id).collect());
+            let stride = size.div_ceil(SMALL_BYTES).max(1) as usize;
+            for (index, target) in targets.iter().enumerate() {
+                let next = Instant::now() + PROBE_INTERVAL;
+                self.check_tunnel(target, size, (index + round) % stride == 0).await;
+                sleep_until(next).await;
+            }
+        }
+    }
+
+    /// Returns the live peers that answer probes, and the size of a container's largest packet.
+    async fn probe_targets(&self) -> Answer<(Vec<Target>, u32)> {
+        let networks = self.controller.list_networks(Default::default()).await?;
+        // If no network uses the VXLAN port, it may be closed.
+        if networks.iter().all(is_encrypted) || self.tunnels.broken().is_some() {
+            return Ok(Default::default());
+        }
+        let targets = self.controller.node(|node, _| {
+            let (asker, ports) = (node.id(), ends::ports(node));
+            let alive = node.db().members().filter(|one| one.state == MemberState::Alive);
+            let targets = alive.filter(|one| one.id != asker).filter_map(|one| {
+                let (peer, port) = (Peer { asker, address: one.addr.ip() }, *ports.get(&one.id)?);
+                Some(Target { id: one.id, name: one.name.clone(), peer, port })
+            });
+            let mut targets: Vec<Target> = targets.collect();
+            // Each node starts after its own id, so that no peer is probed by all nodes at once.
+            targets.sort_by_key(|target| (target.id < asker, target.id));
+            targets
+        });
+        Ok((targets.await?, self.full_size(&networks)))
+    }
+
+    async fn check_tunnel(&self, target: &Target, size: u32, is_full_size: bool) {
+        let key = (target.id, Kind::Vxlan);
+        let known = locked(&self.monitor.tunnels)
+            .get(&key)
+            .and_then(|status| status.problem.as_ref().map(|_| status.is_narrow));
+        let bytes = if is_full_size { size } else { SMALL_BYTES };
+        let passes = self.tunnels.ask(target.peer, bytes as usize).await.is_ok();
+        let status = match (passes, known) {
+            (true, Some(true)) if !is_full_size => return,
+            (true, _) => Status::default(),
+            (false, Some(is_narrow)) if !is_narrow || is_full_size => return,
+            (false, _) => match self.confirm_failure(target, size).await {
+                Some(status) => status,
+                None => return,
+            },
+        };
+        self.set_tunnel(key, &target.name, status);
+    }
+
+    /// Probes a tunnel thoroughly. Returns `None` if the peer's agent was not answering probes
+    /// throughout, as during its restart. A live peer that is silent for two rounds is cut off from
+    /// this node only, or runs 0.2.0.
+    async fn confirm_failure(&self, target: &Target, size: u32) -> Option<Status> {
+        let answers_since = async || {
+            self.call::<Option<u64>>(target.id, STATUS_TIMEOUTS, Call::ProbeStatus).await.ok()
+        };
+        let before = answers_since().await;
+        let was_silent = {
+            let mut all = locked(&self.monitor.tunnels);
+            let status = all.entry((target.id, Kind::Vxlan)).or_default();
+            std::mem::replace(&mut status.was_silent, before.is_none())
+        };
+        if !before.map_or(was_silent, |since| since.is_some()) {
+            return None;
+        }
+        let (queue, deadline) = (self.uplink_queue().await, Instant::now() + EXPLORE_TIMEOUT);
+        let outcome = self.try_path(target.peer, Some(target.port), size, deadline).await;
+        if outcome == Outcome::Late || answers_since().await != before {
+            return None;
+        }
+        let (way, queue) = (self.way(size).await, [queue, self.uplink_queue().await]);
+        let probe = PeerProbe { id: target.id, name: target.name.clone(), outcome };
+        let mut problem = tunnels::peer_check(&way, &probe);
+        if let Some((check, (detail, hint))) =
+            problem.as_mut().zip(tunnels::congestion(&way, outcome, queue))
+        {
+            (check.detail, check.hint) = (detail, Some(hint));
+        }
+        let is_narrow = matches!(outcome, Outcome::Path(Path::Narrow { .. }));
+        Some(Status { problem, is_narrow, was_silent: false })
+    }
+
+    /// Reports a peer that has no WireGuard session in two consecutive checks.
+    pub(super) async fn monitor_wireguard(&self) {
+        let mut suspects = BTreeSet::new();
+        loop {
+            sleep(SESSION_INTERVAL).await;
+            let sessions = self.controller.session_checks().await;
+            self.keep_tunnels(Kind::Wireguard, &sessions.iter().map(|(id, ..)| *id).collect());
+            let earlier = std::mem::take(&mut suspects);
+            for (id, name, problem) in sessions {
+                suspects.extend(problem.as_ref().map(|_| id));
+                if problem.is_none() || earlier.contains(&id) {
+                    self.set_tunnel(
+                        (id, Kind::Wireguard),
+                        &name,
+                        Status { problem, ..Status::default() },
+                    );
+                }
+            }
+        }
+    }
+
+    /// Forgets the tunnels of other peers. A failed node has its own event.
+    fn keep_tunnels(&self, kind: Kind, peers: &BTreeSet<NodeId>) {
+        locked(&self.monitor.tunnels).retain(|key, _| key.1 != kind || peers.contains(&key.0));
+    }
+
+    fn set_tunnel(&self, key: (NodeId, Kind), peer: &str, status: Status) {
+        let (problem, is_narrow) = (status.problem.clone(), status.is_narrow);
+        let before = locked(&self.monitor.tunnels).insert(key, status);
+        // A change between a narrow and a blocked path is a new problem.
+        let before = before.filter(|before| problem.is_none() || before.is_narrow == is_narrow);
+        let (severity, text) = match (before.and_then(|before| before.problem), problem) {
+            (None, Some(check)) if check.status == CheckStatus::Fail => {
+                (Severity::Error, format!("is down: {}", check.detail))
+            }
+            (None, Some(check)) => (Severity::Warning, format!("is degraded: {}", check.detail)),
+            (Some(_), None) => (Severity::Info, "is up again".to_owned()),
+            (None, None) | (Some(_), Some(_)) => return,
+        };
+        let kind = if key.1 == Kind::Wireguard { "encrypted tunnel" } else { "tunnel" };
+        let journal = &self.controller.settings().journal;
+        journal.record((severity, Topic::Tunnel), None, &format!("{kind} to {peer}"), &text);
+    }
+}

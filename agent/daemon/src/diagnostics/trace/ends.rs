@@ -1,0 +1,258 @@
+//! Finds the containers that a trace's arguments mean, and pairs them.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use weft_agent_diagnostics::trace::report::apart;
+use weft_api::Definition;
+use weft_api::control::{ContainerResource, ControlError, TraceEnd, TraceReport, TraceRequest};
+use weft_api::definition::Subnet;
+use weft_node::Node;
+use weft_node::endpoints::Endpoint;
+
+use crate::control::{Answer, EndpointRef, ErrorKind};
+use crate::controller::is_called;
+use crate::diagnostics::Diagnostics;
+use crate::diagnostics::directory::Directory;
+
+/// Length of a short id, as lists print it. A shorter hex string may be a name, such as `db`.
+pub(super) const SHORT_ID: usize = 8;
+
+/// The resolution of a source or destination argument.
+pub(super) enum Resolved {
+    /// One entry per container and network. Several containers may share a name.
+    Containers(Vec<ContainerResource>),
+    /// An address outside the overlay networks.
+    Outside(IpAddr),
+}
+
+/// A source or destination: a container in a network, or an external address.
+#[derive(Clone)]
+pub(super) enum End {
+    Container(ContainerResource),
+    Outside(IpAddr),
+}
+
+/// Both ends, with the addresses to trace.
+pub(super) struct Pair {
+    pub(super) from: End,
+    pub(super) to: End,
+    pub(super) from_addresses: Vec<IpAddr>,
+    pub(super) to_addresses: Vec<IpAddr>,
+}
+
+/// Whether two ends have a path between them.
+pub(super) enum Paired {
+    Connected(Box<Pair>),
+    Isolated(Box<TraceReport>),
+}
+
+impl Pair {
+    /// Pairs two ends in the address families that they share with `only`, unless that is empty.
+    pub(super) fn new(from: End, to: End, only: &BTreeSet<IpAddr>) -> Self {
+        let (from_addresses, to_addresses) = common(&from, &to, only);
+        Self { from, to, from_addresses, to_addresses }
+    }
+}
+
+/// Returns the containers that have `text` as an address, a name, or the start of an id.
+pub(super) fn matching<'a>(
+    all: impl Iterator<Item = &'a ContainerResource> + Clone,
+    text: &str,
+) -> Vec<ContainerResource> {
+    let (ip, name) = (text.parse::<IpAddr>().ok(), dns_name(text));
+    let is_meant = |one: &&ContainerResource| {
+        ip.map_or_else(|| is_called(one, &name), |ip| one.addresses.contains(&ip))
+    };
+    let found: Vec<_> = all.clone().filter(is_meant).cloned().collect();
+    if !found.is_empty() || text.len() < SHORT_ID {
+        return found;
+    }
+    all.filter(|one| one.endpoint.to_string().starts_with(text)).cloned().collect()
+}
+
+/// Returns a name in the form in which the tables have it.
+pub(super) fn dns_name(text: &str) -> String {
+    text.trim_end_matches('.').to_ascii_lowercase()
+}
+
+impl Diagnostics {
+    /// Resolves a source or destination argument.
+    pub(super) async fn find_end(&self, directory: &Directory, text: &str) -> Answer<Resolved> {
+        let found = matching(directory.containers.iter().map(|one| &one.container), text);
+        if !found.is_empty() {
+            return Ok(Resolved::Containers(found));
+        }
+        let unknown = |error: String| match directory.unknown.first() {
+            Some(one) => ControlError::not_found(format!(
+                "{error}; the containers of `{}` are unknown: {}",
+                one.network, one.reason
+            )),
+            None => ControlError::not_found(error),
+        };
+        if let Ok(ip) = text.parse::<IpAddr>() {
+            let network = self.controller.node(move |node, _| unused_in(node, ip)).await?;
+            return network.map_or(Ok(Resolved::Outside(ip)), |name| {
+                let error = format!("no known container has address {ip} in network `{name}`");
+                Err(unknown(error).with_hint(NOT_FOUND_HINT))
+            });
+        }
+        // An endpoint without a container is in no replicated table, so search the local ones.
+        let unknown = || {
+            let error = format!("no container named `{text}` was found on any host");
+            unknown(error).with_hint(NOT_FOUND_HINT)
+        };
+        if text.len() < SHORT_ID && text.chars().all(|c| c.is_ascii_hexdigit()) {
+            let name = text.to_owned();
+            let is_called = move |one: &Endpoint| one.name == name || one.called() == name;
+            if !self.controller.endpoints(move |all| all.all().any(is_called)).await? {
+                return Err(unknown());
+            }
+        }
+        match self.controller.find_endpoint(None, &EndpointRef::new(text)).await {
+            Ok(endpoint) => {
+                self.controller
+                    .node(move |node, _| Resolved::Containers(vec![own(node, &endpoint)]))
+                    .await
+            }
+            Err(error) if error.kind == ErrorKind::NotFound => Err(unknown()),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Selects the two ends from the candidates that the request's arguments match.
+pub(super) fn pair(request: &TraceRequest, from: Resolved, to: Resolved) -> Answer<Paired> {
+    let only: BTreeSet<IpAddr> =
+        [&request.from, &request.to].iter().filter_map(|text| text.parse().ok()).collect();
+    let (from, to) = match (from, to) {
+        (Resolved::Outside(_), Resolved::Outside(_)) => {
+            let error = "neither source nor destination is a container on a Weft network";
+            return Err(ControlError::invalid(error).with_hint(NOT_FOUND_HINT));
+        }
+        (Resolved::Containers(from), Resolved::Containers(to)) => {
+            let pair = from.iter().flat_map(|one| to.iter().map(move |other| (one, other)));
+            let same = |(one, other): &(&ContainerResource, &ContainerResource)| {
+                one.network_id == other.network_id
+            };
+            let pairs: Vec<_> = pair.filter(same).collect();
+            let Some(pair) = pairs.first() else {
+                let (one, other) = (single(&request.from, &from)?, single(&request.to, &to)?);
+                return Ok(Paired::Isolated(Box::new(apart(end(&one, &[]), end(&other, &[])))));
+            };
+            single(&request.from, pairs.iter().map(|(one, _)| *one))?;
+            single(&request.to, pairs.iter().map(|(_, other)| *other))?;
+            if pair.0.endpoint == pair.1.endpoint {
+                let error =
+                    format!("`{}` and `{}` are the same container", request.from, request.to);
+                return Err(ControlError::invalid(error));
+            }
+            (End::Container(pair.0.clone()), End::Container(pair.1.clone()))
+        }
+        (Resolved::Containers(from), Resolved::Outside(to)) => {
+            (End::Container(single(&request.from, &from)?), End::Outside(to))
+        }
+        (Resolved::Outside(from), Resolved::Containers(to)) => {
+            (End::Outside(from), End::Container(single(&request.to, &to)?))
+        }
+    };
+    let pair = Pair::new(from, to, &only);
+    if pair.to_addresses.is_empty() {
+        let error = format!("`{}` and `{}` have no IP version in common", request.from, request.to);
+        return Err(ControlError::invalid(error)
+            .with_hint("give the container an address of the other IP version too (`--ipv6`)"));
+    }
+    Ok(Paired::Connected(Box::new(pair)))
+}
+
+/// Describes a local endpoint.
+pub(super) fn own(node: &Node, endpoint: &Endpoint) -> ContainerResource {
+    ContainerResource {
+        name: endpoint.called(),
+        names: endpoint.hostnames(),
+        network: endpoint.network_name.clone(),
+        network_id: endpoint.network,
+        endpoint: endpoint.id,
+        host: node.member_name(node.id()),
+        node: node.id(),
+        addresses: endpoint.addresses().map(|address| address.ip()).collect(),
+        since_s: None,
+        serves: Vec::new(),
+    }
+}
+
+/// Returns the network whose subnet contains `ip`, unless containers may add addresses there.
+fn unused_in(node: &Node, ip: IpAddr) -> Option<String> {
+    let is_of = |subnet: &Subnet| subnet.pool.contains(ip) && subnet.gateway != Some(ip);
+    let floats = |one: &Definition| one.is_multicast() || one.is_floating();
+    let found = node.db().definitions().find(|one| one.subnets.iter().any(is_of));
+    found.filter(|one| !floats(one)).map(|one| one.name.clone())
+}
+
+/// The hint for an unknown source or destination.
+const NOT_FOUND_HINT: &str = "\
+    `weft ps` lists the containers, and `weft events` shows removed ones; specify an external \
+    host by IP address, or with a port";
+
+/// Returns the only container that `text` matches.
+pub(super) fn single<'c>(
+    text: &str,
+    found: impl IntoIterator<Item = &'c ContainerResource>,
+) -> Answer<ContainerResource> {
+    let mut found = found.into_iter();
+    let first = found.next().expect("there is at least one match");
+    // One container may be in several networks.
+    let other = found.find(|other| (other.node, &other.name) != (first.node, &first.name));
+    let Some(other) = other else { return Ok(first.clone()) };
+    let shown = |one: &ContainerResource| {
+        format!(
+            "{} on `{}`",
+            one.addresses.first().map_or_else(String::new, ToString::to_string),
+            one.host
+        )
+    };
+    let error = format!("`{text}` is ambiguous: {}, {}", shown(first), shown(other));
+    Err(ControlError::conflict(error).with_hint("specify the container by IP address"))
+}
+
+/// Returns both ends' addresses in the families that they share. An address given as an argument
+/// restricts the trace to its family.
+fn common(from: &End, to: &End, only: &BTreeSet<IpAddr>) -> (Vec<IpAddr>, Vec<IpAddr>) {
+    let all = |end: &End| match end {
+        End::Container(one) => one.addresses.clone(),
+        End::Outside(ip) => vec![*ip],
+    };
+    let (from, to) = (all(from), all(to));
+    let wanted = |ip: &IpAddr, others: &[IpAddr]| {
+        let of_both = others.iter().any(|other| other.is_ipv4() == ip.is_ipv4());
+        of_both && (only.is_empty() || only.iter().any(|one| one.is_ipv4() == ip.is_ipv4()))
+    };
+    let kept = |its: &[IpAddr], others: &[IpAddr]| {
+        its.iter().filter(|ip| wanted(ip, others)).copied().collect()
+    };
+    (kept(&from, &to), kept(&to, &from))
+}
+
+pub(super) fn describe(of: &End, addresses: &[IpAddr]) -> TraceEnd {
+    match of {
+        End::Container(one) => end(one, addresses),
+        End::Outside(ip) => TraceEnd {
+            name: ip.to_string(),
+            addresses: vec![*ip],
+            host: None,
+            network: None,
+            endpoint: None,
+        },
+    }
+}
+
+pub(super) fn end(one: &ContainerResource, addresses: &[IpAddr]) -> TraceEnd {
+    let addresses = if addresses.is_empty() { &one.addresses } else { addresses };
+    TraceEnd {
+        name: one.name.clone(),
+        addresses: addresses.to_vec(),
+        host: Some(one.host.clone()),
+        network: Some(one.network.clone()),
+        endpoint: Some(one.endpoint),
+    }
+}

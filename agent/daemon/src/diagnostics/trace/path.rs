@@ -1,0 +1,249 @@
+//! Traces the path between two ends: each end's host inspects its part, and pings.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use futures_util::future::join_all;
+use weft_agent_client::views::{Destination, Trace, TraceStatus};
+use weft_agent_diagnostics::doctor::unserved;
+use weft_agent_diagnostics::peer_messages::{Call, FarEnd, PathRequest, PeerMessage};
+use weft_agent_diagnostics::probe::resolver::Resolution;
+use weft_agent_diagnostics::trace::name;
+use weft_agent_diagnostics::trace::report::{HostResult, is_hasty, report};
+use weft_agent_diagnostics::trace::summary::{Parts, Tested};
+use weft_agent_diagnostics::tunnels::{Peer, ends::ports};
+use weft_api::NodeId;
+use weft_api::control::{ContainerResource, ControlError, TraceHop, TraceReport, TraceRequest};
+use weft_networkdb::MemberState;
+
+use super::ends::{End, Pair, Paired, Resolved, describe, end, pair, single};
+use super::targets::{self, TARGETS_MAX};
+use crate::control::{Answer, ErrorKind};
+use crate::diagnostics::Diagnostics;
+use crate::diagnostics::directory::Directory;
+use crate::diagnostics::peer_client::{RequestError, Timeouts};
+
+/// For a peer that is alive, and for one that is not. The peer waits for its own probes.
+const TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 8000);
+const TIMEOUTS_FAILED: Timeouts = Timeouts::from_millis(900, 8000);
+const RESOLVE_TIMEOUTS: Timeouts = Timeouts::from_millis(900, 8000);
+/// Size in bytes of the probe that tests whether an agent is running.
+const PROBE_SIZE: usize = 128;
+
+/// The result of resolving the destination's name in the source.
+enum NameCheck {
+    /// The hop, and whether the name leads to the destination.
+    Done(TraceHop, bool),
+    /// The source's agent did not respond. Release 0.2.0 resolves names only in a path request.
+    Unanswered(String),
+    Skipped,
+}
+
+impl NameCheck {
+    fn hop(&self) -> Option<&TraceHop> {
+        if let Self::Done(hop, _) = self { Some(hop) } else { None }
+    }
+
+    const fn is_usable(&self) -> bool {
+        !matches!(self, Self::Done(_, false))
+    }
+}
+
+impl Diagnostics {
+    /// Traces the path to one end, or to each container that has the destination's name.
+    pub(super) async fn trace_paths(
+        &self,
+        directory: &Directory,
+        request: &TraceRequest,
+        from: Resolved,
+    ) -> Answer<Trace> {
+        let sources = match &from {
+            Resolved::Containers(all) => all.clone(),
+            Resolved::Outside(_) => Vec::new(),
+        };
+        let name = self.check_name(directory, &sources, &request.to);
+        if let Some(service) = targets::services(directory, &sources, &request.to).first() {
+            let backends: Vec<_> = targets::backends(service).collect();
+            if let Some(check) = unserved(std::slice::from_ref(&service.service))
+                && backends.is_empty()
+            {
+                let hint = check.hint.unwrap_or_default();
+                return Err(ControlError::not_found(check.detail).with_hint(hint));
+            }
+            if backends.len() > 1 || request.to.parse::<IpAddr>().is_ok() {
+                return self.trace_each(request, &sources, &backends, name).await;
+            }
+        }
+        let to = self.find_end(directory, &request.to).await?;
+        if let Resolved::Containers(all) = &to {
+            let shares = |one: &&ContainerResource| {
+                sources.iter().any(|source| source.network_id == one.network_id)
+            };
+            let network = all.iter().find(shares).map(|one| one.network_id);
+            let named = all.iter().filter(|one| Some(one.network_id) == network);
+            let named: Vec<_> = named.map(|one| (one, true)).collect();
+            if named.len() > 1 {
+                return self.trace_each(request, &sources, &named, name).await;
+            }
+        }
+        match pair(request, from, to)? {
+            Paired::Connected(pair) => Ok(self.trace_one(&pair, name).await),
+            Paired::Isolated(report) => Ok((*report).into()),
+        }
+    }
+
+    async fn trace_one(&self, pair: &Pair, name: impl Future<Output = NameCheck>) -> Trace {
+        let (results, name) = tokio::join!(self.observe(pair, None, false), name);
+        let is_service = matches!(&pair.to, End::Container(to) if !to.serves.is_empty());
+        let unresolved = match &name {
+            NameCheck::Unanswered(name) if matches!(results.0, HostResult::Observed(_)) => {
+                Some(&**name).filter(|_| !is_service)
+            }
+            NameCheck::Unanswered(_) | NameCheck::Done(..) | NameCheck::Skipped => None,
+        };
+        let mut report = pair.report(results, name.hop());
+        if unresolved.is_some() || (is_hasty(&report) && report.passes != Some(true)) {
+            report = pair.report(self.observe(pair, unresolved, true).await, name.hop());
+        }
+        let mut trace = Trace::from(report);
+        if !name.is_usable() {
+            trace.status = TraceStatus::Failed;
+        }
+        trace
+    }
+
+    /// Traces the path to each of a network's `backends`, which come with their health.
+    async fn trace_each(
+        &self,
+        request: &TraceRequest,
+        sources: &[ContainerResource],
+        backends: &[(&ContainerResource, bool)],
+        name: impl Future<Output = NameCheck>,
+    ) -> Answer<Trace> {
+        let shares = |own: &&ContainerResource| {
+            backends.iter().any(|(one, _)| one.network_id == own.network_id)
+        };
+        let from = single(&request.from, sources.iter().filter(shares))?;
+        let others = backends.iter().filter(|(one, _)| one.endpoint != from.endpoint);
+        let trace = async |&(backend, is_healthy): &(&ContainerResource, bool)| {
+            let ends = (End::Container(from.clone()), End::Container(backend.clone()));
+            let pair = Pair::new(ends.0, ends.1, &BTreeSet::new());
+            let mut tested = Tested::by_ping(self.trace_path(&pair).await)?;
+            if !is_healthy {
+                tested.mark_unhealthy();
+            }
+            Some(tested)
+        };
+        let (tested, name) = tokio::join!(join_all(others.take(TARGETS_MAX).map(trace)), name);
+        let parts = Parts {
+            from: end(&from, &[]),
+            destination: Destination { host: request.to.clone(), port: None },
+            is_name_usable: name.is_usable(),
+            name: name.hop().cloned(),
+            tested: tested.into_iter().flatten().collect(),
+            skipped: backends.len().saturating_sub(TARGETS_MAX),
+        };
+        Ok(parts.summarise())
+    }
+
+    /// Has the source's node resolve `text`, if that is the name of a container or a service.
+    async fn check_name(
+        &self,
+        directory: &Directory,
+        sources: &[ContainerResource],
+        text: &str,
+    ) -> NameCheck {
+        let expected = targets::expected(directory, sources, text);
+        let is_name = text.parse::<IpAddr>().is_err() && !expected.addresses.is_empty();
+        let knows_name = |one: &&ContainerResource| {
+            !targets::expected(directory, std::slice::from_ref(one), text).addresses.is_empty()
+        };
+        let Some(source) = sources.iter().find(knows_name).filter(|_| is_name) else {
+            return NameCheck::Skipped;
+        };
+        let call = Call::Resolve(source.endpoint, expected.clone());
+        match self.call::<Option<Resolution>>(source.node, RESOLVE_TIMEOUTS, call).await {
+            Ok(Some(found)) => NameCheck::Done(
+                name::judge(&source.host, &expected, &found),
+                name::is_usable(&expected, &found),
+            ),
+            Err(error) if error.kind == ErrorKind::Timeout => NameCheck::Unanswered(expected.name),
+            Ok(None) | Err(_) => NameCheck::Skipped,
+        }
+    }
+
+    /// Traces one path, without a second attempt.
+    pub(super) async fn trace_path(&self, pair: &Pair) -> TraceReport {
+        pair.report(self.observe(pair, None, false).await, None)
+    }
+
+    /// Requests the observations of both ends' hosts.
+    async fn observe(
+        &self,
+        pair: &Pair,
+        name: Option<&str>,
+        again: bool,
+    ) -> (HostResult, HostResult) {
+        let part = async |own: &End, other: &End, to: &[IpAddr], name: Option<&str>| {
+            let End::Container(own) = own else { return HostResult::External };
+            let far = match other {
+                End::Container(other) => {
+                    Some(FarEnd { endpoint: other.endpoint, node: other.node })
+                }
+                End::Outside(_) => None,
+            };
+            let (endpoint, to, name) = (own.endpoint, to.to_vec(), name.map(str::to_owned));
+            self.ask_host(own.node, PathRequest { endpoint, far, to, name, again }).await
+        };
+        tokio::join!(
+            part(&pair.from, &pair.to, &pair.to_addresses, name),
+            part(&pair.to, &pair.from, &pair.from_addresses, None)
+        )
+    }
+
+    /// Requests the observations of one host, which may be the local one.
+    async fn ask_host(&self, host: NodeId, request: PathRequest) -> HostResult {
+        let known = self.controller.node(move |node, _| {
+            let member = node.db().member(host);
+            let is_alive = member.is_some_and(|member| member.state == MemberState::Alive);
+            (node.id(), member.map(|one| one.addr), ports(node).contains_key(&host), is_alive)
+        });
+        let Ok((own, Some(address), answers_probes, is_alive)) = known.await else {
+            return HostResult::NoResponse;
+        };
+        if host == own {
+            let side = self.side(request).await;
+            return side.map_or_else(|error| HostResult::Failed(error.error), HostResult::Observed);
+        }
+        let message =
+            |request_id| PeerMessage::PathRequest { request_id, request: request.clone() };
+        let response =
+            self.request(host, if is_alive { TIMEOUTS } else { TIMEOUTS_FAILED }, message);
+        // Probes use the tunnel port, and requests the gossip port. Older releases respond to
+        // neither.
+        let probed = async {
+            let peer = Peer { asker: own, address: address.ip() };
+            answers_probes && self.tunnels.ask(peer, PROBE_SIZE).await.is_ok()
+        };
+        match tokio::join!(response, probed) {
+            (Ok(side), _) => HostResult::Observed(side),
+            (Err(RequestError::Failed(reason)), _) => HostResult::Failed(reason),
+            (Err(RequestError::Silent), true) => HostResult::GossipBlocked(address.port()),
+            (Err(RequestError::Silent), false) if is_alive && !answers_probes => {
+                HostResult::OlderRelease
+            }
+            (Err(RequestError::Silent), false) => HostResult::NoResponse,
+        }
+    }
+}
+
+impl Pair {
+    fn report(&self, results: (HostResult, HostResult), name: Option<&TraceHop>) -> TraceReport {
+        let (mut near, far) = results;
+        if let (HostResult::Observed(side), Some(hop)) = (&mut near, name) {
+            side.hops.insert(0, hop.clone());
+        }
+        let from = describe(&self.from, &self.from_addresses);
+        report(from, describe(&self.to, &self.to_addresses), near, far)
+    }
+}

@@ -1,0 +1,155 @@
+//! Selects the addresses that a trace connects to.
+
+use std::net::IpAddr;
+
+use weft_agent_client::views::ServiceView;
+use weft_agent_diagnostics::trace::name::Expected;
+use weft_api::NodeId;
+use weft_api::control::{ContainerResource, TraceEnd};
+use weft_names::InNetwork;
+use weft_node::Node;
+
+use super::ends::{dns_name, end};
+use crate::controller::is_called;
+use crate::diagnostics::directory::Directory;
+
+/// The maximum number of addresses that one trace tests.
+pub(super) const TARGETS_MAX: usize = 32;
+/// The number of connections to a service's address: per healthy backend, and in total.
+const ATTEMPTS_PER_BACKEND: usize = 4;
+const ATTEMPTS_MAX: usize = 12;
+
+/// A node's host.
+#[derive(Debug, Clone)]
+pub(super) struct Host {
+    pub(super) id: NodeId,
+    pub(super) name: String,
+    pub(super) address: IpAddr,
+}
+
+/// What has an address.
+#[derive(Clone, Copy)]
+pub(super) enum Server<'a> {
+    Service(&'a ServiceView),
+    Container { container: &'a ContainerResource, is_healthy: bool },
+    Host(&'a Host),
+    Outside,
+}
+
+/// An address to test.
+#[derive(Clone, Copy)]
+pub(super) struct Target<'a> {
+    pub(super) address: IpAddr,
+    pub(super) server: Server<'a>,
+}
+
+impl Target<'_> {
+    pub(super) fn end(&self) -> TraceEnd {
+        let (name, host, network) = match self.server {
+            Server::Container { container, .. } => return end(container, &[self.address]),
+            Server::Service(ServiceView { service, .. }) => {
+                (service.name.clone(), None, Some(service.network.clone()))
+            }
+            Server::Host(host) => (host.name.clone(), Some(host.name.clone()), None),
+            Server::Outside => (self.address.to_string(), None, None),
+        };
+        TraceEnd { name, addresses: vec![self.address], host, network, endpoint: None }
+    }
+}
+
+/// Lists the cluster's hosts, live ones first.
+pub(super) fn hosts(node: &Node) -> Vec<Host> {
+    let mut members: Vec<_> = node.db().members().filter(|one| !one.state.is_gone()).collect();
+    members.sort_by_key(|one| one.state == weft_networkdb::MemberState::Failed);
+    let host = |one: &weft_networkdb::Member| Host {
+        id: one.id,
+        name: one.name.clone(),
+        address: one.addr.ip(),
+    };
+    members.into_iter().map(host).collect()
+}
+
+/// Returns the containers in the networks of a client's endpoints.
+pub(super) fn neighbours<'a>(
+    directory: &'a Directory,
+    client: &'a [ContainerResource],
+) -> impl Iterator<Item = &'a ContainerResource> + Clone {
+    let all = directory.containers.iter().map(|one| &one.container);
+    all.filter(|one| client.iter().any(|own| own.network_id == one.network_id))
+}
+
+/// Returns the services in a client's networks that have `text` as their name or address.
+pub(super) fn services<'a>(
+    directory: &'a Directory,
+    client: &[ContainerResource],
+    text: &str,
+) -> Vec<&'a ServiceView> {
+    let (ip, name) = (text.parse::<IpAddr>().ok(), dns_name(text));
+    let is_meant = |ServiceView { service, .. }: &&ServiceView| {
+        let place = InNetwork { network: service.network_id, name: service.network.clone() };
+        let has_name = || place.meant(&name).any(|one| one.eq_ignore_ascii_case(&service.name));
+        client.iter().any(|own| own.network_id == service.network_id)
+            && ip.map_or_else(has_name, |ip| service.addresses.contains(&ip))
+    };
+    directory.services.iter().filter(is_meant).collect()
+}
+
+/// Returns a service's backends, each with whether it is healthy.
+pub(super) fn backends(view: &ServiceView) -> impl Iterator<Item = (&ContainerResource, bool)> {
+    let unhealthy = view.unhealthy.iter().flatten().map(|one| (&one.container, false));
+    view.service.containers.iter().map(|one| (one, true)).chain(unhealthy)
+}
+
+/// Returns the addresses that a name may resolve to for a client.
+pub(super) fn expected(
+    directory: &Directory,
+    client: &[ContainerResource],
+    text: &str,
+) -> Expected {
+    let name = dns_name(text);
+    let named = neighbours(directory, client).filter(|one| is_called(one, &name));
+    let of_services = services(directory, client, text).into_iter().map(|one| &one.service);
+    // An alias of a Swarm service is a name of its tasks, and resolves to the virtual address.
+    let mut addresses: Vec<IpAddr> = of_services.flat_map(|one| one.addresses.clone()).collect();
+    addresses.extend(named.flat_map(|one| one.serves.iter().chain(&one.addresses)));
+    let mut seen = std::collections::BTreeSet::new();
+    addresses.retain(|address| seen.insert(*address));
+    Expected { name: text.to_owned(), addresses }
+}
+
+/// Returns what has each address. The backends of a service follow the other targets.
+pub(super) fn at<'a>(
+    addresses: &[IpAddr],
+    directory: &'a Directory,
+    client: &'a [ContainerResource],
+    hosts: &'a [Host],
+) -> Vec<Target<'a>> {
+    let (mut targets, mut behind) = (Vec::new(), Vec::new());
+    for &address in addresses {
+        let service = services(directory, client, &address.to_string()).first().copied();
+        for (container, is_healthy) in service.into_iter().flat_map(backends) {
+            let own = container.addresses.iter().find(|ip| ip.is_ipv4() == address.is_ipv4());
+            let server = Server::Container { container, is_healthy };
+            behind.extend(own.map(|&address| Target { address, server }));
+        }
+        let container = neighbours(directory, client).find(|one| one.addresses.contains(&address));
+        let server = (service.map(Server::Service))
+            .or(container.map(|container| Server::Container { container, is_healthy: true }))
+            .or(hosts.iter().find(|host| host.address == address).map(Server::Host));
+        targets.push(Target { address, server: server.unwrap_or(Server::Outside) });
+    }
+    targets.retain(|one| behind.iter().all(|backend| backend.address != one.address));
+    targets.extend(behind);
+    targets
+}
+
+/// Returns further attempts for the addresses of services. The client picks a backend at random, so
+/// one attempt would often miss a stale entry.
+pub(super) fn repetitions<'a>(targets: &[Target<'a>]) -> Vec<Target<'a>> {
+    let repeat = |target: &Target<'a>| {
+        let Server::Service(view) = target.server else { return Vec::new() };
+        let attempts = (view.service.containers.len() * ATTEMPTS_PER_BACKEND).min(ATTEMPTS_MAX);
+        vec![*target; attempts.saturating_sub(1)]
+    };
+    targets.iter().flat_map(repeat).take(TARGETS_MAX).collect()
+}

@@ -1,0 +1,51 @@
+//! Implements the control API's views of the cluster.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use tokio::sync::mpsc;
+use weft_agent_client::views::{
+    ContainerView, DoctorQuery, Event, Findings, Listing, ServiceView, Trace,
+};
+use weft_api::control::{ContainerQuery, EventQuery, ServiceQuery, TraceRequest, WatchLine};
+
+use super::Diagnostics;
+use crate::control::{Answer, ClusterViews};
+use crate::controller::is_called;
+
+#[async_trait]
+impl ClusterViews for Diagnostics {
+    async fn containers(&self, query: ContainerQuery) -> Answer<Listing<ContainerView>> {
+        let directory = self.directory(query.network).await?;
+        let mut items = directory.containers;
+        if let Some(name) = query.name {
+            let name = name.trim_end_matches('.').to_ascii_lowercase();
+            items.retain(|one| is_called(&one.container, &name));
+        }
+        Ok(Listing { items, unknown: directory.unknown })
+    }
+
+    async fn services(&self, query: ServiceQuery) -> Answer<Listing<ServiceView>> {
+        let directory = self.directory(query.network).await?;
+        Ok(Listing { items: directory.services, unknown: directory.unknown })
+    }
+
+    async fn doctor(&self, query: DoctorQuery) -> Answer<Findings> {
+        self.diagnose_nodes(query.node).await
+    }
+
+    async fn trace(&self, request: TraceRequest) -> Answer<Trace> {
+        self.trace_any(request).await
+    }
+
+    async fn events(&self, query: EventQuery) -> Answer<Vec<Event>> {
+        Ok(self.list_events(query).await)
+    }
+
+    async fn follow_events(
+        self: Arc<Self>,
+        query: EventQuery,
+    ) -> Answer<mpsc::Receiver<WatchLine<Event>>> {
+        self.watch_events(query).await
+    }
+}

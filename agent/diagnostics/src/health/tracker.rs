@@ -1,0 +1,160 @@
+//! Turns the current health of services, backends and pools into events. A problem is reported once
+//! it has lasted for a while, so that containers that start and stop cause no events.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use weft_agent_client::views::{ContainerView, ServiceView, Severity, Topic};
+use weft_api::EndpointId;
+use weft_api::control::ContainerResource;
+
+use super::pools::PoolUsage;
+use super::services::swarm_service;
+
+/// How long a problem must last: after a healthy time, and from the start.
+const GRACE: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(30)];
+/// A Swarm takes a task out of its service up to twelve seconds before the task exits, and waits
+/// for the first health check before it adds one.
+const SWARM_GRACE: [Duration; 2] = [Duration::from_secs(15), Duration::from_secs(120)];
+
+/// An object whose health is tracked.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Subject {
+    /// The category of its events.
+    pub topic: Topic,
+    /// The name of its network.
+    pub network: String,
+    /// The subject of its events.
+    pub name: String,
+    /// Distinguishes backends that have the same name.
+    endpoint: Option<EndpointId>,
+}
+
+/// An object's current health.
+#[derive(Debug, Clone)]
+pub struct Condition {
+    subject: Subject,
+    problem: Option<(Severity, String)>,
+    /// The text of the event for a recovery.
+    recovery: &'static str,
+    grace: [Duration; 2],
+}
+
+impl Condition {
+    /// The conditions of a service and of each of its backends.
+    pub fn of_service(view: &ServiceView) -> Vec<Self> {
+        let (service, health) = (&view.service, view.health());
+        let Some(unhealthy) = &view.unhealthy else { return Vec::new() };
+        let subject = |name, endpoint| Subject {
+            topic: Topic::Service,
+            network: service.network.clone(),
+            name,
+            endpoint,
+        };
+        let backend = |one: &ContainerResource, problem: Option<&str>| Self {
+            subject: subject(
+                format!("backend {} of {} on {}", one.name, service.name, one.host),
+                Some(one.endpoint),
+            ),
+            problem: problem.map(|text| (Severity::Warning, format!("{text}; {health}"))),
+            recovery: "is healthy again",
+            grace: if swarm_service(one).is_some() { SWARM_GRACE } else { GRACE },
+        };
+        let down = unhealthy.iter().map(|ContainerView { container, reachable }| {
+            backend(container, Some(if *reachable { "is unhealthy" } else { "is unreachable" }))
+        });
+        let is_unserved = service.containers.is_empty();
+        let whole = Self {
+            subject: subject(format!("service {}", service.name), None),
+            problem: is_unserved.then(|| (Severity::Error, "has no healthy backend".to_owned())),
+            recovery: "has a healthy backend again",
+            grace: GRACE,
+        };
+        service.containers.iter().map(|one| backend(one, None)).chain(down).chain([whole]).collect()
+    }
+
+    /// The condition of a pool.
+    pub fn of_pool(usage: &PoolUsage) -> Self {
+        let (network, name) = (usage.network.clone(), format!("pool {}", usage.pool));
+        Self {
+            subject: Subject { topic: Topic::Pool, network, name, endpoint: None },
+            problem: usage.problem().map(|text| (Severity::Warning, text)),
+            recovery: "has enough free addresses again",
+            grace: [GRACE[0]; 2],
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct History {
+    was_healthy: bool,
+    failing_since: Option<Instant>,
+    is_reported: bool,
+}
+
+/// The history of each object that currently exists.
+#[derive(Debug, Default)]
+pub struct Tracker(BTreeMap<Subject, History>);
+
+impl Tracker {
+    /// Whether a problem waits for its grace period to end.
+    pub fn is_waiting(&self) -> bool {
+        self.0.values().any(|history| history.failing_since.is_some() && !history.is_reported)
+    }
+
+    /// Takes the conditions of all objects, and returns the events.
+    pub fn update(
+        &mut self,
+        conditions: Vec<Condition>,
+        now: Instant,
+    ) -> Vec<(Subject, Severity, String)> {
+        let (mut before, mut events) = (std::mem::take(&mut self.0), Vec::new());
+        for Condition { subject, problem, recovery, grace } in conditions {
+            let mut history = before.remove(&subject).unwrap_or_default();
+            match problem {
+                Some((severity, text)) => {
+                    let since = *history.failing_since.get_or_insert(now);
+                    let grace = grace[usize::from(!history.was_healthy)];
+                    if !history.is_reported && now.duration_since(since) >= grace {
+                        history.is_reported = true;
+                        events.push((subject.clone(), severity, text));
+                    }
+                }
+                None => {
+                    if history.is_reported {
+                        events.push((subject.clone(), Severity::Info, recovery.to_owned()));
+                    }
+                    history = History { was_healthy: true, ..History::default() };
+                }
+            }
+            self.0.insert(subject, history);
+        }
+        events
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_lasting_problem_and_its_recovery_are_reported() {
+        let (mut tracker, start) = (Tracker::default(), Instant::now());
+        let mut at = |seconds, is_failing: bool| {
+            let (network, name) = ("blue".to_owned(), "web".to_owned());
+            let condition = Condition {
+                subject: Subject { topic: Topic::Service, network, name, endpoint: None },
+                problem: is_failing.then(|| (Severity::Error, "fails".to_owned())),
+                recovery: "works",
+                grace: GRACE,
+            };
+            let events = tracker.update(vec![condition], start + Duration::from_secs(seconds));
+            events.into_iter().map(|(_, _, text)| text).collect::<String>()
+        };
+        let starting = [at(0, true), at(29, true), at(30, false)];
+        let brief = [at(31, true), at(33, true), at(34, false)];
+        assert_eq!([starting, brief], [["", "", ""], ["", "", ""]]);
+        let lasting = [at(40, true), at(43, true), at(50, true), at(51, false), at(52, false)];
+        assert_eq!(lasting, ["", "fails", "", "works", ""]);
+    }
+}

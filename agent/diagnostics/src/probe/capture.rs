@@ -1,0 +1,204 @@
+//! Captures the packets of a trace's connections on all links of a namespace.
+//!
+//! A packet socket sees incoming packets before the firewall, and outgoing ones after it. So a
+//! packet that is seen at one point and not at the next was dropped between them, for any reason.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
+
+use etherparse::{Ethernet2Header, IpNumber, LaxIpSlice, UdpHeader};
+use nix::sys::socket::{LinkAddr, recvfrom, setsockopt, sockopt};
+use serde::{Deserialize, Serialize};
+use socket2::{Domain, SockFilter, Socket, Type};
+use weft_agent_client::views::{Port, Protocol};
+use weft_overlay::netlink::Namespace;
+use weft_overlay::netlink::namespace::run_in;
+
+/// The maximum number of connections in one capture.
+pub const FLOWS_MAX: usize = 64;
+/// ETH_P_ALL and PACKET_OUTGOING (packet(7)).
+const ALL_PROTOCOLS: u16 = 3;
+const OUTGOING: u8 = 4;
+/// Enough for the headers of an ICMPv6 error inside VXLAN over IPv6.
+const SNAP_BYTES: u32 = 192;
+/// The socket is read only at the end, so its buffer holds the whole capture.
+const BUFFER_BYTES: usize = 4 << 20;
+const PACKETS_MAX: usize = 16_384;
+const VXLAN_HEADER_BYTES: usize = 8;
+const TCP_RESET: u8 = 0x04;
+
+/// The connections of one trace, which their source ports identify.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Flows {
+    /// The server's port.
+    pub port: Port,
+    /// The client's port of each connection.
+    pub source_ports: Vec<u16>,
+}
+
+/// The packets of one connection that were seen in one namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Sighting {
+    /// A packet of the client arrived.
+    pub request_in: bool,
+    /// The destination of the first packet of the client that left, after any DNAT.
+    pub request_out: Option<SocketAddr>,
+    /// A packet for the client arrived.
+    pub reply_in: bool,
+    /// A packet for the client left, other than a rejection.
+    pub reply_out: bool,
+    /// A TCP reset or an ICMP error for the client left.
+    pub rejection_out: bool,
+}
+
+/// A packet of a traced connection.
+#[derive(Debug, PartialEq, Eq)]
+enum Packet {
+    Request(SocketAddr),
+    Reply,
+    Rejection,
+}
+
+/// A running capture.
+#[derive(Debug)]
+pub(super) struct Capture {
+    socket: Socket,
+    vxlan_port: u16,
+}
+
+impl Capture {
+    /// Starts capturing, also inside VXLAN packets to `vxlan_port`.
+    pub(super) fn start(namespace: &Namespace, flows: &Flows, vxlan_port: u16) -> io::Result<Self> {
+        let protocol = socket2::Protocol::from(i32::from(ALL_PROTOCOLS.to_be()));
+        let open = || Socket::new(Domain::PACKET, Type::DGRAM, Some(protocol));
+        let socket = run_in(namespace, open).map_err(io::Error::other)??;
+        socket.attach_filter(&filter(&flows.source_ports))?;
+        socket.set_nonblocking(true)?;
+        setsockopt(&socket, sockopt::RcvBufForce, &BUFFER_BYTES)?;
+        Ok(Self { socket, vxlan_port })
+    }
+
+    /// Returns what was seen, by source port. Closing the socket blocks for some milliseconds.
+    pub(super) fn finish(self, flows: &Flows) -> BTreeMap<u16, Sighting> {
+        let mut seen = BTreeMap::<u16, Sighting>::new();
+        let mut buffer = [0; SNAP_BYTES as usize];
+        for _ in 0..PACKETS_MAX {
+            let Ok((length, from)) = recvfrom::<LinkAddr>(self.socket.as_raw_fd(), &mut buffer)
+            else {
+                break;
+            };
+            let Some((port, packet)) = decode(&buffer[..length], flows, Some(self.vxlan_port))
+            else {
+                continue;
+            };
+            let sighting = seen.entry(port).or_default();
+            match (packet, from.is_some_and(|from| from.pkttype() == OUTGOING)) {
+                (Packet::Request(_), false) => sighting.request_in = true,
+                (Packet::Request(to), true) => _ = sighting.request_out.get_or_insert(to),
+                (Packet::Reply | Packet::Rejection, false) => sighting.reply_in = true,
+                (Packet::Reply, true) => sighting.reply_out = true,
+                (Packet::Rejection, true) => sighting.rejection_out = true,
+            }
+        }
+        seen
+    }
+}
+
+/// Builds a classic BPF program that accepts a packet with one of `ports` at any offset where a
+/// port can be. [`decode`] discards the few false matches.
+fn filter(ports: &[u16]) -> Vec<SockFilter> {
+    const LOAD_HALF_WORD: u16 = 0x28;
+    const JUMP_IF_EQUAL: u16 = 0x15;
+    const JUMP: u16 = 0x05;
+    const RETURN: u16 = 0x06;
+    // No tunnel, or VXLAN over IPv4 or IPv6; then the ports after an IPv4 or IPv6 header, and the
+    // source port that an ICMP or ICMPv6 error quotes.
+    let offsets = [0, 50, 70].map(|tunnel| [20, 22, 40, 42, 48, 88].map(|at| tunnel + at));
+    let mut offsets = offsets.concat();
+    // A load past the packet's end rejects the packet.
+    offsets.sort_unstable();
+    let ports = &ports[..ports.len().min(FLOWS_MAX)];
+    let mut program = Vec::new();
+    for offset in offsets {
+        program.push(SockFilter::new(LOAD_HALF_WORD, 0, 0, offset));
+        for (port, to_accept) in ports.iter().zip((1..=ports.len() as u8).rev()) {
+            program.push(SockFilter::new(JUMP_IF_EQUAL, to_accept, 0, (*port).into()));
+        }
+        program.extend([SockFilter::new(JUMP, 0, 0, 1), SockFilter::new(RETURN, 0, 0, SNAP_BYTES)]);
+    }
+    program.push(SockFilter::new(RETURN, 0, 0, 0));
+    program
+}
+
+/// Decodes a truncated IP packet. Returns the source port of its connection.
+fn decode(bytes: &[u8], flows: &Flows, vxlan_port: Option<u16>) -> Option<(u16, Packet)> {
+    let (ip, _) = LaxIpSlice::from_slice(bytes).ok()?;
+    let (protocol, payload) = (ip.payload_ip_number(), ip.payload().payload);
+    let is_error = match (protocol, *payload.first()?) {
+        // Destination unreachable, and time exceeded.
+        (IpNumber::ICMP, kind) => matches!(kind, 3 | 11),
+        (IpNumber::IPV6_ICMP, kind) => matches!(kind, 1 | 3),
+        _ => false,
+    };
+    if is_error {
+        let (port, quoted) = decode(payload.get(8..)?, flows, None)?;
+        return matches!(quoted, Packet::Request(_)).then_some((port, Packet::Rejection));
+    }
+    let port_at = |at: usize| Some(u16::from_be_bytes(payload.get(at..at + 2)?.try_into().ok()?));
+    let (source, destination) = (port_at(0)?, port_at(2)?);
+    if protocol == IpNumber::UDP && Some(destination) == vxlan_port {
+        let inner = payload.get(UdpHeader::LEN + VXLAN_HEADER_BYTES + Ethernet2Header::LEN..)?;
+        return decode(inner, flows, None);
+    }
+    let is_tcp = flows.port.protocol == Protocol::Tcp;
+    if protocol != if is_tcp { IpNumber::TCP } else { IpNumber::UDP } {
+        return None;
+    }
+    if flows.source_ports.contains(&source) {
+        return Some((
+            source,
+            Packet::Request(SocketAddr::new(ip.destination_addr(), destination)),
+        ));
+    }
+    let is_reset = is_tcp && payload.get(13).is_some_and(|flags| flags & TCP_RESET != 0);
+    let packet = if is_reset { Packet::Rejection } else { Packet::Reply };
+    flows.source_ports.contains(&destination).then_some((destination, packet))
+}
+
+#[cfg(test)]
+mod tests {
+    use etherparse::{Icmpv4Type, PacketBuilder, icmpv4};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn flows() -> Flows {
+        Flows { port: Port { number: 80, protocol: Protocol::Tcp }, source_ports: vec![40_000] }
+    }
+
+    #[test]
+    fn packets_are_recognised_inside_tunnels_and_errors() {
+        let ip = || PacketBuilder::ipv4([10, 0, 0, 1], [10, 0, 0, 2], 64);
+        let [mut request, mut reset, mut other, mut error, mut tunnel] = Default::default();
+        ip().tcp(40_000, 80, 0, 0).syn().write::<Vec<u8>>(&mut request, &[]).unwrap();
+        ip().tcp(80, 40_000, 0, 0).rst().write(&mut reset, &[]).unwrap();
+        ip().udp(40_000, 80).write(&mut other, &[]).unwrap();
+        let unreachable = Icmpv4Type::DestinationUnreachable(icmpv4::DestUnreachableHeader::Port);
+        ip().icmpv4(unreachable).write(&mut error, &request[..28]).unwrap();
+        ip().udp(1, 4789).write(&mut tunnel, &[&[0; 22], &request[..]].concat()).unwrap();
+        let decoded = |bytes: &[u8]| decode(bytes, &flows(), Some(4789)).map(|(_, packet)| packet);
+        let sent = || Some(Packet::Request("10.0.0.2:80".parse().unwrap()));
+        assert_eq!([decoded(&request), decoded(&tunnel), decoded(&other)], [sent(), sent(), None]);
+        assert_eq!([decoded(&reset), decoded(&error)], [(); 2].map(|()| Some(Packet::Rejection)));
+    }
+
+    proptest! {
+        #[test]
+        fn decoding_a_captured_packet_never_panics(version in 4_u8..=6, mut bytes: Vec<u8>) {
+            bytes.insert(0, version << 4 | 5);
+            let _ = decode(&bytes, &flows(), Some(4789));
+        }
+    }
+}

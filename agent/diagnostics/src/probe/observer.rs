@@ -1,0 +1,159 @@
+//! Observes a trace's connections in one namespace: their packets, and the server's sockets.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+use weft_agent_client::views::Protocol;
+use weft_overlay::netlink::Namespace;
+
+use super::capture::{Capture, Flows, Sighting};
+use super::connection::DATAGRAMS;
+use super::processes;
+use super::resolver::WEFT_SERVER;
+use super::sockets::{self, CLOSE_WAIT, ESTABLISHED, Entry, SYN_RECEIVED};
+
+/// The maximum number of listeners that are reported. Those on the traced port come first.
+const LISTENERS_MAX: usize = 8;
+
+/// A listening socket.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Listener {
+    /// The address that it is bound to.
+    pub address: SocketAddr,
+    /// The name of its process, if the agent can see that.
+    pub process: Option<String>,
+    /// The connections that wait to be accepted, or the bytes that wait to be read.
+    pub queued: u64,
+}
+
+impl Listener {
+    /// Whether the socket is bound to this address. `[::]` also receives IPv4, unless the server
+    /// turned that off, which `/proc` does not show.
+    pub fn covers(&self, address: SocketAddr) -> bool {
+        let own = self.address.ip();
+        let is_wildcard = own.is_unspecified() && (own.is_ipv6() || address.is_ipv4());
+        self.address.port() == address.port() && (is_wildcard || own == address.ip())
+    }
+}
+
+/// The server's side of a connection, or the fate of a datagram.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Progress {
+    /// The socket did not receive the client's packets after the first, or may have missed some
+    /// datagrams.
+    Incomplete,
+    /// The kernel has queued the connection or the datagram for the process.
+    Queued,
+    /// The process has accepted the connection, or has read a datagram.
+    Taken,
+    /// The process has closed the connection.
+    Closed,
+}
+
+/// The observations in one namespace.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Observation {
+    /// The packets that were seen, by source port.
+    pub sightings: BTreeMap<u16, Sighting>,
+    /// The server's side, by source port. A connection without a socket has no entry.
+    pub progress: BTreeMap<u16, Progress>,
+    /// The listeners of the traced protocol.
+    pub listeners: Vec<Listener>,
+}
+
+/// A namespace's part in a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Role {
+    /// Only its packets are observed.
+    Transit,
+    /// Its sockets are inspected too.
+    Server,
+}
+
+/// A running observation. Its methods block.
+#[derive(Debug)]
+pub struct Observer {
+    namespace: Namespace,
+    flows: Flows,
+    role: Role,
+    capture: Capture,
+    datagrams_read: u64,
+}
+
+impl Observer {
+    /// Starts observing.
+    ///
+    /// # Errors
+    /// The agent lacks `CAP_NET_RAW`, or the namespace is gone.
+    pub fn start(
+        namespace: Namespace,
+        flows: Flows,
+        role: Role,
+        vxlan_port: u16,
+    ) -> io::Result<Self> {
+        let capture = Capture::start(&namespace, &flows, vxlan_port)?;
+        let datagrams_read = sockets::datagrams_read(&namespace);
+        Ok(Self { namespace, flows, role, capture, datagrams_read })
+    }
+
+    /// Returns the observations.
+    pub fn finish(self) -> Observation {
+        let Self { namespace, flows, role, capture, datagrams_read } = self;
+        let sightings = capture.finish(&flows);
+        if role == Role::Transit {
+            return Observation { sightings, ..Observation::default() };
+        }
+        let all = sockets::list(&namespace, flows.port.protocol);
+        let progress = match flows.port.protocol {
+            Protocol::Tcp => all.iter().filter_map(|entry| connection(entry, &flows)).collect(),
+            Protocol::Udp => {
+                // The kernel counts datagrams only per namespace, so other traffic can hide a drop.
+                let read = sockets::datagrams_read(&namespace).saturating_sub(datagrams_read);
+                let is_unanswered =
+                    |one: &&Sighting| one.request_in && !one.reply_out && !one.rejection_out;
+                let sent =
+                    sightings.values().filter(is_unanswered).count() as u64 * u64::from(DATAGRAMS);
+                let is_queued = |of: &Entry| of.local.port() == flows.port.number && of.queued > 0;
+                let progress = match read {
+                    0 => all.iter().any(is_queued).then_some(Progress::Queued),
+                    _ if read < sent || all.iter().any(is_queued) => Some(Progress::Incomplete),
+                    _ => Some(Progress::Taken),
+                };
+                flows.source_ports.iter().filter_map(|port| Some((*port, progress?))).collect()
+            }
+        };
+        Observation { sightings, progress, listeners: listeners(&namespace, all, &flows) }
+    }
+}
+
+fn connection(entry: &Entry, flows: &Flows) -> Option<(u16, Progress)> {
+    let progress = match (entry.state, entry.inode) {
+        // The client has closed its direction, so a socket that received everything is past these.
+        (SYN_RECEIVED | ESTABLISHED, _) => Progress::Incomplete,
+        (CLOSE_WAIT, 0) => Progress::Queued,
+        (CLOSE_WAIT, _) => Progress::Taken,
+        _ => Progress::Closed,
+    };
+    let port = entry.remote.port();
+    (entry.local.port() == flows.port.number && flows.source_ports.contains(&port))
+        .then_some((port, progress))
+}
+
+fn listeners(namespace: &Namespace, mut all: Vec<Entry>, flows: &Flows) -> Vec<Listener> {
+    all.retain(|entry| entry.is_listener() && entry.local.ip() != IpAddr::from(WEFT_SERVER));
+    all.sort_by_key(|entry| (entry.local.port() != flows.port.number, entry.local));
+    all.dedup_by_key(|entry| entry.local);
+    all.truncate(LISTENERS_MAX);
+    let inodes: Vec<u64> = all.iter().map(|entry| entry.inode).collect();
+    let mut owners = processes::owners(namespace, &inodes);
+    let listener = |Entry { local, queued, inode, .. }| Listener {
+        address: local,
+        process: owners.remove(&inode),
+        queued,
+    };
+    all.into_iter().map(listener).collect()
+}

@@ -1,0 +1,233 @@
+//! Resolves a name as the C library does: from a hosts file, then with the servers and the search
+//! domains of a `resolv.conf`.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use simple_dns::rdata::{OPT, RData};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
+use tokio::net::UdpSocket;
+use tokio::time::timeout;
+use weft_overlay::netlink::Namespace;
+use weft_overlay::netlink::namespace::run_in;
+
+/// The address of Weft's and Docker's DNS server in each container.
+pub const WEFT_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+/// The limits of glibc (resolv.conf(5)).
+const SERVERS_MAX: usize = 3;
+const DOMAINS_MAX: usize = 6;
+const ATTEMPTS: u32 = 2;
+/// The timeout of each attempt, for a name in the cluster and for an outside name.
+pub const LOCAL_TIMEOUT: Duration = Duration::from_millis(350);
+/// See [`LOCAL_TIMEOUT`].
+pub const OUTSIDE_TIMEOUT: Duration = Duration::from_millis(1500);
+const RESPONSE_BYTES_MAX: u16 = 4096;
+/// The maximum number of addresses that are returned.
+const ADDRESSES_MAX: usize = 256;
+
+/// Where the resolver's configuration came from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FilesOrigin {
+    /// The files that the container's programs read.
+    Container,
+    /// No program runs in the namespace, so Weft's DNS server was queried.
+    NoProcess,
+    /// The agent cannot see the container's files, so Weft's DNS server was queried.
+    Hidden,
+}
+
+/// The contents of `/etc/hosts` and `/etc/resolv.conf`.
+#[derive(Debug, Clone)]
+pub struct Files {
+    /// Whose files these are.
+    pub origin: FilesOrigin,
+    /// The hosts file.
+    pub hosts: String,
+    /// The resolver's configuration.
+    pub resolv_conf: String,
+}
+
+impl Files {
+    /// Files that send every query to Weft's DNS server.
+    pub fn assumed(origin: FilesOrigin) -> Self {
+        Self { origin, hosts: String::new(), resolv_conf: format!("nameserver {WEFT_SERVER}") }
+    }
+}
+
+/// The result of resolving a name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resolution {
+    /// Whose files were used.
+    pub origin: FilesOrigin,
+    /// The name's addresses, IPv4 first.
+    pub addresses: Vec<IpAddr>,
+    /// The DNS server that gave the final answer. `None` if the hosts file or no server did.
+    pub server: Option<IpAddr>,
+    /// The servers that were queried first, and timed out or failed.
+    pub failed_servers: Vec<IpAddr>,
+}
+
+/// The parts of a `resolv.conf` that select the queries.
+#[derive(Debug, PartialEq, Eq)]
+struct Settings<'a> {
+    servers: Vec<IpAddr>,
+    domains: Vec<&'a str>,
+    ndots: usize,
+}
+
+impl<'a> Settings<'a> {
+    fn parse(text: &'a str) -> Self {
+        let mut settings = Self { servers: Vec::new(), domains: Vec::new(), ndots: 1 };
+        for line in text.lines() {
+            let mut words = line.split_whitespace();
+            match words.next() {
+                Some("nameserver") => {
+                    settings.servers.extend(words.next().and_then(|ip| ip.parse::<IpAddr>().ok()));
+                }
+                Some("search" | "domain") => settings.domains = words.take(DOMAINS_MAX).collect(),
+                Some("options") => {
+                    let mut ndots =
+                        words.filter_map(|word| word.strip_prefix("ndots:")?.parse().ok());
+                    settings.ndots = ndots.next_back().unwrap_or(settings.ndots);
+                }
+                _ => {}
+            }
+        }
+        settings.servers.truncate(SERVERS_MAX);
+        if settings.servers.is_empty() {
+            settings.servers.push(Ipv4Addr::LOCALHOST.into());
+        }
+        settings
+    }
+
+    /// The names to query, in order.
+    fn candidates(&self, name: &str) -> Vec<String> {
+        if let Some(absolute) = name.strip_suffix('.') {
+            return vec![absolute.to_owned()];
+        }
+        let domains = self.domains.iter().map(|domain| domain.trim_end_matches('.'));
+        let domains = domains.filter(|domain| !domain.is_empty());
+        let mut all: Vec<String> = domains.map(|domain| format!("{name}.{domain}")).collect();
+        let is_first = name.matches('.').count() >= self.ndots;
+        all.insert(if is_first { 0 } else { all.len() }, name.to_owned());
+        all
+    }
+}
+
+fn in_hosts_file(hosts: &str, name: &str) -> Vec<IpAddr> {
+    let address = |line: &str| {
+        let mut words = line.split('#').next()?.split_whitespace();
+        let address = words.next()?.parse().ok()?;
+        words.any(|word| word.eq_ignore_ascii_case(name)).then_some(address)
+    };
+    hosts.lines().filter_map(address).collect()
+}
+
+/// Resolves a name from inside a namespace.
+pub async fn resolve(
+    namespace: &Namespace,
+    files: &Files,
+    name: &str,
+    wait: Duration,
+) -> Resolution {
+    let mut addresses = in_hosts_file(&files.hosts, name);
+    let (mut server, mut failed_servers, mut silent) = (None, Vec::new(), Vec::new());
+    let settings = Settings::parse(&files.resolv_conf);
+    for candidate in settings.candidates(name) {
+        for &next in settings.servers.iter().take_while(|_| addresses.is_empty()) {
+            if silent.contains(&next) {
+                continue;
+            }
+            let ask = |kind| query(namespace, next, &candidate, kind, wait);
+            match tokio::join!(ask(TYPE::A), ask(TYPE::AAAA)) {
+                (Err(error), Err(_)) => {
+                    silent.extend((error.kind() == io::ErrorKind::TimedOut).then_some(next));
+                    failed_servers.extend((!failed_servers.contains(&next)).then_some(next));
+                }
+                (v4, v6) => {
+                    addresses = [v4, v6].into_iter().flatten().flatten().collect();
+                    server = Some(next);
+                    break;
+                }
+            }
+        }
+    }
+    // A server that fails only for a search domain has still answered for the name.
+    failed_servers.retain(|failed| Some(*failed) != server);
+    addresses.sort();
+    addresses.dedup();
+    addresses.truncate(ADDRESSES_MAX);
+    Resolution { origin: files.origin, addresses, server, failed_servers }
+}
+
+/// Returns no addresses for an unknown name, and an error if the server fails or does not respond.
+async fn query(
+    namespace: &Namespace,
+    server: IpAddr,
+    name: &str,
+    kind: TYPE,
+    wait: Duration,
+) -> io::Result<Vec<IpAddr>> {
+    let Ok(name) = Name::new(name) else { return Ok(Vec::new()) };
+    let id = getrandom::u32().map_err(|error| io::Error::other(error.to_string()))? as u16;
+    let mut request = Packet::new_query(id);
+    request.set_flags(PacketFlag::RECURSION_DESIRED);
+    *request.opt_mut() =
+        Some(OPT { opt_codes: Vec::new(), udp_packet_size: RESPONSE_BYTES_MAX, version: 0 });
+    request.questions.push(Question::new(name, kind.into(), CLASS::IN.into(), false));
+    let request = request.build_bytes_vec().map_err(io::Error::other)?;
+    let any: IpAddr =
+        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = run_in(namespace, || std::net::UdpSocket::bind((any, 0)));
+    let socket = socket.map_err(io::Error::other)??;
+    socket.set_nonblocking(true)?;
+    socket.connect(SocketAddr::new(server, 53))?;
+    let socket = UdpSocket::from_std(socket)?;
+    let mut buffer = vec![0; RESPONSE_BYTES_MAX.into()];
+    for _ in 0..ATTEMPTS {
+        socket.send(&request).await?;
+        let Ok(length) = timeout(wait, socket.recv(&mut buffer)).await else { continue };
+        let response = Packet::parse(&buffer[..length?]).map_err(io::Error::other)?;
+        if response.id() != id || !matches!(response.rcode(), RCODE::NoError | RCODE::NameError) {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        return Ok(response.answers.iter().filter_map(|record| address(&record.rdata)).collect());
+    }
+    Err(io::ErrorKind::TimedOut.into())
+}
+
+fn address(data: &RData<'_>) -> Option<IpAddr> {
+    if let RData::A(record) = data {
+        return Some(Ipv4Addr::from(record.address).into());
+    }
+    let RData::AAAA(record) = data else { return None };
+    Some(Ipv6Addr::from(record.address).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_search_order_follows_ndots() {
+        let pod =
+            Settings::parse("nameserver 10.0.0.2 # x\nsearch a.example b.\noptions ndots:2\r\n");
+        assert_eq!(pod.servers, [IpAddr::from([10, 0, 0, 2])]);
+        assert_eq!(pod.candidates("db.x"), ["db.x.a.example", "db.x.b", "db.x"]);
+        assert_eq!(pod.candidates("db.x.y")[0], "db.x.y");
+        assert_eq!(pod.candidates("db."), ["db"]);
+        let docker = Settings::parse("search .\noptions edns0 ndots:0");
+        assert_eq!(docker.candidates("db"), ["db"]);
+        assert_eq!(docker.servers, [IpAddr::from(Ipv4Addr::LOCALHOST)]);
+    }
+
+    #[test]
+    fn the_hosts_file_matches_whole_names_outside_comments() {
+        let hosts = "10.0.0.1 db2 # db\n10.0.0.2\tx DB\n#10.0.0.3 db\nfd00::2 db\njunk db";
+        let found: Vec<_> = in_hosts_file(hosts, "db").iter().map(IpAddr::to_string).collect();
+        assert_eq!(found, ["10.0.0.2", "fd00::2"]);
+    }
+}

@@ -1,0 +1,94 @@
+//! Reads the sockets of a namespace from `/proc` (proc_net(5)).
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+
+use weft_agent_client::views::Protocol;
+use weft_overlay::netlink::Namespace;
+use weft_overlay::netlink::namespace::run_in;
+
+/// Socket states (include/net/tcp_states.h). An unconnected UDP socket is `CLOSE`.
+pub(super) const ESTABLISHED: u8 = 1;
+pub(super) const SYN_RECEIVED: u8 = 3;
+const CLOSE: u8 = 7;
+pub(super) const CLOSE_WAIT: u8 = 8;
+const LISTEN: u8 = 10;
+
+/// One socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Entry {
+    pub(super) local: SocketAddr,
+    pub(super) remote: SocketAddr,
+    pub(super) state: u8,
+    /// The connections that wait to be accepted, or the bytes that wait to be read.
+    pub(super) queued: u64,
+    /// 0 while no process has the socket.
+    pub(super) inode: u64,
+}
+
+impl Entry {
+    pub(super) const fn is_listener(&self) -> bool {
+        matches!(self.state, LISTEN | CLOSE) && self.remote.port() == 0
+    }
+}
+
+fn read(namespace: &Namespace, files: [&str; 2]) -> [String; 2] {
+    let read = |file| fs::read_to_string(format!("/proc/thread-self/net/{file}"));
+    // A kernel without IPv6 lacks the second file.
+    run_in(namespace, || files.map(|file| read(file).unwrap_or_default())).unwrap_or_default()
+}
+
+/// Lists the sockets of one protocol.
+pub(super) fn list(namespace: &Namespace, protocol: Protocol) -> Vec<Entry> {
+    let files = if protocol == Protocol::Tcp { ["tcp", "tcp6"] } else { ["udp", "udp6"] };
+    read(namespace, files).iter().flat_map(|table| table.lines().filter_map(parse)).collect()
+}
+
+/// Counts the datagrams that processes in the namespace have read.
+pub(super) fn datagrams_read(namespace: &Namespace) -> u64 {
+    let [v4, v6] = read(namespace, ["snmp", "snmp6"]);
+    let first_value = |text: &str, prefix| {
+        let mut rows = text.lines().filter_map(|line| line.strip_prefix(prefix));
+        rows.find_map(|row: &str| row.split_whitespace().next()?.parse::<u64>().ok())
+    };
+    first_value(&v4, "Udp:").into_iter().chain(first_value(&v6, "Udp6InDatagrams")).sum()
+}
+
+fn parse(line: &str) -> Option<Entry> {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    Some(Entry {
+        local: address(fields.get(1)?)?,
+        remote: address(fields.get(2)?)?,
+        state: u8::from_str_radix(fields.get(3)?, 16).ok()?,
+        queued: u64::from_str_radix(fields.get(4)?.split_once(':')?.1, 16).ok()?,
+        inode: fields.get(9)?.parse().ok()?,
+    })
+}
+
+/// An address is printed as 32-bit words in the machine's byte order.
+fn address(text: &str) -> Option<SocketAddr> {
+    let (ip, port) = text.split_once(':')?;
+    let word = |at: usize| Some(u32::from_str_radix(ip.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
+    let bytes = (0..ip.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
+    let v4 = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
+    let ip = v4.or_else(|_| <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from)).ok()?;
+    Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn the_kernels_table_shows_a_connection_that_waits_to_be_accepted() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let local = listener.local_addr().unwrap();
+        let _client = TcpStream::connect(local).unwrap();
+        let table = fs::read_to_string("/proc/self/net/tcp").unwrap();
+        let ours: Vec<_> = table.lines().filter_map(parse).filter(|of| of.local == local).collect();
+        assert!(ours.iter().any(|entry| entry.is_listener() && entry.queued == 1), "{ours:?}");
+        assert!(ours.iter().any(|entry| entry.state == ESTABLISHED && entry.inode == 0));
+    }
+}

@@ -1,0 +1,473 @@
+//! Explains one connection attempt from the last point at which its packets were seen. The trace of
+//! the path supplies the cause if it found one there. Otherwise the cause is called unknown.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use weft_agent_client::views::{Outcome, Protocol};
+use weft_api::control::{HopState, TraceHop};
+
+use super::{Hops, listed};
+use crate::probe::capture::Sighting;
+use crate::probe::connection::{RETRANSMITTED_AFTER, SocketResult};
+use crate::probe::observer::{Listener, Progress};
+
+pub(super) const CONNECTION: &str = "connection";
+pub(super) const SERVICE: &str = "service";
+const LISTENER: &str = "listener";
+const FIREWALL: &str = "firewall";
+/// The path's hops that are inside a container.
+const INSIDE: [&str; 6] = ["container", "interface", "address", "route", "neighbour", "way out"];
+/// The path's hops that depend only on pings, which a working container may ignore.
+const BY_PING: [&str; 3] = ["packets", FIREWALL, "outside"];
+/// Docker's program that accepts connections to a published port before it connects onwards.
+const DOCKER_PROXY: &str = "docker-proxy";
+
+/// A client or a server: a container, a host, or an outside address.
+#[derive(Debug, Clone, Default)]
+pub struct Party {
+    /// The name for messages.
+    pub name: String,
+    /// The name of its node. Empty for an outside address.
+    pub host: String,
+    /// The packets in its own namespace. `None` if they could not be observed.
+    pub seen: Option<Sighting>,
+    /// The packets on a container's host. `None` if they could not be observed.
+    pub on_host: Option<Sighting>,
+}
+
+/// Everything that is known about one attempt.
+#[derive(Debug, Clone)]
+pub struct Evidence {
+    /// The protocol.
+    pub protocol: Protocol,
+    /// The server's address. For a service, that of the backend that was chosen, if one was.
+    pub to: SocketAddr,
+    /// `to` is a service's virtual address.
+    pub is_virtual: bool,
+    /// What the client's socket reported.
+    pub result: SocketResult,
+    /// The time until the handshake or the reply.
+    pub time: Option<Duration>,
+    /// The client.
+    pub client: Party,
+    /// The client is a node's host, which translates its own published ports.
+    pub is_from_host: bool,
+    /// The next hop, if the client got no reply to ARP or neighbour discovery for it.
+    pub unresolved: Option<IpAddr>,
+    /// The server.
+    pub server: Party,
+    /// The server is a node's host, so the port may be published for a container.
+    pub is_host: bool,
+    /// The server's listening sockets.
+    pub listeners: Vec<Listener>,
+    /// The state of the server's socket.
+    pub progress: Option<Progress>,
+    /// The hops of the path's trace.
+    pub path: Vec<TraceHop>,
+    /// The path's pings got a reply.
+    pub answers_pings: bool,
+}
+
+type Finding = (Outcome, TraceHop);
+
+impl Evidence {
+    /// Returns what the client observes, and the hop that explains it.
+    pub fn locate(&self) -> Finding {
+        let has_reply = self.time.is_some() || self.result == SocketResult::Reset;
+        let found = if has_reply { self.after_reply() } else { self.without_reply() };
+        // A connection without data proves little if large or many packets are lost.
+        let hidden = self.path.iter().find(|hop| self.is_path_fault(hop));
+        match hidden.filter(|_| found.1.state != HopState::Fault) {
+            Some(fault) => (found.0, fault.clone()),
+            None => found,
+        }
+    }
+
+    /// Whether a hop of the path has a fault that also affects TCP and UDP.
+    pub fn is_path_fault(&self, hop: &TraceHop) -> bool {
+        let is_partial = hop.hop == "packets" && self.answers_pings;
+        hop.state == HopState::Fault && (is_partial || !BY_PING.contains(&hop.hop.as_str()))
+    }
+
+    fn at_client(&self) -> Hops<'_> {
+        Hops { host: &self.client.host }
+    }
+
+    fn at_server(&self) -> Hops<'_> {
+        if self.server.host.is_empty() {
+            self.at_client()
+        } else {
+            Hops { host: &self.server.host }
+        }
+    }
+
+    fn listener(&self) -> Option<&Listener> {
+        self.listeners.iter().find(|listener| listener.covers(self.to))
+    }
+
+    /// The fault that the path's trace found inside a party.
+    fn cause_inside(&self, party: &Party) -> Option<TraceHop> {
+        let is_inside = |hop: &&TraceHop| hop.host == party.host && INSIDE.contains(&&*hop.hop);
+        self.path.iter().filter(is_inside).find(|hop| hop.state == HopState::Fault).cloned()
+    }
+
+    /// The most likely fault that the path's trace found anywhere.
+    fn cause_on_path(&self) -> Option<TraceHop> {
+        let faults = self.path.iter().filter(|hop| self.is_path_fault(hop) && hop.hop != "agent");
+        faults.min_by_key(|hop| super::report::cause_rank(hop)).cloned()
+    }
+
+    /// Detects that the client's own rules sent the request elsewhere.
+    fn redirected(&self) -> Option<TraceHop> {
+        let sent_to = self
+            .client
+            .seen?
+            .request_out
+            .filter(|sent_to| *sent_to != self.to && !self.is_from_host)?;
+        let Party { name, .. } = &self.client;
+        let detail = format!("a rule inside `{name}` redirects {} to {sent_to}", self.to);
+        let hop = if self.is_virtual { SERVICE } else { FIREWALL };
+        Some(self.at_client().fault(hop, detail, inspect_rules(name)))
+    }
+
+    fn after_reply(&self) -> Finding {
+        let (outcome, hop) = self.judge_reply();
+        (outcome, self.doubt().filter(|_| hop.state == HopState::Ok).unwrap_or(hop))
+    }
+
+    /// Detects that the reply may not be from the intended server.
+    fn doubt(&self) -> Option<TraceHop> {
+        if let Some(hop) = self.redirected() {
+            let state = if self.server.seen.is_some() { hop.state } else { HopState::Unknown };
+            return Some(TraceHop { state, ..hop });
+        }
+        let (name, to) = (&self.server.name, self.to);
+        let (detail, hint) = match self.server.seen {
+            None if !self.server.host.is_empty() => (
+                format!("{to} responded, but whether that was `{name}` could not be observed"),
+                "run `weft doctor` on the server's node".to_owned(),
+            ),
+            Some(_) if !self.is_host && self.listener().is_none() => (
+                format!("`{name}` responded, but nothing listens on {to}; a rule may redirect it"),
+                inspect_rules(name),
+            ),
+            None | Some(_) => return None,
+        };
+        Some(self.at_server().unknown(CONNECTION, detail, hint))
+    }
+
+    fn judge_reply(&self) -> Finding {
+        let (server, to) = (&self.server.name, self.to);
+        if self.server.seen.is_some_and(|seen| !seen.request_in) || self.is_virtual {
+            let detail = format!("another machine answered for {to}: no packet reached `{server}`");
+            let hint = "look for a duplicate address, or for a NAT rule on either host";
+            let cause = self.redirected().or_else(|| self.cause_on_path());
+            return (
+                Outcome::Misdirected,
+                cause.unwrap_or(self.at_client().fault(CONNECTION, detail, hint)),
+            );
+        }
+        if self.protocol == Protocol::Udp {
+            let detail = format!("{} replied to a datagram", self.describe_server());
+            return (Outcome::Replied, self.at_server().ok(CONNECTION, detail));
+        }
+        let is_answered = self.result == SocketResult::Answered;
+        let hop = match self.progress.filter(|_| !is_answered) {
+            Some(Progress::Queued) => return self.not_taken(),
+            Some(Progress::Incomplete) => {
+                let what = format!("the TCP handshake began, but `{server}` got no further packet");
+                return (Outcome::Dropped, self.lost_later(&what));
+            }
+            Some(Progress::Closed) if self.result == SocketResult::Idle => {
+                let what = format!("`{server}` accepted the connection, but its reply was lost");
+                return (Outcome::Dropped, self.lost_later(&what));
+            }
+            Some(Progress::Taken | Progress::Closed) => self.accepted(),
+            None if is_answered => self.accepted(),
+            None if self.result == SocketResult::Reset => self.at_server().unknown(
+                CONNECTION,
+                format!("{to} reset the connection after the handshake"),
+                "some servers do that if the client sends no data; check the server's log",
+            ),
+            None => self.at_server().unknown(
+                CONNECTION,
+                format!("the TCP handshake with {to} succeeded, but the server did not react"),
+                "the server's process may be paused or overloaded",
+            ),
+        };
+        (Outcome::Connected, hop)
+    }
+
+    fn accepted(&self) -> TraceHop {
+        let (hops, server) = (self.at_server(), self.describe_server());
+        let forwarded = self.server.seen.and_then(|seen| seen.request_out).filter(|_| self.is_host);
+        let process = self.listener().and_then(|listener| listener.process.as_deref());
+        if self.time.is_some_and(|time| time > RETRANSMITTED_AFTER) {
+            let detail = format!("{server} accepted the connection only after a packet was lost");
+            return self.cause_on_path().unwrap_or(hops.fault(CONNECTION, detail, "trace again"));
+        }
+        match forwarded.filter(|forwarded| *forwarded != self.to) {
+            Some(to) => {
+                let host = &self.server.name;
+                hops.ok(
+                    CONNECTION,
+                    format!("`{host}` forwarded the connection, and {to} accepted it"),
+                )
+            }
+            None if process == Some(DOCKER_PROXY) => hops.unknown(
+                CONNECTION,
+                format!("{server} accepted the connection, but its container was not tested"),
+                "trace to the container's name and port",
+            ),
+            None => hops.ok(CONNECTION, format!("{server} accepted the connection")),
+        }
+    }
+
+    fn describe_server(&self) -> String {
+        let Party { name, host, .. } = &self.server;
+        let place = match host.as_str() {
+            "" => return self.to.to_string(),
+            _ if self.is_host => format!("`{name}`"),
+            _ => format!("`{name}` on `{host}`"),
+        };
+        self.listener().map_or(place.clone(), |one| format!("{place} ({})", describe(one)))
+    }
+
+    fn not_taken(&self) -> Finding {
+        let verb = if self.protocol == Protocol::Tcp { "accept connections" } else { "read" };
+        let detail = format!("{} listens, but its process does not {verb}", self.describe_server());
+        let hint = "check whether the container is paused, or its process is stopped or overloaded";
+        (Outcome::NotAccepted, self.at_server().fault(LISTENER, detail, hint))
+    }
+
+    /// A capture shows only whether any packet of a connection passed, so this is not located.
+    fn lost_later(&self, what: &str) -> TraceHop {
+        let hint = "look for rules on established connections in both containers and on both hosts";
+        let detail = format!("{what}; the cause is unknown");
+        self.cause_on_path().unwrap_or(self.at_server().fault(CONNECTION, detail, hint))
+    }
+
+    fn without_reply(&self) -> Finding {
+        let (outcome, error) = match &self.result {
+            SocketResult::NoRoute => (Outcome::NoRoute, Some("network is unreachable")),
+            SocketResult::NoLocalPort => (Outcome::Dropped, Some("no free local port")),
+            SocketResult::Error(error) => (Outcome::Refused, Some(error.as_str())),
+            SocketResult::Answered
+            | SocketResult::Reset
+            | SocketResult::Idle
+            | SocketResult::TimedOut => (Outcome::Dropped, None),
+        };
+        let has_left = self.client.seen.map(|seen| seen.request_out.is_some());
+        if has_left == Some(false) || (has_left.is_none() && outcome == Outcome::NoRoute) {
+            return (outcome, self.stopped_in_client(error));
+        }
+        match self.server.seen.filter(|seen| seen.request_in) {
+            Some(seen) => self.reached_server(seen, outcome),
+            None => self.stopped_on_the_way(outcome, error),
+        }
+    }
+
+    fn stopped_in_client(&self, error: Option<&str>) -> TraceHop {
+        let (hops, name, to) = (self.at_client(), &self.client.name, self.to);
+        if let Some(cause) = self.cause_inside(&self.client) {
+            return cause;
+        }
+        if self.result == SocketResult::NoRoute {
+            let hint = format!("run `ip route get {}` in `{name}`", to.ip());
+            return hops.fault("route", format!("`{name}` has no route to {}", to.ip()), hint);
+        }
+        if self.result == SocketResult::NoLocalPort {
+            let hint = format!(
+                "in `{name}`, compare `ss -tuan` with `sysctl net.ipv4.ip_local_port_range`"
+            );
+            return hops.fault(CONNECTION, format!("`{name}` has no free local port"), hint);
+        }
+        if self.is_virtual && self.unresolved == Some(to.ip()) {
+            return self.not_translated();
+        }
+        if let Some(next) = self.unresolved {
+            let detail = format!("`{name}` gets no reply to ARP or neighbour discovery for {next}");
+            let hint = "check with `weft ps` that a container has this address";
+            return self.cause_on_path().unwrap_or(hops.fault("neighbour", detail, hint));
+        }
+        let detail = match error {
+            Some(error) => format!("the request does not leave `{name}`: {error}"),
+            None => format!("the request is dropped inside `{name}`, before it reaches a link"),
+        };
+        hops.fault(FIREWALL, detail, inspect_rules(name))
+    }
+
+    fn not_translated(&self) -> TraceHop {
+        let (name, address) = (&self.client.name, self.to.ip());
+        let detail =
+            format!("`{name}` does not translate the virtual address {address} to a backend");
+        let hint = "this needs the table `weft-services` and connection tracking: run `nft list \
+                    ruleset` in the client, and look for `notrack` rules";
+        self.at_client().fault(SERVICE, detail, hint)
+    }
+
+    fn stopped_on_the_way(&self, outcome: Outcome, error: Option<&str>) -> Finding {
+        let Self { client, server, .. } = self;
+        let own = self.redirected().or_else(|| self.is_virtual.then(|| self.not_translated()));
+        if let Some(cause) = own.or_else(|| self.cause_on_path()) {
+            return (outcome, cause);
+        }
+        let fate = error.map_or("dropped".to_owned(), |error| format!("rejected ({error})"));
+        let has_left_host = client.on_host.map(|seen| seen.request_out.is_some());
+        let has_reached_host =
+            server.on_host.or(server.seen.filter(|_| self.is_host)).map(|seen| seen.request_in);
+        let (from, name) = (&client.name, &server.name);
+        let is_remote = client.host != server.host;
+        let hop = if has_left_host == Some(false) || !is_remote {
+            let detail = format!("the request left `{from}`, and was {fate} on its host");
+            unknown_cause(self.at_client(), CONNECTION, &detail)
+        } else if has_reached_host == Some(true) {
+            let detail =
+                format!("the request reached `{}`, and was {fate} before `{name}`", server.host);
+            unknown_cause(self.at_server(), CONNECTION, &detail)
+        } else if has_reached_host == Some(false) && client.on_host.is_some() {
+            let (near, far) = (&client.host, &server.host);
+            let detail = format!("the request left `{near}`, and was {fate} before `{far}`");
+            unknown_cause(self.at_client(), "underlay", &detail)
+        } else if server.seen.is_some() {
+            let detail = format!("the request left `{from}`, and was {fate} before `{name}`");
+            unknown_cause(self.at_client(), CONNECTION, &detail)
+        } else {
+            return self.unobserved(outcome, error);
+        };
+        (outcome, hop)
+    }
+
+    /// The server is outside the cluster, or its agent did not respond.
+    fn unobserved(&self, outcome: Outcome, error: Option<&str>) -> Finding {
+        let (hops, to) = (self.at_client(), self.to);
+        let at_edge = self.client.on_host.or(self.client.seen).unwrap_or_default();
+        if error.is_none() && at_edge.reply_in {
+            return (outcome, self.reply_lost());
+        }
+        let hint = "check the server, and the firewalls on the way to it";
+        match error {
+            Some(error) => (outcome, hops.fault(CONNECTION, format!("{to}: {error}"), hint)),
+            None if self.protocol == Protocol::Udp => {
+                let detail = format!("datagrams to {to} got no reply; their arrival is unknown");
+                (Outcome::NoReply, hops.unknown(CONNECTION, detail, hint))
+            }
+            None => {
+                let detail = format!("the request to {to} was sent, and no reply arrived");
+                (outcome, hops.fault(CONNECTION, format!("{detail}; the cause is unknown"), hint))
+            }
+        }
+    }
+
+    fn reached_server(&self, seen: Sighting, outcome: Outcome) -> Finding {
+        let (hops, name, to) = (self.at_server(), &self.server.name, self.to);
+        let has_replied = seen.reply_out || seen.rejection_out;
+        if let Some(next) = seen.request_out.filter(|next| self.is_host && *next != to) {
+            return self.forwarded(next, outcome, has_replied);
+        }
+        if seen.reply_out {
+            return (outcome, self.reply_lost());
+        }
+        if let Some(cause) = self.cause_inside(&self.server) {
+            return (outcome, cause);
+        }
+        let Some(listener) = self.listener() else {
+            let fate = if has_replied { "refuses" } else { "drops" };
+            let others = match &self.listeners[..] {
+                [] => String::new(),
+                all => format!("; its listeners are {}", listed(all.iter().map(describe))),
+            };
+            let detail = format!("`{name}` {fate} the request: nothing listens on {to}{others}");
+            let hint = match self.listeners.first().filter(|of| of.address.port() == to.port()) {
+                Some(_) if to.is_ipv4() => "configure the server to listen on 0.0.0.0",
+                Some(_) => "configure the server to listen on [::]",
+                None if self.is_host => "publish the port on that host, and check its firewall",
+                None => "check the port number, and that the server has started",
+            };
+            return (outcome, hops.fault(LISTENER, detail, hint));
+        };
+        let server = self.describe_server();
+        if seen.rejection_out {
+            let detail = format!("{server} listens, but the request is rejected there");
+            let may_be_v6_only = listener.address.is_ipv6() && to.is_ipv4();
+            let also = if may_be_v6_only { "; the server may also be IPv6-only" } else { "" };
+            return (outcome, hops.fault(FIREWALL, detail, inspect_rules(name) + also));
+        }
+        match (self.protocol, self.progress) {
+            (Protocol::Udp, Some(Progress::Taken)) if !self.is_host => {
+                let detail = format!("delivered, no reply: {server} read the datagram");
+                let hint = "many servers ignore such a datagram; else check their outgoing rules";
+                (Outcome::Delivered, hops.unknown(CONNECTION, detail, hint))
+            }
+            _ if listener.queued > 0 => self.not_taken(),
+            (Protocol::Udp, Some(Progress::Taken | Progress::Incomplete)) => {
+                let detail = format!(
+                    "the datagram reached {server}, and got no reply; it may be dropped there"
+                );
+                (Outcome::NoReply, hops.unknown(CONNECTION, detail, inspect_rules(name)))
+            }
+            _ => {
+                let detail =
+                    format!("{server} listens, but the request or its reply is dropped there");
+                (outcome, hops.fault(FIREWALL, detail, inspect_rules(name)))
+            }
+        }
+    }
+
+    /// The server's host forwarded the request for a published port to `next`.
+    fn forwarded(&self, next: SocketAddr, outcome: Outcome, has_replied: bool) -> Finding {
+        if has_replied && outcome == Outcome::Dropped {
+            return (outcome, self.reply_lost());
+        }
+        let result = if has_replied { "which refused it" } else { "which sent no reply" };
+        let detail = format!("`{}` forwarded the request to {next}, {result}", self.server.name);
+        let hint = "trace to the name and port of the container that publishes this port";
+        if self.protocol == Protocol::Udp && !has_replied {
+            return (Outcome::NoReply, self.at_server().unknown(CONNECTION, detail, hint));
+        }
+        (outcome, self.at_server().fault(CONNECTION, detail, hint))
+    }
+
+    fn reply_lost(&self) -> TraceHop {
+        let Self { client, server, .. } = self;
+        let (from, name) = (&client.name, &server.name);
+        if client.seen.is_some_and(|seen| seen.reply_in) {
+            let detail = format!("the reply reached `{from}`, and was dropped inside it");
+            let dropped = self.at_client().fault(FIREWALL, detail, inspect_rules(from));
+            return self.cause_inside(client).unwrap_or(dropped);
+        }
+        let is_remote = client.host != server.host;
+        let has_left_host = server.on_host.map(|seen| seen.reply_out);
+        let has_reached_host = client.on_host.map(|seen| seen.reply_in);
+        let (hops, hop, place) = match (has_left_host, has_reached_host) {
+            (_, Some(true)) => (self.at_client(), CONNECTION, format!("on `{}`", client.host)),
+            (Some(true), Some(false)) if is_remote => {
+                (self.at_server(), "underlay", format!("before `{}`", client.host))
+            }
+            (Some(false), _) => (self.at_server(), CONNECTION, "on its host".to_owned()),
+            _ => (self.at_server(), CONNECTION, format!("before `{from}`")),
+        };
+        let detail = format!("the reply left `{name}`, and was dropped {place}");
+        self.cause_on_path().unwrap_or(unknown_cause(hops, hop, &detail))
+    }
+}
+
+fn describe(listener: &Listener) -> String {
+    match &listener.process {
+        Some(process) => format!("{process} on {}", listener.address),
+        None => listener.address.to_string(),
+    }
+}
+
+fn inspect_rules(name: &str) -> String {
+    format!("in `{name}`, check `nft list ruleset`, `iptables-save`, `ip rule` and `tc -s qdisc`")
+}
+
+fn unknown_cause(hops: Hops<'_>, hop: &str, detail: &str) -> TraceHop {
+    let hint = match hop {
+        "underlay" => "check the network between the hosts, and its firewalls or security groups",
+        _ => "check `nft list ruleset` and the `tc` filters on that host, and run `weft doctor`",
+    };
+    hops.fault(hop, format!("{detail}; the cause is unknown"), hint)
+}

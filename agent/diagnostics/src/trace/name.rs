@@ -1,0 +1,138 @@
+//! Evaluates how a container resolves the destination's name.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use weft_api::control::TraceHop;
+
+use super::{Hops, listed};
+use crate::probe::resolver::{FilesOrigin, Resolution, WEFT_SERVER};
+
+pub(super) const NAME: &str = "name";
+/// The maximum number of addresses in a message.
+const SHOWN_MAX: usize = 4;
+
+/// What the cluster knows about a name, in the client's networks.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Expected {
+    /// The name.
+    pub name: String,
+    /// The addresses of the containers and services that have the name. Empty for an outside name.
+    pub addresses: Vec<IpAddr>,
+}
+
+impl Expected {
+    /// Whether a result may only be a record that has not arrived yet.
+    pub fn may_be_pending(&self, found: &Resolution) -> bool {
+        found.server == Some(WEFT_SERVER.into())
+            && !self.addresses.is_empty()
+            && !found.addresses.iter().any(|address| self.addresses.contains(address))
+    }
+}
+
+fn few(addresses: &[IpAddr]) -> String {
+    match addresses.len().saturating_sub(SHOWN_MAX) {
+        0 => listed(addresses),
+        more => format!("{} and {more} more", listed(&addresses[..SHOWN_MAX])),
+    }
+}
+
+/// Whether the client connects to the right destination, if perhaps late.
+pub fn is_usable(expected: &Expected, found: &Resolution) -> bool {
+    // Weft's server also answers for the container's other networks, such as a Docker bridge.
+    let is_trusted = expected.addresses.is_empty() || found.server == Some(WEFT_SERVER.into());
+    !found.addresses.is_empty()
+        && (is_trusted || found.addresses.iter().all(|one| expected.addresses.contains(one)))
+}
+
+/// The hop for a node's name that does not resolve in a container on `host`.
+pub fn of_node(host: &str, name: &str) -> TraceHop {
+    let detail =
+        format!("`{name}` does not resolve in the client, so the node's address was tested");
+    Hops { host }.unknown(NAME, detail, "the application must use the node's address")
+}
+
+/// Returns the hop for the name's resolution on the client's `host`.
+pub fn judge(host: &str, expected: &Expected, found: &Resolution) -> TraceHop {
+    let (hops, name) = (Hops { host }, &expected.name);
+    let is_ours = |server: &IpAddr| *server == IpAddr::from(WEFT_SERVER);
+    let use_weft = format!("set `nameserver {WEFT_SERVER}` in the container's /etc/resolv.conf");
+    let failed = listed(&found.failed_servers);
+    let source = found.server.map_or("/etc/hosts".to_owned(), |one| format!("DNS server {one}"));
+    if found.addresses.is_empty() {
+        let detail = match found.server {
+            Some(_) => format!("`{name}` does not resolve: {source} has no record for it"),
+            None => format!("`{name}` does not resolve: DNS server {failed} fails or is silent"),
+        };
+        let asks_weft = found.server.iter().chain(&found.failed_servers).any(is_ours);
+        let hint = match (expected.addresses.is_empty(), asks_weft) {
+            (false, false) => use_weft,
+            (false, true) => "check the container's firewall, and run `weft doctor`".to_owned(),
+            (true, _) => "no container or service in the client's networks has this name; \
+                          `weft ps` lists the containers"
+                .to_owned(),
+        };
+        return hops.fault(NAME, detail, hint);
+    }
+    let detail = format!("{source} resolves `{name}` to {}", few(&found.addresses));
+    if !is_usable(expected, found) {
+        let detail = format!("{detail}, but `{name}` has {}", few(&expected.addresses));
+        let remove = "remove the entry from the container's /etc/hosts, or its `--add-host`";
+        return hops.fault(NAME, detail, found.server.map_or(remove, |_| &use_weft));
+    }
+    if !found.failed_servers.is_empty() {
+        let detail = format!("{detail}, but only after DNS server {failed} has failed");
+        return hops.fault(
+            NAME,
+            detail,
+            "remove that server from the container's /etc/resolv.conf",
+        );
+    }
+    if expected.may_be_pending(found) {
+        let detail =
+            format!("{detail}, but in Weft's networks `{name}` has {}", few(&expected.addresses));
+        return hops.unknown(
+            NAME,
+            detail,
+            "check the container's other networks and search domains",
+        );
+    }
+    match found.origin {
+        FilesOrigin::Container => hops.ok(NAME, detail),
+        FilesOrigin::NoProcess => hops.ok(NAME, format!("{detail}; no process runs in the client")),
+        FilesOrigin::Hidden => hops.unknown(
+            NAME,
+            format!("{detail}, but the client's /etc/hosts and /etc/resolv.conf were not read"),
+            "an agent in a container or plugin can read them only with the host's PID namespace",
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_api::control::HopState::{Fault, Ok, Unknown};
+
+    use super::*;
+
+    #[test]
+    fn a_name_must_resolve_to_its_own_addresses() {
+        let [own, wrong, other] = [1, 2, 3].map(|last| IpAddr::from([10, 0, 0, last]));
+        let weft = IpAddr::from(WEFT_SERVER);
+        for (addresses, server, failed_servers, state, words) in [
+            (vec![own], Some(weft), vec![], Ok, "resolves `db` to 10.0.0.1"),
+            (vec![wrong], Some(weft), vec![], Unknown, "10.0.0.2"),
+            (vec![wrong], None, vec![], Fault, "/etc/hosts resolves `db` to 10.0.0.2, but"),
+            (vec![own, wrong], None, vec![], Fault, "but `db` has 10.0.0.1"),
+            (vec![wrong], Some(other), vec![], Fault, "DNS server 10.0.0.3 resolves"),
+            (vec![], Some(other), vec![], Fault, "has no record"),
+            (vec![], None, vec![weft], Fault, "fails or is silent"),
+            (vec![own], Some(weft), vec![other], Fault, "only after DNS server 10.0.0.3"),
+        ] {
+            let origin = FilesOrigin::Container;
+            let found = Resolution { origin, addresses, server, failed_servers };
+            let hop =
+                judge("h1", &Expected { name: "db".to_owned(), addresses: vec![own] }, &found);
+            assert!(hop.state == state && hop.detail.contains(words), "{hop:?}");
+        }
+    }
+}

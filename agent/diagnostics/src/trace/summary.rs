@@ -1,0 +1,283 @@
+//! Combines the results at each of the destination's addresses into one verdict.
+
+use std::net::IpAddr;
+
+use weft_agent_client::views::{Backend, Destination, Outcome, Protocol, Trace, TraceStatus};
+use weft_api::EndpointId;
+use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
+
+use super::Hops;
+use super::locate::{Evidence, SERVICE};
+
+/// What an address stands for. The addresses of one owner are alternatives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Owner {
+    /// The service. `is_balanced` says that the request was sent to one of its backends.
+    Service {
+        /// The client translated the virtual address.
+        is_balanced: bool,
+    },
+    /// A container.
+    Container(EndpointId),
+    /// A host, or a machine outside the cluster.
+    Machine,
+}
+
+/// The result at one address.
+#[derive(Debug, Clone)]
+pub struct Tested {
+    /// The address and its owner's names.
+    pub end: TraceEnd,
+    /// The owner.
+    pub owner: Owner,
+    /// What the client observed.
+    pub outcome: Outcome,
+    /// The hop that explains the outcome.
+    pub finding: TraceHop,
+    /// The other hops on the way.
+    pub hops: Vec<TraceHop>,
+    /// The round-trip time, in microseconds.
+    pub round_trip_us: Option<u64>,
+    /// Full-size pings got a reply.
+    pub passes_full_size: bool,
+}
+
+impl Tested {
+    /// The result of a connection attempt.
+    pub fn by_connection(end: TraceEnd, owner: Owner, evidence: &Evidence) -> Self {
+        let (outcome, finding) = evidence.locate();
+        let is_ok = |hop: &TraceHop| hop.hop == "packets" && hop.state == HopState::Ok;
+        let mut hops = evidence.path.clone();
+        hops.retain(|hop| hop.state != HopState::Fault || evidence.is_path_fault(hop));
+        let round_trip_us = evidence.time.and_then(|time| time.as_micros().try_into().ok());
+        let passes_full_size = owner != Owner::Machine && hops.iter().any(is_ok);
+        Self { end, owner, outcome, finding, hops, round_trip_us, passes_full_size }
+    }
+
+    /// The result of a path's trace. `None` if it has no hops.
+    pub fn by_ping(report: TraceReport) -> Option<Self> {
+        let passes = report.passes == Some(true);
+        let outcome = match (passes, &report.fault) {
+            (true, _) => Outcome::Replied,
+            (false, Some(_)) => Outcome::Dropped,
+            (false, None) => Outcome::NoReply,
+        };
+        Some(Self {
+            owner: Owner::Container(report.to.endpoint.unwrap_or_default()),
+            end: report.to,
+            outcome,
+            finding: report.fault.or_else(|| report.hops.last().cloned())?,
+            hops: report.hops,
+            round_trip_us: report.round_trip_us,
+            passes_full_size: passes,
+        })
+    }
+
+    /// Reports a backend that works but that the service does not use.
+    pub fn mark_unhealthy(&mut self) {
+        if self.finding.state != HopState::Fault {
+            let hops = Hops { host: self.end.host.as_deref().unwrap_or_default() };
+            let detail = format!("`{}` is reachable, but is not a healthy backend", self.end.name);
+            self.finding = hops.fault(SERVICE, detail, "check its health check and its port");
+        }
+    }
+
+    /// Reports a service that has no healthy backend, for a client on `host`.
+    pub fn mark_unserved(&mut self, host: &str) {
+        if !self.outcome.passes() {
+            let detail = format!("service `{}` has no healthy backend", self.end.name);
+            let hint =
+                "`weft service ls` shows the health check's port and the backends that are down";
+            self.finding = Hops { host }.fault(SERVICE, detail, hint);
+        }
+    }
+
+    fn address(&self) -> Option<IpAddr> {
+        self.end.addresses.first().copied()
+    }
+
+    const fn is_service(&self) -> bool {
+        matches!(self.owner, Owner::Service { .. })
+    }
+
+    /// Whether the address fails only because the client, or the route to an outside host, lacks
+    /// its family. Clients then use the other family.
+    fn has_fallback(&self, parts: &Parts) -> bool {
+        let has_family =
+            |own: &IpAddr| Some(own.is_ipv4()) == self.address().map(|ip| ip.is_ipv4());
+        let is_expected =
+            self.owner == Owner::Machine || !parts.from.addresses.iter().any(has_family);
+        let is_alternative = |other: &&Self| {
+            (other.owner == self.owner || (other.is_service() && self.is_service()))
+                && other.address().map(|ip| ip.is_ipv4()) != self.address().map(|ip| ip.is_ipv4())
+        };
+        self.outcome == Outcome::NoRoute
+            && is_expected
+            && parts.tested.iter().filter(is_alternative).any(|other| other.outcome.passes())
+    }
+}
+
+/// The parts of a trace.
+#[derive(Debug, Clone)]
+pub struct Parts {
+    /// The client.
+    pub from: TraceEnd,
+    /// The destination as it was given, with the port that was tested.
+    pub destination: Destination,
+    /// The result of resolving the name, if the destination is a name.
+    pub name: Option<TraceHop>,
+    /// False if the name does not lead the client to the destination.
+    pub is_name_usable: bool,
+    /// The results. A service's address has several.
+    pub tested: Vec<Tested>,
+    /// The number of backends past the limit, which were not tested.
+    pub skipped: usize,
+}
+
+impl Parts {
+    /// Writes the report.
+    pub fn summarise(self) -> Trace {
+        let counted: Vec<&Tested> =
+            self.tested.iter().filter(|one| !one.has_fallback(&self)).collect();
+        let is_unbalanced = |one: &&Tested| one.owner == Owner::Service { is_balanced: false };
+        let virtual_attempts: Vec<_> = counted.iter().filter(|one| one.is_service()).collect();
+        let direct: Vec<&Tested> = counted.iter().copied().filter(|of| !of.is_service()).collect();
+        // A fault of the service's address counts first, unless it is only that of a backend.
+        let broken_service = counted.iter().copied().find(is_unbalanced);
+        let ranked = || broken_service.into_iter().chain(direct.iter().chain(&counted).copied());
+        let worst = |state| ranked().find(|one| one.finding.state == state);
+        let shown = worst(HopState::Fault).or(worst(HopState::Unknown)).or(ranked().next());
+        let problem = |state| {
+            let findings = self.name.iter().chain(shown.map(|one| &one.finding));
+            let mut found = findings.filter(|hop| hop.state == state);
+            if self.is_name_usable { found.next_back() } else { found.next() }
+        };
+        let passes = self.is_name_usable
+            && (virtual_attempts.is_empty()
+                || virtual_attempts.iter().any(|one| one.outcome.passes()))
+            && direct.iter().any(|one| one.outcome.passes());
+        let fault = problem(HopState::Fault);
+        let status = match (fault, problem(HopState::Unknown)) {
+            (Some(_), _) if passes => TraceStatus::Degraded,
+            (Some(_), _) => TraceStatus::Failed,
+            (None, None) if passes && self.skipped == 0 => TraceStatus::Ok,
+            (None, _) => TraceStatus::Unknown,
+        };
+        let explanation = fault.or(problem(HopState::Unknown));
+        let verdict = self.verdict(status, &direct, explanation, shown);
+        let mut hops: Vec<TraceHop> = self.name.iter().cloned().collect();
+        hops.extend(shown.iter().flat_map(|one| one.hops.clone()));
+        hops.extend(shown.map(|one| one.finding.clone()).filter(|last| !hops.contains(last)));
+        let report = TraceReport {
+            from: self.from.clone(),
+            to: self.end(shown),
+            hops,
+            passes: Some(passes).filter(|_| status != TraceStatus::Unknown || !passes),
+            round_trip_us: counted.iter().filter_map(|one| one.round_trip_us).min(),
+            fault: fault.cloned(),
+            verdict,
+        };
+        let backends = self.backends();
+        Trace { report, status, port: self.destination.port, backends }
+    }
+
+    fn end(&self, shown: Option<&Tested>) -> TraceEnd {
+        let addresses = self.backends().into_iter().map(|one| one.address).collect();
+        let name = self.destination.host.clone();
+        match shown {
+            Some(one) if self.tested.iter().all(|other| other.owner == one.owner) => {
+                TraceEnd { addresses, ..one.end.clone() }
+            }
+            _ => {
+                let network = shown.and_then(|one| one.end.network.clone());
+                TraceEnd { name, addresses, host: None, network, endpoint: None }
+            }
+        }
+    }
+
+    /// Returns one result per address. Of several attempts, a failed one is shown.
+    fn backends(&self) -> Vec<Backend> {
+        let mut all: Vec<Backend> = Vec::new();
+        for one in self.tested.iter().filter_map(|one| self.backend(one)) {
+            match all.iter_mut().find(|other| other.address == one.address) {
+                Some(other) if other.state == HopState::Ok => *other = one,
+                Some(_) => {}
+                None => all.push(one),
+            }
+        }
+        all
+    }
+
+    fn backend(&self, one: &Tested) -> Option<Backend> {
+        Some(Backend {
+            name: one.end.name.clone(),
+            host: one.end.host.clone(),
+            address: one.address()?,
+            outcome: one.outcome,
+            state: if one.has_fallback(self) { HopState::Unknown } else { one.finding.state },
+            detail: one.finding.detail.clone(),
+        })
+    }
+
+    fn verdict(
+        &self,
+        status: TraceStatus,
+        direct: &[&Tested],
+        explanation: Option<&TraceHop>,
+        shown: Option<&Tested>,
+    ) -> String {
+        let mut owners: Vec<(Owner, bool)> = Vec::new();
+        for one in direct {
+            let works = one.outcome.passes();
+            match owners.iter_mut().find(|(of, _)| *of == one.owner && *of != Owner::Machine) {
+                Some((_, any_works)) => *any_works |= works,
+                None => owners.push((one.owner, works)),
+            }
+        }
+        let working = owners.iter().filter(|(_, works)| *works).count();
+        let mut parts = Vec::new();
+        if owners.len() > 1 {
+            parts.push(format!("{working} of {} backends respond", owners.len()));
+        }
+        let works = |is_ipv4| {
+            let family =
+                direct.iter().filter(|one| one.address().is_some_and(|ip| ip.is_ipv4() == is_ipv4));
+            family.map(|one| one.outcome.passes()).reduce(|one, other| one || other)
+        };
+        match (works(true), works(false)) {
+            (Some(true), Some(false)) => parts.push("only IPv4 works".to_owned()),
+            (Some(false), Some(true)) => parts.push("only IPv6 works".to_owned()),
+            _ => {}
+        }
+        match (explanation, shown) {
+            (Some(TraceHop { host, hop, detail, state: HopState::Fault, .. }), _) => {
+                parts.push(format!("{detail} (`{hop}` on `{host}`)"));
+            }
+            (Some(hop), _) => parts.push(hop.detail.clone()),
+            (None, Some(one)) if owners.len() == 1 => parts.push(one.finding.detail.clone()),
+            (None, _) => {}
+        }
+        if self.skipped > 0 {
+            parts.push(format!("{} more were not tested", self.skipped));
+        }
+        let tested = if status == TraceStatus::Ok { self.scope(direct) } else { String::new() };
+        format!("`{}` to `{}`: {}{tested}", self.from.name, self.destination, parts.join("; "))
+    }
+
+    /// Says what a successful trace has tested.
+    fn scope(&self, direct: &[&Tested]) -> String {
+        let (probe, untested) = match self.destination.port.map(|port| port.protocol) {
+            Some(Protocol::Tcp) => ("a TCP connection", "no application data was sent"),
+            Some(Protocol::Udp) => ("one-byte UDP datagrams", "no real request was sent"),
+            None => ("", "no port was tested, which needs `:PORT`"),
+        };
+        let tested = [
+            ("name resolution", self.name.is_some()),
+            ("the virtual address", self.tested.iter().any(Tested::is_service)),
+            (probe, !probe.is_empty()),
+            ("full-size pings", direct.iter().all(|one| one.passes_full_size)),
+        ];
+        let tested = tested.into_iter().filter_map(|(what, is_done)| is_done.then_some(what));
+        format!(". Tested: {}; {untested}", super::listed(tested))
+    }
+}

@@ -1,0 +1,234 @@
+//! `weft trace` with a port.
+
+use serde_json::json;
+use weft_agent_client::views::{Outcome, Trace, TraceStatus};
+use weft_api::control::NetworkCreate;
+use weft_tests::testbed::{
+    Cut, Runtime, Sandbox, Server, Testbed, addresses, eventually, knows, pod,
+};
+
+/// `app` on h1 and `db` on h2, in the dual-stack network `blue`. h3 has no container.
+async fn fixture(config: &str) -> (Testbed, Sandbox, Sandbox) {
+    let testbed = Testbed::configured(3, config).await;
+    let blue = NetworkCreate { ipv6: true, ..NetworkCreate::named("blue") };
+    testbed.hosts[0].client.create_network(&blue).await.expect("a network");
+    knows(&testbed.hosts[2].client, "blue").await;
+    let (app, _) = testbed.attach(0, "blue", "app").await;
+    let (db, endpoint) = testbed.attach(1, "blue", "db").await;
+    app.reaches(&addresses(&endpoint)).await;
+    settles(&testbed, "db", TraceStatus::Ok).await;
+    (testbed, app, db)
+}
+
+async fn settles(testbed: &Testbed, to: &str, status: TraceStatus) -> Trace {
+    eventually(&format!("the trace to {to} is {status:?}"), async || {
+        testbed.hosts[2].try_trace("app", to).ok().filter(|trace| trace.status == status)
+    })
+    .await
+}
+
+fn nft(testbed: &Testbed, sandbox: &Sandbox, rules: &str) {
+    testbed.hosts[0].run("nsenter", &[&format!("--net={}", sandbox.text()), "nft", rules]);
+}
+
+#[track_caller]
+fn assert_fault(trace: &Trace, outcome: Outcome, (host, hop): (&str, &str), words: &str) {
+    let fault = trace.report.fault.as_ref().unwrap_or_else(|| panic!("{trace:#?}"));
+    let found = (trace.status, trace.backends[0].outcome, &*fault.host, &*fault.hop);
+    assert_eq!(found, (TraceStatus::Failed, outcome, host, hop), "{trace:#?}");
+    assert!(fault.detail.contains(words), "{trace:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_tells_connected_from_refused_and_dropped() {
+    let (mut testbed, app, db) = fixture("").await;
+    let _servers = ["[::]:5432", "127.0.0.1:80"].map(|at| Server::tcp(db.namespace(), at));
+    for host in &testbed.hosts {
+        let trace = host.trace("app", "db:5432");
+        let outcomes: Vec<_> = trace.backends.iter().map(|one| one.outcome).collect();
+        assert_eq!(
+            (trace.status, &*outcomes),
+            (TraceStatus::Ok, &[Outcome::Connected; 2][..]),
+            "{trace:#?}"
+        );
+        let words = "nothing listens on";
+        assert_fault(&host.trace("app", "db:80"), Outcome::Refused, ("h2", "listener"), words);
+    }
+    let shown = testbed.hosts[0].weft(&["trace", "app", "db:80"]).stdout;
+    let verdict = shown.lines().next().unwrap();
+    assert!(verdict.starts_with("FAILED: ") && verdict.contains("127.0.0.1:80"), "{shown}");
+
+    let wall = |rule| {
+        format!(
+            "table inet wall {{ chain in {{ type filter hook input priority 0; tcp dport 5432 {rule}; }}; }}"
+        )
+    };
+    for (rule, outcome) in [("drop", Outcome::Dropped), ("reject with tcp reset", Outcome::Refused)]
+    {
+        nft(&testbed, &db, &wall(rule));
+        assert_fault(
+            &testbed.hosts[2].trace("app", "db:5432"),
+            outcome,
+            ("h2", "firewall"),
+            "listens",
+        );
+        nft(&testbed, &db, "delete table inet wall");
+    }
+    let _ipv4_only = Server::tcp(db.namespace(), "0.0.0.0:82");
+    let trace = testbed.hosts[0].trace("app", "db:82");
+    assert!(
+        trace.status == TraceStatus::Degraded && trace.report.verdict.contains("only IPv4 works"),
+        "{trace:#?}"
+    );
+    let blackhole = |verb| {
+        let line = format!("ip route {verb} blackhole {}", trace.backends[0].address);
+        testbed.hosts[0].run("nsenter", &[&format!("--net={}", app.text()), "sh", "-c", &line]);
+    };
+    blackhole("add");
+    let fault = testbed.hosts[0].trace("app", "db:5432").report.fault.unwrap();
+    assert_eq!((&*fault.host, &*fault.hop), ("h1", "route"));
+    blackhole("delete");
+
+    let _other = Server::tcp(db.namespace(), "[::]:9999");
+    let redirect = |hook, rule| {
+        format!("table inet wall {{ chain c {{ type nat hook {hook} priority -100; {rule}; }}; }}")
+    };
+    nft(&testbed, &db, &redirect("prerouting", "tcp dport 81 redirect to 9999"));
+    assert_eq!(testbed.hosts[0].trace("app", "db:81").status, TraceStatus::Unknown);
+    nft(
+        &testbed,
+        &app,
+        &redirect("output", "meta nfproto ipv4 tcp dport 5432 dnat ip to ip daddr : 9999"),
+    );
+    let trace = testbed.hosts[0].trace("app", "db:5432");
+    assert!(trace.report.fault.is_some_and(|fault| fault.detail.contains("redirects")));
+    nft(&testbed, &app, "delete table inet wall");
+
+    testbed.hosts[1].stop();
+    testbed.hosts[1].start(&[]);
+    testbed.hosts[1].answers().await;
+    settles(&testbed, "db:5432", TraceStatus::Ok).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unanswered_udp_is_delivered_only_if_the_server_read_it() {
+    let (testbed, _app, db) = fixture("").await;
+    let _servers = [("[::]:7", true), ("[::]:9", false)]
+        .map(|(at, echoes)| Server::udp(db.namespace(), at, echoes));
+    let trace = |to| testbed.hosts[0].trace("app", to);
+    for (to, status, outcome) in [
+        ("db:7/udp", TraceStatus::Ok, Outcome::Replied),
+        ("db:9/udp", TraceStatus::Unknown, Outcome::Delivered),
+    ] {
+        let trace = trace(to);
+        assert_eq!((trace.status, trace.backends[0].outcome), (status, outcome), "{trace:#?}");
+        assert_eq!(
+            trace.report.verdict.contains("delivered, no reply"),
+            outcome == Outcome::Delivered
+        );
+    }
+    assert_fault(&trace("db:11/udp"), Outcome::Refused, ("h2", "listener"), "nothing listens");
+    nft(
+        &testbed,
+        &db,
+        "table inet wall { chain in { type filter hook input priority 0; udp dport 9 drop; }; }",
+    );
+    assert_fault(&trace("db:9/udp"), Outcome::Dropped, ("h2", "firewall"), "dropped");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drop_of_unknown_cause_is_located() {
+    for config in ["", "shortcut = false\n"] {
+        let (testbed, _app, db) = fixture(config).await;
+        let _server = Server::tcp(db.namespace(), "[::]:5432");
+        // A classic BPF program that drops port 5432 inside VXLAN. Pings and tunnel probes pass.
+        let program = "4,40 0 0 86,21 0 1 5432,6 0 0 2,6 0 0 4294967295";
+        let v4 = testbed.hosts[0].trace("app", "db:5432").backends[0].address;
+        let trace = || testbed.hosts[0].trace("app", &format!("{v4}:5432"));
+        for (host, hook) in [(&testbed.hosts[0], "egress"), (&testbed.hosts[1], "ingress")] {
+            let tc = |line: String| host.run("sh", &["-c", &line]);
+            tc("tc qdisc replace dev eth0 clsact".to_owned());
+            tc(format!("tc filter add dev eth0 {hook} prio 1 bpf da bytecode '{program}'"));
+            let place = (&*host.name, "connection");
+            assert_fault(&trace(), Outcome::Dropped, place, "the cause is unknown");
+            tc(format!("tc filter del dev eth0 {hook} prio 1"));
+        }
+        testbed.cut(&[Cut::Port(4789)]);
+        let trace = trace();
+        let fault = trace.report.fault.as_ref().unwrap();
+        assert_eq!((trace.status, &*fault.hop), (TraceStatus::Failed, "underlay"), "{trace:#?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_with_a_failing_backend_is_degraded() {
+    let (testbed, app, _db) = fixture("").await;
+    let backends = [0, 1, 1].into_iter().enumerate().map(|(index, host)| {
+        let (runtime, id) = (Runtime::on(&testbed, host), format!("web-{index}"));
+        let sandbox = testbed.sandbox(&id);
+        let mut attachment = pod(&id, &sandbox);
+        attachment.args.push(("K8S_POD_NAME".to_owned(), "web".to_owned()));
+        runtime.added(&runtime.list("blue", "1.0.0", json!({}), &[]), &attachment);
+        (Server::tcp(sandbox.namespace(), "[::]:80"), sandbox)
+    });
+    let (mut servers, _sandboxes): (Vec<_>, Vec<_>) = backends.unzip();
+    let create = ["service", "create", "web", "--network", "blue", "--port", "80"];
+    let created = testbed.hosts[0].weft(&create).stdout;
+    let address = created.lines().next().unwrap();
+    for to in ["web:80", "web", address] {
+        let trace = settles(&testbed, to, TraceStatus::Ok).await;
+        assert!(trace.report.verdict.contains("3 of 3 backends respond"), "{trace:#?}");
+    }
+    let rule = "type filter hook input priority 0; ct status dnat tcp sport 80 drop";
+    nft(&testbed, &app, &format!("table inet wall {{ chain c {{ {rule}; }}; }}"));
+    assert_eq!(testbed.hosts[0].trace("app", "web:80").status, TraceStatus::Failed);
+    nft(&testbed, &app, "delete table inet wall");
+    servers.pop();
+    let trace = settles(&testbed, "web:80", TraceStatus::Degraded).await;
+    let refused: Vec<_> =
+        trace.backends.iter().filter(|one| one.outcome == Outcome::Refused).collect();
+    assert!(refused.iter().any(|one| one.host.as_deref() == Some("h2")), "{trace:#?}");
+    assert!(trace.report.verdict.contains("2 of 3 backends respond"), "{trace:#?}");
+    servers.clear();
+    eventually("the service has no backend", async || {
+        let trace = testbed.hosts[2].trace("app", address);
+        assert_eq!(trace.status, TraceStatus::Failed, "{trace:#?}");
+        trace.report.verdict.contains("service `web` has no healthy backend").then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hosts_and_other_networks_are_traced_too() {
+    let (testbed, _app, _db) = fixture("").await;
+    let host = &testbed.hosts[0];
+    let _server = Server::tcp(&testbed.hosts[1].namespace, "0.0.0.0:8080");
+    let outside = format!("{}:8080", testbed.hosts[1].address());
+    for (from, to) in [("h3", "h2:8080"), ("app", &outside)] {
+        let trace = host.trace(from, to);
+        assert_eq!(trace.status, TraceStatus::Ok, "{trace:#?}");
+    }
+    assert_fault(
+        &host.trace("h3", "h2:8081"),
+        Outcome::Refused,
+        ("h2", "listener"),
+        "0.0.0.0:8080",
+    );
+    // The application cannot resolve a node's name, and other traffic hides a drop on a host.
+    let _silent = Server::udp(&testbed.hosts[1].namespace, "0.0.0.0:514", false);
+    for (from, to) in [("app", "h2:8080"), ("h3", "h2:514/udp")] {
+        let trace = host.trace(from, to);
+        assert_eq!(trace.status, TraceStatus::Unknown, "{trace:#?}");
+    }
+    host.weft(&["trace", "app", "db:http"]).refuses(&["a port is 1 to 65535"]);
+
+    host.client.create_network(&NetworkCreate::named("red")).await.unwrap();
+    let (other, _) = testbed.attach(1, "red", "other").await;
+    let _server = Server::tcp(other.namespace(), "0.0.0.0:80");
+    eventually("the networks are reported as isolated", async || {
+        let trace = host.trace("app", "other:80");
+        assert_eq!(trace.status, TraceStatus::Failed, "{trace:#?}");
+        (trace.report.fault?.hop == "network").then_some(())
+    })
+    .await;
+}
