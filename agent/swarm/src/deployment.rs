@@ -140,8 +140,12 @@ fn configure(spec: &mut Value, image: &str, first_node: &str) {
         json!({"Parallelism": 1, "FailureAction": "pause", "Monitor": SECOND_NS});
     spec["TaskTemplate"]["RestartPolicy"] = json!({"Condition": "any", "Delay": 2 * SECOND_NS});
     let container = &mut spec["TaskTemplate"]["ContainerSpec"];
+    // After an interrupted removal, the token's cluster may no longer exist.
+    if items(&container["Args"]).any(|one| one == "--remove") {
+        container["Secrets"] = Value::Null;
+    }
     // The first node matters only until the service has a token.
-    if container["Secrets"].is_null() || items(&container["Args"]).any(|one| one == "--remove") {
+    if container["Secrets"].is_null() {
         container["Args"] = task_arguments(&["--first-node", first_node]);
     }
     container["Image"] = image.into();

@@ -71,7 +71,8 @@ pub async fn run(node: &mut LocalNode, first_node: Option<&str>) -> Result<(), F
 pub async fn remove(node: &mut LocalNode) -> Result<(), Failure> {
     relay::remove(node).await?;
     let agents = agent_plugin::installed(node).await?;
-    if agents.iter().any(|plugin| plugin.is_enabled) {
+    let leaves = agents.iter().any(|plugin| plugin.is_enabled);
+    if leaves {
         let status = node.agent.status().await?;
         if status.cluster.is_some() {
             node.step("leaving the cluster");
@@ -82,6 +83,11 @@ pub async fn remove(node: &mut LocalNode) -> Result<(), Failure> {
     for plugin in agents {
         node.step(format!("removing the plugin `{}`", plugin.name));
         plugin.remove(&node.engine).await?;
+    }
+    // A package that is installed later must find a new node.
+    let files = ["weft.redb", MARKER].map(|name| Path::new(DATA_DIR).join(name));
+    if leaves && files.iter().all(|file| file.exists()) {
+        files.iter().try_for_each(fs::remove_file).map_err(host_error)?;
     }
     Ok(())
 }

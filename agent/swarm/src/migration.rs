@@ -50,7 +50,9 @@ pub async fn run(node: &mut LocalNode, config: &Path) -> Result<(), Failure> {
     if full.is_enabled || !is_copied(&source, &target, &full.id) {
         move_state(node, &full, &source, &target).await?;
     }
-    setup::start_agent(node, config).await?;
+    setup::start_agent(node, config).await.inspect_err(|_| {
+        node.show_progress("this node has no network driver until you repeat this command");
+    })?;
     node.step("removing the full plugin");
     full.remove(&node.engine).await?;
     relay::install(node).await

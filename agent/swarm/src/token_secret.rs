@@ -42,8 +42,8 @@ pub(crate) async fn publish(node: &mut LocalNode, token: &str) -> Result<(), Fai
     };
     let file = json!({"Name": "weft-token", "UID": "0", "GID": "0", "Mode": 0o400});
     service.container()["Secrets"] = json!([{"SecretID": id, "SecretName": name, "File": file}]);
-    // The new tasks leave running agents alone, so all of them can start at once.
-    service.spec["UpdateConfig"]["Parallelism"] = 0.into();
+    // The first token lets all nodes join at once. A later one must not hurry a paused upgrade.
+    service.spec["UpdateConfig"]["Parallelism"] = u8::from(!current.is_empty()).into();
     service.update(&node.engine).await?;
     Ok(remove_except(&node.engine, Some(&id)).await?)
 }

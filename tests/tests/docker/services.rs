@@ -1,9 +1,10 @@
 //! Swarm services with a virtual IP (VIP), the default endpoint mode.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, UdpSocket};
 
 use weft_api::control::MemberState;
+use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::caller::{Caller, SERVER};
 use weft_tests::testbed::{Container, Cut, Docker, IMAGE, eventually};
 
@@ -146,4 +147,23 @@ async fn a_service_does_not_serve_the_vip_of_another_that_has_its_name_as_alias(
         sizes.eq([(1, 1), (1, 5)]).then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tasks_with_a_health_check_serve_the_vip_and_their_names_stay_on_the_host() {
+    let docker = Docker::swarm(1).await;
+    // The tasks' upstream DNS server.
+    let host = &docker.testbed.hosts[0];
+    let bind = || UdpSocket::bind((host.address(), 53));
+    let upstream = run_in(&host.namespace, bind).unwrap().unwrap();
+    let dns = format!("--dns={}", host.address());
+    create(&docker, &[&dns, "--health-cmd=sleep 3", "--health-interval=1s"]);
+    let guest = docker.engines[0].run(&["--network", NETWORK]);
+    let (caller, address) = (Caller::inside(guest.sandbox().namespace()), virtual_address(&guest));
+    let all_answer = async || (caller.calls(address, 40).ok()?.0.len() == 4).then_some(());
+    eventually("all tasks answer", all_answer).await;
+    upstream.set_nonblocking(true).unwrap();
+    let mut query = [0; 512];
+    let leaked = upstream.recv(&mut query).map(|length| query[..length].escape_ascii().to_string());
+    assert!(leaked.is_err(), "{leaked:?}");
 }

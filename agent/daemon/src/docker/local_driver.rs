@@ -31,6 +31,13 @@ impl Plugin {
         }
     }
 
+    /// A call to the Swarm's driver shows that the engine has the relay.
+    pub(super) fn note_call(&self) {
+        if self.scope != Scope::Local {
+            self.state.has_relay.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Refuses a Swarm leader's request to the local driver. Once loaded, that driver is available
     /// to the leader too, but the other nodes would not accept its addresses.
     pub(super) fn check_serves_swarm(&self) -> Answer<()> {

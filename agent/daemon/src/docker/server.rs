@@ -186,6 +186,7 @@ impl Outcome {
 
 /// Dispatches a call by its path.
 async fn dispatch(plugin: &Arc<Plugin>, path: &str, body: &[u8]) -> Outcome {
+    plugin.note_call();
     if path == ACTIVATE {
         let implements = [NETWORK_PLUGIN_ENDPOINT_TYPE, PLUGIN_ENDPOINT_TYPE];
         let implements = implements.map(ToOwned::to_owned).to_vec();

@@ -3,6 +3,7 @@
 use std::process::Stdio;
 
 use serde_json::{Value, json};
+use weft_agent_client::views::TraceStatus;
 use weft_api::control::{NetworkResource, StatusResource};
 use weft_tests::testbed::{
     Docker, Role, eventually, eventually_within, released_binary, weft_binary,
@@ -82,6 +83,17 @@ async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves
         assert_eq!(host.weft(&["resolve", name]).stdout.lines().count(), 3, "{name}");
     }
 
+    let (task, listed) = (format!("{SERVICE}."), host.weft(&["ps", "shop_weft"]).stdout);
+    assert_eq!(listed.lines().filter(|line| line.starts_with(&task)).count(), 3, "{listed}");
+    assert!(host.weft(&["service", "inspect", SERVICE]).stdout.contains("3/3 healthy"));
+    let from = client.0.addresses("shop_weft")[0].to_string();
+    eventually("a trace reaches each task", async || {
+        let trace = host.try_trace(&from, "web:80").ok()?;
+        let tasks = trace.backends.iter().filter(|one| one.name.starts_with(&task));
+        (trace.status == TraceStatus::Ok && tasks.count() == 3).then_some(())
+    })
+    .await;
+
     // The next leader's agent is down during the election.
     let (vip, calls) = (stack::listed_vip(&docker, 0), client.keep_calling().await);
     docker.testbed.hosts[1].stop();
@@ -97,6 +109,9 @@ async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves
     client.reaches(3).await;
     calls.all_succeeded();
     assert_eq!(stack::listed_vip(&docker, 1), vip);
+
+    // Verbose network listings would fill the engine's log with this error.
+    assert!(docker.engines.iter().all(|engine| !engine.log().contains("Inconsistent driver")));
 
     docker.weft_swarm(1, &["remove"]).fails(1, "shop_weft");
     client.0.remove();
