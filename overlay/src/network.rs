@@ -114,7 +114,7 @@ impl Network {
         self.joined > 0 || self.kept
     }
 
-    /// Finds the segment and the pool an endpoint's address lies in.
+    /// Finds the subnet that contains an address, and the bridge and VXLAN device that serve it.
     pub(crate) fn place(&self, ip: IpAddr) -> Result<(SegmentIndex, Pool), Misplaced> {
         let mut why = Misplaced::Outside;
         for (index, segment) in self.segments.iter().enumerate() {
@@ -264,7 +264,7 @@ impl Network {
         Some(KernelOp::EnsurePublished { endpoint: id, ports: endpoint.published.clone() })
     }
 
-    /// Marks a hand-over as done, so that later operations only adopt the veth pair.
+    /// Records that the engine has been given an endpoint's veth pair, so it is not created again.
     pub(crate) fn settle(&mut self, id: EndpointId) {
         if let Some(Endpoint { far: Some(ContainerEnd::Handed(hand_over)), .. }) =
             self.endpoints.get_mut(&id)

@@ -220,7 +220,7 @@ impl Inventory {
         self.endpoints.values().filter(move |endpoint| endpoint.network == network)
     }
 
-    /// Returns the endpoints made for CNI containers, each with what it has besides.
+    /// Returns the endpoints made for CNI containers, each with its CNI attachment.
     pub fn of_containers(&self) -> impl Iterator<Item = (&Endpoint, &Container)> {
         self.endpoints
             .values()

@@ -76,7 +76,7 @@ impl Core {
             }
             Effect::Overflow(bound) => {
                 let counter = format!("overflow_{bound}");
-                tracing::warn!(counter, "limit reached; input was refused or dropped");
+                tracing::warn!(counter, "a gossip or table limit was reached, so data was dropped");
                 self.count(&counter);
             }
             _ => unreachable!("clippy checks that this match names every effect"),

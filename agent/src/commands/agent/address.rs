@@ -81,7 +81,7 @@ async fn notified(socket: &UdpSocket) {
 pub(super) fn restart() -> Failure {
     // A resolver inherited through an earlier restart has no task that waits for it.
     while waitpid(None, Some(WaitPidFlag::WNOHANG)).is_ok_and(|is| is != WaitStatus::StillAlive) {}
-    // The path keeps the process name. The link works after an upgrade has replaced the file.
+    // Executing the real path keeps the process name. `/proc/self/exe` works if the file is gone.
     let path = std::env::current_exe().ok().filter(|path| path.exists());
     let mut arguments = std::env::args_os();
     let error = Command::new(path.unwrap_or_else(|| "/proc/self/exe".into()))
