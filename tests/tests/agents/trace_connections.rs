@@ -74,6 +74,20 @@ async fn every_node_tells_connected_from_refused_and_dropped() {
         );
         nft(&testbed, &db, "delete table inet wall");
     }
+    nft(&testbed, &db, &wall("ct state established drop"));
+    assert_fault(
+        &testbed.hosts[0].trace("app", "db:5432"),
+        Outcome::Dropped,
+        ("h2", "firewall"),
+        "SYN",
+    );
+    nft(&testbed, &db, "delete table inet wall");
+    let rule = "type nat hook postrouting priority 100; tcp dport 5432 snat to 10.64.0.99";
+    nft(&testbed, &app, &format!("table ip wall {{ chain c {{ {rule}; }}; }}"));
+    let fault = testbed.hosts[0].trace("app", "db:5432").report.fault.unwrap();
+    assert!(fault.host == "h1" && fault.detail.contains("sends from 10.64.0.99"), "{fault:?}");
+    nft(&testbed, &app, "delete table ip wall");
+
     let _ipv4_only = Server::tcp(db.namespace(), "0.0.0.0:82");
     let trace = testbed.hosts[0].trace("app", "db:82");
     assert!(
@@ -127,6 +141,14 @@ async fn unanswered_udp_is_delivered_only_if_the_server_read_it() {
             outcome == Outcome::Delivered
         );
     }
+    let v4 = trace("db:7/udp").backends[0].address;
+    let rule = "type filter hook output priority 0; udp sport 7 udp sport set 8";
+    nft(&testbed, &db, &format!("table ip wall {{ chain c {{ {rule}; }}; }}"));
+    let fault = trace("db:7/udp").report.fault.unwrap();
+    assert!(
+        fault.host == "h2" && fault.detail.contains(&format!("replies from {v4}:8")),
+        "{fault:?}"
+    );
     assert_fault(&trace("db:11/udp"), Outcome::Refused, ("h2", "listener"), "nothing listens");
     nft(
         &testbed,
@@ -153,6 +175,13 @@ async fn a_drop_of_unknown_cause_is_located() {
             assert_fault(&trace(), Outcome::Dropped, place, "the cause is unknown");
             tc(format!("tc filter del dev eth0 {hook} prio 1"));
         }
+        // The two hosts cannot exchange requests, but a third one reaches both.
+        let rule = format!("ip daddr {} meta l4proto udp drop", testbed.hosts[0].address());
+        let chain = format!("chain c {{ type filter hook output priority 0; {rule}; }}");
+        testbed.hosts[1].run("nft", &[&format!("table ip wall {{ {chain}; }}")]);
+        let fault = testbed.hosts[2].trace("app", "db:5432").report.fault.unwrap();
+        assert_eq!((&*fault.host, &*fault.hop), ("h2", "underlay"), "{fault:?}");
+        testbed.hosts[1].run("nft", &["delete table ip wall"]);
         testbed.cut(&[Cut::Port(4789)]);
         let trace = trace();
         let fault = trace.report.fault.as_ref().unwrap();
@@ -221,6 +250,9 @@ async fn hosts_and_other_networks_are_traced_too() {
         assert_eq!(trace.status, TraceStatus::Unknown, "{trace:#?}");
     }
     host.weft(&["trace", "app", "db:http"]).refuses(&["a port is 1 to 65535"]);
+
+    host.weft(&["service", "create", "cache", "--network=blue"]).done();
+    assert_eq!(host.trace("app", "cache:80").report.fault.unwrap().hop, "service");
 
     host.client.create_network(&NetworkCreate::named("red")).await.unwrap();
     let (other, _) = testbed.attach(1, "red", "other").await;

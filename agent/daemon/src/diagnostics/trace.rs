@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use weft_agent_client::views::{Destination, Port, Protocol, Trace, TraceStatus};
 use weft_agent_diagnostics::peer_messages::Call;
-use weft_api::control::{ControlError, TraceReport, TraceRequest};
+use weft_api::control::{ControlError, HopState, TraceHop, TraceReport, TraceRequest};
 use weft_api::{EndpointId, NodeId};
 
 use self::ends::{Resolved, matching, single};
@@ -58,6 +58,22 @@ impl Diagnostics {
         let call = Call::Connect(endpoint, destination);
         let error = match self.call(node, CONNECT_TIMEOUTS, call).await {
             Err(error) if endpoint.is_some() && error.kind != ErrorKind::InvalidParameter => error,
+            Ok(trace) if lacks_a_host(&trace) => {
+                // This node may reach both hosts, although they do not reach each other.
+                let is_source = self.controller.node(move |own, _| own.id() == node).await?;
+                let path = match from.ok().filter(|_| !is_source) {
+                    Some(from) => self.trace_paths(&directory, &request, from).await.ok(),
+                    None => None,
+                };
+                let is_better = |path: &Trace| path.report.fault.is_some() && !lacks_a_host(path);
+                return Ok(match path.filter(is_better) {
+                    Some(path) => Trace {
+                        report: TraceReport { passes: Some(false), ..path.report },
+                        ..trace
+                    },
+                    None => trace,
+                });
+            }
             result => return result,
         };
         // The path shows why the source could not connect.
@@ -118,4 +134,10 @@ impl Diagnostics {
                 .with_hint("the source must be a container or a node")
         })
     }
+}
+
+/// Whether a trace failed, and an agent on the path did not respond.
+fn lacks_a_host(trace: &Trace) -> bool {
+    let is_silent = |hop: &TraceHop| hop.hop == "agent" && hop.state == HopState::Fault;
+    trace.status == TraceStatus::Failed && trace.report.hops.iter().any(is_silent)
 }

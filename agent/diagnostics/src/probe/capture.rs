@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
 
 use etherparse::{Ethernet2Header, IpNumber, LaxIpSlice, UdpHeader};
@@ -27,6 +27,7 @@ const SNAP_BYTES: u32 = 192;
 const BUFFER_BYTES: usize = 4 << 20;
 const PACKETS_MAX: usize = 16_384;
 const VXLAN_HEADER_BYTES: usize = 8;
+const TCP_SYN: u8 = 0x02;
 const TCP_RESET: u8 = 0x04;
 
 /// The connections of one trace, which their source ports identify.
@@ -43,12 +44,18 @@ pub struct Flows {
 pub struct Sighting {
     /// A packet of the client arrived.
     pub request_in: bool,
+    /// A packet of the client other than a TCP SYN arrived.
+    pub past_syn_in: bool,
+    /// The source of the first packet of the client that left, after any SNAT.
+    pub request_from: Option<IpAddr>,
     /// The destination of the first packet of the client that left, after any DNAT.
     pub request_out: Option<SocketAddr>,
     /// A packet for the client arrived.
     pub reply_in: bool,
     /// A packet for the client left, other than a rejection.
     pub reply_out: bool,
+    /// The source of the last such packet.
+    pub reply_from: Option<SocketAddr>,
     /// A TCP reset or an ICMP error for the client left.
     pub rejection_out: bool,
 }
@@ -56,8 +63,13 @@ pub struct Sighting {
 /// A packet of a traced connection.
 #[derive(Debug, PartialEq, Eq)]
 enum Packet {
-    Request(SocketAddr),
-    Reply,
+    Request {
+        from: IpAddr,
+        to: SocketAddr,
+        is_syn: bool,
+    },
+    /// With its source.
+    Reply(SocketAddr),
     Rejection,
 }
 
@@ -95,10 +107,18 @@ impl Capture {
             };
             let sighting = seen.entry(port).or_default();
             match (packet, from.is_some_and(|from| from.pkttype() == OUTGOING)) {
-                (Packet::Request(_), false) => sighting.request_in = true,
-                (Packet::Request(to), true) => _ = sighting.request_out.get_or_insert(to),
-                (Packet::Reply | Packet::Rejection, false) => sighting.reply_in = true,
-                (Packet::Reply, true) => sighting.reply_out = true,
+                (Packet::Request { is_syn, .. }, false) => {
+                    sighting.request_in = true;
+                    sighting.past_syn_in |= !is_syn;
+                }
+                (Packet::Request { from, to, .. }, true) => {
+                    sighting.request_out.get_or_insert(to);
+                    sighting.request_from.get_or_insert(from);
+                }
+                (Packet::Reply(_) | Packet::Rejection, false) => sighting.reply_in = true,
+                (Packet::Reply(from), true) => {
+                    (sighting.reply_out, sighting.reply_from) = (true, Some(from))
+                }
                 (Packet::Rejection, true) => sighting.rejection_out = true,
             }
         }
@@ -144,7 +164,7 @@ fn decode(bytes: &[u8], flows: &Flows, vxlan_port: Option<u16>) -> Option<(u16, 
     };
     if is_error {
         let (port, quoted) = decode(payload.get(8..)?, flows, None)?;
-        return matches!(quoted, Packet::Request(_)).then_some((port, Packet::Rejection));
+        return matches!(quoted, Packet::Request { .. }).then_some((port, Packet::Rejection));
     }
     let port_at = |at: usize| Some(u16::from_be_bytes(payload.get(at..at + 2)?.try_into().ok()?));
     let (source, destination) = (port_at(0)?, port_at(2)?);
@@ -156,14 +176,13 @@ fn decode(bytes: &[u8], flows: &Flows, vxlan_port: Option<u16>) -> Option<(u16, 
     if protocol != if is_tcp { IpNumber::TCP } else { IpNumber::UDP } {
         return None;
     }
+    let has_flag = |flag| is_tcp && payload.get(13).is_some_and(|flags| flags & flag != 0);
     if flows.source_ports.contains(&source) {
-        return Some((
-            source,
-            Packet::Request(SocketAddr::new(ip.destination_addr(), destination)),
-        ));
+        let (from, to) = (ip.source_addr(), SocketAddr::new(ip.destination_addr(), destination));
+        return Some((source, Packet::Request { from, to, is_syn: has_flag(TCP_SYN) }));
     }
-    let is_reset = is_tcp && payload.get(13).is_some_and(|flags| flags & TCP_RESET != 0);
-    let packet = if is_reset { Packet::Rejection } else { Packet::Reply };
+    let from = SocketAddr::new(ip.source_addr(), source);
+    let packet = if has_flag(TCP_RESET) { Packet::Rejection } else { Packet::Reply(from) };
     flows.source_ports.contains(&destination).then_some((destination, packet))
 }
 

@@ -48,12 +48,21 @@ pub struct Files {
     pub hosts: String,
     /// The resolver's configuration.
     pub resolv_conf: String,
+    /// `/etc/nsswitch.conf`, which may turn DNS off.
+    pub nsswitch_conf: String,
 }
 
 impl Files {
     /// Files that send every query to Weft's DNS server.
     pub fn assumed(origin: FilesOrigin) -> Self {
-        Self { origin, hosts: String::new(), resolv_conf: format!("nameserver {WEFT_SERVER}") }
+        let (hosts, nsswitch_conf) = Default::default();
+        Self { origin, hosts, resolv_conf: format!("nameserver {WEFT_SERVER}"), nsswitch_conf }
+    }
+
+    fn uses_dns(&self) -> bool {
+        let mut lines = self.nsswitch_conf.lines().filter_map(|line| line.split('#').next());
+        let sources = lines.find_map(|line| line.trim_start().strip_prefix("hosts:"));
+        sources.is_none_or(|all| all.split_whitespace().any(|one| matches!(one, "dns" | "resolve")))
     }
 }
 
@@ -76,11 +85,14 @@ struct Settings<'a> {
     servers: Vec<IpAddr>,
     domains: Vec<&'a str>,
     ndots: usize,
+    /// `no-tld-query`: a name without a dot is queried only with the search domains.
+    needs_domain: bool,
 }
 
 impl<'a> Settings<'a> {
     fn parse(text: &'a str) -> Self {
-        let mut settings = Self { servers: Vec::new(), domains: Vec::new(), ndots: 1 };
+        let mut settings =
+            Self { servers: Vec::new(), domains: Vec::new(), ndots: 1, needs_domain: false };
         for line in text.lines() {
             let mut words = line.split_whitespace();
             match words.next() {
@@ -89,6 +101,7 @@ impl<'a> Settings<'a> {
                 }
                 Some("search" | "domain") => settings.domains = words.take(DOMAINS_MAX).collect(),
                 Some("options") => {
+                    settings.needs_domain |= words.clone().any(|word| word == "no-tld-query");
                     let mut ndots =
                         words.filter_map(|word| word.strip_prefix("ndots:")?.parse().ok());
                     settings.ndots = ndots.next_back().unwrap_or(settings.ndots);
@@ -112,6 +125,9 @@ impl<'a> Settings<'a> {
         let domains = domains.filter(|domain| !domain.is_empty());
         let mut all: Vec<String> = domains.map(|domain| format!("{name}.{domain}")).collect();
         let is_first = name.matches('.').count() >= self.ndots;
+        if self.needs_domain && !name.contains('.') && !is_first && !all.is_empty() {
+            return all;
+        }
         all.insert(if is_first { 0 } else { all.len() }, name.to_owned());
         all
     }
@@ -136,7 +152,7 @@ pub async fn resolve(
     let mut addresses = in_hosts_file(&files.hosts, name);
     let (mut server, mut failed_servers, mut silent) = (None, Vec::new(), Vec::new());
     let settings = Settings::parse(&files.resolv_conf);
-    for candidate in settings.candidates(name) {
+    for candidate in settings.candidates(name).into_iter().filter(|_| files.uses_dns()) {
         for &next in settings.servers.iter().take_while(|_| addresses.is_empty()) {
             if silent.contains(&next) {
                 continue;
@@ -219,9 +235,21 @@ mod tests {
         assert_eq!(pod.candidates("db.x"), ["db.x.a.example", "db.x.b", "db.x"]);
         assert_eq!(pod.candidates("db.x.y")[0], "db.x.y");
         assert_eq!(pod.candidates("db."), ["db"]);
+        assert_eq!(Settings::parse("search a\noptions no-tld-query").candidates("db"), ["db.a"]);
         let docker = Settings::parse("search .\noptions edns0 ndots:0");
         assert_eq!(docker.candidates("db"), ["db"]);
         assert_eq!(docker.servers, [IpAddr::from(Ipv4Addr::LOCALHOST)]);
+    }
+
+    #[test]
+    fn nsswitch_can_turn_dns_off() {
+        for (text, uses_dns) in
+            [("", true), ("hosts:\tfiles dns", true), ("#hosts: dns\nhosts: files # dns", false)]
+        {
+            let files =
+                Files { nsswitch_conf: text.to_owned(), ..Files::assumed(FilesOrigin::Container) };
+            assert_eq!(files.uses_dns(), uses_dns, "{text}");
+        }
     }
 
     #[test]

@@ -28,6 +28,8 @@ const DOCKER_PROXY: &str = "docker-proxy";
 pub struct Party {
     /// The name for messages.
     pub name: String,
+    /// Its addresses in the cluster.
+    pub addresses: Vec<IpAddr>,
     /// The name of its node. Empty for an outside address.
     pub host: String,
     /// The packets in its own namespace. `None` if they could not be observed.
@@ -175,6 +177,15 @@ impl Evidence {
         let is_answered = self.result == SocketResult::Answered;
         let hop = match self.progress.filter(|_| !is_answered) {
             Some(Progress::Queued) => return self.not_taken(),
+            Some(Progress::Incomplete) if self.server.seen.is_some_and(|seen| seen.past_syn_in) => {
+                let detail = format!(
+                    "packets after the TCP SYN reach `{server}`, and are dropped inside it"
+                );
+                return (
+                    Outcome::Dropped,
+                    self.at_server().fault(FIREWALL, detail, inspect_rules(server)),
+                );
+            }
             Some(Progress::Incomplete) => {
                 let what = format!("the TCP handshake began, but `{server}` got no further packet");
                 return (Outcome::Dropped, self.lost_later(&what));
@@ -262,10 +273,24 @@ impl Evidence {
         if has_left == Some(false) || (has_left.is_none() && outcome == Outcome::NoRoute) {
             return (outcome, self.stopped_in_client(error));
         }
+        if let Some(hop) = self.wrong_source().filter(|_| outcome == Outcome::Dropped) {
+            return (outcome, self.cause_inside(&self.client).unwrap_or(hop));
+        }
         match self.server.seen.filter(|seen| seen.request_in) {
             Some(seen) => self.reached_server(seen, outcome),
             None => self.stopped_on_the_way(outcome, error),
         }
+    }
+
+    /// Detects a request to a container that has a source address to which no reply can return.
+    fn wrong_source(&self) -> Option<TraceHop> {
+        let Party { name, addresses, seen, .. } = &self.client;
+        let is_container = !self.is_host && !self.server.host.is_empty();
+        let from =
+            (*seen)?.request_from.filter(|from| is_container && !addresses.contains(from))?;
+        let has_replied = self.server.seen.is_some_and(|seen| seen.reply_out);
+        let detail = format!("`{name}` sends from {from}, which is not its address in the network");
+        (!has_replied).then(|| self.at_client().fault("address", detail, inspect_rules(name)))
     }
 
     fn stopped_in_client(&self, error: Option<&str>) -> TraceHop {
@@ -366,6 +391,12 @@ impl Evidence {
         if let Some(next) = seen.request_out.filter(|next| self.is_host && *next != to) {
             return self.forwarded(next, outcome, has_replied);
         }
+        if let Some(from) = seen.reply_from.filter(|from| *from != to) {
+            let detail =
+                format!("`{name}` replies from {from} instead of {to}, so the client ignores it");
+            let hint = format!("bind the server to {}, or check its routes and NAT rules", to.ip());
+            return (outcome, hops.fault(LISTENER, detail, hint));
+        }
         if seen.reply_out {
             return (outcome, self.reply_lost());
         }
@@ -461,7 +492,7 @@ fn describe(listener: &Listener) -> String {
 }
 
 fn inspect_rules(name: &str) -> String {
-    format!("in `{name}`, check `nft list ruleset`, `iptables-save`, `ip rule` and `tc -s qdisc`")
+    format!("in `{name}`, check `nft list ruleset`, `iptables-save`, `ip rule` and `tc`")
 }
 
 fn unknown_cause(hops: Hops<'_>, hop: &str, detail: &str) -> TraceHop {

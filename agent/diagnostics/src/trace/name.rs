@@ -59,6 +59,10 @@ pub fn judge(host: &str, expected: &Expected, found: &Resolution) -> TraceHop {
     let use_weft = format!("set `nameserver {WEFT_SERVER}` in the container's /etc/resolv.conf");
     let failed = listed(&found.failed_servers);
     let source = found.server.map_or("/etc/hosts".to_owned(), |one| format!("DNS server {one}"));
+    if found.addresses.is_empty() && found.server.is_none() && found.failed_servers.is_empty() {
+        let detail = format!("`{name}` does not resolve: /etc/nsswitch.conf turns DNS off");
+        return hops.fault(NAME, detail, "add `dns` to the `hosts` line of that file");
+    }
     if found.addresses.is_empty() {
         let detail = match found.server {
             Some(_) => format!("`{name}` does not resolve: {source} has no record for it"),

@@ -304,9 +304,11 @@ fn unanswered(
         let detail = format!("`{host}` is reachable, but its agent does not reply to probes");
         return Some(hops.ok("underlay", detail));
     }
-    let detail = format!("`{host}` is unreachable: neither its agent nor its kernel replies");
-    let hint =
-        format!("check that `{host}` is up, and that the network to it is not down or congested");
+    let detail =
+        format!("`{host}` is unreachable from here: neither its agent nor its kernel replies");
+    let hint = format!(
+        "check that `{host}` is up, then this host's routes and neighbours, and the network"
+    );
     Some(hops.fault("underlay", detail, hint))
 }
 

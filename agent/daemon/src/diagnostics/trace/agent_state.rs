@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weft_agent_client::config::SystemHost;
+use weft_agent_diagnostics::doctor::membership::lost_address;
 use weft_agent_diagnostics::doctor::tunnels::{PeerProbe, congestion};
 use weft_agent_diagnostics::peer_messages::{FarEnd, PathRequest};
 use weft_agent_diagnostics::trace::Side;
@@ -145,7 +147,12 @@ impl Diagnostics {
             far
         };
         let mut side = plan.walk.take(context, far, lookup).await;
-        if let Some((detail, hint)) = congested {
+        let own = self.controller.settings().local_address;
+        let is_lost = matches!(plan.far, Location::Elsewhere(_)) && SystemHost::lacks_address(own);
+        let lost = is_lost.then(|| lost_address(own));
+        if let Some((detail, hint)) =
+            lost.and_then(|check| Some((check.detail, check.hint?))).or(congested)
+        {
             let (host, hop) = (plan.walk.host.clone(), "uplink".to_owned());
             side.hops.push(TraceHop {
                 host,

@@ -227,6 +227,12 @@ impl Diagnostics {
         if let Some(host) = host.filter(|_| found.addresses.is_empty()) {
             return Ok((vec![host.address], Some((name::of_node(client.host(), text), true))));
         }
+        // A service without containers has no DNS record, which is only a consequence.
+        let services = targets::services(directory, &client.endpoints, text);
+        let is_empty = services.first().is_some_and(|one| targets::backends(one).next().is_none());
+        if is_empty && found.addresses.is_empty() {
+            return Ok((expected.addresses, None));
+        }
         let hop = name::judge(client.host(), &expected, &found);
         let is_usable = name::is_usable(&expected, &found);
         Ok((if is_usable { found.addresses } else { expected.addresses }, Some((hop, is_usable))))
@@ -302,6 +308,7 @@ impl Record<'_> {
         };
         Party {
             name: end.name.clone(),
+            addresses: end.addresses.clone(),
             host: end.host.clone().unwrap_or_default(),
             seen: seen(end.endpoint),
             on_host: seen(None).filter(|_| is_readable && end.endpoint.is_some()),

@@ -71,6 +71,7 @@ fn files(namespace: &Namespace, sandbox: Option<Sandbox>) -> Files {
         origin: FilesOrigin::Container,
         hosts: read_below(root, "/etc/hosts").unwrap_or_default(),
         resolv_conf: read_below(root, "/etc/resolv.conf").unwrap_or_default(),
+        nsswitch_conf: read_below(root, "/etc/nsswitch.conf").unwrap_or_default(),
     };
     let Some(sandbox) = sandbox else { return below(Path::new("/")) };
     match application(namespace).map(|process| process.root()) {
@@ -85,8 +86,12 @@ fn files(namespace: &Namespace, sandbox: Option<Sandbox>) -> Files {
 /// Reads the files that `ip netns exec` would mount for a namespace.
 fn of_ip_netns(key: &str) -> Option<Files> {
     let name = key.trim_start_matches("/var").strip_prefix("/run/netns/")?;
-    let read = |path: &str| read_below(Path::new("/"), path);
-    let hosts = read(&format!("/etc/netns/{name}/hosts")).or_else(|| read("/etc/hosts"));
-    let resolv_conf = read(&format!("/etc/netns/{name}/resolv.conf"))?;
-    Some(Files { origin: FilesOrigin::Container, hosts: hosts.unwrap_or_default(), resolv_conf })
+    let own = |file: &str| read_below(Path::new("/"), &format!("/etc/netns/{name}/{file}"));
+    let read = |file: &str| {
+        own(file)
+            .or_else(|| read_below(Path::new("/"), &format!("/etc/{file}")))
+            .unwrap_or_default()
+    };
+    let (resolv_conf, origin) = (own("resolv.conf")?, FilesOrigin::Container);
+    Some(Files { origin, hosts: read("hosts"), resolv_conf, nsswitch_conf: read("nsswitch.conf") })
 }
