@@ -91,7 +91,7 @@ async fn every_node_tells_connected_from_refused_and_dropped() {
     let _ipv4_only = Server::tcp(db.namespace(), "0.0.0.0:82");
     let trace = testbed.hosts[0].trace("app", "db:82");
     assert!(
-        trace.status == TraceStatus::Degraded && trace.report.verdict.contains("only IPv4 works"),
+        trace.status == TraceStatus::Degraded && trace.report.verdict.contains("IPv6 fails"),
         "{trace:#?}"
     );
     let blackhole = |verb| {

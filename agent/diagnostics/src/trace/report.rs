@@ -305,7 +305,7 @@ fn unanswered(
         return Some(hops.ok("underlay", detail));
     }
     let detail =
-        format!("`{host}` is unreachable from here: neither its agent nor its kernel replies");
+        format!("`{}` cannot reach `{host}`: neither its agent nor its kernel replies", hops.host);
     let hint = format!(
         "check that `{host}` is up, then this host's routes and neighbours, and the network"
     );

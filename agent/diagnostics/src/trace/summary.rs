@@ -245,8 +245,8 @@ impl Parts {
             family.map(|one| one.outcome.passes()).reduce(|one, other| one || other)
         };
         match (works(true), works(false)) {
-            (Some(true), Some(false)) => parts.push("only IPv4 works".to_owned()),
-            (Some(false), Some(true)) => parts.push("only IPv6 works".to_owned()),
+            (Some(true), Some(false)) => parts.push("IPv6 fails".to_owned()),
+            (Some(false), Some(true)) => parts.push("IPv4 fails".to_owned()),
             _ => {}
         }
         match (explanation, shown) {
