@@ -208,7 +208,8 @@ mod tests {
         ip().icmpv4(unreachable).write(&mut error, &request[..28]).unwrap();
         ip().udp(1, 4789).write(&mut tunnel, &[&[0; 22], &request[..]].concat()).unwrap();
         let decoded = |bytes: &[u8]| decode(bytes, &flows(), Some(4789)).map(|(_, packet)| packet);
-        let sent = || Some(Packet::Request("10.0.0.2:80".parse().unwrap()));
+        let (from, to) = ([10, 0, 0, 1].into(), "10.0.0.2:80".parse().unwrap());
+        let sent = || Some(Packet::Request { from, to, is_syn: true });
         assert_eq!([decoded(&request), decoded(&tunnel), decoded(&other)], [sent(), sent(), None]);
         assert_eq!([decoded(&reset), decoded(&error)], [(); 2].map(|()| Some(Packet::Rejection)));
     }
