@@ -171,9 +171,9 @@ mod tests {
     fn engine_networks_are_counted_if_there_are_any() {
         assert_eq!(networks(&EngineNetworks::new()), []);
         let all = networks(&blue(2, 1, &[]));
-        let detail = "1 held, 2 endpoints in containers, 1 in none at the moment";
+        let detail = "1 in use, 2 endpoints in containers, 1 without a container";
         assert_eq!(all, [Check::ok("docker networks", detail)]);
-        let detail = "1 held, 0 endpoints in containers; without endpoints: `blue`";
+        let detail = "1 in use, 0 endpoints in containers; without endpoints: `blue`";
         assert_eq!(networks(&blue(0, 0, &[])), [Check::ok("docker networks", detail)]);
     }
 
@@ -203,7 +203,7 @@ mod tests {
         let alone = named("docker-24b65d5d04ed");
         let all = networks(&EngineNetworks::from([(engine.to_owned(), alone)]));
         assert_eq!(all[1].check, "docker network docker-24b65d5d04ed");
-        assert!(all[1].detail.contains("alone"), "{all:?}");
+        assert!(all[1].detail.contains("local to this engine"), "{all:?}");
         // A Swarm network exists on all of the Swarm's nodes.
         let engine = "ur8tmux5x1o7sl8c5ckjx1a5d";
         let swarms = named("docker-ur8tmux5x1o7");

@@ -97,7 +97,7 @@ fn unsent_announcements_warn() {
     assert!(failed.hint.unwrap().contains("CAP_NET_RAW"));
     let dropped = announcements(0, None, 7);
     assert_eq!(dropped.status, CheckStatus::Warn);
-    assert!(dropped.detail.starts_with("7 had no room"), "{}", dropped.detail);
+    assert!(dropped.detail.starts_with("7 ARP or neighbour"), "{}", dropped.detail);
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn stall_warns_for_an_hour() {
     let after = |seconds| clock(Duration::ZERO, stood, ended + Duration::from_secs(seconds));
     let check = after(150);
     assert_eq!(check.status, CheckStatus::Warn);
-    assert!(check.detail.starts_with("the agent stood still for 9 s, until 2 min ago"));
+    assert!(check.detail.starts_with("the agent stalled for 9 s, until 2 min ago"));
     assert_eq!(after(3601).status, CheckStatus::Ok);
 }
 
@@ -191,9 +191,9 @@ fn absent_agent_shows_the_last_exit_reason() {
     assert_eq!(absent("no agent", hint, None), Check::fail("agent", "no agent", hint));
     let last = |ago| ExitReason { reason: "the disk is full".to_owned(), ago };
     let detail = |ago| absent("no agent", hint, Some(&last(ago))).detail;
-    assert_eq!(detail(None), "no agent; one ended: the disk is full");
+    assert_eq!(detail(None), "no agent; the agent exited: the disk is full");
     let days = Duration::from_secs(200_000);
-    assert_eq!(detail(Some(days)), "no agent; 55 h ago one ended: the disk is full");
+    assert_eq!(detail(Some(days)), "no agent; 55 h ago the agent exited: the disk is full");
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn node_without_reachable_peers_is_reported_as_cut_off() {
     };
     assert_eq!(lost(1)[0].status, CheckStatus::Ok);
     assert_eq!(lost(2)[0].status, CheckStatus::Warn);
-    assert!(lost(2)[0].detail.starts_with("0 of 2 answer: this node is cut off"));
+    assert!(lost(2)[0].detail.starts_with("0 of 2 are reachable: this node is cut off"));
 }
 
 #[test]
@@ -224,7 +224,7 @@ fn each_peer_that_does_not_answer_is_named_and_those_gone_are_not() {
         found,
         [("peers", CheckStatus::Ok), ("peer b", CheckStatus::Warn), ("peer c", CheckStatus::Fail)]
     );
-    assert_eq!(checks[0].detail, "1 of 3 answer");
+    assert_eq!(checks[0].detail, "1 of 3 are reachable");
 }
 
 #[test]
@@ -257,7 +257,7 @@ fn dns_failures_are_reported_with_the_reason() {
     sandboxes.insert("/run/netns/b".to_owned(), Some("no nftables".to_owned()));
     let found = lookups(&sandboxes, None);
     assert_eq!(found.status, CheckStatus::Warn);
-    assert!(found.detail.contains("1 of 2: `/run/netns/b`: no nftables"), "{found:?}");
+    assert!(found.detail.contains("1 of 2 containers: `/run/netns/b`: no nftables"), "{found:?}");
     let found = lookups(&BTreeMap::new(), Some("it ended"));
     assert!(found.status == CheckStatus::Warn && found.detail.contains("it ended"), "{found:?}");
 }
@@ -267,7 +267,7 @@ fn services_that_are_not_reached_are_named_with_the_reason() {
     assert_eq!(services(&BTreeMap::new()), None);
     let faults = BTreeMap::from([("/run/netns/a".to_owned(), "no numgen".to_owned())]);
     let found = services(&faults).unwrap();
-    assert!(found.detail.contains("from 1 places: `/run/netns/a`: no numgen"), "{found:?}");
+    assert!(found.detail.contains("in 1 containers: `/run/netns/a`: no numgen"), "{found:?}");
 }
 
 #[test]
