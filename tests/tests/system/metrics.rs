@@ -179,6 +179,17 @@ async fn scraped_metrics_are_accurate_and_pass_promtool() {
         let reported = value(&page, &format!("weft_pool_addresses{{{labels}}}"));
         assert_eq!(reported, f64::from(u32::try_from(count).expect("a small pool")), "{state}");
     }
+
+    // Only this node is attached to `idle`, so it runs that network's background checks.
+    let _cache = testbed.attach(0, "idle", "cache").await;
+    one.weft(&["service", "create", "cache", "--network=idle", "--port=80"]).done();
+    let expected = [
+        r#"weft_service_backends{network="idle",service="cache",state="unhealthy"} 1"#,
+        r#"weft_pool_available_ratio{network="idle","#,
+        r#"weft_tunnel_up{peer="h2",kind="vxlan"} 1"#,
+    ];
+    let has_all = |page: &String| expected.iter().all(|sample| page.contains(sample));
+    let page = eventually("the checks have run", async || Some(scrape(one)).filter(has_all)).await;
     promtool(&["check", "metrics"], Path::new("/"), &page);
 
     // The scrape has every documented metric, except those of encrypted networks.
