@@ -158,8 +158,8 @@ async fn label_creates_a_service_that_is_deleted_with_its_network() {
     })
     .await;
     let events = host.weft(&["events", "--network", "labelled"]).stdout;
-    assert!(events.contains("gets no service `odd:http`: write `NAME` or `NAME:PORT`"), "{events}");
-    assert!(events.contains("labelled got the service `shop`"), "{events}");
+    assert!(events.contains("unusable label `weft.service=odd:http`: write `NAME`"), "{events}");
+    assert!(events.contains("labelled has a new service `shop`"), "{events}");
     drop((client, caller));
     for (engine, directory) in projects.iter().enumerate() {
         down(&docker, engine, directory);
