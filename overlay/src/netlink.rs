@@ -36,6 +36,8 @@ mod port_filter;
 mod ports;
 pub mod probe;
 pub mod qdisc;
+pub mod reply_routes;
+mod return_path;
 pub mod route;
 pub mod rule;
 pub mod sandbox;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use weft_api::{Definition, EndpointId, Mac, NetworkId};
+use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId};
 
 use crate::endpoint::{Addresses, ContainerEnd, DefaultRoute, Endpoint, Sandbox};
 use crate::error::PlanError;
@@ -29,6 +29,10 @@ pub(crate) struct Network {
     pub(crate) joined: usize,
     /// The namespace stays even without joined endpoints.
     pub(crate) kept: bool,
+    /// This host forwards traffic into the network, which also keeps the namespace.
+    pub(crate) forwards: bool,
+    /// The other hosts that do so. They are among `peers`.
+    pub(crate) hosts: BTreeMap<NodeId, IpAddr>,
     pub(crate) peers: PeerDb,
     /// The MTU in the definition.
     requested_mtu: Option<u32>,
@@ -76,6 +80,8 @@ impl Network {
             endpoints: BTreeMap::new(),
             joined: 0,
             kept: false,
+            forwards: false,
+            hosts: BTreeMap::new(),
             peers: PeerDb::new(definition.is_floating()),
             requested_mtu: definition.mtu,
             families,
@@ -109,9 +115,9 @@ impl Network {
         std::mem::replace(&mut self.mtu, mtu) != mtu
     }
 
-    /// The namespace exists exactly while an endpoint is joined or the network is kept.
+    /// The namespace exists exactly while an endpoint is joined, or the host needs the network.
     pub(crate) fn is_built(&self) -> bool {
-        self.joined > 0 || self.kept
+        self.joined > 0 || self.kept || self.forwards
     }
 
     /// Finds the subnet that contains an address, and the bridge and VXLAN device that serve it.

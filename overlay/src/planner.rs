@@ -1,11 +1,14 @@
 //! The planner, which turns networks, endpoints and peers into kernel operations.
 
+mod hosts;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Vni};
 
+use crate::access::Access;
 use crate::endpoint::{self, Addresses, ContainerEnd};
 use crate::error::{PlanError, Refusal};
 use crate::names;
@@ -97,6 +100,7 @@ pub struct Planner {
     has_wireguard: bool,
     /// The host's own address, if `vtep` is a NAT address.
     local: Option<IpAddr>,
+    access: Access,
 }
 
 impl Planner {
@@ -112,6 +116,7 @@ impl Planner {
             encryption: None,
             has_wireguard: false,
             local: None,
+            access: Access::default(),
         }
     }
 
@@ -175,6 +180,7 @@ impl Planner {
         let moved = wireguard::moved(self.encryption.as_ref(), &encryption);
         self.encryption = Some(encryption);
         self.ops.extend(self.ensure_wireguard(moved));
+        self.plan_all_hosts();
     }
 
     /// The WireGuard device. It stays while any encrypted network exists, to keep its sessions: a
@@ -212,6 +218,7 @@ impl Planner {
         }
         self.vnis.extend(network.segments.iter().map(|s| (s.vni, id)));
         self.networks.insert(id, network);
+        self.plan_hosts(id);
         Ok(())
     }
 
@@ -224,6 +231,7 @@ impl Planner {
         if endpoints > 0 {
             return Err(PlanError::NetworkBusy { network, endpoints });
         }
+        self.set_forwarding(network, false);
         self.let_go(network)?;
         self.networks.remove(&network);
         self.vnis.retain(|_, by| *by != network);
@@ -236,6 +244,7 @@ impl Planner {
 
     /// Removes all networks and endpoints, and their kernel objects.
     pub fn clear(&mut self) {
+        self.access = Access::default();
         let ids: Vec<_> = self.networks.keys().copied().collect();
         for id in ids {
             let joined = self.networks.get(&id).into_iter().flat_map(Network::joined);

@@ -28,6 +28,7 @@ use super::link::{self, Link};
 use super::namespace::{Namespace, run_in};
 use super::nft::Firewall;
 use super::route::{self, Entry, MAIN, Onlink};
+use super::rule::{self, Lookup};
 use super::{address, neigh, sysctl, veth};
 use crate::op::{Egress, Neighbour, Route};
 
@@ -58,7 +59,7 @@ const DEFAULT_V6_MAX: u8 = 7;
 /// Link group of both ends ("we" in ASCII). It identifies egress links here and in nftables.
 pub const GROUP: u32 = 0x7765;
 
-const HOST_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 237, 253);
+pub(crate) const HOST_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 237, 253);
 const NETWORK_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 237, 254);
 const HOST_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x7765, 0x6674, 1);
 const NETWORK_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x7765, 0x6674, 2);
@@ -186,16 +187,39 @@ async fn complete(
     let restored = ensure_rules(host.connection, firewall, &[way]).await?;
     let inner = set_end(network, &way.network_link, way, &ON_NETWORK).await?;
     let outer = set_end(host, &way.host_link, way, &ON_HOST).await?;
-    for to in defaults(&way.pools) {
-        let via = if to.is_ipv4() { IpAddr::V4(HOST_V4) } else { IpAddr::V6(HOST_V6) };
-        let route = Route { to, via: Some(via) };
-        let entry = Entry { route, link: inner, table: MAIN, onlink: Onlink::Yes };
-        route::replace(network.connection, &entry).await?;
-    }
+    route_to_host(network.connection, inner, &way.pools, MAIN).await?;
     route_pools(host.connection, &way.pools, outer).await?;
     policy::remove_outdated(host.connection, &way.pools).await?;
     forward(host.namespace, &way.pools)?;
     Ok(restored)
+}
+
+async fn route_to_host(
+    network: &mut Connection,
+    link: u32,
+    pools: &[IpNetwork],
+    table: u32,
+) -> Result<(), NetlinkError> {
+    for to in defaults(pools) {
+        let via = if to.is_ipv4() { IpAddr::V4(HOST_V4) } else { IpAddr::V6(HOST_V6) };
+        let route = Route { to, via: Some(via) };
+        route::replace(network, &Entry { route, link, table, onlink: Onlink::Yes }).await?;
+    }
+    Ok(())
+}
+
+/// In a network's namespace: routes packets with [`MARK`] to the host, even those for a pool.
+pub(crate) async fn route_marked_to_host(
+    network: &mut Connection,
+    link: u32,
+    pools: &[IpNetwork],
+) -> Result<(), NetlinkError> {
+    route_to_host(network, link, pools, TABLE).await?;
+    for to in defaults(pools) {
+        let (table, priority, mark) = (TABLE, RULE_PRIORITY, Some(MARK));
+        rule::ensure_lookup(network, &Lookup { to, table, priority, mark, suppress: None }).await?;
+    }
+    Ok(())
 }
 
 async fn route_pools(
@@ -275,7 +299,7 @@ fn defaults(pools: &[IpNetwork]) -> BTreeSet<IpNetwork> {
 }
 
 /// All addresses of a pool's family.
-fn everything(pool: IpNetwork) -> IpNetwork {
+pub(crate) fn everything(pool: IpNetwork) -> IpNetwork {
     let nowhere = match pool {
         IpNetwork::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         IpNetwork::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),

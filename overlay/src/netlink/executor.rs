@@ -1,5 +1,6 @@
 //! Executes kernel operations in order, and continues after a failure.
 
+mod access;
 mod address_claims;
 mod announcements;
 mod bridge_guard;
@@ -17,6 +18,7 @@ mod tunnels;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+pub use access::AccessStatus;
 use connections::Connections;
 use entries::Entry;
 use nix::errno::Errno;
@@ -58,6 +60,7 @@ pub struct Executor {
     ports: Ports,
     floods: Floods,
     filtering: filtering::Filtering,
+    access: access::AccessState,
     /// Namespaces whose source check is known to have no exception for a multihomed container.
     single_homed: BTreeSet<String>,
     /// Set while the host's bridges are guarded even without a local endpoint.
@@ -95,6 +98,7 @@ impl Executor {
             ports: Ports::default(),
             floods: Floods::default(),
             filtering: filtering::Filtering::default(),
+            access: access::AccessState::default(),
             single_homed: BTreeSet::new(),
             standing_guard: None,
             counts: peer_counters::Counts::default(),
@@ -280,7 +284,7 @@ impl Executor {
             }
         }
         self.connections.forget(name);
-        outcome.and(namespace::unpin(path))
+        outcome.and(self.forget_return_path(name)).and(namespace::unpin(path))
     }
 
     async fn ensure_wireguard(

@@ -40,6 +40,8 @@
 //! inserted at its head, or in DOCKER-USER, which Docker leaves alone. These rules use only
 //! expressions that `iptables` can read.
 
+pub(crate) mod access;
+mod balancing;
 pub(crate) mod claims;
 mod connections;
 pub mod dns_redirect;
@@ -372,7 +374,7 @@ pub(crate) fn affects_our_rules(kind: u16, body: &[u8]) -> bool {
         names.iter().any(|name| value == Some(name.as_bytes()))
     };
     let is = |verb: Verb| verb.kind() == kind;
-    let in_our_table = has(1, &[TABLE, guard::TABLE]);
+    let in_our_table = has(1, &[TABLE, guard::TABLE, access::TABLE]);
     if is(Verb::NewChain) {
         has(3, &[FORWARD, DOCKER_USER])
     } else if is(Verb::DelRule) {

@@ -155,26 +155,31 @@ fn hold_at_all(
     held.collect()
 }
 
+fn hold(protocol: Protocol, at: SocketAddr) -> Result<Holder, NetlinkError> {
+    bind_port(protocol, at).map_err(|errno| refusal(protocol, at, errno))
+}
+
 /// Binds a socket. TCP uses `SO_REUSEADDR`, because connections of an earlier owner may linger.
 /// With that option only `listen` detects a conflict, so the socket listens briefly. The option is
 /// then cleared, so that no other socket can listen. UDP never uses it.
-fn hold(protocol: Protocol, at: SocketAddr) -> Result<Holder, NetlinkError> {
-    let bound = || -> nix::Result<Holder> {
-        let Some(holder) = socket_for(protocol, at.ip())? else { return Ok(None) };
-        let shares = protocol == Protocol::Tcp;
-        setsockopt(&holder, sockopt::ReuseAddr, &shares)?;
-        bind(holder.as_raw_fd(), &SockaddrStorage::from(at))?;
-        if shares {
-            listen(&holder, Backlog::new(1)?)?;
-            shutdown(holder.as_raw_fd(), Shutdown::Read)?;
-            setsockopt(&holder, sockopt::ReuseAddr, &false)?;
-        }
-        Ok(Some(holder))
-    };
-    bound().map_err(|errno| match errno {
+pub(crate) fn bind_port(protocol: Protocol, at: SocketAddr) -> nix::Result<Holder> {
+    let Some(holder) = socket_for(protocol, at.ip())? else { return Ok(None) };
+    let shares = protocol == Protocol::Tcp;
+    setsockopt(&holder, sockopt::ReuseAddr, &shares)?;
+    bind(holder.as_raw_fd(), &SockaddrStorage::from(at))?;
+    if shares {
+        listen(&holder, Backlog::new(1)?)?;
+        shutdown(holder.as_raw_fd(), Shutdown::Read)?;
+        setsockopt(&holder, sockopt::ReuseAddr, &false)?;
+    }
+    Ok(Some(holder))
+}
+
+pub(crate) fn refusal(protocol: Protocol, at: SocketAddr, errno: Errno) -> NetlinkError {
+    match errno {
         Errno::EADDRINUSE => NetlinkError::PortTaken { protocol, at },
         errno => NetlinkError::io(format!("reserve {protocol} port `{at}`"), errno),
-    })
+    }
 }
 
 fn socket_for(protocol: Protocol, host: IpAddr) -> nix::Result<Holder> {

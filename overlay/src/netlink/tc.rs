@@ -1,4 +1,4 @@
-//! Ingress filters of `tc`, and the order in which they run. They outlive the agent.
+//! Filters of `tc`, and the order in which they run. They outlive the agent.
 //!
 //! The kernel pauses a link for a few milliseconds when `clsact` is added or removed, and drops its
 //! outgoing packets. So the qdisc is added only to idle links and never removed; only the filters
@@ -16,6 +16,7 @@ use nix::errno::Errno;
 
 use crate::netlink::connection::Connection;
 use crate::netlink::error::{NetlinkError, Tolerate};
+use crate::netlink::nft::find_attribute;
 
 /// TCA_OPTIONS (linux/rtnetlink.h).
 const OPTIONS: u16 = 2;
@@ -24,10 +25,14 @@ const CLASS: u16 = 3;
 const PROGRAM: u16 = 6;
 const NAME: u16 = 7;
 const FLAGS: u16 = 8;
+/// TCA_BPF_ID.
+const PROGRAM_ID: u16 = 11;
 /// TCA_BPF_FLAG_ACT_DIRECT: the program returns the verdict.
 const DIRECT: u32 = 1;
 /// The parent of ingress filters, with either qdisc.
 const FILTERS: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_INGRESS };
+/// The parent of egress filters, which need `clsact`.
+const EGRESS_FILTERS: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_EGRESS };
 
 /// The position of a filter. Lower priorities run first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,17 +40,24 @@ pub(super) struct Slot {
     priority: u16,
     /// 0 selects all filters of the priority.
     handle: u16,
+    parent: TcHandle,
+}
+
+const fn ingress(priority: u16, handle: u16) -> Slot {
+    Slot { priority, handle, parent: FILTERS }
 }
 
 /// Where release 0.2.0 has [`LIMIT`].
-pub(super) const OLD_LIMIT: Slot = Slot { priority: 1, handle: 0 };
-pub(super) const PORT_FILTER: Slot = Slot { priority: 7900, handle: 1 };
+pub(super) const OLD_LIMIT: Slot = ingress(1, 0);
+pub(super) const PORT_FILTER: Slot = ingress(7900, 1);
+pub(super) const RETURN_PATH: Slot = ingress(7910, 1);
+pub(super) const RETURN_PATH_OUT: Slot = Slot { parent: EGRESS_FILTERS, ..RETURN_PATH };
 /// The redirect to a port's shaper. Redirected packets skip all later filters.
-pub(super) const LIMIT: Slot = Slot { priority: 7940, handle: 0 };
+pub(super) const LIMIT: Slot = ingress(7940, 0);
 /// The fast path on Weft's own links. On the uplink, the program that enables [`UPLINK`].
-pub(super) const FAST_PATH: Slot = Slot { priority: 7950, handle: 1 };
+pub(super) const FAST_PATH: Slot = ingress(7950, 1);
 /// The fast path on the uplink: last, so that the host's mirrors and policers see tunnel packets.
-pub(super) const UPLINK: Slot = Slot { priority: 65_500, handle: 7950 };
+pub(super) const UPLINK: Slot = ingress(65_500, 7950);
 
 /// A qdisc that holds ingress filters. A link has at most one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,7 +133,15 @@ pub(super) async fn filters(
     connection: &mut Connection,
     link: u32,
 ) -> Result<Vec<TcMessage>, NetlinkError> {
-    let message = TcMessage::from_parts(header(link, FILTERS), Vec::new());
+    filters_below(connection, link, FILTERS).await
+}
+
+async fn filters_below(
+    connection: &mut Connection,
+    link: u32,
+    parent: TcHandle,
+) -> Result<Vec<TcMessage>, NetlinkError> {
+    let message = TcMessage::from_parts(header(link, parent), Vec::new());
     let request = RouteNetlinkMessage::GetTrafficFilter(message);
     let found = match connection.dump(|| "list traffic filters".to_owned(), request).await {
         Err(error) if error.is(Errno::EINVAL) || error.is(Errno::ENODEV) => Vec::new(),
@@ -143,7 +163,23 @@ pub(super) async fn is_attached(
     link: u32,
     slot: Slot,
 ) -> Result<bool, NetlinkError> {
-    Ok(filters(connection, link).await?.iter().any(|filter| is_in(filter, slot)))
+    Ok(filters_below(connection, link, slot.parent).await?.iter().any(|one| is_in(one, slot)))
+}
+
+/// The kernel's id of the program in a slot.
+pub(super) async fn program_id(
+    connection: &mut Connection,
+    link: u32,
+    slot: Slot,
+) -> Result<Option<u32>, NetlinkError> {
+    let filters = filters_below(connection, link, slot.parent).await?;
+    Ok(filters.iter().filter(|filter| is_in(filter, slot)).find_map(|filter| {
+        let attributes = filter.attributes.as_slice();
+        let mut bytes = vec![0; attributes.buffer_len()];
+        attributes.emit(&mut bytes);
+        let id = find_attribute(find_attribute(&bytes, OPTIONS)?, PROGRAM_ID)?;
+        Some(u32::from_ne_bytes(*id.first_chunk()?))
+    }))
 }
 
 /// `tc filter del dev LINK ingress prio PRIORITY handle HANDLE`, if the filter exists.
@@ -218,7 +254,8 @@ fn index(answer: &RouteNetlinkMessage) -> Option<u32> {
 /// The header of a filter for all protocols.
 pub(super) fn filter(link: u32, slot: Slot) -> TcHeader {
     let info = u32::from(slot.priority) << 16 | u32::from(3_u16.to_be());
-    TcHeader { handle: TcHandle { major: 0, minor: slot.handle }, info, ..header(link, FILTERS) }
+    let handle = TcHandle { major: 0, minor: slot.handle };
+    TcHeader { handle, info, ..header(link, slot.parent) }
 }
 
 pub(super) fn header(link: u32, parent: TcHandle) -> TcHeader {

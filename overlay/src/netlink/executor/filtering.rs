@@ -43,6 +43,11 @@ impl Executor {
         self.filtering.handed = handed.collect();
     }
 
+    /// After a rollback, 0.2.0 without its fast path cannot limit a port that has `clsact`.
+    pub(super) fn port_qdisc(&self) -> Qdisc {
+        if self.fast_path.is_some() { Qdisc::Clsact } else { Qdisc::Ingress }
+    }
+
     pub(super) async fn filter_after(&mut self, op: &KernelOp) {
         let outcome = self.try_filter_after(op).await;
         self.filtering.report(outcome);
@@ -50,9 +55,7 @@ impl Executor {
 
     async fn try_filter_after(&mut self, op: &KernelOp) -> Result<(), NetlinkError> {
         if !std::mem::replace(&mut self.filtering.load_attempted, true) {
-            // After a rollback, 0.2.0 without its fast path cannot limit a port that has `clsact`.
-            let qdisc = if self.fast_path.is_some() { Qdisc::Clsact } else { Qdisc::Ingress };
-            self.filtering.filter = Some(PortFilter::load(qdisc)?);
+            self.filtering.filter = Some(PortFilter::load(self.port_qdisc())?);
         }
         let Some(filter) = &mut self.filtering.filter else { return Ok(()) };
         match op {

@@ -511,6 +511,8 @@ INLINE int to_segment(struct __sk_buff *skb, struct settings *own, struct addres
   __u32 inner_length = skb->len - ETH_HLEN - added;
   if (BIG16(tunnel->udp.len) != TUNNEL_BYTES + inner_length) return PLAIN_WAY;
   if (tunnel->vni & RESERVED_AFTER_VNI || !has_valid_source(&tunnel->inner)) return PLAIN_WAY;
+  // The return path's filter on the VXLAN device has to see the frames that hosts send.
+  if (tunnel->inner.h_source[0] == 0x0e && tunnel->inner.h_source[1] == 0x77) return PLAIN_WAY;
   __u32 vni = BIG32(tunnel->vni) >> 8;
   struct ethhdr inner = tunnel->inner;
   __u32 *number = lookup(&numbers, &vni);

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use ipnetwork::IpNetwork;
 use nix::errno::Errno;
 
+use super::access::{AccessRules, Destination};
 use super::matches::TRANSLATED;
 use super::message::{Attributes, Family, NftMessage, Tracked, find};
 use super::{Firewall, NetlinkError};
@@ -79,6 +80,49 @@ impl Firewall {
             let is_stale = |flow: &Flow| {
                 ports.backend(flow).is_some_and(|backend| backend != flow.backend)
                     && (flow.to.ip().is_loopback() || local.contains(&flow.to.ip()))
+            };
+            self.delete_flows(Family::Any, is_stale).await
+        };
+        report(deleted.await);
+    }
+
+    /// Deletes UDP and unanswered flows to published services and virtual IPs that have no valid
+    /// backend, so that their next packet selects one. `before` is `None` if it is unknown.
+    pub(crate) async fn forget_stale_backends(
+        &mut self,
+        host: &mut Connection,
+        before: Option<&AccessRules>,
+        now: &AccessRules,
+    ) {
+        let before = before.map(AccessRules::destinations).unwrap_or_default();
+        let mut changed = now.destinations();
+        for destination in before.keys() {
+            changed.entry(*destination).or_default();
+        }
+        // Additional backends leave existing flows valid.
+        changed.retain(|destination, backends| {
+            !before.get(destination).is_some_and(|old| !old.is_empty() && old.is_subset(backends))
+        });
+        if changed.is_empty() {
+            return;
+        }
+        let deleted = async {
+            let local = local_addresses(host).await?;
+            let is_stale = |flow: &Flow| {
+                let is_local = flow.to.ip().is_loopback() || local.contains(&flow.to.ip());
+                let lacks_backend = |(destination, backends): (&Destination, &BTreeSet<IpAddr>)| {
+                    let matches = match destination {
+                        Destination::VirtualIp(address) => flow.to.ip() == *address,
+                        Destination::Port(port) => {
+                            let is_address = |ip: IpAddr| ip.is_unspecified() || ip == flow.to.ip();
+                            (port.port, port.is_udp) == (flow.to.port(), flow.is_udp)
+                                && port.address.is_none_or(is_address)
+                                && is_local
+                        }
+                    };
+                    matches && !backends.contains(&flow.backend.ip())
+                };
+                (flow.is_udp || flow.status & SEEN_REPLY == 0) && changed.iter().any(lacks_backend)
             };
             self.delete_flows(Family::Any, is_stale).await
         };

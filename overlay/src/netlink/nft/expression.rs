@@ -15,7 +15,7 @@ pub(super) const REGISTER: u32 = 1;
 /// The first 4-octet register (NFT_REG32_00), which overlaps the start of `REGISTER`.
 const FIRST_SMALL: u32 = 8;
 /// A second register, for the port that accompanies an address (NFT_REG_2).
-const PORT_REGISTER: u32 = 2;
+pub(super) const PORT_REGISTER: u32 = 2;
 /// The register of the verdict (NFT_REG_VERDICT).
 const VERDICT_REGISTER: u32 = 0;
 
@@ -337,27 +337,6 @@ impl Expressions {
         let lookup = Attributes::default().text(1, map).number(2, REGISTER);
         self.load_address(Side::Destination, family)
             .push("lookup", lookup.number(3, VERDICT_REGISTER))
-    }
-
-    /// Applies DNAT to a random address from a map: `dnat to numgen random mod COUNT map { … }`.
-    /// `map_number` is the map's id in the transaction.
-    pub(crate) fn dnat_random(
-        self,
-        family: Family,
-        count: u32,
-        (map, map_number): (&str, u32),
-    ) -> Self {
-        const RANDOM: u32 = 1;
-        const DESTINATION: u32 = 1;
-        let number = Attributes::default().number(1, REGISTER).number(2, count).number(3, RANDOM);
-        let change = Attributes::default()
-            .number(1, DESTINATION)
-            .number(2, family as u32)
-            .number(3, REGISTER);
-        let lookup = Attributes::default().text(1, map).number(2, REGISTER).number(3, REGISTER);
-        self.push("numgen", number.number(4, 0))
-            .push("lookup", lookup.number(4, map_number))
-            .push("nat", change)
     }
 
     pub(super) fn load(self, register: u32, value: &[u8]) -> Self {

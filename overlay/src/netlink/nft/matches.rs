@@ -30,6 +30,19 @@ impl Expressions {
         self.load_meta(Meta::Mark).mask(&bit.to_ne_bytes()).compare(Is::Equal, &[0; 4])
     }
 
+    /// `meta mark & BIT != 0`.
+    pub(super) fn with_mark_bit(self, bit: u32) -> Self {
+        self.load_meta(Meta::Mark).mask(&bit.to_ne_bytes()).compare(Is::Other, &[0; 4])
+    }
+
+    /// `ct original proto-dst PORT`.
+    pub(super) fn original_destination_port(self, port: u16) -> Self {
+        const DESTINATION_PORT: u32 = 12;
+        const ORIGINAL: [u8; 1] = [0];
+        let field = Attributes::default().number(1, REGISTER).number(2, DESTINATION_PORT);
+        self.push("ct", field.bytes(3, &ORIGINAL)).compare(Is::Equal, &port.to_be_bytes())
+    }
+
     /// `ct status snat,dnat`.
     pub(super) fn translated_connection(self) -> Self {
         self.connection_has(STATUS, TRANSLATED)

@@ -231,6 +231,19 @@ impl Firewall {
         Ok(found.iter().filter_map(decode_chain).collect())
     }
 
+    /// Counts the rules of a table; an absent table has none.
+    pub(crate) async fn count_rules(
+        &mut self,
+        family: Family,
+        table: &str,
+    ) -> Result<usize, NetlinkError> {
+        let request = NftMessage::new(Verb::GetRule, family, Attributes::default().text(1, table));
+        match self.0.dump(|| "list nftables rules".to_owned(), request).await {
+            Err(error) if error.is(Errno::ENOENT) => Ok(0),
+            found => Ok(found?.iter().filter_map(decode_rule).count()),
+        }
+    }
+
     /// Reads the rules of a chain; an absent chain has none: `nft -a list chain`.
     pub(crate) async fn rules(&mut self, chain: &ChainId) -> Result<Vec<Rule>, NetlinkError> {
         let request = list_rules(chain);

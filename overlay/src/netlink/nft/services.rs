@@ -253,7 +253,8 @@ fn replace(family: Family, behind: &ServiceBackends) -> Vec<Change> {
 fn dnat_rule(family: Family, number: u32, address: IpAddr, all: &BTreeSet<IpAddr>) -> Vec<Change> {
     let count = u32::try_from(all.len()).unwrap_or(u32::MAX);
     let mut changes = maps::map_to_addresses(family, TABLE, number, all.iter().copied());
-    let dnat = Expressions::default().dnat_random(family, count, (maps::ANONYMOUS_NAME, number));
+    let dnat = Expressions::default().random(count);
+    let dnat = dnat.dnat_by_map(family, (maps::ANONYMOUS_NAME, number), None);
     let chain = chain(family, &name(address));
     changes.push(rule::add_rule(&chain, Place::Tail, "weft service", dnat));
     changes

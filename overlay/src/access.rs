@@ -1,0 +1,140 @@
+//! The desired state of exposed networks and published services on one host (ADR 41).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weft_api::access::Publication;
+use weft_api::{Mac, NetworkId, NodeId};
+
+/// The first bytes of every host's MAC address. `fast_path.c` has them too.
+const MAC_PREFIX: [u8; 2] = [0x0e, 0x77];
+/// A sticky service has at least this many slots, so that its backends get similar shares.
+const STICKY_SLOTS_MIN: usize = 256;
+const STICKY_SLOTS_MAX: usize = 4096;
+
+/// The MAC address from which a host sends into networks.
+pub fn host_mac(node: NodeId) -> Mac {
+    let id = node.as_bytes();
+    Mac::from_bytes([MAC_PREFIX[0], MAC_PREFIX[1], id[0], id[1], id[2], id[3]])
+}
+
+/// All networks that some host exposes or that have a published service.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Access {
+    /// This node. It may have joined its cluster after the planner was created.
+    pub node: NodeId,
+    /// The state of each such network.
+    pub networks: BTreeMap<NetworkId, NetworkAccess>,
+    /// Whether the backends of all peers are known. Until then, the previous agent's rules stay.
+    pub is_complete: bool,
+}
+
+/// How hosts reach one network.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NetworkAccess {
+    /// The other hosts that forward traffic into the network, with their tunnel addresses.
+    pub hosts: BTreeMap<NodeId, IpAddr>,
+    /// Those of `hosts` that this host's pods reach without NAT.
+    pub kubernetes_nodes: BTreeSet<NodeId>,
+    /// This host's programs reach the containers.
+    pub is_exposed: bool,
+    /// kube-proxy on this host translates the pods' connections.
+    pub is_kubernetes: bool,
+    /// The healthy backends of each virtual IP. Empty unless the network is exposed.
+    pub virtual_ips: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
+    /// The published services, by name.
+    pub published: BTreeMap<String, PublishedService>,
+}
+
+impl NetworkAccess {
+    /// Whether this host needs the network's devices even without a container in it.
+    pub fn forwards(&self) -> bool {
+        self.is_exposed || !self.published.is_empty()
+    }
+}
+
+/// A published service and its healthy backends.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PublishedService {
+    /// The ports and options.
+    pub publication: Publication,
+    /// The backends' addresses, and whether each is on this host.
+    pub backends: BTreeMap<IpAddr, bool>,
+}
+
+impl PublishedService {
+    /// The backends of one address family that receive this host's new connections. A sticky
+    /// service repeats them, and a hash of the client's address selects an element.
+    pub fn slots(&self, is_ipv6: bool) -> Vec<IpAddr> {
+        let family = || self.backends.iter().filter(|(ip, _)| ip.is_ipv6() == is_ipv6);
+        let local_only = self.publication.prefer_local && family().any(|(_, is_local)| *is_local);
+        let usable = family().filter(|(_, is_local)| **is_local || !local_only);
+        let usable: Vec<IpAddr> = usable.map(|(ip, _)| *ip).take(STICKY_SLOTS_MAX).collect();
+        if !self.publication.sticky {
+            return usable;
+        }
+        // Rendezvous hashing: a change moves only the clients of the backend that came or went.
+        let slots =
+            if usable.len() <= STICKY_SLOTS_MIN / 16 { STICKY_SLOTS_MIN } else { STICKY_SLOTS_MAX };
+        let winner = |slot| usable.iter().copied().max_by_key(|ip| weight(slot as u64, *ip));
+        (0..slots).filter_map(winner).collect()
+    }
+}
+
+/// The finaliser of SplitMix64. All nodes and releases must compute the same weights.
+fn weight(slot: u64, backend: IpAddr) -> u64 {
+    let octets = match backend {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
+        IpAddr::V6(ip) => ip.octets(),
+    };
+    octets.as_chunks().0.iter().fold(slot, |state, word| {
+        let mixed = state.wrapping_add(0x9e37_79b9_7f4a_7c15) ^ u64::from_be_bytes(*word);
+        let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ mixed >> 31
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn backend(number: u8) -> IpAddr {
+        IpAddr::from([10, 0, 0, number])
+    }
+
+    fn service(backends: impl IntoIterator<Item = u8>) -> PublishedService {
+        let backends = backends.into_iter().map(|number| (backend(number), number == 1)).collect();
+        PublishedService { backends, ..PublishedService::default() }
+    }
+
+    #[test]
+    fn removing_a_sticky_backend_moves_only_its_own_clients() {
+        let slots = |count| {
+            let mut service = service(1..=count);
+            service.publication.sticky = true;
+            service.slots(false)
+        };
+        let (before, after) = (slots(4), slots(3));
+        for number in 1..=4 {
+            let share = before.iter().filter(|ip| **ip == backend(number)).count();
+            assert!((40..90).contains(&share), "backend {number} has {share} of 256 slots");
+        }
+        assert!(before.iter().zip(&after).all(|(old, new)| old == new || *old == backend(4)));
+        assert!(slots(0).is_empty());
+    }
+
+    #[test]
+    fn remote_backends_are_used_only_without_a_local_one() {
+        let slots = |backends: [u8; 2]| {
+            let mut service = service(backends);
+            service.publication.prefer_local = true;
+            service.slots(false)
+        };
+        assert_eq!(slots([1, 2]), [backend(1)]);
+        assert_eq!(slots([2, 3]), [backend(2), backend(3)]);
+    }
+}

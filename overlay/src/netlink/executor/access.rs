@@ -1,0 +1,237 @@
+//! Applies the planner's [`Access`](crate::access::Access): the return path's filters, the host's
+//! NAT rules, and the reservations of published ports.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::OwnedFd;
+
+use nix::errno::Errno;
+use weft_api::access::PortMapping;
+
+use super::Executor;
+use crate::Planner;
+use crate::netlink::error::NetlinkError;
+use crate::netlink::namespace::{self, Namespace, run_in};
+use crate::netlink::nft::access::AccessRules;
+use crate::netlink::ports;
+use crate::netlink::return_path::{self, ReturnPath, Wanted};
+use crate::publish::Protocol;
+use crate::wireguard::NAMESPACE;
+
+/// The state of exposed networks and published services on this host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AccessStatus {
+    /// Why the last update failed.
+    pub error: Option<String>,
+    /// The published ports that are closed here, because another program uses them.
+    pub busy_ports: BTreeSet<PortMapping>,
+    /// TCP connections that were found to have lost their entry in the flow table.
+    pub evicted_flows: u64,
+    /// SYNs that were dropped, because their client port was in use through another host.
+    pub port_conflicts: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct AccessState {
+    return_path: Option<ReturnPath>,
+    /// The namespaces that have the filters. `None` until those of the previous agent are known.
+    filtered: Option<BTreeSet<String>>,
+    previous_program: Option<u32>,
+    /// The rules that this agent wrote, and their number in the kernel.
+    written: Option<(AccessRules, usize)>,
+    reserved: BTreeMap<PortMapping, Vec<OwnedFd>>,
+    status: AccessStatus,
+}
+
+impl Executor {
+    /// Brings the kernel in line with [`Planner::set_access`]. Call it after the planner's
+    /// operations. With `verify`, it also repairs the changes of other programs.
+    pub async fn ensure_access(&mut self, planner: &Planner, verify: bool) {
+        let filtered = self.ensure_return_path(planner, verify).await;
+        let outcome = filtered.and(self.ensure_access_rules(planner, verify).await);
+        if outcome.as_ref().is_err_and(NetlinkError::lost_responses) {
+            self.connections.reset();
+        }
+        let error = outcome.err().map(|error| error.to_string());
+        if let Some(error) = error.as_ref().filter(|_| error != self.access.status.error) {
+            tracing::warn!(error, "cannot set up exposed networks and published services");
+        }
+        self.access.status.error = error;
+    }
+
+    /// Checks that this host supports the return path, and could open these ports.
+    ///
+    /// # Errors
+    /// The eBPF programs cannot be loaded, or another program uses a port.
+    pub async fn check_access(&mut self, ports: &[PortMapping]) -> Result<(), NetlinkError> {
+        self.find_previous_filters().await?;
+        self.load_return_path()?;
+        let is_ours = |port| self.access.reserved.keys().any(|other| other.overlaps(port));
+        let mut new = ports.iter().filter(|port| !is_ours(port));
+        new.try_for_each(|port| reserve(&self.connections.host, *port).map(drop))
+    }
+
+    /// Reads the status.
+    pub fn access_status(&self) -> AccessStatus {
+        let counters = self.access.return_path.as_ref().map(ReturnPath::counters);
+        let [evicted_flows, port_conflicts] = counters.unwrap_or_default();
+        AccessStatus { evicted_flows, port_conflicts, ..self.access.status.clone() }
+    }
+
+    fn load_return_path(&mut self) -> Result<(), NetlinkError> {
+        if self.access.return_path.is_none() {
+            let scratch = self.connections.pins().with_file_name("bpf");
+            let loaded = ReturnPath::load(self.access.previous_program, &scratch)?;
+            (self.access.return_path, self.access.previous_program) = (Some(loaded), None);
+        }
+        Ok(())
+    }
+
+    async fn find_previous_filters(&mut self) -> Result<(), NetlinkError> {
+        if self.access.filtered.is_some() {
+            return Ok(());
+        }
+        let mut filtered = BTreeSet::new();
+        let names = namespace::list_pinned(self.connections.pins())?;
+        for name in names.into_iter().filter(|name| name != NAMESPACE) {
+            let network = self.connections.network(&name).await?;
+            if let Some(id) = return_path::previous_program(&mut network.connection).await? {
+                self.access.previous_program = Some(id);
+                filtered.insert(name);
+            }
+        }
+        self.access.filtered = Some(filtered);
+        Ok(())
+    }
+
+    async fn ensure_return_path(
+        &mut self,
+        planner: &Planner,
+        verify: bool,
+    ) -> Result<(), NetlinkError> {
+        self.find_previous_filters().await?;
+        let wanted: BTreeSet<String> =
+            planner.accessed_networks().map(|(network, _)| network.namespace.clone()).collect();
+        let before = self.access.filtered.replace(wanted.clone()).unwrap_or_default();
+        let mut outcome = Ok(());
+        for name in before.difference(&wanted) {
+            outcome = outcome.and(self.remove_return_path(name).await);
+        }
+        if planner.access().networks.is_empty() {
+            // This frees the flow tables.
+            self.access.return_path = None;
+        }
+        for (network, access) in planner.accessed_networks() {
+            self.load_return_path()?;
+            let (node, qdisc) = (planner.access().node, self.port_qdisc());
+            let is_open = !planner.access().is_complete && access.forwards();
+            let wanted = Wanted { node, network, access, is_open, qdisc };
+            let there = self.connections.network(&network.namespace).await;
+            outcome = outcome.and(match (there, &mut self.access.return_path) {
+                (Ok(there), Some(path)) => path.ensure(&mut there.connection, wanted, verify).await,
+                (there, _) => there.map(drop),
+            });
+        }
+        outcome
+    }
+
+    /// Forgets a network whose namespace was deleted. A new one has the same name and link indexes.
+    pub(super) fn forget_return_path(&mut self, namespace: &str) -> Result<(), NetlinkError> {
+        self.access.return_path.as_mut().map_or(Ok(()), |path| path.forget(namespace))
+    }
+
+    async fn remove_return_path(&mut self, namespace: &str) -> Result<(), NetlinkError> {
+        self.forget_return_path(namespace)?;
+        match self.connections.network(namespace).await {
+            Ok(network) => return_path::detach(&mut network.connection).await,
+            Err(error) => super::ignore_missing_namespace(error),
+        }
+    }
+
+    async fn ensure_access_rules(
+        &mut self,
+        planner: &Planner,
+        verify: bool,
+    ) -> Result<(), NetlinkError> {
+        let rules = self.reserve_ports(planner);
+        let (host, firewall) = self.connections.outside().await?;
+        let before = self.access.written.as_ref();
+        match before {
+            Some((written, _)) if *written == rules && (!verify || rules.networks.is_empty()) => {
+                return Ok(());
+            }
+            Some((written, count)) if *written == rules => {
+                if firewall.access_rule_count().await? == *count {
+                    return Ok(());
+                }
+                tracing::warn!("restoring the rules of exposed networks and published services");
+            }
+            Some(_) => {}
+            None => {
+                let has_previous = firewall.access_rule_count().await? > 0;
+                if !has_previous && rules.networks.is_empty() {
+                    self.access.written = Some((rules, 0));
+                    return Ok(());
+                }
+                if has_previous && !rules.networks.is_empty() && !planner.access().is_complete {
+                    return Ok(());
+                }
+            }
+        }
+        firewall.set_access(&rules).await?;
+        let before = before.map(|(written, _)| written).filter(|written| **written != rules);
+        firewall.forget_stale_backends(host, before, &rules).await;
+        self.access.written = Some((rules, firewall.access_rule_count().await?));
+        Ok(())
+    }
+
+    /// Reserves the published ports, and returns the rules without the ports that are in use.
+    fn reserve_ports(&mut self, planner: &Planner) -> AccessRules {
+        let forwarding = planner.accessed_networks().filter(|(_, access)| access.forwards());
+        let networks = forwarding.filter_map(|(network, access)| {
+            let way = network.way.as_ref()?;
+            let mut access = access.clone();
+            // The rules do not depend on the other hosts.
+            (access.hosts, access.kubernetes_nodes) = Default::default();
+            Some((way.host_link.clone(), (way.pools.clone(), access)))
+        });
+        let mut rules = AccessRules { host: planner.local_address(), networks: networks.collect() };
+        let services = rules.networks.values_mut().flat_map(|(_, one)| one.published.values_mut());
+        let ports: Vec<_> = services.map(|service| &mut service.publication.ports).collect();
+        let AccessState { reserved, status, .. } = &mut self.access;
+        reserved.retain(|port, _| ports.iter().any(|ports| ports.contains(port)));
+        status.busy_ports.clear();
+        // After a partition, two services may have the same port. All hosts select the first one.
+        let mut used = BTreeSet::new();
+        for ports in ports {
+            ports.retain(|port| {
+                if !reserved.contains_key(port)
+                    && let Ok(sockets) = reserve(&self.connections.host, *port)
+                {
+                    reserved.insert(*port, sockets);
+                }
+                let is_open = reserved.contains_key(port) && used.insert(*port);
+                status.busy_ports.extend((!is_open).then_some(*port));
+                is_open
+            });
+        }
+        rules
+    }
+}
+
+/// Binds a port in each address family. An address that this host lacks needs no socket.
+fn reserve(host: &Namespace, port: PortMapping) -> Result<Vec<OwnedFd>, NetlinkError> {
+    let both = [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()];
+    let addresses = port.address.map_or(both.to_vec(), |address| vec![address]);
+    let protocol = if port.is_udp { Protocol::Udp } else { Protocol::Tcp };
+    let mut sockets = Vec::new();
+    for address in addresses {
+        match run_in(host, || ports::bind_port(protocol, SocketAddr::new(address, port.port)))? {
+            Ok(socket) => sockets.extend(socket),
+            Err(Errno::EADDRNOTAVAIL | Errno::EAFNOSUPPORT) => {}
+            Err(errno) => return Err(ports::refusal(protocol, (address, port.port).into(), errno)),
+        }
+    }
+    Ok(sockets)
+}

@@ -1,0 +1,252 @@
+//! The host's NAT rules for exposed networks and published services.
+//!
+//! ```text
+//! table ip weft-access {                  # the same in a table ip6
+//!   chain prerouting { hook prerouting priority -110; fib daddr type local jump published }
+//!   chain output {
+//!     hook output priority -110; fib daddr type local jump published; ip daddr vmap @services
+//!   }
+//!   chain published { ip saddr FROM tcp dport 8080 jump port-0 }
+//!   chain port-0 { MARK dnat to numgen random mod 2 map { 0 : A, 1 : B } : 80 }
+//!   chain to-VIRTUAL { MARK dnat to numgen random mod 2 map { 0 : A, 1 : B } }
+//!   chain postrouting { hook postrouting priority 90; oifname LINK … snat to HOST }
+//!   chain input { hook input priority 0; ct state invalid tcp dport 8080 drop }
+//! }
+//! ```
+//! An outside client keeps its source address. Sources that are not unique in the cluster, and
+//! containers that connect to a published port, get the host's address.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnetwork::IpNetwork;
+use weft_api::access::PortMapping;
+
+use super::expression::{Expressions, Is, Meta, Side, Verdict};
+use super::message::Family;
+use super::rule::{self, ChainId, Change, Hook, Place};
+use super::{Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK, maps};
+use crate::access::{NetworkAccess, PublishedService};
+use crate::netlink::egress::{CONNECTION_MARK, GROUP, HOST_V4, MARK};
+use crate::netlink::error::NetlinkError;
+use crate::publish::Protocol;
+
+pub(super) const TABLE: &str = "weft-access";
+const PUBLISHED: &str = "published";
+const SERVICES: &str = "services";
+/// Before the NAT rules of Docker, CNI plugins and kube-proxy.
+const DNAT_PRIORITY: i32 = -110;
+const SNAT_PRIORITY: i32 = 90;
+/// The mark with which kube-proxy requests masquerading.
+const KUBE_PROXY_MARK: u32 = 0x4000;
+const FAMILIES: [Family; 2] = [Family::Ip, Family::Ip6];
+
+/// The desired rules of a host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct AccessRules {
+    /// The host's address on the underlay.
+    pub(crate) host: IpAddr,
+    /// By the name of the egress link, with the network's pools.
+    pub(crate) networks: BTreeMap<String, (Vec<IpNetwork>, NetworkAccess)>,
+}
+
+impl AccessRules {
+    /// Each published port and virtual IP, with its backends.
+    pub(super) fn destinations(&self) -> BTreeMap<Destination, BTreeSet<IpAddr>> {
+        let mut all = BTreeMap::new();
+        for (_, access) in self.networks.values() {
+            for (address, backends) in &access.virtual_ips {
+                all.insert(Destination::VirtualIp(*address), backends.clone());
+            }
+            for service in access.published.values() {
+                for port in &service.publication.ports {
+                    all.insert(
+                        Destination::Port(*port),
+                        service.backends.keys().copied().collect(),
+                    );
+                }
+            }
+        }
+        all
+    }
+}
+
+/// What a client connects to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Destination {
+    VirtualIp(IpAddr),
+    Port(PortMapping),
+}
+
+impl Firewall {
+    /// Replaces both tables atomically. Open connections keep their backends.
+    pub(crate) async fn set_access(&mut self, rules: &AccessRules) -> Result<(), NetlinkError> {
+        let changes = FAMILIES.into_iter().flat_map(|family| Table::of(family, rules).changes);
+        self.transact(|| format!("set the rules of table `{TABLE}`"), changes.collect()).await
+    }
+
+    /// The number of rules in both tables.
+    pub(crate) async fn access_rule_count(&mut self) -> Result<usize, NetlinkError> {
+        let ipv4 = self.count_rules(Family::Ip, TABLE).await?;
+        Ok(ipv4 + self.count_rules(Family::Ip6, TABLE).await?)
+    }
+}
+
+/// The changes that recreate the table of one address family.
+struct Table {
+    family: Family,
+    host: IpAddr,
+    changes: Vec<Change>,
+    /// The id of the last map in the transaction.
+    last_map: u32,
+}
+
+impl Table {
+    fn of(family: Family, rules: &AccessRules) -> Self {
+        // Add the table first, so that the deletion cannot fail.
+        let changes = vec![rule::add_table(family, TABLE), rule::delete_table(family, TABLE)];
+        // Map ids are shared by both families in a transaction.
+        let last_map = if family == Family::Ip { maps::TO_CHAINS } else { 1 << 24 };
+        let mut table = Self { family, host: rules.host, changes, last_map };
+        let networks = rules.networks.iter().filter(|(_, (pools, _))| {
+            pools.iter().any(|pool| pool.is_ipv6() == (family == Family::Ip6))
+        });
+        let networks: Vec<_> = networks.map(|(link, (_, access))| (link, access)).collect();
+        if networks.is_empty() {
+            return table;
+        }
+        table.add_base_chains();
+        for (link, access) in networks {
+            table.add_network(link, access);
+        }
+        table
+    }
+
+    fn has(&self, address: IpAddr) -> bool {
+        address.is_ipv6() == (self.family == Family::Ip6)
+    }
+
+    fn chain(&self, name: &str) -> ChainId {
+        ChainId { family: self.family, table: TABLE.to_owned(), chain: name.to_owned() }
+    }
+
+    fn add(&mut self, chain: &str, comment: &str, expressions: Expressions) {
+        self.changes.push(rule::add_rule(&self.chain(chain), Place::Tail, comment, expressions));
+    }
+
+    fn add_base_chains(&mut self) {
+        self.changes.push(rule::add_table(self.family, TABLE));
+        for (name, kind, number, priority) in [
+            ("prerouting", "nat", PREROUTING_HOOK, DNAT_PRIORITY),
+            ("output", "nat", OUTPUT_HOOK, DNAT_PRIORITY),
+            ("postrouting", "nat", POSTROUTING_HOOK, SNAT_PRIORITY),
+            ("input", "filter", INPUT_HOOK, 0),
+        ] {
+            self.changes.push(rule::add_chain(&self.chain(name), Hook { kind, number, priority }));
+        }
+        self.changes.push(rule::add_called_chain(&self.chain(PUBLISHED)));
+        self.changes.push(maps::add_map_to_chains(self.family, TABLE, SERVICES));
+        let new = Expressions::default;
+        if self.family == Family::Ip6 {
+            // The kernel cannot route packets from ::1 elsewhere.
+            let loopback = IpAddr::from(Ipv6Addr::LOCALHOST).into();
+            let to_loopback = new().own_address(Side::Destination, Is::Equal, loopback);
+            self.add("output", "weft v6 loopback", to_loopback.verdict(Verdict::Accept));
+        }
+        for chain in ["prerouting", "output"] {
+            self.add(chain, "weft local destination", new().local_destination().jump(PUBLISHED));
+        }
+        self.add("output", "weft services", new().destination_vmap(self.family, SERVICES));
+    }
+
+    fn add_network(&mut self, link: &str, access: &NetworkAccess) {
+        for (address, backends) in &access.virtual_ips {
+            let backends: Vec<_> = backends.iter().copied().filter(|ip| self.has(*ip)).collect();
+            if self.has(*address) && !backends.is_empty() {
+                let name = format!("to-{}", address.to_string().replace(':', "_"));
+                self.add_balancer(&name, &backends, false, None);
+                let element = [(*address, name.as_str())].into_iter();
+                self.changes.extend(maps::add_goto_elements(self.family, TABLE, SERVICES, element));
+            }
+        }
+        for service in access.published.values() {
+            let slots = service.slots(self.family == Family::Ip6);
+            for port in &service.publication.ports {
+                if port.address.is_none_or(|address| self.has(address)) {
+                    self.add_port(link, service, *port, &slots);
+                }
+            }
+        }
+        let leaving = || Expressions::default().link(Meta::OutName, link);
+        if self.family == Family::Ip {
+            let transit = IpAddr::from(HOST_V4).into();
+            let loopback = IpNetwork::new(Ipv4Addr::LOCALHOST.into(), 8).expect("a valid length");
+            for source in [transit, loopback] {
+                let from = leaving().own_address(Side::Source, Is::Equal, source);
+                let from = if access.is_exposed { from } else { from.redirected() };
+                self.add_snat("weft from this host", from);
+            }
+        }
+        if access.is_kubernetes {
+            self.add_snat("weft kube-proxy", leaving().with_mark_bit(KUBE_PROXY_MARK));
+        }
+    }
+
+    fn add_port(
+        &mut self,
+        link: &str,
+        service: &PublishedService,
+        port: PortMapping,
+        slots: &[IpAddr],
+    ) {
+        let protocol = if port.is_udp { Protocol::Udp } else { Protocol::Tcp } as u8;
+        let comment = format!("weft port {port}");
+        let mut matching = Expressions::default().destination_port(protocol, port.port);
+        if let Some(address) = port.address.filter(|address| !address.is_unspecified()) {
+            matching = matching.own_address(Side::Destination, Is::Equal, address.into());
+        }
+        if !port.is_udp {
+            // Such segments skip DNAT, and the host's reset would end the client's connection.
+            let invalid = matching.clone().invalid_connection().verdict(Verdict::Drop);
+            self.add("input", &comment, invalid);
+        }
+        if slots.is_empty() {
+            return;
+        }
+        let chain = format!("port-{}", self.last_map);
+        self.add_balancer(&chain, slots, service.publication.sticky, Some(port.target));
+        if service.publication.from.is_empty() {
+            self.add(PUBLISHED, &comment, matching.clone().jump(&chain));
+        }
+        for source in &service.publication.from {
+            if self.has(source.ip()) {
+                let from = matching.clone().own_address(Side::Source, Is::Equal, *source);
+                self.add(PUBLISHED, &comment, from.jump(&chain));
+            }
+        }
+        // A backend would reply to another container directly, or could not reach it at all.
+        let hairpin = Expressions::default().group(Meta::InGroup, Is::Equal, GROUP);
+        let hairpin = hairpin.link(Meta::OutName, link).redirected().transport(protocol);
+        self.add_snat(&comment, hairpin.original_destination_port(port.port));
+    }
+
+    fn add_balancer(&mut self, chain: &str, slots: &[IpAddr], sticky: bool, port: Option<u16>) {
+        self.last_map += 1;
+        self.changes.push(rule::add_called_chain(&self.chain(chain)));
+        let map = maps::map_to_addresses(self.family, TABLE, self.last_map, slots.iter().copied());
+        self.changes.extend(map);
+        let count = u32::try_from(slots.len()).unwrap_or(u32::MAX);
+        let marked = Expressions::default().mark_connection(CONNECTION_MARK).mark_packet(MARK);
+        let slot =
+            if sticky { marked.hash_of_source(self.family, count) } else { marked.random(count) };
+        let dnat = slot.dnat_by_map(self.family, (maps::ANONYMOUS_NAME, self.last_map), port);
+        self.add(chain, "weft service", dnat);
+    }
+
+    /// In the other address family, the kernel selects one of the host's addresses.
+    fn add_snat(&mut self, comment: &str, matching: Expressions) {
+        let snat =
+            if self.has(self.host) { matching.snat(self.host) } else { matching.masquerade() };
+        self.add("postrouting", comment, snat);
+    }
+}

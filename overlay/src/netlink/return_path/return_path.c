@@ -1,0 +1,418 @@
+// SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
+//
+// The return path: a container's replies go back through the host that forwarded the request
+// (ADR 41). Each host has a MAC address of its own, and the receiving host stores it with the flow.
+//
+//   host ─ egress link ▸ from_host ─ bridge ▸ to_tunnel ─ VXLAN ▸ from_tunnel ─ bridge ─ port
+//   container ─ port ▸ from_port ─ the stored MAC address
+//
+// The class id of each filter is the number of its network. `scripts/ebpf` compiles this.
+
+#include <linux/bpf.h>
+#include <linux/if_ether.h>
+#include <linux/in.h>
+#include <linux/ip.h>
+#include <linux/ipv6.h>
+#include <linux/pkt_cls.h>
+
+#define SECTION(name) __attribute__((section(name), used))
+#define INLINE static inline __attribute__((always_inline))
+#define BIG16(x) __builtin_bswap16(x)
+
+static void *(*const lookup)(void *map, const void *key) = (void *)BPF_FUNC_map_lookup_elem;
+static long (*const update)(void *map, const void *key, const void *value,
+                            __u64 flags) = (void *)BPF_FUNC_map_update_elem;
+static long (*const delete)(void *map, const void *key) = (void *)BPF_FUNC_map_delete_elem;
+static long (*const load)(const struct __sk_buff *, __u32 at, void *to,
+                          __u32 length) = (void *)BPF_FUNC_skb_load_bytes;
+static long (*const store)(struct __sk_buff *, __u32 at, const void *from, __u32 length,
+                           __u64 flags) = (void *)BPF_FUNC_skb_store_bytes;
+static __u64 (*const now_ns)(void) = (void *)BPF_FUNC_ktime_get_ns;
+
+#define CONTINUE TC_ACT_UNSPEC
+// Makes the network's namespace route a packet to the host, even if it is for another container.
+#define TO_HOST_MARK 0x1000
+
+#define SECOND 1000000000ULL
+// For how long after its last packet a TCP connection keeps its client port against other hosts.
+#define ESTABLISHED_GUARD (300 * SECOND)
+#define OPENING_GUARD (2 * SECOND)
+// A server retransmits its SYN-ACK for about this long.
+#define HANDSHAKE_TIMEOUT (65 * SECOND)
+// Flows of protocols without connections. conntrack on the forwarding host expires them earlier.
+#define IDLE_TIMEOUT (180 * SECOND)
+
+#define IPV6_HEADERS_MAX 4
+#define TCP_FIN 0x01
+#define TCP_SYN 0x02
+#define TCP_RST 0x04
+#define TCP_ACK 0x10
+
+struct mac {
+  __u16 words[3];
+};
+
+struct frame {
+  struct mac to, from;
+  __u16 type;
+};
+
+// IPv4 addresses are stored as ::ffff:a.b.c.d.
+struct address {
+  __u32 words[4];
+};
+
+enum network_flags { EXPOSED = 1, KUBERNETES = 2 };
+
+struct network {
+  __u32 egress; // ifindex of the egress link in the network's namespace
+  __u32 flags;
+  struct mac gateway, own;
+};
+
+struct host_key {
+  __u16 network;
+  struct mac mac;
+};
+
+struct prefix {
+  __u32 length; // in bits, including the network
+  __u32 network;
+  struct address address;
+};
+
+enum address_flags { IN_POOL = 1, LOCAL = 2, BACKEND = 4, NODE = 8 };
+
+struct address_info {
+  __u16 flags;
+  struct mac node;
+};
+
+// The next agent reuses the flow tables. If the layout changes, their names must change too.
+struct flow_key {
+  struct address container, peer;
+  __u16 container_port, peer_port; // for a fragment: its id
+  __u16 protocol, is_fragment;
+};
+
+enum flow_state { OPENING = 1, FIN_RECEIVED = 2, FIN_SENT = 4, CLOSED = FIN_RECEIVED | FIN_SENT };
+
+struct flow {
+  __u64 seen_ns;
+  struct mac host;
+  __u16 state;
+};
+
+enum counter { EVICTED, PORT_CONFLICTS, COUNTERS };
+
+#define MAP(name, kind, key_type, value_type, count, how) \
+  struct {                                                \
+    int (*type)[kind];                                    \
+    key_type *key;                                        \
+    value_type *value;                                    \
+    int (*max_entries)[count];                            \
+    int (*map_flags)[how];                                \
+  } name SECTION(".maps")
+
+MAP(networks, BPF_MAP_TYPE_HASH, __u32, struct network, 4096, BPF_F_NO_PREALLOC);
+MAP(hosts, BPF_MAP_TYPE_HASH, struct host_key, __u8, 65536, BPF_F_NO_PREALLOC);
+MAP(addresses, BPF_MAP_TYPE_LPM_TRIE, struct prefix, struct address_info, 131072,
+    BPF_F_NO_PREALLOC);
+// Established TCP connections have a table of their own, so that short flows cannot evict them.
+MAP(connections_v1, BPF_MAP_TYPE_LRU_HASH, struct flow_key, struct flow, 65536, 0);
+MAP(transient_v1, BPF_MAP_TYPE_LRU_HASH, struct flow_key, struct flow, 32768, 0);
+MAP(counters, BPF_MAP_TYPE_ARRAY, __u32, __u64, COUNTERS, 0);
+
+enum packet_kind { IGNORED, COMPLETE, FIRST_FRAGMENT, LATER_FRAGMENT, ICMP_ERROR };
+enum direction { INBOUND, OUTBOUND };
+
+struct packet {
+  struct address from, to;
+  __u32 fragment_id, transport_at;
+  __u16 from_port, to_port;
+  __u8 protocol, tcp_flags;
+};
+
+INLINE int same_mac(const struct mac *a, const struct mac *b) {
+  return a->words[0] == b->words[0] && a->words[1] == b->words[1] && a->words[2] == b->words[2];
+}
+
+INLINE void count(__u32 which) {
+  __u64 *counter = lookup(&counters, &which);
+  if (counter) __sync_fetch_and_add(counter, 1);
+}
+
+INLINE struct network *network_of(struct __sk_buff *skb) {
+  __u32 number = skb->tc_classid;
+  return lookup(&networks, &number);
+}
+
+INLINE struct address_info *info_of(struct __sk_buff *skb, const struct address *address) {
+  struct prefix prefix = {.length = 160, .network = skb->tc_classid, .address = *address};
+  return lookup(&addresses, &prefix);
+}
+
+INLINE int flags_of(struct __sk_buff *skb, const struct address *address) {
+  struct address_info *info = info_of(skb, address);
+  return info ? info->flags : 0;
+}
+
+INLINE enum packet_kind parse_ipv4(struct __sk_buff *skb, __u32 at, struct packet *packet) {
+  struct iphdr ip;
+  if (load(skb, at, &ip, sizeof ip) || ip.ihl < 5) return IGNORED;
+  packet->from.words[2] = packet->to.words[2] = __builtin_bswap32(0xffff);
+  packet->from.words[3] = ip.saddr;
+  packet->to.words[3] = ip.daddr;
+  packet->protocol = ip.protocol;
+  packet->fragment_id = ip.id;
+  packet->transport_at = at + ip.ihl * 4;
+  if (ip.frag_off & BIG16(0x1fff)) return LATER_FRAGMENT;
+  return ip.frag_off & BIG16(0x2000) ? FIRST_FRAGMENT : COMPLETE;
+}
+
+INLINE enum packet_kind parse_ipv6(struct __sk_buff *skb, __u32 at, struct packet *packet) {
+  struct ipv6hdr ip;
+  if (load(skb, at, &ip, sizeof ip)) return IGNORED;
+  __builtin_memcpy(&packet->from, &ip.saddr, sizeof packet->from);
+  __builtin_memcpy(&packet->to, &ip.daddr, sizeof packet->to);
+  enum packet_kind kind = COMPLETE;
+  __u8 next = ip.nexthdr;
+  at += sizeof ip;
+  for (int headers = 0; headers < IPV6_HEADERS_MAX; headers++) {
+    struct {
+      __u8 next, length;
+      __u16 offset;
+      __u32 id;
+    } header;
+    if (next != IPPROTO_HOPOPTS && next != IPPROTO_DSTOPTS && next != IPPROTO_ROUTING &&
+        next != IPPROTO_FRAGMENT)
+      break;
+    if (load(skb, at, &header, sizeof header)) return IGNORED;
+    if (next == IPPROTO_FRAGMENT) {
+      packet->fragment_id = header.id;
+      if (header.offset & BIG16(0xfff8)) return LATER_FRAGMENT;
+      kind = FIRST_FRAGMENT;
+    }
+    at += next == IPPROTO_FRAGMENT ? 8 : (header.length + 1) * 8;
+    next = header.next;
+  }
+  packet->protocol = next;
+  packet->transport_at = at;
+  return kind;
+}
+
+// An echo request counts only as inbound, and an echo reply only as outbound. Its id is the peer's
+// port. A packet that an ICMP error quotes may end after eight bytes of its transport header.
+INLINE enum packet_kind parse(struct __sk_buff *skb, __u32 at, enum direction direction,
+                              struct packet *packet) {
+  int is_ipv4 = skb->protocol == BIG16(ETH_P_IP);
+  if (!is_ipv4 && skb->protocol != BIG16(ETH_P_IPV6)) return IGNORED;
+  enum packet_kind kind = is_ipv4 ? parse_ipv4(skb, at, packet) : parse_ipv6(skb, at, packet);
+  if (kind == IGNORED || kind == LATER_FRAGMENT) return kind;
+  __u16 header[4];
+  if (load(skb, packet->transport_at, header, sizeof header)) return IGNORED;
+  __u8 protocol = packet->protocol;
+  if (protocol == IPPROTO_TCP || protocol == IPPROTO_UDP || protocol == IPPROTO_SCTP) {
+    packet->from_port = header[0];
+    packet->to_port = header[1];
+    if (protocol == IPPROTO_TCP) load(skb, packet->transport_at + 13, &packet->tcp_flags, 1);
+  } else if (protocol == (is_ipv4 ? IPPROTO_ICMP : IPPROTO_ICMPV6)) {
+    __u8 type = *(__u8 *)header;
+    if (is_ipv4 ? type == 3 || type == 11 || type == 12 : type < 128) return ICMP_ERROR;
+    if (direction == INBOUND && type == (is_ipv4 ? 8 : 128)) {
+      packet->from_port = header[2];
+    } else if (direction == OUTBOUND && type == (is_ipv4 ? 0 : 129)) {
+      packet->to_port = header[2];
+    } else {
+      return IGNORED;
+    }
+  }
+  return kind;
+}
+
+INLINE void key_of(const struct packet *packet, enum direction direction, struct flow_key *key) {
+  int is_inbound = direction == INBOUND;
+  key->container = is_inbound ? packet->to : packet->from;
+  key->peer = is_inbound ? packet->from : packet->to;
+  key->container_port = is_inbound ? packet->to_port : packet->from_port;
+  key->peer_port = is_inbound ? packet->from_port : packet->to_port;
+  key->protocol = packet->protocol;
+}
+
+INLINE void fragment_key_of(const struct packet *packet, struct flow_key *key) {
+  key->container_port = packet->fragment_id;
+  key->peer_port = packet->fragment_id >> 16;
+  key->protocol = 0;
+  key->is_fragment = 1;
+}
+
+// Updates an established connection. A closed one moves to the other table for its last packets.
+INLINE void advance(struct flow_key *key, struct flow *flow, __u8 tcp_flags, __u16 fin) {
+  if (tcp_flags & TCP_FIN) flow->state |= fin;
+  if (tcp_flags & TCP_RST) flow->state |= CLOSED;
+  if ((flow->state & CLOSED) != CLOSED) return;
+  struct flow closed = *flow;
+  update(&transient_v1, key, &closed, BPF_ANY);
+  delete(&connections_v1, key);
+}
+
+// To the container, one client port through two hosts is one connection. The second SYN is dropped,
+// because it would end the first connection.
+INLINE int open_connection(struct flow_key *key, struct flow *fresh) {
+  struct flow *established = lookup(&connections_v1, key);
+  struct flow *other = established ? established : lookup(&transient_v1, key);
+  if (other && (other->state & CLOSED) != CLOSED && !same_mac(&other->host, &fresh->host) &&
+      other->seen_ns + (established ? ESTABLISHED_GUARD : OPENING_GUARD) > fresh->seen_ns) {
+    count(PORT_CONFLICTS);
+    return TC_ACT_SHOT;
+  }
+  fresh->state = OPENING;
+  update(&transient_v1, key, fresh, BPF_ANY);
+  if (established) delete(&connections_v1, key);
+  return CONTINUE;
+}
+
+// Stores the host that an inbound packet came through. Every packet does so, which restores an
+// evicted flow and follows a client that a load balancer moves to another host.
+INLINE int track(struct packet *packet, const struct mac *host, int counts_evictions) {
+  struct flow_key key = {};
+  key_of(packet, INBOUND, &key);
+  struct flow fresh = {.seen_ns = now_ns(), .host = *host};
+  __u8 flags = packet->tcp_flags;
+  int is_tcp = packet->protocol == IPPROTO_TCP;
+  if (is_tcp && (flags & (TCP_SYN | TCP_ACK)) == TCP_SYN) return open_connection(&key, &fresh);
+  struct flow *flow = is_tcp ? lookup(&connections_v1, &key) : 0;
+  if (flow) {
+    flow->seen_ns = fresh.seen_ns;
+    flow->host = fresh.host;
+    advance(&key, flow, flags, FIN_RECEIVED);
+    return CONTINUE;
+  }
+  flow = lookup(&transient_v1, &key);
+  if (flow && (!is_tcp || (flow->state & CLOSED) == CLOSED)) {
+    flow->seen_ns = fresh.seen_ns;
+    flow->host = fresh.host;
+  } else if (!is_tcp || flags & TCP_RST) {
+    fresh.state = is_tcp ? CLOSED : 0;
+    update(&transient_v1, &key, &fresh, BPF_ANY);
+  } else {
+    if (!flow && counts_evictions && !(flags & TCP_SYN)) count(EVICTED);
+    fresh.state = flags & TCP_FIN ? FIN_RECEIVED : 0;
+    update(&connections_v1, &key, &fresh, BPF_ANY);
+    if (flow) delete(&transient_v1, &key);
+  }
+  return CONTINUE;
+}
+
+// Finds the host that an outbound packet has to return through. Returns 0 if there is none.
+INLINE int return_host(struct flow_key *key, __u8 tcp_flags, struct mac *host) {
+  int is_tcp = key->protocol == IPPROTO_TCP;
+  struct flow *established = is_tcp ? lookup(&connections_v1, key) : 0;
+  struct flow *flow = established ? established : lookup(&transient_v1, key);
+  if (!flow) return 0;
+  __u64 now = now_ns();
+  if (!is_tcp && flow->seen_ns + IDLE_TIMEOUT < now) return 0;
+  // A handshake that no host forwarded reuses the ports of an earlier connection.
+  if (tcp_flags & TCP_SYN && (!(tcp_flags & TCP_ACK) || (flow->state & CLOSED) == CLOSED ||
+                              flow->seen_ns + HANDSHAKE_TIMEOUT < now)) {
+    delete(&connections_v1, key);
+    delete(&transient_v1, key);
+    return 0;
+  }
+  *host = flow->host;
+  flow->seen_ns = now;
+  if (established) {
+    advance(key, established, tcp_flags, FIN_SENT);
+  } else if (tcp_flags & TCP_RST) {
+    flow->state = CLOSED;
+  }
+  return 1;
+}
+
+// A frame for this host goes to the gateway, so the rules that guard egress apply to it.
+INLINE int send_to(struct __sk_buff *skb, struct network *network, struct mac *host) {
+  if (same_mac(host, &network->own)) {
+    *host = network->gateway;
+    if (network->flags & KUBERNETES) skb->mark = TO_HOST_MARK;
+  }
+  return store(skb, 0, host, sizeof *host, 0) ? TC_ACT_SHOT : CONTINUE;
+}
+
+SECTION("classifier") int from_host(struct __sk_buff *skb) {
+  struct network *network = network_of(skb);
+  struct packet packet = {};
+  enum packet_kind kind = parse(skb, ETH_HLEN, INBOUND, &packet);
+  if (!network || (kind != COMPLETE && kind != FIRST_FRAGMENT)) return CONTINUE;
+  int flags = flags_of(skb, &packet.to);
+  if (!(flags & LOCAL)) return CONTINUE;
+  // A backend may have seen the same client through another host. A client in the pool would get
+  // its reply directly, without the host's reverse NAT.
+  if (!(flags & BACKEND) && !(flags_of(skb, &packet.from) & IN_POOL)) return CONTINUE;
+  return track(&packet, &network->own, 0);
+}
+
+SECTION("classifier") int to_tunnel(struct __sk_buff *skb) {
+  struct network *network = network_of(skb);
+  if (!network || skb->ingress_ifindex != network->egress) return CONTINUE;
+  if (!(network->flags & EXPOSED)) {
+    struct packet packet = {};
+    parse(skb, ETH_HLEN, INBOUND, &packet);
+    if (!(flags_of(skb, &packet.to) & BACKEND)) return CONTINUE;
+  }
+  return store(skb, ETH_ALEN, &network->own, ETH_ALEN, 0) ? TC_ACT_SHOT : CONTINUE;
+}
+
+SECTION("classifier") int from_tunnel(struct __sk_buff *skb) {
+  struct network *network = network_of(skb);
+  struct frame frame;
+  if (!network || load(skb, 0, &frame, sizeof frame)) return CONTINUE;
+  if (same_mac(&frame.to, &network->own)) return send_to(skb, network, &frame.to);
+  struct host_key sender = {.network = skb->tc_classid, .mac = frame.from};
+  if (!lookup(&hosts, &sender)) return CONTINUE;
+  struct packet packet = {};
+  enum packet_kind kind = parse(skb, ETH_HLEN, INBOUND, &packet);
+  return kind == COMPLETE || kind == FIRST_FRAGMENT ? track(&packet, &frame.from, 1) : CONTINUE;
+}
+
+SECTION("classifier") int from_port(struct __sk_buff *skb) {
+  struct network *network = network_of(skb);
+  struct frame frame;
+  if (!network || load(skb, 0, &frame, sizeof frame)) return CONTINUE;
+  // The port filter protects the MAC addresses of the other hosts.
+  if (same_mac(&frame.from, &network->own)) return TC_ACT_SHOT;
+  int is_routed = same_mac(&frame.to, &network->gateway);
+  if (!is_routed && !(network->flags & KUBERNETES)) return CONTINUE;
+  struct packet packet = {};
+  enum packet_kind kind = parse(skb, ETH_HLEN, OUTBOUND, &packet);
+  struct flow_key key = {};
+  if (kind == ICMP_ERROR) {
+    struct packet quoted = {};
+    parse(skb, packet.transport_at + 8, INBOUND, &quoted);
+    key_of(&quoted, INBOUND, &key);
+  } else {
+    key_of(&packet, OUTBOUND, &key);
+    if (kind == LATER_FRAGMENT) fragment_key_of(&packet, &key);
+  }
+  struct flow flow = {};
+  if (kind != IGNORED && return_host(&key, packet.tcp_flags, &flow.host)) {
+    if (kind == FIRST_FRAGMENT) {
+      fragment_key_of(&packet, &key);
+      flow.seen_ns = now_ns();
+      update(&transient_v1, &key, &flow, BPF_ANY);
+    }
+    return send_to(skb, network, &flow.host);
+  }
+  if (kind == FIRST_FRAGMENT) {
+    // An earlier datagram with this id may have returned through a host.
+    fragment_key_of(&packet, &key);
+    delete(&transient_v1, &key);
+  }
+  if (!is_routed || !(network->flags & KUBERNETES)) return CONTINUE;
+  // Pods reach other nodes through the overlay, so their addresses are not masqueraded.
+  struct address_info *info = info_of(skb, &packet.to);
+  if (!info || !(info->flags & NODE)) return CONTINUE;
+  flow.host = info->node;
+  return send_to(skb, network, &flow.host);
+}
+
+char terms[] SECTION("license") = "GPL";
