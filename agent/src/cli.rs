@@ -8,6 +8,7 @@ mod container;
 mod endpoint;
 mod event;
 mod evict;
+mod expose;
 mod groups;
 mod key;
 mod lab;
@@ -35,6 +36,7 @@ pub use cluster::{
     DoctorArgs, ForgetArgs, InitArgs, IpamArgs, IpamCommand, IpamLsArgs, JoinArgs, LeaveArgs,
     MembersArgs, StatusArgs, TokenArgs,
 };
+pub(crate) use cni::KubernetesArgs;
 pub use cni::{CniArgs, CniCommand, CniInstallArgs};
 pub use container::{PsArgs, ResolveArgs};
 pub use endpoint::{
@@ -44,6 +46,7 @@ pub use endpoint::{
 };
 pub use event::EventsArgs;
 pub(crate) use evict::EvictArgs;
+pub(crate) use expose::{ExposeArgs, UnexposeArgs};
 pub use key::{KeyArgs, KeyCommand, KeyLsArgs, KeyRmArgs, KeyRotateArgs};
 pub use lab::{LabArgs, LabCommand, LabDownArgs, LabRunArgs, LabShape, LabUpArgs};
 pub use network::{
@@ -56,8 +59,8 @@ pub use pod::{
     PodDelArgs, PodGcArgs, PodLsArgs, PodNetworkArgs, PodPluginArgs, PodStatusArgs, PodTargetArgs,
     PodValueArgs, SearchPath,
 };
-pub(crate) use service::ServiceInspectArgs;
 pub use service::{ServiceArgs, ServiceCommand, ServiceCreateArgs, ServiceLsArgs, ServiceRmArgs};
+pub(crate) use service::{ServiceInspectArgs, ServiceOptions};
 pub(crate) use swarm::{SwarmArgs, SwarmCommand, SwarmNodeArgs, SwarmSetupArgs};
 pub use table::{
     TableArgs, TableCommand, TableDeleteArgs, TableGetArgs, TableLsArgs, TableWatchArgs,
@@ -111,11 +114,19 @@ pub fn definition() -> clap::Command {
     let command = Cli::command()
         .subcommand(EvictArgs::augment_args(clap::Command::new("evict")))
         .subcommand(BugreportArgs::augment_args(clap::Command::new("bugreport")))
+        .subcommand(ExposeArgs::augment_args(clap::Command::new("expose")))
+        .subcommand(UnexposeArgs::augment_args(clap::Command::new("unexpose")))
         .subcommand(SwarmArgs::augment_args(clap::Command::new("swarm")))
         .subcommand(VersionArgs::augment_args(clap::Command::new("version")))
-        .mut_subcommand("service", |service| service.subcommand(inspect))
+        .mut_subcommand("service", |service| {
+            service.subcommand(inspect).mut_subcommand("create", ServiceOptions::augment_args)
+        })
         .mut_subcommand("doctor", DoctorScope::augment_args)
-        .mut_subcommand("cni", |group| group.mut_subcommand("install", cni::with_nomad))
+        .mut_subcommand("cni", |group| {
+            group.mut_subcommand("install", |install| {
+                KubernetesArgs::augment_args(cni::with_nomad(install))
+            })
+        })
         .mut_subcommands(with_long_verbs);
     groups::with_grouped_help(command)
 }
@@ -135,9 +146,13 @@ pub(crate) enum Invocation {
     Bugreport(BugreportArgs),
     Doctor(DoctorArgs, DoctorScope),
     Evict(EvictArgs),
+    Expose(ExposeArgs),
+    KubernetesInstall(CniInstallArgs, KubernetesArgs),
     NomadInstall(CniInstallArgs),
+    ServiceCreate(ServiceCreateArgs, ServiceOptions),
     ServiceInspect(ServiceInspectArgs),
     Swarm(SwarmArgs),
+    Unexpose(UnexposeArgs),
     Version(VersionArgs),
     Released(Box<Command>),
 }
@@ -157,6 +172,16 @@ impl Invocation {
                 event::parse(args).map(|args| Self::Released(Box::new(Command::Events(args))))
             }
             Some(("evict", args, _)) => EvictArgs::from_arg_matches(args).map(Self::Evict),
+            Some(("expose", args, _)) => ExposeArgs::from_arg_matches(args).map(Self::Expose),
+            Some(("unexpose", args, _)) => UnexposeArgs::from_arg_matches(args).map(Self::Unexpose),
+            Some(("service", _, Some(("create", args)))) => Ok(Self::ServiceCreate(
+                ServiceCreateArgs::from_arg_matches(args)?,
+                ServiceOptions::from_arg_matches(args)?,
+            )),
+            Some(("cni", _, Some(("install", args)))) if args.get_flag("kubernetes") => {
+                let kubernetes = KubernetesArgs::from_arg_matches(args)?;
+                Ok(Self::KubernetesInstall(CniInstallArgs::from_arg_matches(args)?, kubernetes))
+            }
             Some(("swarm", args, _)) => SwarmArgs::from_arg_matches(args).map(Self::Swarm),
             Some(("version", args, _)) => VersionArgs::from_arg_matches(args).map(Self::Version),
             Some(("service", _, Some(("inspect", args)))) => {

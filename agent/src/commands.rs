@@ -12,6 +12,7 @@ mod doctor;
 mod endpoint;
 mod events;
 mod evict;
+mod expose;
 mod forget;
 mod init;
 mod ipam;
@@ -102,7 +103,11 @@ fn runtime(invocation: &Invocation) -> Result<Runtime, Failure> {
         Invocation::Bugreport(_)
         | Invocation::Doctor(..)
         | Invocation::Evict(_)
+        | Invocation::Expose(_)
+        | Invocation::KubernetesInstall(..)
         | Invocation::NomadInstall(_)
+        | Invocation::ServiceCreate(..)
+        | Invocation::Unexpose(_)
         | Invocation::ServiceInspect(_)
         | Invocation::Swarm(_)
         | Invocation::Version(_) => false,
@@ -123,6 +128,12 @@ where
         Invocation::Bugreport(args) => return bugreport::exec(args).await,
         Invocation::Doctor(args, scope) => return doctor::exec(args, scope).await,
         Invocation::Evict(args) => return evict::exec(args).await,
+        Invocation::Expose(args) => return expose::exec(args).await,
+        Invocation::Unexpose(args) => return expose::undo(args).await,
+        Invocation::KubernetesInstall(args, pods) => {
+            return cni::install_for_kubernetes(&args, &pods.subnet).await;
+        }
+        Invocation::ServiceCreate(args, options) => return service::create(args, options).await,
         Invocation::NomadInstall(args) => return cni::install_for_nomad(&args),
         Invocation::ServiceInspect(args) => return service::inspect(args).await,
         Invocation::Swarm(args) => return swarm::exec(args.command).await,

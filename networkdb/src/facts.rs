@@ -31,6 +31,8 @@ impl FactKind {
     pub const KEY_USE: Self = Self(9);
     /// A host's UDP tunnel port; subject: its NodeId.
     pub const TUNNEL_END: Self = Self(12);
+    /// An exposed network or a published service; the subject starts with the network's id.
+    pub const ACCESS: Self = Self(13);
 
     /// The ownership facts, which are sent to the successor of a forgotten node.
     pub(crate) const CEDED: [Self; 2] = [Self::RANGES, Self::ALLOCATION];

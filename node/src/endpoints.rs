@@ -77,6 +77,8 @@ pub struct Endpoints {
     holds: BTreeMap<String, Hold>,
     bookings: BTreeMap<(NetworkId, IpAddr), Reservation>,
     pub(crate) usages: BTreeMap<NetworkId, Usage>,
+    /// The networks that this host forwards traffic into. They are derived from facts.
+    pub(crate) forwarded: BTreeSet<NetworkId>,
     /// Endpoints that are ready to advance.
     pub(crate) runnable: VecDeque<EndpointId>,
     pub(crate) due: BTreeSet<(Instant, Due)>,
@@ -166,9 +168,18 @@ impl Endpoints {
         self.by_id.get(&id).is_some_and(|life| !life.transition.as_ref().is_some_and(ends))
     }
 
-    /// Whether the network has an endpoint, including one being created, or an engine holds it.
+    /// Whether the network has an endpoint, including one being created, an engine holds it, or
+    /// this host forwards traffic into it.
     pub fn in_use(&self, network: NetworkId) -> bool {
-        self.of_network(network).next().is_some() || self.is_held(network)
+        self.of_network(network).next().is_some()
+            || self.is_held(network)
+            || self.forwarded.contains(&network)
+    }
+
+    /// Whether the driver has yet to create a network that this host forwards traffic into.
+    pub fn awaits_driver(&self) -> bool {
+        let mut usages = self.forwarded.iter().filter_map(|network| self.usages.get(network));
+        usages.any(|usage| usage.known != DriverState::Created)
     }
 
     /// Whether an engine keeps this node attached to the network.

@@ -6,6 +6,7 @@ use weft_api::NetworkId;
 use weft_networkdb::{Config, FactKind, Join, JoinError, Joined, Limits, Timing};
 
 use crate::NodeConfig;
+use crate::access::AccessJoin;
 use crate::host_routes::HostRoutesJoin;
 use crate::tunnel_ends::TunnelEndJoin;
 
@@ -50,6 +51,7 @@ pub(crate) fn db_config(config: NodeConfig) -> Config {
         (FactKind::ALLOCATION, Box::new(IpamJoin(weft_ipam::join_allocations))),
         (FactKind::HOST_ROUTES, Box::new(HostRoutesJoin)),
         (FactKind::TUNNEL_END, Box::new(TunnelEndJoin)),
+        (FactKind::ACCESS, Box::new(AccessJoin)),
     ]);
     Config {
         cluster: config.cluster,

@@ -6,6 +6,8 @@
 //! one transaction, then act on the other effects. A call's changes to all three parts therefore
 //! become durable atomically.
 
+#[doc(hidden)]
+pub mod access;
 mod codec;
 mod compat;
 mod counters;

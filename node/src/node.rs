@@ -296,7 +296,8 @@ impl Node {
                 if let Some(kind) = joins::ipam_kind(kind) {
                     self.ipam.handle_fact(kind, &subject, &value, now);
                 }
-                if kind == FactKind::TUNNEL_END {
+                // Access records determine the hosts that tunnels lead to.
+                if kind == FactKind::TUNNEL_END || kind == FactKind::ACCESS {
                     self.outputs.push_back(Effect::TunnelEnds);
                 }
                 return;

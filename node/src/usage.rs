@@ -3,6 +3,7 @@
 //! next, and tearing down and detaching from the network in between would take far longer than
 //! either.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use weft_api::{EndpointId, NetworkId};
@@ -51,6 +52,22 @@ impl Node {
                 self.persist(Hold::removal(engine_network));
                 self.detach_if_unused(hold.network, Some(call), Ok(Reply::Done), now);
             }
+        }
+        self.settle(now);
+    }
+
+    /// Keeps this node attached to the networks that its host forwards traffic into, and retries
+    /// those that the driver could not create. The set is not stored.
+    pub fn forward_into(&mut self, mut networks: BTreeSet<NetworkId>, now: Instant) {
+        if self.endpoints.is_closed {
+            networks.clear();
+        }
+        let before = std::mem::replace(&mut self.endpoints.forwarded, networks.clone());
+        for network in before.difference(&networks) {
+            self.detach_if_unused(*network, None, Ok(Reply::Done), now);
+        }
+        for network in networks {
+            self.ensure_known(network, User::Host, now);
         }
         self.settle(now);
     }
@@ -191,6 +208,7 @@ impl Node {
     fn notify_user(&mut self, user: User, known: Result<(), Refusal>, now: Instant) {
         match user {
             User::Endpoint(id) => self.network_known(id, known),
+            User::Host => {}
             User::Engine(engine_network, call) => {
                 let Some(hold) = self.endpoints.hold(&engine_network).cloned() else {
                     return self.answer(call, Ok(Reply::Done));

@@ -27,6 +27,7 @@ mod page;
 mod podman;
 mod process;
 mod program;
+pub mod reporter;
 mod runtime;
 mod sandbox;
 mod server;

@@ -19,6 +19,8 @@ pub const VXLAN_IDS: &str = "com.docker.network.driver.overlay.vxlanid_list";
 pub const MTU: &str = "com.docker.network.driver.mtu";
 /// No egress.
 pub const INTERNAL: &str = "com.docker.network.internal";
+/// Whether containers get Weft's DNS resolver, which also sets up their services.
+pub const RESOLVER: &str = "weft.resolver";
 /// The prefix of libnetwork's labels.
 pub(super) const LABELS: &str = "com.docker.network.";
 /// Names that users may try for the driver's options, each with the correct name.
@@ -57,6 +59,12 @@ pub enum EncryptionRequest {
     Unwanted,
     /// The option probably requests encryption, so ignoring it would be unsafe.
     Unclear,
+}
+
+/// Returns whether a network's containers get Weft's DNS resolver.
+pub fn has_resolver(network: &Definition) -> bool {
+    let value = network.options.get(RESOLVER).map(|value| value.trim().to_ascii_lowercase());
+    value.is_none_or(|value| !NO.contains(&value.as_str()))
 }
 
 /// Returns whether an option requests encryption, in Docker's spelling or a similar one.

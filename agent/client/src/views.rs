@@ -38,7 +38,7 @@ impl Views<'_> {
     /// Lists the services of all networks, or of one.
     pub async fn services(self, query: &ServiceQuery) -> Called<Listing<ServiceView>> {
         let released = async {
-            let view = |service| ServiceView { service, unhealthy: None };
+            let view = |service| ServiceView { service, unhealthy: None, published: None };
             let items = self.0.services(query).await?.into_iter().map(view).collect();
             Ok(Listing { items, unknown: Vec::new() })
         };

@@ -278,11 +278,18 @@ fn bandwidth(runtime: &Map<String, Value>) -> Result<Option<Bandwidth>, PluginEr
     let limits: Option<Limits> = field::read(runtime, "bandwidth")?;
     let limits = limits.map(|limits| Bandwidth {
         ingress_rate: limits.ingress_rate.unwrap_or_default(),
-        ingress_burst: limits.ingress_burst.unwrap_or_default(),
+        ingress_burst: burst(limits.ingress_burst),
         egress_rate: limits.egress_rate.unwrap_or_default(),
-        egress_burst: limits.egress_burst.unwrap_or_default(),
+        egress_burst: burst(limits.egress_burst),
     });
     Ok(limits.filter(|limits| *limits != Bandwidth::default()))
+}
+
+/// Kubernetes annotations have only a rate, and runtimes add the largest burst that they can. Taken
+/// literally, it would let 512 MB pass unlimited, so it selects the default.
+fn burst(bits: Option<u64>) -> u64 {
+    const PLACEHOLDERS: [u64; 3] = [i32::MAX as u64, u32::MAX as u64, u32::MAX as u64 * 8 - 1];
+    bits.filter(|bits| !PLACEHOLDERS.contains(bits)).unwrap_or_default()
 }
 
 /// Returns the DNS names: `web` and `web.shop` for pod `web` in namespace `shop`, plus any aliases.

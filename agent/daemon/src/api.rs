@@ -19,8 +19,10 @@ use weft_api::control::{
 };
 use weft_node::endpoints::Endpoint;
 
+use crate::access::HostAccess;
 use crate::control::{
-    Answer, ClusterViews, ControlApi, Detail, EndpointRef, ErrorKind, HeldByEngine, NetworkRef,
+    AccessApi, Answer, ClusterViews, ControlApi, Detail, EndpointRef, ErrorKind, HeldByEngine,
+    NetworkRef,
 };
 use crate::controller::Controller;
 use crate::diagnostics::Diagnostics;
@@ -31,6 +33,10 @@ pub(crate) trait Components: Send + Sync + 'static {
     fn controller(&self) -> &Arc<Controller>;
 
     fn diagnostics(&self) -> Arc<Diagnostics>;
+
+    fn host_access(&self) -> Option<Arc<dyn AccessApi>> {
+        None
+    }
 
     fn service_store(&self) -> Services {
         Services::new(self.controller().clone())
@@ -60,6 +66,7 @@ pub(crate) trait Components: Send + Sync + 'static {
 pub(crate) struct Handlers {
     pub(crate) controller: Arc<Controller>,
     pub(crate) diagnostics: Arc<Diagnostics>,
+    pub(crate) access: Arc<HostAccess>,
 }
 
 impl Components for Handlers {
@@ -70,6 +77,10 @@ impl Components for Handlers {
     fn diagnostics(&self) -> Arc<Diagnostics> {
         self.diagnostics.clone()
     }
+
+    fn host_access(&self) -> Option<Arc<dyn AccessApi>> {
+        Some(self.access.clone())
+    }
 }
 
 type Detached<T> = BoxFuture<'static, Answer<T>>;
@@ -78,6 +89,10 @@ type Detached<T> = BoxFuture<'static, Answer<T>>;
 impl<C: Components> ControlApi for C {
     fn views(&self) -> Option<Arc<dyn ClusterViews>> {
         Some(self.diagnostics())
+    }
+
+    fn access(&self) -> Option<Arc<dyn AccessApi>> {
+        self.host_access()
     }
 
     async fn init(&self, request: InitRequest) -> Answer<ClusterResource> {

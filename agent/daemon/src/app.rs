@@ -25,6 +25,7 @@ use weft_overlay::netlink::fast_path::LocalVtep;
 use weft_overlay::netlink::{Executor, namespace::Namespace, uplink};
 use weft_overlay::{Host, Planner};
 
+use crate::access::{AccessSync, HostAccess, LabelPublisher};
 use crate::api::Handlers;
 use crate::control::{Server, ServerLimits};
 use crate::controller::{Controller, Dispatcher, RestoreOutcome};
@@ -212,7 +213,11 @@ impl App {
         tasks.background.spawn_on(&controller, |this, stop| this.work(self.operations, stop));
         tasks.background.spawn(|_| streams::listen(self.listener, self.secrets, self.incoming));
         let (started, starting) = watch::channel(false);
-        let api = Handlers { controller: controller.clone(), diagnostics: diagnostics.clone() };
+        let sync = Arc::new(AccessSync::new(controller.clone()));
+        let access = Arc::new(HostAccess::new(diagnostics.clone(), sync.clone()));
+        let labels = LabelPublisher::new(access.clone());
+        let api =
+            Handlers { controller: controller.clone(), diagnostics: diagnostics.clone(), access };
         tasks.servers.spawn(|stop| self.server.run(Arc::new(api), starting, stop));
         if let Err(error) = restore(&controller).await {
             // The reconciler would delete the data paths of endpoints that it does not know.
@@ -220,6 +225,7 @@ impl App {
             anyhow::bail!("cannot restore endpoints: {error}");
         }
         diagnostics.start(&mut tasks.background);
+        start_access(&sync, labels, &mut tasks.background).await;
         start_controller(&controller, &mut tasks.background).await;
         started.send_replace(true);
         ExitReason::forget(&config.socket);
@@ -262,6 +268,14 @@ async fn restore(controller: &Arc<Controller>) -> crate::control::Answer<()> {
         Err(error) if error.kind == ErrorKind::Unavailable => Ok(()),
         Err(error) => Err(error),
     }
+}
+
+async fn start_access(sync: &Arc<AccessSync>, labels: LabelPublisher, tasks: &mut TaskGroup) {
+    if let Err(error) = sync.apply_and_wait().await {
+        tracing::warn!(%error, "cannot restore exposed networks and published services");
+    }
+    tasks.spawn_on(sync, |this, _| async move { this.run().await });
+    tasks.spawn(|_| labels.run());
 }
 
 async fn start_controller(controller: &Arc<Controller>, tasks: &mut TaskGroup) {

@@ -5,6 +5,7 @@
 //! its content (names, addresses, state).
 
 mod access;
+mod access_api;
 mod extract;
 mod listening;
 mod respond;
@@ -31,6 +32,7 @@ use weft_api::control::{
 
 pub use access::BindError;
 pub(crate) use access::{Owner, Peer, is_authorized};
+pub use access_api::AccessApi;
 pub use listening::{Bounds, Listening, drive, serve_each};
 pub use respond::{Refusal, Reply};
 pub use server::{Server, ServerLimits};
@@ -51,6 +53,12 @@ pub trait ControlApi: Send + Sync + 'static {
     /// Returns the views of the whole cluster, which only Weft's own agent has.
     #[doc(hidden)]
     fn views(&self) -> Option<Arc<dyn ClusterViews>> {
+        None
+    }
+
+    /// Returns the operations on exposed networks, which only Weft's own agent has.
+    #[doc(hidden)]
+    fn access(&self) -> Option<Arc<dyn AccessApi>> {
         None
     }
 

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use weft_api::Definition;
 use weft_networkdb::ClaimId;
 use weft_node::Node;
@@ -112,6 +112,8 @@ pub struct Controller {
     encryption_error: tokio::sync::Mutex<Option<(Instant, Option<String>)>>,
     /// Wakes the task that updates the data path's WireGuard peers.
     tunnel_ends: Notify,
+    /// Signals changes of access records, members, endpoints and containers' labels.
+    access_changes: watch::Sender<()>,
     /// Held while this node coordinates an eviction.
     evicting: tokio::sync::Mutex<()>,
     started: Instant,
@@ -144,6 +146,7 @@ impl Controller {
             defined: Notify::new(),
             engines: Notify::new(),
             tunnel_ends: Notify::new(),
+            access_changes: watch::Sender::default(),
             encryption_error: tokio::sync::Mutex::default(),
             evicting: tokio::sync::Mutex::default(),
             started: now,
@@ -155,6 +158,10 @@ impl Controller {
 
     pub(crate) const fn dns(&self) -> &DnsState {
         &self.dns
+    }
+
+    pub(crate) const fn access_changes(&self) -> &watch::Sender<()> {
+        &self.access_changes
     }
 
     pub(crate) const fn third_party(&self) -> &ThirdParty {

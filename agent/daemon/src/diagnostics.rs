@@ -3,6 +3,7 @@
 //! This component reads the controller, the kernel and other agents. The rules that evaluate its
 //! observations are in `weft-agent-diagnostics`.
 
+mod access;
 mod added_addresses;
 mod directory;
 mod doctor;

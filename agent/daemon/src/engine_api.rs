@@ -27,6 +27,10 @@ const SERVICE: &str = "com.docker.swarm.service.name";
 const STACK: &str = "com.docker.stack.namespace";
 /// The label that adds a container to a Weft service.
 const LABEL: &str = "weft.service";
+/// The label with that service's fixed addresses.
+const ADDRESS_LABEL: &str = "weft.service.ip";
+/// The label with a service's published ports. The names of its options start with it.
+pub(crate) const PUBLISH_LABEL: &str = "weft.publish";
 
 /// Reads containers from an engine.
 #[derive(Debug, Clone)]
@@ -202,6 +206,8 @@ fn places_of(container: Container) -> Vec<ContainerNetwork> {
     let of_service = service.as_deref().into_iter().chain(alias);
     let of_service: Vec<String> =
         of_service.flat_map(|name| [format!("{TASKS}{name}"), name.to_owned()]).collect();
+    let service_addresses = labels.remove(ADDRESS_LABEL).unwrap_or_default();
+    labels.retain(|key, _| key.starts_with(PUBLISH_LABEL));
     let State { paused, health } = container.state;
     let health = health.unwrap_or_default().status;
     let (is_unhealthy, is_starting) = (paused || health == "unhealthy", health == "starting");
@@ -225,6 +231,8 @@ fn places_of(container: Container) -> Vec<ContainerNetwork> {
             is_starting,
             service: service.clone(),
             label: label.clone(),
+            service_addresses: service_addresses.clone(),
+            publish: labels.clone(),
         }
     });
     places.filter(|place| !place.endpoint.is_empty()).collect()

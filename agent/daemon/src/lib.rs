@@ -2,6 +2,7 @@
 //!
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 
+mod access;
 mod api;
 pub mod app;
 mod boot;

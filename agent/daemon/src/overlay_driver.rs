@@ -20,6 +20,7 @@ use weft_overlay::publish::PublishedPort;
 use weft_overlay::wireguard::{Encryption, PublicKey};
 use weft_overlay::{Addresses, ContainerEnd, Knowledge, PlanError};
 
+mod access;
 mod announcements;
 mod contract;
 pub mod options;
@@ -50,6 +51,10 @@ enum Request {
     },
     /// Whether the cluster has an unencrypted network.
     GuardBridges(bool),
+    CheckAccess {
+        ports: Vec<weft_api::access::PortMapping>,
+        answer: Answer<Result<(), weft_overlay::netlink::NetlinkError>>,
+    },
     EncryptedPeers {
         greeted: BTreeSet<PublicKey>,
         answer: Answer<BTreeMap<PublicKey, PeerState>>,

@@ -20,6 +20,17 @@ pub(super) fn with_nomad(install: clap::Command) -> clap::Command {
         .mut_arg("conf_dir", |conf_dir| conf_dir.default_value_if(NOMAD, "true", NOMAD_CONF_DIR))
 }
 
+// The flags of `weft cni install` for Kubernetes. A doc comment would replace the command's help.
+#[derive(Debug, Args)]
+pub(crate) struct KubernetesArgs {
+    /// Make the network this node's pod network: create it, and expose it to the host
+    #[arg(long, requires = "subnet", conflicts_with = NOMAD)]
+    pub(crate) kubernetes: bool,
+    /// The cluster's pod range, as in kube-proxy's --cluster-cidr; one per address family
+    #[arg(long, value_name = "CIDR", requires = "kubernetes", value_delimiter = ',')]
+    pub(crate) subnet: Vec<ipnetwork::IpNetwork>,
+}
+
 /// Sets up Weft for CNI runtimes, such as containerd and Nomad.
 ///
 /// Container Network Interface (CNI) runtimes include containerd, CRI-O, Nomad and nerdctl. The
@@ -54,6 +65,7 @@ pub enum CniCommand {
 Examples:
   weft cni install
   weft cni install --nomad
+  weft cni install --kubernetes --subnet 10.244.0.0/16
   weft cni install --network pods --conf-dir /etc/cni/net.d
   weft cni install --bin-dir /opt/cni/bin --force --json")]
 pub struct CniInstallArgs {

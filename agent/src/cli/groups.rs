@@ -5,8 +5,9 @@ use std::fmt::Write;
 use clap::Command;
 
 /// The headings in order, with the most common commands first.
-pub(super) const GROUPS: [(&str, &[&str]); 6] = [
+pub(super) const GROUPS: [(&str, &[&str]); 7] = [
     ("Common commands", &["status", "ps", "network", "service", "doctor", "trace"]),
+    ("Access from hosts", &["expose", "unexpose"]),
     ("Cluster", &["init", "token", "join", "members", "leave", "forget", "evict", "key", "swarm"]),
     ("Diagnostics", &["events", "ping", "resolve", "traffic", "ui", "bugreport"]),
     ("Containers outside Docker", &["attach", "detach", "endpoint", "cni", "pod"]),

@@ -1,6 +1,10 @@
 //! `weft service`.
 
+use std::net::IpAddr;
+
 use clap::{Args, Subcommand};
+use ipnetwork::IpNetwork;
+use weft_api::access::PortMapping;
 
 use crate::cli::value::name;
 use crate::cli::{Connection, Output};
@@ -36,10 +40,14 @@ pub enum ServiceCommand {
 ///
 /// The address is printed to standard output. If an identical service already exists, the command
 /// succeeds and prints that service's address.
+///
+/// With `--publish`, every node forwards a port to the backends, which see the client's address.
+/// For an existing service, `--publish` replaces the published ports and their options.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   weft service create web --network blue --port 80
+  weft service create web --network blue --port 80 --publish 8080:80
   weft service create syslog --network blue          # UDP: no health check")]
 pub struct ServiceCreateArgs {
     /// How to reach the agent.
@@ -57,6 +65,26 @@ pub struct ServiceCreateArgs {
     /// TCP port for health checks; without it, all containers with the name receive connections
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pub port: Option<u16>,
+}
+
+// The further flags of `weft service create`. A doc comment would replace the command's help.
+#[derive(Debug, Default, Args)]
+pub(crate) struct ServiceOptions {
+    /// Fixed virtual IP address; can be given once for IPv4 and once for IPv6
+    #[arg(long, value_name = "ADDRESS")]
+    pub(crate) ip: Vec<IpAddr>,
+    /// Open a port on every node; can be repeated
+    #[arg(long, short, value_name = "[ADDRESS:]PORT:TARGET[/udp]")]
+    pub(crate) publish: Vec<PortMapping>,
+    /// Accept only these clients on the published ports; can be repeated
+    #[arg(long, value_name = "CIDR", requires = "publish", value_delimiter = ',')]
+    pub(crate) from: Vec<IpNetwork>,
+    /// On the published ports, send all connections of a client address to the same backend
+    #[arg(long, requires = "publish")]
+    pub(crate) sticky: bool,
+    /// On the published ports, use the node's own backends if it has a healthy one
+    #[arg(long, requires = "publish")]
+    pub(crate) prefer_local: bool,
 }
 
 /// Lists services, including Swarm services.

@@ -2,9 +2,15 @@
 
 mod install;
 
+use ipnetwork::IpNetwork;
+use weft_agent_client::access::{Access, ExposeRequest};
+use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::network_options::RESOLVER;
+use weft_api::control::{NetworkCreate, SubnetRequest};
 
 use crate::cli::{CniCommand, CniInstallArgs};
+use crate::commands::progress::with_progress;
 use install::Runtime;
 
 /// Installs the plugin.
@@ -17,4 +23,25 @@ pub(crate) fn exec(command: CniCommand) -> Result<(), Failure> {
 /// Installs the plugin with a configuration for Nomad.
 pub(crate) fn install_for_nomad(args: &CniInstallArgs) -> Result<(), Failure> {
     install::exec(args, Runtime::Nomad)
+}
+
+/// Creates and exposes the pod network, and then installs the plugin, which makes the node Ready.
+pub(crate) async fn install_for_kubernetes(
+    args: &CniInstallArgs,
+    subnets: &[IpNetwork],
+) -> Result<(), Failure> {
+    if subnets.len() > 2 || matches!(subnets, [a, b] if a.is_ipv4() == b.is_ipv4()) {
+        return Err(Failure::usage("Kubernetes has one pod range for each address family"));
+    }
+    let mut network = NetworkCreate::named(args.network.clone());
+    network.subnets = subnets.iter().copied().map(SubnetRequest::of).collect();
+    network.options.insert(RESOLVER.to_owned(), "false".to_owned());
+    network.options.extend(args.encrypted.then(|| ("encrypted".to_owned(), "true".to_owned())));
+    let client = Client::new(args.connection.socket.clone());
+    let set_up = async {
+        Access(&client).ensure_network(&network).await?;
+        Access(&client).expose(&args.network, ExposeRequest { kubernetes: true }).await
+    };
+    with_progress("setting up the pod network", set_up).await?;
+    install::exec(args, Runtime::Kubernetes(subnets))
 }

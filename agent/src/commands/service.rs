@@ -1,20 +1,22 @@
 //! `weft service`.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weft_agent_client::access::{Access, ServiceSpec};
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::views::{ServiceView, Views};
+use weft_api::access::Publication;
 use weft_api::control::{ContainerResource, ServiceCreate, ServiceQuery, ServiceResource};
 
 use crate::cli::{
-    ServiceCommand, ServiceCreateArgs, ServiceInspectArgs, ServiceLsArgs, ServiceRmArgs,
+    ServiceCommand, ServiceCreateArgs, ServiceInspectArgs, ServiceLsArgs, ServiceOptions,
+    ServiceRmArgs,
 };
-use crate::commands::listing;
 use crate::commands::output::{self, or_dash};
+use crate::commands::{listing, progress};
 
 /// How long to wait for the hosts to report their backends.
 const BACKENDS_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -23,17 +25,30 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Creates, lists and removes services.
 pub(crate) async fn exec(command: ServiceCommand) -> Result<(), Failure> {
     match command {
-        ServiceCommand::Create(args) => create(args).await,
+        ServiceCommand::Create(args) => create(args, ServiceOptions::default()).await,
         ServiceCommand::Ls(args) => list(args).await,
         ServiceCommand::Rm(args) => remove(args).await,
     }
 }
 
-async fn create(args: ServiceCreateArgs) -> Result<(), Failure> {
-    let request = ServiceCreate { name: args.name, network: args.network, port: args.port };
+pub(crate) async fn create(
+    args: ServiceCreateArgs,
+    options: ServiceOptions,
+) -> Result<(), Failure> {
+    let service = ServiceCreate { name: args.name, network: args.network, port: args.port };
     let client = Client::new(args.connection.socket);
-    let made = client.create_service(&request).await?;
-    let ServiceView { service, unhealthy } = wait_for_backends(&client, made).await?;
+    let mut publication = Publication::default();
+    (publication.ports, publication.from) = (options.publish, options.from);
+    (publication.sticky, publication.prefer_local) = (options.sticky, options.prefer_local);
+    let published = Some(publication).filter(|publication| !publication.ports.is_empty());
+    // Agents of earlier releases have only the first route.
+    let made = if published.is_none() && options.ip.is_empty() {
+        client.create_service(&service).await?
+    } else {
+        let spec = ServiceSpec { service, addresses: options.ip, published };
+        progress::with_progress("checking all nodes", Access(&client).create_service(&spec)).await?
+    };
+    let ServiceView { service, unhealthy, .. } = wait_for_backends(&client, made).await?;
     if service.containers.is_empty() && unhealthy.is_some() {
         let at = service.port.map(|port| format!(" and accepts connections on port {port}"));
         let at = at.unwrap_or_default();
@@ -52,7 +67,7 @@ async fn wait_for_backends(
 ) -> Result<ServiceView, Failure> {
     let (begun, query) =
         (Instant::now(), ServiceQuery { network: Some(service.network_id.to_string()) });
-    let mut view = ServiceView { service, unhealthy: None };
+    let mut view = ServiceView { service, unhealthy: None, published: None };
     while view.service.containers.is_empty() && begun.elapsed() < BACKENDS_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
         let all = Views(client).services(&query).await?.items;
@@ -65,7 +80,7 @@ async fn list(args: ServiceLsArgs) -> Result<(), Failure> {
     let (client, query) =
         (Client::new(args.connection.socket), ServiceQuery { network: args.network });
     let services = listing::gather(Views(&client).services(&query)).await?.items;
-    let header = ["NAME", "NETWORK", "ADDRESS", "PORT", "CONTAINERS", "HOSTS", "DOWN"];
+    let header = ["NAME", "NETWORK", "ADDRESS", "PORT", "CONTAINERS", "HOSTS", "DOWN", "PUBLISHED"];
     output::list(&args.output, &services, &header, row)
 }
 
@@ -81,6 +96,7 @@ fn row(view: &ServiceView) -> Vec<String> {
         view.health(),
         or_dash(Some(hosts).filter(|hosts| !hosts.is_empty())),
         or_dash(Some(view.down().join(", ")).filter(|down| !down.is_empty())),
+        or_dash(view.published.as_ref().map(|published| joined(&published.ports))),
     ]
 }
 
@@ -116,6 +132,7 @@ pub(crate) async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
         ("address", joined(&service.addresses)),
         ("health check", or_dash(service.port.map(|port| format!("TCP port {port}")))),
         ("backends", view.health()),
+        ("published", or_dash(view.published.as_ref().map(describe))),
     ])?;
     let row = |one: &ContainerResource, state: &str| {
         vec![one.name.clone(), one.host.clone(), joined(&one.addresses), state.to_owned()]
@@ -132,8 +149,19 @@ pub(crate) async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
     output::table(&["BACKEND", "HOST", "ADDRESS", "STATE"], rows)
 }
 
-fn joined(addresses: &[IpAddr]) -> String {
-    addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+fn describe(published: &Publication) -> String {
+    let from = (!published.from.is_empty()).then(|| format!("from {}", joined(&published.from)));
+    let parts = [
+        Some(joined(&published.ports)),
+        from,
+        published.sticky.then(|| "sticky".to_owned()),
+        published.prefer_local.then(|| "prefers local backends".to_owned()),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
+}
+
+fn joined(items: &[impl ToString]) -> String {
+    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 async fn remove(args: ServiceRmArgs) -> Result<(), Failure> {

@@ -16,12 +16,14 @@ pub(crate) enum DriverState {
     Deleting,
 }
 
-/// An endpoint or engine that waits for the driver to create a network.
+/// An endpoint, engine or host that waits for the driver to create a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum User {
     Endpoint(EndpointId),
     /// An engine that holds the network, with the engine's network id.
     Engine(String, Option<Call>),
+    /// This host, which forwards traffic into the network.
+    Host,
 }
 
 /// A network in use on this node.

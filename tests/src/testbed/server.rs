@@ -49,7 +49,7 @@ impl Server {
         })
     }
 
-    fn poll(serve: impl Fn() -> bool + Send + 'static) -> Self {
+    pub(super) fn poll(serve: impl Fn() -> bool + Send + 'static) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let is_stopped = stop.clone();
         let thread = thread::spawn(move || {

@@ -1,5 +1,5 @@
 //! Fault injection on real agents: traffic keeps flowing where it must, `weft doctor` reports the
-//! fault, and nothing leaks. See the table in docs/contributing/testing.md.
+//! fault, and nothing leaks. See docs/contributing/testing.md.
 
 use std::net::IpAddr;
 use std::process::Command;

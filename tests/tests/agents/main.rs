@@ -1,5 +1,6 @@
 //! Real agents in network namespaces, CNI, and recorded Docker calls. Part of `make test`.
 
+mod access;
 mod address_change;
 mod attachments;
 mod bad_input;

@@ -1,6 +1,7 @@
 //! The port filter must not break routers, floating addresses or hosts without eBPF.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::process::Command;
 
 use weft_overlay::netlink::namespace::run_in;
@@ -14,6 +15,16 @@ const ROUTED: &str = "192.0.2.50";
 fn sh(sandbox: &Sandbox, script: &str) {
     let status = run_in(sandbox.namespace(), || Command::new("sh").args(["-ec", script]).status());
     assert!(status.expect("the namespace").expect("sh starts").success(), "{script}");
+}
+
+/// Builds a program that runs `weft` with the `bpf` system call disabled.
+pub(super) fn launcher_without_bpf(testbed: &Testbed) -> PathBuf {
+    let (source, launcher) = (testbed.path("without_bpf.c"), testbed.path("weft"));
+    std::fs::write(&source, include_str!("port_filter/without_bpf.c")).expect("a file");
+    let define = format!("-DWEFT=\"{}\"", weft_binary().display());
+    let compiled = Command::new("cc").args([&define, "-o"]).args([&launcher, &source]).status();
+    assert!(compiled.expect("cc starts").success());
+    launcher
 }
 
 /// A client on the first host, and a router that also has a floating address on the second.
@@ -58,11 +69,7 @@ async fn routers_and_floating_addresses_lose_nothing_in_an_upgrade() {
 #[tokio::test(flavor = "multi_thread")]
 async fn networks_and_bandwidth_limits_work_without_ebpf() {
     let mut testbed = Testbed::cluster(2).await;
-    let (source, launcher) = (testbed.path("without_bpf.c"), testbed.path("weft"));
-    std::fs::write(&source, include_str!("port_filter/without_bpf.c")).unwrap();
-    let define = format!("-DWEFT=\"{}\"", weft_binary().display());
-    let compiled = Command::new("cc").args([&define, "-o"]).args([&launcher, &source]).status();
-    assert!(compiled.unwrap().success());
+    let launcher = launcher_without_bpf(&testbed);
     testbed.upgrade_to(&launcher).await;
 
     let fixture = Fixture::attach(&testbed).await;

@@ -1,6 +1,7 @@
 //! The containers and services of all networks.
 
 use serde::{Deserialize, Serialize};
+use weft_api::access::Publication;
 use weft_api::control::{ContainerResource, ServiceResource};
 
 /// A list that may lack the items of some networks.
@@ -39,6 +40,9 @@ pub struct ServiceView {
     pub service: ServiceResource,
     /// The backends that receive no connections. `None` if the backends are unknown.
     pub unhealthy: Option<Vec<ContainerView>>,
+    /// The ports that every node opens for the service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub published: Option<Publication>,
 }
 
 impl ServiceView {

@@ -1,5 +1,6 @@
 //! The control API's routes. Each handler makes one call.
 
+mod access;
 mod attachment;
 mod cluster;
 mod container;
@@ -16,7 +17,7 @@ use axum::Router;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::middleware::from_fn_with_state;
-use axum::routing::{delete, get, post};
+use axum::routing::{delete, get, post, put};
 use weft_api::control::ControlError;
 
 use crate::control::extract::BodyBytes;
@@ -72,6 +73,9 @@ pub(crate) fn open(context: Context, started: Started) -> Router {
         .route("/events/follow", get(event::follow))
         .route("/services", get(service::list).post(service::create))
         .route("/networks/{network}/services/{service}", delete(service::remove))
+        .route("/services/configured", post(access::create_service))
+        .route("/exposures", get(access::list))
+        .route("/networks/{network}/exposure", put(access::expose).delete(access::unexpose))
         .route("/endpoints", get(endpoint::list))
         .route("/endpoints/{endpoint}", get(endpoint::inspect))
         .route("/attach", post(endpoint::attach))

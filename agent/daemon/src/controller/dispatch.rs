@@ -192,6 +192,7 @@ impl Dispatcher {
                     for event in batch {
                         self.dispatch(event).await;
                     }
+                    self.controller.access_changes.send_replace(());
                 }
                 Some(vanished) = self.vanished.recv() => {
                     self.vanished(vanished).await;

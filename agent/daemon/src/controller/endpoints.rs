@@ -2,6 +2,7 @@
 //! with the host state that the node cannot read (namespaces, interfaces).
 
 use ipnetwork::IpNetwork;
+use weft_agent_client::network_options::has_resolver;
 use weft_api::control::{
     AttachRequest, ControlError, DetachRequest, EndpointCreate, EndpointJoin, EndpointResource,
     ListFilter, SandboxId,
@@ -191,7 +192,10 @@ impl Controller {
 
     /// Waits until DNS works in the endpoint's sandbox, because the container may query it at once.
     async fn wait_for_dns(&self, joined: &Endpoint) {
-        if let Some(sandbox) = &joined.sandbox {
+        let network = self.definition_of(joined.network).await.ok().flatten();
+        if let Some(sandbox) = &joined.sandbox
+            && network.as_ref().is_none_or(has_resolver)
+        {
             self.dns.serves(&sandbox.key).await;
         }
     }

@@ -11,9 +11,9 @@ use weft_api::control::{
 use weft_api::driver::Scope;
 use weft_api::{Definition, NetworkId, Vni};
 use weft_networkdb::{ClaimError, Outcome};
-use weft_node::Node;
 use weft_node::endpoints::{Endpoint, Reply};
 use weft_node::swarm::swarm_network_id;
+use weft_node::{Node, access};
 use weft_overlay::{PEER_TABLE, PeerRecord};
 
 use super::{Controller, random};
@@ -155,6 +155,7 @@ impl Controller {
 
     pub(crate) async fn undefine_network(&self, network: &NetworkRef) -> Answer<()> {
         let definition = self.definition(network).await?;
+        self.check_not_accessed(&definition).await?;
         // Peers do not object to the deletion of a Swarm network.
         if swarm_network_id(&definition).is_some() {
             let (network, own) = (definition.id, self.node_id().await?);
@@ -165,6 +166,25 @@ impl Controller {
             }
         }
         self.delete_definition(&definition).await
+    }
+
+    /// Refuses to delete an exposed network, or one with a published service.
+    async fn check_not_accessed(&self, network: &Definition) -> Answer<()> {
+        let (id, name) = (network.id, network.name.clone());
+        self.node(move |node, _| {
+            if let Some((_, service)) = access::published(node).keys().find(|key| key.0 == id) {
+                let error = format!("network `{name}` has the published service `{service}`");
+                let hint = format!("run `weft service rm {service} --network {name}` first");
+                return Err(ControlError::forbidden(error).with_hint(hint));
+            }
+            if let Some((_, host)) = access::exposures(node).keys().find(|key| key.0 == id) {
+                let error = format!("network `{name}` is exposed on `{}`", node.member_name(*host));
+                let hint = format!("run `weft unexpose {name}` on that node first");
+                return Err(ControlError::forbidden(error).with_hint(hint));
+            }
+            Ok(())
+        })
+        .await?
     }
 
     /// Deletes a network without local endpoints, if the peers accept.

@@ -57,6 +57,7 @@ impl Controller {
                         // Fails only while the agent stops. The next run recovers the state.
                         let _ = controller.core.call(report).await;
                         controller.dns.moved.notify_one();
+                        controller.access_changes.send_replace(());
                     });
                 }
                 Some(Task::Clear) => {

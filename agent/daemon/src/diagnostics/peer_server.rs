@@ -154,6 +154,9 @@ impl Diagnostics {
                 Call::Connect(from, to) => json(self.trace_connection(from, to).await),
                 Call::Watch(request) => json(self.start_watch(request).await),
                 Call::Collect(id) => json(self.finish_watch(id).await),
+                Call::CheckAccess(ports) => {
+                    json(self.controller.overlay().check_access(ports).await)
+                }
             }
         })
     }

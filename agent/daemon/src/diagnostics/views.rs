@@ -8,6 +8,7 @@ use weft_agent_client::views::{
     ContainerView, DoctorQuery, Event, Findings, Listing, ServiceView, Trace,
 };
 use weft_api::control::{ContainerQuery, EventQuery, ServiceQuery, TraceRequest, WatchLine};
+use weft_node::access;
 
 use super::Diagnostics;
 use crate::control::{Answer, ClusterViews};
@@ -27,7 +28,13 @@ impl ClusterViews for Diagnostics {
 
     async fn services(&self, query: ServiceQuery) -> Answer<Listing<ServiceView>> {
         let directory = self.directory(query.network).await?;
-        Ok(Listing { items: directory.services, unknown: directory.unknown })
+        let mut published = self.controller.node(|node, _| access::published(node)).await?;
+        let mut items = directory.services;
+        for view in &mut items {
+            let key = (view.service.network_id, view.service.name.to_ascii_lowercase());
+            view.published = published.remove(&key).map(|record| record.publication);
+        }
+        Ok(Listing { items, unknown: directory.unknown })
     }
 
     async fn doctor(&self, query: DoctorQuery) -> Answer<Findings> {

@@ -1,12 +1,14 @@
 //! Services: virtual addresses that load-balance over all containers with one name, on all hosts.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use weft_agent_client::views::Severity;
 use weft_agent_diagnostics::health;
-use weft_api::Definition;
 use weft_api::control::{ControlError, ServiceCreate, ServiceQuery, ServiceResource};
+use weft_api::{Definition, NetworkId, Subnet};
 use weft_ipam::Want;
+use weft_node::access::{self, Published};
 use weft_node::services::{Service, ServiceName, of_network};
 use weft_node::swarm::check_allocator;
 use weft_node::{IPAM, Node};
@@ -25,8 +27,17 @@ impl Services {
         Self { controller }
     }
 
-    /// Creates a service by allocating one virtual address per address family.
     pub(crate) async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
+        self.create_service_at(request, &[]).await
+    }
+
+    /// Creates a service by allocating one virtual address per address family. A family without
+    /// an address in `fixed` gets the first free one.
+    pub(crate) async fn create_service_at(
+        &self,
+        request: ServiceCreate,
+        fixed: &[IpAddr],
+    ) -> Answer<ServiceResource> {
         let definition = self.controller.definition(&NetworkRef::new(request.network)).await?;
         let name = ServiceName { name: request.name.to_ascii_lowercase(), port: request.port };
         if !name.is_valid() {
@@ -53,13 +64,22 @@ impl Services {
             let hint = format!("run `weft service rm {name} --network {network}` first");
             return Err(ControlError::new(ErrorKind::Conflict, text).with_hint(hint));
         }
-        for v6 in [false, true] {
-            let mut subnets = definition.subnets.iter();
-            let Some(subnet) = subnets.find(|subnet| subnet.pool.is_ipv6() == v6) else { continue };
-            let (network, purpose) = (definition.id, name.purpose());
+        let has = |address: &&IpAddr| existing.iter().any(|one| one.addresses.contains(address));
+        if let Some(address) = fixed.iter().find(|ip| !existing.is_empty() && !has(ip)) {
+            let (name, network) = (&name.name, &definition.name);
+            let text = format!("service `{name}` already exists in `{network}`, not at {address}");
+            let hint = format!("run `weft service rm {name} --network {network}` first");
+            return Err(ControlError::new(ErrorKind::Conflict, text).with_hint(hint));
+        }
+        for (subnet, want) in requests(&definition, fixed)? {
+            let mut held = existing.iter().flat_map(|service| &service.addresses);
+            if held.any(|address| address.is_ipv4() == subnet.pool.is_ipv4()) {
+                continue;
+            }
+            let within = subnet.range.filter(|_| want == Want::First);
             let allocated = self
                 .controller
-                .allocate_held(network, subnet.pool, Want::First, subnet.range, purpose)
+                .allocate_held(definition.id, subnet.pool, want, within, name.purpose())
                 .await;
             if let Err(error) = allocated {
                 if existing.is_empty() {
@@ -83,7 +103,12 @@ impl Services {
     /// Creates the service that a Docker container's label requests, if the container is in a Weft
     /// network. No caller waits for the result, so a refusal is recorded as an event. Returns
     /// `false` if the call should be retried.
-    pub(crate) async fn create_labelled_service(&self, engine_endpoint: &str, label: &str) -> bool {
+    pub(crate) async fn create_labelled_service(
+        &self,
+        engine_endpoint: &str,
+        label: &str,
+        addresses: &str,
+    ) -> bool {
         let Ok(Some(endpoint)) = self.controller.engine_endpoint(engine_endpoint).await else {
             return true;
         };
@@ -97,8 +122,19 @@ impl Services {
                     "use one of the container's names or aliases in this network",
                 ));
             }
-            let network = endpoint.network.to_string();
-            self.create_service(ServiceCreate { name: name.to_owned(), network, port }).await
+            let addresses = addresses.split([',', ' ']).filter(|text| !text.is_empty());
+            let addresses: Result<Vec<IpAddr>, _> = addresses.map(str::parse).collect();
+            let mut addresses = addresses
+                .map_err(|_| ControlError::invalid("`weft.service.ip` is not an IP address"))?;
+            // The label applies to all of the container's networks.
+            let network = endpoint.network;
+            let elsewhere = self.controller.definitions().await?;
+            let elsewhere = elsewhere.iter().filter(|one| one.id != network);
+            let pools: Vec<_> = elsewhere.flat_map(|one| &one.subnets).map(|s| s.pool).collect();
+            addresses.retain(|address| !pools.iter().any(|pool| pool.contains(*address)));
+            let request =
+                ServiceCreate { name: name.to_owned(), network: network.to_string(), port };
+            self.create_service_at(request, &addresses).await
         };
         let Err(error) = made.await else { return true };
         if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Timeout) {
@@ -113,7 +149,8 @@ impl Services {
     /// Deletes a service and releases its addresses.
     pub(crate) async fn delete_service(&self, network: &NetworkRef, name: &str) -> Answer<()> {
         let definition = self.controller.definition(network).await?;
-        if self.release_service(&definition, &name.to_ascii_lowercase()).await? {
+        let was_published = self.set_published(definition.id, name, None).await?;
+        if self.release_service(&definition, &name.to_ascii_lowercase()).await? || was_published {
             self.controller.dns().moved.notify_one();
             self.controller
                 .note_network(&definition.name, &format!("no longer has the service `{name}`"));
@@ -121,6 +158,26 @@ impl Services {
         }
         let text = format!("`{}` has no service `{name}`", definition.name);
         Err(ControlError::not_found(text).with_hint("`weft service ls` lists them"))
+    }
+
+    /// Writes the record of a service's published ports. Returns whether they have changed.
+    pub(crate) async fn set_published(
+        &self,
+        network: NetworkId,
+        name: &str,
+        published: Option<Published>,
+    ) -> Answer<bool> {
+        let key = (network, name.to_ascii_lowercase());
+        let written = self.controller.node(move |node, now| {
+            let before = access::published(node).remove(&key);
+            let ports = |record: &Option<Published>| record.clone().map(|one| one.publication);
+            let has_changed = ports(&before) != ports(&published);
+            if before == published {
+                return Ok(false);
+            }
+            access::set_published(node, (network, &key.1), published, now).map(|()| has_changed)
+        });
+        written.await?.map_err(|error| ControlError::invalid(error.to_string()))
     }
 
     async fn release_service(&self, definition: &Definition, name: &str) -> Answer<bool> {
@@ -165,6 +222,28 @@ impl Services {
             })
             .await
     }
+}
+
+/// Selects the subnet and the address for each address family of a new service.
+fn requests<'d>(network: &'d Definition, fixed: &[IpAddr]) -> Answer<Vec<(&'d Subnet, Want)>> {
+    let mut requests = Vec::new();
+    for is_ipv6 in [false, true] {
+        let mut subnets = network.subnets.iter().filter(|one| one.pool.is_ipv6() == is_ipv6);
+        match fixed.iter().filter(|ip| ip.is_ipv6() == is_ipv6).collect::<Vec<_>>()[..] {
+            [] => requests.extend(subnets.next().map(|subnet| (subnet, Want::First))),
+            [address] => {
+                let subnet = subnets.find(|subnet| subnet.pool.contains(*address));
+                let subnet = subnet.ok_or_else(|| {
+                    let name = &network.name;
+                    ControlError::invalid(format!("{address} is not in a subnet of `{name}`"))
+                        .with_hint(format!("`weft network inspect {name}` shows the subnets"))
+                })?;
+                requests.push((subnet, Want::Exact(*address)));
+            }
+            _ => return Err(ControlError::invalid("a service has one address of each family")),
+        }
+    }
+    Ok(requests)
 }
 
 /// Returns a network's services, including Swarm services, as far as this node's tables show them.

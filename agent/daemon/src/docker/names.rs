@@ -238,9 +238,10 @@ impl Plugin {
         for place in labelled {
             let label = place.label.unwrap_or_default();
             is_done &= Services::new(self.controller.clone())
-                .create_labelled_service(&place.endpoint, &label)
+                .create_labelled_service(&place.endpoint, &label, &place.service_addresses)
                 .await;
         }
+        self.controller.access_changes().send_replace(());
         is_done
     }
 }

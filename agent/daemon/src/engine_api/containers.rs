@@ -34,6 +34,10 @@ pub(crate) struct ContainerNetwork {
     pub(crate) service: Option<String>,
     /// The Weft service that the container's label requests: `NAME` or `NAME:PORT`.
     pub(crate) label: Option<String>,
+    /// The fixed addresses that a label requests for that service.
+    pub(crate) service_addresses: String,
+    /// The labels that publish the container's service.
+    pub(crate) publish: BTreeMap<String, String>,
 }
 
 impl ContainerNetwork {
@@ -92,6 +96,12 @@ impl Containers {
     /// Returns the attachments of all containers.
     pub(crate) fn all(&self) -> impl Iterator<Item = &ContainerNetwork> {
         self.places.values().flatten()
+    }
+
+    /// Returns the attachments of each container whose labels publish a service.
+    pub(crate) fn publishing(&self) -> Vec<Vec<ContainerNetwork>> {
+        let is_labelled = |place: &ContainerNetwork| !place.publish.is_empty();
+        self.places.values().filter(|places| places.iter().any(is_labelled)).cloned().collect()
     }
 
     /// Returns the attachments of Swarm tasks, each with its service name.

@@ -4,11 +4,11 @@ mod inspect;
 mod peer_counters;
 mod ports;
 mod repair;
+mod sandboxes;
 mod schedule;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
@@ -31,6 +31,7 @@ use super::{Answer, Request, plan_error};
 use crate::journal::Journal;
 
 pub(super) use inspect::InspectReply;
+use sandboxes::{GracePeriod, Sandbox, inode};
 use schedule::{Schedule, Throttle};
 
 pub use super::status::DataPathStatus;
@@ -58,54 +59,6 @@ pub(super) struct Joined {
     since: Instant,
 }
 
-/// How long a handed-over interface may wait for the engine to move it. An engine needs a few
-/// hundred milliseconds. It moves the interface back if the container exits while no agent runs.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeout for an interface that is already waiting when the agent starts.
-const ADOPTED_HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How to detect whether a sandbox still exists.
-#[derive(Debug, Clone, Copy)]
-enum Sandbox {
-    /// By its namespace's inode, which is 0 if it could not be read.
-    Managed { inode: u64 },
-    /// By the endpoint's port only, because the engine manages the namespace. The engine must move
-    /// the veth peer within this time.
-    Engine { within: Duration },
-}
-
-impl Sandbox {
-    fn of(far: &ContainerEnd) -> Self {
-        match far {
-            ContainerEnd::Placed(sandbox) => Self::Managed { inode: inode(&sandbox.path) },
-            ContainerEnd::Handed(HandOver::First) => Self::Engine { within: HANDOVER_TIMEOUT },
-            ContainerEnd::Handed(HandOver::Adopted) => {
-                Self::Engine { within: ADOPTED_HANDOVER_TIMEOUT }
-            }
-        }
-    }
-}
-
-/// How long a handed-over interface may wait for its engine.
-#[derive(Debug, Clone, Copy)]
-enum GracePeriod {
-    /// The full timeout.
-    Full,
-    /// An engine's typical time, because another endpoint needs this endpoint's published ports.
-    Short,
-}
-
-impl GracePeriod {
-    fn with(self, within: Duration) -> Duration {
-        match self {
-            Self::Full => within,
-            // An interface that was already waiting at startup has waited long enough.
-            Self::Short if within <= ADOPTED_HANDOVER_TIMEOUT => Duration::ZERO,
-            Self::Short => within.min(ADOPTED_HANDOVER_TIMEOUT),
-        }
-    }
-}
-
 /// The progress of restoring the previous run's endpoints.
 #[derive(Debug)]
 enum RestoreState {
@@ -119,7 +72,7 @@ enum RestoreState {
 #[derive(Debug)]
 pub struct OverlayTask {
     pub(super) planner: Planner,
-    executor: Executor,
+    pub(super) executor: Executor,
     requests: mpsc::Receiver<Request>,
     reconcile_every: Duration,
     vanished: mpsc::Sender<Vanished>,
@@ -140,6 +93,8 @@ pub struct OverlayTask {
     repairs_noted: BTreeMap<&'static str, Instant>,
     /// The firewall chains that dropped forwarded packets before the last scan.
     obstacles: BTreeSet<Obstacle>,
+    /// The access state, or the networks' links that it applies to, have changed.
+    pub(super) is_access_outdated: bool,
 }
 
 /// A planned request. Its reply waits for the `operations` range of the current batch.
@@ -219,6 +174,7 @@ impl OverlayTask {
             claimed: BTreeSet::new(),
             repairs_noted: BTreeMap::new(),
             obstacles: BTreeSet::new(),
+            is_access_outdated: true,
         }
     }
 
@@ -300,6 +256,11 @@ impl OverlayTask {
         if endpoints_changed && matches!(self.restore_state, RestoreState::Restored) {
             self.allow_multihoming().await;
         }
+        if matches!(self.restore_state, RestoreState::Restored)
+            && std::mem::take(&mut self.is_access_outdated)
+        {
+            self.executor.ensure_access(&self.planner, false).await;
+        }
         // Requests that observe the kernel must run after all others are complete.
         let looks = |then: &Completion| {
             matches!(then, Completion::PublishAgain { .. } | Completion::Inspect(..))
@@ -360,6 +321,10 @@ impl OverlayTask {
                 } else {
                     self.executor.release_bridge_guard().await;
                 }
+                None
+            }
+            Request::CheckAccess { ports, answer } => {
+                drop(answer.send(Ok(self.executor.check_access(&ports).await)));
                 None
             }
             Request::EncryptedPeers { greeted, answer } => {
@@ -460,6 +425,7 @@ impl OverlayTask {
         if operations.is_empty() {
             return Vec::new();
         }
+        self.is_access_outdated |= operations.iter().any(changes_links);
         self.executor.note_addresses(&self.planner, &operations);
         let failures = self.executor.apply(operations).await;
         // Missing WireGuard support is reported to the caller, and not counted as a failure.
@@ -495,63 +461,21 @@ impl OverlayTask {
         self.claimed = conflicts.into_iter().map(|conflict| conflict.subject).collect();
     }
 
-    /// Removes endpoints from sandboxes that no longer exist. Either the port is gone and the
-    /// sandbox path is missing or refers to another namespace, or the engine has not moved the
-    /// interface, or it moved it back while no agent ran. No request is served between the
-    /// observation and this call, so `observed` covers every joined endpoint.
-    async fn leave_vanished(&mut self, observed: &Observed, grace_period: GracePeriod) {
-        let ports: BTreeSet<_> = observed
-            .namespaces
-            .values()
-            .flat_map(|namespace| namespace.ports.keys().map(String::as_str))
-            .collect();
-        let handed: BTreeSet<_> =
-            self.planner.vanished(observed).into_iter().map(|(_, endpoint)| endpoint).collect();
-        let gone: Vec<_> = self
-            .joined
-            .iter()
-            .filter(|(endpoint, joined)| match joined.sandbox {
-                Sandbox::Managed { inode: before } => {
-                    !ports.contains(names::port(**endpoint).as_str())
-                        && (before == 0 || inode(joined.sandbox_key.as_ref()) != before)
-                }
-                Sandbox::Engine { within } => {
-                    let waits = observed.handed.contains(&names::handed(**endpoint));
-                    let within = grace_period.with(within);
-                    handed.contains(*endpoint) || (waits && joined.since.elapsed() >= within)
-                }
-            })
-            .map(|(endpoint, joined)| Vanished {
-                network: joined.network,
-                endpoint: *endpoint,
-                sandbox_key: joined.sandbox_key.clone(),
-            })
-            .collect();
-        for vanished in gone {
-            tracing::info!(endpoint = %vanished.endpoint, "sandbox vanished");
-            self.joined.remove(&vanished.endpoint);
-            if self.planner.leave(vanished.network, vanished.endpoint).is_ok() {
-                let operations = self.take_operations();
-                self.apply(operations).await;
-            }
-            self.unreported.push_back(vanished);
-        }
-        // Never wait for room, because the receiver may be waiting for this task.
-        while let Some(vanished) = self.unreported.front() {
-            if let Err(mpsc::error::TrySendError::Full(_)) =
-                self.vanished.try_send(vanished.clone())
-            {
-                break;
-            }
-            self.unreported.pop_front();
-        }
-    }
-
     /// Removes the state that needs this agent process, since the next may be another release.
     async fn shut_down(&mut self) {
         self.executor.rest_shortcut();
         self.executor.stop_counting().await;
     }
+}
+
+fn changes_links(operation: &KernelOp) -> bool {
+    !matches!(
+        operation,
+        KernelOp::ReplaceFdb { .. }
+            | KernelOp::RemoveFdb { .. }
+            | KernelOp::ReplaceNeighbour { .. }
+            | KernelOp::RemoveNeighbour { .. }
+    )
 }
 
 /// Replies immediately if planning failed, and otherwise defers the reply.
@@ -576,10 +500,6 @@ async fn sleep_until(time: Option<Instant>) {
         Some(time) => tokio::time::sleep_until(time.into()).await,
         None => std::future::pending().await,
     }
-}
-
-fn inode(path: &std::path::Path) -> u64 {
-    std::fs::metadata(path).map_or(0, |metadata| metadata.ino())
 }
 
 fn netlink_error(error: &NetlinkError) -> Error {

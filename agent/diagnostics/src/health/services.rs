@@ -35,7 +35,7 @@ pub fn of_network(
             containers: healthy.into_iter().map(|one| one.container).collect(),
             addresses,
         };
-        ServiceView { service, unhealthy: backends.map(|_| unhealthy) }
+        ServiceView { service, unhealthy: backends.map(|_| unhealthy), published: None }
     };
     let mut named: BTreeMap<String, Vec<&ContainerView>> = BTreeMap::new();
     let mut tasks: BTreeMap<&str, Vec<&ContainerView>> = BTreeMap::new();

@@ -28,6 +28,8 @@ pub enum Call {
     Watch(WatchRequest),
     /// Ends the watch with this id: [`Observations`].
     Collect(u64),
+    /// Fails unless the receiver has the return path and can open these ports: `()`.
+    CheckAccess(Vec<weft_api::access::PortMapping>),
 }
 
 /// Which of the doctor's checks run.

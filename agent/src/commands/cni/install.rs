@@ -33,11 +33,13 @@ const THIS_PROGRAM: &str = "/proc/self/exe";
 
 /// The runtime that the configuration is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Runtime {
+pub(super) enum Runtime<'a> {
     /// A runtime that sets up its containers' DNS itself, such as containerd.
     Any,
     /// Nomad, which takes the DNS settings from the plugin's result.
     Nomad,
+    /// Kubernetes, with its pod ranges.
+    Kubernetes(&'a [ipnetwork::IpNetwork]),
 }
 
 /// The action taken for a file.
@@ -61,7 +63,7 @@ struct Installed {
 
 /// Installs the plugin and its configuration. Writes nothing if either file belongs to another
 /// program.
-pub(super) fn exec(args: &CniInstallArgs, runtime: Runtime) -> Result<(), Failure> {
+pub(super) fn exec(args: &CniInstallArgs, runtime: Runtime<'_>) -> Result<(), Failure> {
     let bin_dirs = bin_dirs(&args.bin_dir);
     let socket = &args.connection.socket;
     let socket = std::path::absolute(socket)
@@ -253,7 +255,7 @@ fn allows_gc(path: &Path) -> bool {
 /// fails CHECK for containers with published ports, so CHECK is then disabled.
 fn configuration(
     args: &CniInstallArgs,
-    runtime: Runtime,
+    runtime: Runtime<'_>,
     socket: &Path,
     bin_dirs: &[PathBuf],
 ) -> Value {
@@ -265,6 +267,9 @@ fn configuration(
     }
     if socket != Path::new(DEFAULT_SOCKET) {
         list["plugins"][0]["socket"] = socket.to_string_lossy().into();
+    }
+    if let Runtime::Kubernetes(subnets) = runtime {
+        list["plugins"][0]["subnet"] = subnets.iter().map(ToString::to_string).collect();
     }
     if runtime == Runtime::Nomad {
         // Nomad searches only its own plugin directory, which often lacks `portmap`.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use weft_agent_client::docker_names::is_swarm_network;
+use weft_agent_client::network_options::has_resolver;
 use weft_api::Stamp;
 use weft_names::{Inspection, Sandbox, Upstream, View, ViewNetwork};
 use weft_node::Node;
@@ -45,6 +46,9 @@ impl Joined {
         let mut network = ViewNetwork::weft(endpoint.network, endpoint.network_name.clone());
         let definition = node.db().definition(endpoint.network);
         if let Some(definition) = definition {
+            if behind == Upstream::Host && !has_resolver(definition) {
+                return None;
+            }
             network.is_encrypted = definition.is_encrypted();
             network.subnets = definition.subnets.iter().map(|subnet| subnet.pool).collect();
         }

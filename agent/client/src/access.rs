@@ -1,0 +1,78 @@
+//! The routes of the control API for exposed networks and for services with options.
+
+use std::net::IpAddr;
+
+use hyper::Method;
+use serde::{Deserialize, Serialize};
+use weft_api::access::Publication;
+use weft_api::control::{NetworkCreate, NetworkResource, ServiceCreate, ServiceResource};
+
+use crate::client::{Called, Client, Target, segment};
+
+/// The body of `PUT /networks/{network}/exposure`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ExposeRequest {
+    /// The network is this Kubernetes node's pod network. An earlier `true` stays in effect.
+    pub kubernetes: bool,
+}
+
+/// A network that one node's programs reach.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExposureResource {
+    /// The network's name.
+    pub network: String,
+    /// The node's name.
+    pub node: String,
+    /// See [`ExposeRequest::kubernetes`].
+    pub kubernetes: bool,
+}
+
+/// The body of `POST /services/configured`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceSpec {
+    /// The released fields.
+    #[serde(flatten)]
+    pub service: ServiceCreate,
+    /// Fixed virtual IPs, at most one per address family.
+    #[serde(default)]
+    pub addresses: Vec<IpAddr>,
+    /// Replaces the service's published ports. `None` leaves them unchanged.
+    #[serde(default)]
+    pub published: Option<Publication>,
+}
+
+/// Makes these requests through one agent.
+#[derive(Debug, Clone, Copy)]
+pub struct Access<'a>(pub &'a Client);
+
+impl Access<'_> {
+    /// Lets the programs of the agent's host reach a network.
+    pub async fn expose(self, network: &str, request: ExposeRequest) -> Called<ExposureResource> {
+        self.0.send(Method::PUT, exposure(network), &request).await
+    }
+
+    /// Undoes [`Self::expose`]. Succeeds if the network is not exposed.
+    pub async fn unexpose(self, network: &str) -> Called<()> {
+        self.0.delete(exposure(network)).await
+    }
+
+    /// Creates a network, unless one with the same name and settings exists.
+    pub async fn ensure_network(self, network: &NetworkCreate) -> Called<NetworkResource> {
+        self.0.send(Method::POST, Target::new("/attachments/network"), network).await
+    }
+
+    /// Lists the exposed networks of all nodes.
+    pub async fn exposures(self) -> Called<Vec<ExposureResource>> {
+        self.0.get(Target::new("/exposures")).await
+    }
+
+    /// Creates a service, or changes the published ports of an existing one.
+    pub async fn create_service(self, spec: &ServiceSpec) -> Called<ServiceResource> {
+        self.0.send(Method::POST, Target::new("/services/configured"), spec).await
+    }
+}
+
+fn exposure(network: &str) -> Target {
+    Target::new(format!("/networks/{}/exposure", segment(network)))
+}

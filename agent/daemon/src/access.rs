@@ -1,0 +1,205 @@
+//! Exposed networks and published services: validates requests and writes the replicated records.
+//!
+//! [`AccessSync`] applies the records to this host, and [`LabelPublisher`] writes them for Docker
+//! containers' labels.
+
+mod labels;
+mod reply_routes;
+mod sync;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use tokio::sync::Mutex;
+use weft_agent_client::access::{ExposeRequest, ExposureResource, ServiceSpec};
+use weft_api::access::Publication;
+use weft_api::control::{ControlError, ServiceResource};
+use weft_api::{Definition, EndpointId, NetworkId};
+use weft_node::access::{self, Exposure, Published};
+
+use crate::control::{AccessApi, Answer, NetworkRef};
+use crate::controller::Controller;
+use crate::diagnostics::Diagnostics;
+use crate::discovery::Services;
+
+pub(crate) use labels::LabelPublisher;
+pub(crate) use sync::AccessSync;
+
+/// Serves the requests for exposed networks and published services.
+#[derive(Debug)]
+pub(crate) struct HostAccess {
+    controller: Arc<Controller>,
+    diagnostics: Arc<Diagnostics>,
+    sync: Arc<AccessSync>,
+    /// Held from the check for port conflicts until the record is written.
+    publishing: Mutex<()>,
+}
+
+impl HostAccess {
+    pub(crate) fn new(diagnostics: Arc<Diagnostics>, sync: Arc<AccessSync>) -> Self {
+        Self {
+            controller: sync.controller().clone(),
+            diagnostics,
+            sync,
+            publishing: Mutex::new(()),
+        }
+    }
+
+    async fn set_exposure(&self, network: NetworkId, exposure: Option<Exposure>) -> Answer<()> {
+        let set = move |node: &mut _, now| access::set_exposure(node, network, exposure, now);
+        self.controller
+            .node(set)
+            .await?
+            .map_err(|error| ControlError::invalid(error.to_string()))?;
+        self.sync.apply_and_wait().await
+    }
+
+    async fn exposure(&self, network: NetworkId) -> Answer<Option<Exposure>> {
+        let own = move |node: &mut weft_node::Node, _| {
+            access::exposures(node).remove(&(network, node.id()))
+        };
+        self.controller.node(own).await
+    }
+
+    async fn expose_network(
+        &self,
+        network: NetworkRef,
+        request: ExposeRequest,
+    ) -> Answer<ExposureResource> {
+        let definition = self.controller.definition(&network).await?;
+        check_gateway(&definition)?;
+        let before = self.exposure(definition.id).await?;
+        let kubernetes = request.kubernetes || before.is_some_and(|before| before.kubernetes);
+        if before != Some(Exposure { kubernetes }) {
+            self.diagnostics.check_access_on_members(Vec::new()).await?;
+            if let Err(error) =
+                self.set_exposure(definition.id, Some(Exposure { kubernetes })).await
+            {
+                drop(self.set_exposure(definition.id, before).await);
+                return Err(error);
+            }
+            self.controller.note_network(&definition.name, "is now exposed to this host");
+        }
+        let node = self.controller.settings().name.clone();
+        Ok(ExposureResource { network: definition.name, node, kubernetes })
+    }
+
+    async fn unexpose_network(&self, network: NetworkRef) -> Answer<()> {
+        let definition = self.controller.definition(&network).await?;
+        if self.exposure(definition.id).await?.is_some() {
+            self.set_exposure(definition.id, None).await?;
+            self.controller.note_network(&definition.name, "is no longer exposed to this host");
+        }
+        Ok(())
+    }
+
+    async fn create(&self, spec: ServiceSpec) -> Answer<ServiceResource> {
+        let ServiceSpec { service, addresses, published } = spec;
+        let services = Services::new(self.controller.clone());
+        let Some(publication) = published else {
+            return services.create_service_at(service, &addresses).await;
+        };
+        let definition = self.controller.definition(&NetworkRef::new(&service.network)).await?;
+        let _publishing = self.publishing.lock().await;
+        self.check_publication(&definition, &service.name, &publication).await?;
+        let created = services.create_service_at(service, &addresses).await?;
+        self.publish(&definition, &created.name, publication, None).await?;
+        Ok(created)
+    }
+
+    /// Checks that no other service has the ports, and that every live node can open them.
+    async fn check_publication(
+        &self,
+        network: &Definition,
+        name: &str,
+        publication: &Publication,
+    ) -> Answer<()> {
+        publication.check()?;
+        check_gateway(network)?;
+        let (own, ports) = ((network.id, name.to_ascii_lowercase()), publication.ports.clone());
+        let conflict = self.controller.node(move |node, _| {
+            let mut others = access::published(node).into_iter().filter(|(key, _)| *key != own);
+            others.find_map(|((network, name), other)| {
+                let mut taken = other.publication.ports.into_iter();
+                let port = taken.find(|taken| ports.iter().any(|port| port.overlaps(taken)))?;
+                Some((port, name, node.network_name(network)))
+            })
+        });
+        if let Some((port, name, network)) = conflict.await? {
+            let error = format!("service `{name}` in `{network}` already publishes `{port}`");
+            let hint =
+                format!("use another port, or run `weft service rm {name} --network {network}`");
+            return Err(ControlError::conflict(error).with_hint(hint));
+        }
+        self.diagnostics.check_access_on_members(publication.ports.clone()).await
+    }
+
+    async fn publish(
+        &self,
+        network: &Definition,
+        name: &str,
+        publication: Publication,
+        labels_of: Option<EndpointId>,
+    ) -> Answer<()> {
+        let ports: Vec<String> = publication.ports.iter().map(ToString::to_string).collect();
+        let published = Published { publication, labels_of };
+        let services = Services::new(self.controller.clone());
+        if services.set_published(network.id, name, Some(published)).await? {
+            let text = format!("publishes service `{name}` on {}", ports.join(", "));
+            self.controller.note_network(&network.name, &text);
+        }
+        self.sync.apply_and_wait().await
+    }
+}
+
+/// Hosts reach a network through its gateway.
+fn check_gateway(network: &Definition) -> Answer<()> {
+    let name = &network.name;
+    if !Definition::is_built_in(&network.driver) {
+        return Err(ControlError::invalid(format!("network `{name}` uses a third-party driver"))
+            .with_hint("hosts can reach only networks with Weft's built-in drivers"));
+    }
+    if network.internal || network.subnets.iter().all(|subnet| subnet.gateway.is_none()) {
+        let error = format!("network `{name}` is internal, so hosts cannot reach it");
+        return Err(ControlError::invalid(error).with_hint("use a network without `--internal`"));
+    }
+    Ok(())
+}
+
+/// Changes run on their own tasks, so that they finish even if the client disconnects.
+#[async_trait]
+impl AccessApi for HostAccess {
+    async fn expose(
+        self: Arc<Self>,
+        network: NetworkRef,
+        request: ExposeRequest,
+    ) -> Answer<ExposureResource> {
+        let tasks = self.controller.tasks().clone();
+        tasks.run(async move { self.expose_network(network, request).await }).await?
+    }
+
+    async fn unexpose(self: Arc<Self>, network: NetworkRef) -> Answer<()> {
+        let tasks = self.controller.tasks().clone();
+        tasks.run(async move { self.unexpose_network(network).await }).await?
+    }
+
+    async fn exposures(&self) -> Answer<Vec<ExposureResource>> {
+        let all = self.controller.node(|node, _| {
+            let all = access::exposures(node).into_iter();
+            let all = all.map(|((network, host), Exposure { kubernetes })| ExposureResource {
+                network: node.network_name(network),
+                node: node.member_name(host),
+                kubernetes,
+            });
+            all.collect::<Vec<_>>()
+        });
+        let mut all = all.await?;
+        all.sort_by(|one, other| (&one.network, &one.node).cmp(&(&other.network, &other.node)));
+        Ok(all)
+    }
+
+    async fn create_service(self: Arc<Self>, spec: ServiceSpec) -> Answer<ServiceResource> {
+        let tasks = self.controller.tasks().clone();
+        tasks.run(async move { self.create(spec).await }).await?
+    }
+}

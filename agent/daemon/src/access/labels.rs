@@ -1,0 +1,280 @@
+//! Publishes the services that Docker containers request with the label `weft.publish`.
+//!
+//! The record names one labelled container. When that container exits, a node that has another one
+//! renews the record. If none does, any node withdraws it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use weft_agent_client::views::Severity;
+use weft_api::access::Publication;
+use weft_api::control::ControlError;
+use weft_api::{Definition, EndpointId, NetworkId};
+use weft_node::access::{self, Published};
+use weft_node::endpoints::Endpoint;
+use weft_node::{HOSTNAMES_TABLE, Node, services};
+
+use super::{HostAccess, check_gateway};
+use crate::control::Answer;
+use crate::controller::container_views;
+use crate::discovery::Services;
+use crate::engine_api::{ContainerNetwork, PUBLISH_LABEL};
+
+/// The interval between rounds while there are labelled containers or records.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_secs(3);
+/// How long ports stay open after the last container of their service has exited.
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// The same if this node may lack the network's containers, or if some may still have the label.
+const UNCERTAIN_GRACE_PERIOD: Duration = Duration::from_secs(60);
+
+type ServiceKey = (NetworkId, String);
+type Labels = BTreeMap<String, String>;
+
+/// The outcome of applying one set of labels.
+#[derive(Debug, Default)]
+struct Attempt {
+    has_succeeded: bool,
+    /// The last error, which is reported once, and the time of the next attempt.
+    failure: Option<(String, Instant)>,
+}
+
+/// What this node has seen of a record's container.
+#[derive(Debug, Default)]
+struct Sighting {
+    was_present: bool,
+    missing_since: Option<Instant>,
+}
+
+/// Keeps the records in line with the labels.
+#[derive(Debug)]
+pub(crate) struct LabelPublisher {
+    access: Arc<HostAccess>,
+    attempts: BTreeMap<(ServiceKey, Labels), Attempt>,
+    sightings: BTreeMap<ServiceKey, Sighting>,
+}
+
+impl LabelPublisher {
+    pub(crate) const fn new(access: Arc<HostAccess>) -> Self {
+        Self { access, attempts: BTreeMap::new(), sightings: BTreeMap::new() }
+    }
+
+    /// Runs until the agent stops.
+    pub(crate) async fn run(mut self) {
+        let mut changed = self.access.controller.access_changes().subscribe();
+        loop {
+            let outcome = self.publish_all().await.and(self.withdraw_unused().await);
+            if let Err(error) = outcome {
+                tracing::trace!(%error, "labels skipped");
+            }
+            if self.attempts.is_empty() && self.sightings.is_empty() {
+                let _ = changed.changed().await;
+            } else {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn publish_all(&mut self) -> Answer<()> {
+        let containers = self.access.controller.dns().containers().publishing();
+        let mut seen = BTreeSet::new();
+        for places in containers {
+            let Some((place, endpoint, network)) = self.select_network(places).await? else {
+                continue;
+            };
+            let name = place.service.as_deref().or(place.label.as_deref()).unwrap_or_default();
+            let name = name.split(':').next().unwrap_or_default().trim().to_ascii_lowercase();
+            let key = ((network.id, name.clone()), place.publish.clone());
+            if !seen.insert(key.clone()) {
+                continue;
+            }
+            let attempt = self.attempts.entry(key).or_default();
+            if attempt.failure.as_ref().is_some_and(|(_, retry_at)| *retry_at > Instant::now()) {
+                continue;
+            }
+            let request = Request { place: &place, endpoint: &endpoint, network: &network, name };
+            match request.apply(&self.access, attempt.has_succeeded).await {
+                Ok(is_applied) => {
+                    attempt.has_succeeded |= is_applied;
+                    attempt.failure = None;
+                }
+                Err(error) => {
+                    let text = format!("has an unusable label `{PUBLISH_LABEL}`: {error}");
+                    if attempt.failure.as_ref().is_none_or(|(last, _)| *last != text) {
+                        tracing::warn!(endpoint = %endpoint.id, %error, "cannot publish service");
+                        self.access.controller.note_endpoint(Severity::Warning, &endpoint, &text);
+                    }
+                    attempt.failure = Some((text, Instant::now() + RETRY_DELAY));
+                }
+            }
+        }
+        self.attempts.retain(|key, _| seen.contains(key));
+        Ok(())
+    }
+
+    /// A container's ports are published in its first Weft network by name that has a gateway.
+    async fn select_network(
+        &self,
+        places: Vec<ContainerNetwork>,
+    ) -> Answer<Option<(ContainerNetwork, Endpoint, Definition)>> {
+        let (controller, mut ours) = (&self.access.controller, Vec::new());
+        for place in places {
+            if let Some(endpoint) = controller.engine_endpoint(&place.endpoint).await?
+                && let Some(network) = controller.definition_of(endpoint.network).await?
+            {
+                ours.push((place, endpoint, network));
+            }
+        }
+        Ok(ours.into_iter().min_by_key(|(.., one)| (check_gateway(one).is_err(), one.name.clone())))
+    }
+
+    async fn withdraw_unused(&mut self) -> Answer<()> {
+        let presences = self.access.controller.node(|node, _| presences(node)).await?;
+        self.sightings.retain(|key, _| presences.contains_key(key));
+        for (key, presence) in presences {
+            let sighting = self.sightings.entry(key.clone()).or_default();
+            if presence == Presence::Present {
+                *sighting = Sighting { was_present: true, missing_since: None };
+                continue;
+            }
+            let is_certain = sighting.was_present && presence == Presence::NoContainers;
+            let grace = if is_certain { GRACE_PERIOD } else { UNCERTAIN_GRACE_PERIOD };
+            if sighting.missing_since.get_or_insert_with(Instant::now).elapsed() >= grace {
+                let services = Services::new(self.access.controller.clone());
+                services.set_published(key.0, &key.1, None).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A labelled container.
+struct Request<'a> {
+    place: &'a ContainerNetwork,
+    endpoint: &'a Endpoint,
+    network: &'a Definition,
+    name: String,
+}
+
+impl Request<'_> {
+    /// Labels that were applied before only renew a record, so that the old and new containers of
+    /// a rolling update do not overwrite each other. Returns `false` if there is no service yet.
+    async fn apply(&self, access: &HostAccess, was_applied: bool) -> Answer<bool> {
+        if self.name.is_empty() {
+            return Err(ControlError::invalid("the container also needs the label `weft.service`"));
+        }
+        let publication = parse(&self.place.publish).map_err(ControlError::invalid)?;
+        let (network, name) = (self.network.clone(), self.name.clone());
+        let look = access.controller.node(move |node, _| {
+            let exists = services::of_network(node, &network).iter().any(|s| s.name.name == name);
+            let current = access::published(node).remove(&(network.id, name));
+            let is_orphan =
+                |one: &Published| one.labels_of.is_some_and(|id| !has(node, network.id, id));
+            (exists, current.as_ref().is_some_and(is_orphan), current)
+        });
+        let (exists, is_orphan, current) = look.await?;
+        if !exists && self.place.service.is_none() {
+            return Ok(false);
+        }
+        let is_same = current.as_ref().is_some_and(|current| current.publication == publication);
+        if current.is_some() && !is_orphan && (was_applied || is_same) {
+            return Ok(true);
+        }
+        let _publishing = access.publishing.lock().await;
+        if !is_same {
+            access.check_publication(self.network, &self.name, &publication).await?;
+        }
+        access.publish(self.network, &self.name, publication, Some(self.endpoint.id)).await?;
+        Ok(true)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    /// The record's container exists, or the service has one on an unreachable node.
+    Present,
+    OtherContainers,
+    NoContainers,
+}
+
+/// Includes the containers of unreachable nodes.
+fn has(node: &Node, network: NetworkId, endpoint: EndpointId) -> bool {
+    let key = endpoint.to_string();
+    node.db().entry(network, HOSTNAMES_TABLE, &key).is_some()
+        || node.db().walk_counting(network, HOSTNAMES_TABLE).iter().any(|entry| *entry.key == key)
+}
+
+/// The state of each record that labels requested.
+fn presences(node: &Node) -> BTreeMap<ServiceKey, Presence> {
+    let labelled = access::published(node).into_iter().filter_map(|((network, name), record)| {
+        if has(node, network, record.labels_of?) {
+            return Some(((network, name), Presence::Present));
+        }
+        let mut others = container_views(node, node.db().definition(network)?);
+        others.retain(|one| one.container.names.iter().any(|its| its.eq_ignore_ascii_case(&name)));
+        let presence = if others.iter().any(|one| !one.reachable) {
+            Presence::Present
+        } else if others.is_empty() {
+            Presence::NoContainers
+        } else {
+            Presence::OtherContainers
+        };
+        Some(((network, name), presence))
+    });
+    labelled.collect()
+}
+
+/// Parses the labels whose names start with [`PUBLISH_LABEL`].
+fn parse(labels: &Labels) -> Result<Publication, String> {
+    let mut publication = Publication::default();
+    for (key, value) in labels {
+        let items = value.split([',', ' ', '\n']).filter(|item| !item.is_empty());
+        let flag = || match value.trim().to_ascii_lowercase().as_str() {
+            "" | "true" | "1" => Ok(true),
+            "false" | "0" => Ok(false),
+            _ => Err(format!("`{key}` must be `true` or `false`")),
+        };
+        match key.strip_prefix(PUBLISH_LABEL).unwrap_or(key) {
+            "" => publication.ports = items.map(str::parse).collect::<Result<_, _>>()?,
+            ".from" => {
+                let prefix = |item: &str| item.parse().map_err(|_| format!("`{item}` is no CIDR"));
+                publication.from = items.map(prefix).collect::<Result<_, _>>()?;
+                if publication.from.is_empty() {
+                    return Err(format!("`{key}` is empty"));
+                }
+            }
+            ".sticky" => publication.sticky = flag()?,
+            ".prefer-local" => publication.prefer_local = flag()?,
+            _ => {
+                return Err(format!(
+                    "`{key}` is unknown; use `.from`, `.sticky` or `.prefer-local`"
+                ));
+            }
+        }
+    }
+    Ok(publication)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(labels: &[(&str, &str)]) -> Result<Publication, String> {
+        let labels =
+            labels.iter().map(|(key, value)| (format!("weft.publish{key}"), (*value).into()));
+        parse(&labels.collect())
+    }
+
+    #[test]
+    fn a_mistyped_restriction_does_not_open_the_port() {
+        let all = [("", "8080:80, 53:53/udp"), (".from", "192.0.2.0/24"), (".sticky", "True")];
+        let publication = parsed(&all).unwrap();
+        assert_eq!((publication.ports.len(), publication.from.len()), (2, 1));
+        assert!(publication.sticky && !publication.prefer_local);
+        for bad in [(".form", "192.0.2.0/24"), (".from", ""), (".from", "lan"), (".sticky", "on")] {
+            assert!(parsed(&[("", "8080:80"), bad]).is_err(), "{bad:?}");
+        }
+    }
+}

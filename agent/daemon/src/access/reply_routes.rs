@@ -1,0 +1,105 @@
+//! Maintains [`weft_overlay::netlink::reply_routes`] in the containers that need them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weft_api::{EndpointId, Mac};
+use weft_node::Node;
+use weft_node::endpoints::{Endpoint, PlacedBy};
+use weft_overlay::access::Access;
+use weft_overlay::netlink::reply_routes::{self, ReplyRoutes};
+
+/// The first delay while the engine is still setting up an interface. It doubles.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// A container loses the routes if it sets its interface down.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+
+/// An endpoint's interface and its routes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Interface {
+    sandbox: String,
+    mac: Mac,
+    routes: ReplyRoutes,
+}
+
+#[derive(Debug)]
+struct Entry {
+    interface: Interface,
+    due: Instant,
+    retry_delay: Duration,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ReplyRouter(BTreeMap<EndpointId, Entry>);
+
+/// The local endpoints that hosts reach, unless Weft has given them the default route.
+pub(super) fn wanted(node: &Node, access: &Access) -> BTreeMap<EndpointId, Interface> {
+    if access.networks.is_empty() {
+        return BTreeMap::new();
+    }
+    let exposures = weft_node::access::exposures(node);
+    let interface = |endpoint: &Endpoint| {
+        let (network, sandbox) =
+            (access.networks.get(&endpoint.network)?, endpoint.sandbox.as_ref()?);
+        if sandbox.placed_by == PlacedBy::Driver && sandbox.default_route {
+            return None;
+        }
+        let subnets = &node.db().definition(endpoint.network)?.subnets;
+        let mut routes = ReplyRoutes::default();
+        for address in endpoint.addresses().map(|address| address.ip()) {
+            let subnet = subnets.iter().find(|subnet| subnet.pool.contains(address));
+            routes.addresses.extend(subnet.and_then(|subnet| Some((address, subnet.gateway?))));
+        }
+        let names: BTreeSet<_> = endpoint.hostnames().iter().map(|n| n.to_lowercase()).collect();
+        let services = network.published.iter().filter(|(name, _)| names.contains(*name));
+        let ports = services.flat_map(|(_, service)| &service.publication.ports);
+        routes.udp_ports = ports.filter(|port| port.is_udp).map(|port| port.target).collect();
+        let hosts = exposures.keys().filter(|(network, _)| *network == endpoint.network);
+        routes.hosts = hosts.filter_map(|(_, id)| Some(node.db().member(*id)?.addr.ip())).collect();
+        Some((endpoint.id, Interface { sandbox: sandbox.key.clone(), mac: endpoint.mac?, routes }))
+    };
+    node.endpoints().all().filter_map(interface).collect()
+}
+
+impl ReplyRouter {
+    /// Writes the routes that changed or are due. Returns the delay until the next retry.
+    pub(super) async fn apply(
+        &mut self,
+        wanted: BTreeMap<EndpointId, Interface>,
+    ) -> Option<Duration> {
+        let removed = self.0.extract_if(.., |id, _| !wanted.contains_key(id));
+        for (_, Entry { interface, .. }) in removed.collect::<Vec<_>>() {
+            Interface { routes: ReplyRoutes::default(), ..interface }.write().await;
+        }
+        for (id, interface) in wanted {
+            if self.0.get(&id).is_none_or(|entry| entry.interface != interface) {
+                self.0
+                    .insert(id, Entry { interface, due: Instant::now(), retry_delay: RETRY_DELAY });
+            }
+        }
+        for entry in self.0.values_mut().filter(|entry| entry.due <= Instant::now()) {
+            let delay = if entry.interface.write().await {
+                REFRESH_INTERVAL
+            } else {
+                entry.retry_delay = (entry.retry_delay * 2).min(REFRESH_INTERVAL);
+                entry.retry_delay / 2
+            };
+            entry.due = Instant::now() + delay;
+        }
+        let next = self.0.values().map(|entry| entry.due).min()?;
+        Some(next.saturating_duration_since(Instant::now()))
+    }
+}
+
+impl Interface {
+    /// Returns whether the routes were written.
+    async fn write(&self) -> bool {
+        let Some(namespace) = weft_agent_dns::namespace(&self.sandbox) else { return false };
+        let written = reply_routes::ensure(&namespace, self.mac, &self.routes).await;
+        written.unwrap_or_else(|error| {
+            tracing::debug!(sandbox = self.sandbox, %error, "cannot set the routes for replies");
+            false
+        })
+    }
+}

@@ -1,0 +1,117 @@
+//! Detects the endpoints whose sandbox no longer exists.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use weft_overlay::observed::Observed;
+use weft_overlay::{ContainerEnd, HandOver, names};
+
+use super::{OverlayTask, Vanished};
+
+/// How long a handed-over interface may wait for the engine to move it. An engine needs a few
+/// hundred milliseconds. It moves the interface back if the container exits while no agent runs.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for an interface that is already waiting when the agent starts.
+const ADOPTED_HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How to detect whether a sandbox still exists.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Sandbox {
+    /// By its namespace's inode, which is 0 if it could not be read.
+    Managed { inode: u64 },
+    /// By the endpoint's port only, because the engine manages the namespace. The engine must move
+    /// the veth peer within this time.
+    Engine { within: Duration },
+}
+
+impl Sandbox {
+    pub(super) fn of(far: &ContainerEnd) -> Self {
+        match far {
+            ContainerEnd::Placed(sandbox) => Self::Managed { inode: inode(&sandbox.path) },
+            ContainerEnd::Handed(HandOver::First) => Self::Engine { within: HANDOVER_TIMEOUT },
+            ContainerEnd::Handed(HandOver::Adopted) => {
+                Self::Engine { within: ADOPTED_HANDOVER_TIMEOUT }
+            }
+        }
+    }
+}
+
+/// How long a handed-over interface may wait for its engine.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum GracePeriod {
+    /// The full timeout.
+    Full,
+    /// An engine's typical time, because another endpoint needs this endpoint's published ports.
+    Short,
+}
+
+impl GracePeriod {
+    fn with(self, within: Duration) -> Duration {
+        match self {
+            Self::Full => within,
+            // An interface that was already waiting at startup has waited long enough.
+            Self::Short if within <= ADOPTED_HANDOVER_TIMEOUT => Duration::ZERO,
+            Self::Short => within.min(ADOPTED_HANDOVER_TIMEOUT),
+        }
+    }
+}
+
+impl OverlayTask {
+    /// Removes endpoints from sandboxes that no longer exist. Either the port is gone and the
+    /// sandbox path is missing or refers to another namespace, or the engine has not moved the
+    /// interface, or it moved it back while no agent ran. No request is served between the
+    /// observation and this call, so `observed` covers every joined endpoint.
+    pub(super) async fn leave_vanished(&mut self, observed: &Observed, grace_period: GracePeriod) {
+        let ports: BTreeSet<_> = observed
+            .namespaces
+            .values()
+            .flat_map(|namespace| namespace.ports.keys().map(String::as_str))
+            .collect();
+        let handed: BTreeSet<_> =
+            self.planner.vanished(observed).into_iter().map(|(_, endpoint)| endpoint).collect();
+        let gone: Vec<_> = self
+            .joined
+            .iter()
+            .filter(|(endpoint, joined)| match joined.sandbox {
+                Sandbox::Managed { inode: before } => {
+                    !ports.contains(names::port(**endpoint).as_str())
+                        && (before == 0 || inode(joined.sandbox_key.as_ref()) != before)
+                }
+                Sandbox::Engine { within } => {
+                    let waits = observed.handed.contains(&names::handed(**endpoint));
+                    let within = grace_period.with(within);
+                    handed.contains(*endpoint) || (waits && joined.since.elapsed() >= within)
+                }
+            })
+            .map(|(endpoint, joined)| Vanished {
+                network: joined.network,
+                endpoint: *endpoint,
+                sandbox_key: joined.sandbox_key.clone(),
+            })
+            .collect();
+        for vanished in gone {
+            tracing::info!(endpoint = %vanished.endpoint, "sandbox vanished");
+            self.joined.remove(&vanished.endpoint);
+            if self.planner.leave(vanished.network, vanished.endpoint).is_ok() {
+                let operations = self.take_operations();
+                self.apply(operations).await;
+            }
+            self.unreported.push_back(vanished);
+        }
+        // Never wait for room, because the receiver may be waiting for this task.
+        while let Some(vanished) = self.unreported.front() {
+            if let Err(mpsc::error::TrySendError::Full(_)) =
+                self.vanished.try_send(vanished.clone())
+            {
+                break;
+            }
+            self.unreported.pop_front();
+        }
+    }
+}
+
+pub(super) fn inode(path: &std::path::Path) -> u64 {
+    std::fs::metadata(path).map_or(0, |metadata| metadata.ino())
+}

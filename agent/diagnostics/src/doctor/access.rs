@@ -1,0 +1,47 @@
+//! The checks of exposed networks and published services.
+
+use weft_api::control::Check;
+use weft_overlay::netlink::executor::AccessStatus;
+
+const ID: &str = "host-access";
+
+/// Reports this host's faults. `is_used` is whether the cluster has either feature.
+pub fn checks(status: &AccessStatus, is_used: bool) -> Vec<Check> {
+    let mut checks = Vec::new();
+    if let Some(error) = &status.error {
+        checks.push(Check::fail(
+            ID,
+            format!("exposed networks and published services do not work here: {error}"),
+            "they need eBPF and nftables; the agent retries every few seconds",
+        ));
+    }
+    for port in &status.busy_ports {
+        checks.push(Check::fail(
+            ID,
+            format!("published port `{port}` is closed here: another program or service uses it"),
+            format!("`ss -lntup 'sport = :{}'` shows the program", port.port),
+        ));
+    }
+    if status.evicted_flows > 0 {
+        checks.push(Check::warn(
+            ID,
+            format!(
+                "{} TCP connections through other hosts were missing from the flow table, which \
+                 holds 65536; their replies were lost until the client sent again",
+                status.evicted_flows
+            ),
+            "spread the backends over more hosts, or enable TCP keepalive in the clients",
+        ));
+    }
+    if checks.is_empty() && is_used {
+        let detail = match status.port_conflicts {
+            0 => "the return path and all published ports are set up".to_owned(),
+            count => format!(
+                "the return path and all published ports are set up; {count} SYNs were dropped \
+                 because their client port was in use through another node"
+            ),
+        };
+        checks.push(Check::ok(ID, detail));
+    }
+    checks
+}

@@ -1,0 +1,36 @@
+//! `weft expose` and `weft unexpose`.
+
+use weft_agent_client::access::{Access, ExposeRequest, ExposureResource};
+use weft_agent_client::client::Client;
+use weft_agent_client::failure::Failure;
+
+use crate::cli::{ExposeArgs, UnexposeArgs};
+use crate::commands::{output, progress};
+
+/// Exposes a network, or lists the exposed ones.
+pub(crate) async fn exec(args: ExposeArgs) -> Result<(), Failure> {
+    let client = Client::new(args.connection.socket);
+    let Some(network) = args.network else {
+        let all = Access(&client).exposures().await?;
+        return output::list(&args.output, &all, &["NETWORK", "NODE", "KUBERNETES"], row);
+    };
+    let exposing = Access(&client).expose(&network, ExposeRequest::default());
+    let exposure = progress::with_progress("checking all nodes", exposing).await?;
+    if args.output.json {
+        return output::json(&exposure);
+    }
+    output::say(&format!("this host now reaches the containers of `{}`", exposure.network));
+    Ok(())
+}
+
+fn row(exposure: &ExposureResource) -> Vec<String> {
+    let kubernetes = if exposure.kubernetes { "yes" } else { "no" };
+    vec![exposure.network.clone(), exposure.node.clone(), kubernetes.to_owned()]
+}
+
+/// Ends a network's exposure.
+pub(crate) async fn undo(args: UnexposeArgs) -> Result<(), Failure> {
+    Access(&Client::new(args.connection.socket)).unexpose(&args.network).await?;
+    output::say(&format!("`{}` is not exposed to this host", args.network));
+    Ok(())
+}

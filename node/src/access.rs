@@ -1,0 +1,184 @@
+//! Replicated records of exposed networks and published services (ADR 41).
+//!
+//! Each record is one fact of kind [`FactKind::ACCESS`]. The highest version wins, and a removed
+//! record stays as a version without a value until its network is deleted.
+
+mod desired;
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
+use weft_api::access::Publication;
+use weft_api::{EndpointId, NetworkId, NodeId};
+use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined, MemberState};
+
+use crate::Node;
+
+pub use desired::desired;
+
+/// A subject is the network's id, one of these bytes, and the node's id or the service's name.
+const EXPOSURE: u8 = b'h';
+const SERVICE: u8 = b's';
+const FACT_BYTES_MAX: usize = 16 << 10;
+
+/// A host's programs reach a network.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exposure {
+    /// The host is a Kubernetes node, and the network is its pod network.
+    pub kubernetes: bool,
+}
+
+/// Every node opens a service's ports.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Published {
+    /// The ports and options.
+    pub publication: Publication,
+    /// The endpoint whose container's labels request it. `None` if a command did.
+    pub labels_of: Option<EndpointId>,
+}
+
+/// A fact's state, as JSON.
+#[derive(Serialize, Deserialize)]
+struct State<T> {
+    version: u64,
+    value: Option<T>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct AccessJoin;
+
+impl Join for AccessJoin {
+    /// Keeps the bytes unchanged, to preserve fields that later releases add.
+    fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError> {
+        let new = (version(incoming)?, incoming);
+        let is_newer = match current {
+            Some(current) => new > (version(current)?, current),
+            None => true,
+        };
+        Ok(if is_newer { Joined::Changed(incoming.to_vec()) } else { Joined::Unchanged })
+    }
+
+    fn network(&self, subject: &[u8]) -> Option<NetworkId> {
+        subject.first_chunk().copied().map(NetworkId::from_bytes)
+    }
+
+    fn parts(&self, network: NetworkId) -> Option<Vec<u8>> {
+        Some(network.as_bytes().to_vec())
+    }
+}
+
+fn version(state: &[u8]) -> Result<u64, JoinError> {
+    if state.len() > FACT_BYTES_MAX {
+        return Err(JoinError(format!("access record: {} bytes", state.len())));
+    }
+    let decoded = serde_json::from_slice::<State<IgnoredAny>>(state);
+    decoded.map(|state| state.version).map_err(|error| JoinError(format!("access record: {error}")))
+}
+
+fn records<T: DeserializeOwned>(
+    node: &Node,
+    tag: u8,
+) -> impl Iterator<Item = (NetworkId, &[u8], T)> {
+    node.db().facts(FactKind::ACCESS).filter_map(move |(subject, state)| {
+        let (network, rest) = subject.split_first_chunk()?;
+        let (network, key) = (NetworkId::from_bytes(*network), rest.strip_prefix(&[tag])?);
+        node.db().definition(network)?;
+        Some((network, key, serde_json::from_slice::<State<T>>(state).ok()?.value?))
+    })
+}
+
+fn write<T: Serialize>(
+    node: &mut Node,
+    (network, tag, key): (NetworkId, u8, &[u8]),
+    value: Option<T>,
+    now: Instant,
+) -> Result<(), FactError> {
+    let subject = [network.as_bytes(), &[tag][..], key].concat();
+    let current = node.db().fact(FactKind::ACCESS, &subject).and_then(|state| version(state).ok());
+    // Nodes of earlier releases never agree with a cluster that has this kind of fact.
+    if current.is_none() && value.is_none() {
+        return Ok(());
+    }
+    let version = current.unwrap_or_default().saturating_add(1).max(node.db().lamport());
+    let state = serde_json::to_vec(&State { version, value }).expect("all keys are text");
+    node.with_db(now, |db| db.put_fact(FactKind::ACCESS, &subject, &state, now))
+}
+
+/// The nodes that are still in the cluster, including failed ones.
+fn is_member(state: MemberState) -> bool {
+    !matches!(state, MemberState::Left | MemberState::Forgotten)
+}
+
+/// Lists which members expose which networks.
+pub fn exposures(node: &Node) -> BTreeMap<(NetworkId, NodeId), Exposure> {
+    let all = records(node, EXPOSURE).filter_map(|(network, key, exposure)| {
+        let host = node.db().member(NodeId::from_bytes(key.try_into().ok()?))?;
+        is_member(host.state).then_some(((network, host.id), exposure))
+    });
+    all.collect()
+}
+
+/// Lists the published services, by network and name.
+pub fn published(node: &Node) -> BTreeMap<(NetworkId, String), Published> {
+    let all = records::<Published>(node, SERVICE).filter_map(|(network, key, published)| {
+        published.publication.check().ok()?;
+        Some(((network, std::str::from_utf8(key).ok()?.to_owned()), published))
+    });
+    all.collect()
+}
+
+/// Exposes a network on this host, or with `None` ends that.
+///
+/// # Errors
+/// networkdb refused the fact.
+pub fn set_exposure(
+    node: &mut Node,
+    network: NetworkId,
+    exposure: Option<Exposure>,
+    now: Instant,
+) -> Result<(), FactError> {
+    let id = node.id();
+    write(node, (network, EXPOSURE, id.as_bytes()), exposure, now)
+}
+
+/// Publishes a service, or with `None` withdraws its ports.
+///
+/// # Errors
+/// networkdb refused the fact.
+pub fn set_published(
+    node: &mut Node,
+    (network, name): (NetworkId, &str),
+    published: Option<Published>,
+    now: Instant,
+) -> Result<(), FactError> {
+    write(node, (network, SERVICE, name.to_ascii_lowercase().as_bytes()), published, now)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_orders_of_merging_end_in_the_highest_version() {
+        let states: [&[u8]; 3] = [
+            br#"{"version":1,"value":{"kubernetes":true}}"#,
+            br#"{"version":2,"value":null}"#,
+            br#"{"version":2,"value":{"kubernetes":false,"added_later":1}}"#,
+        ];
+        for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+            let mut current: Option<Vec<u8>> = None;
+            for index in order {
+                let joined = AccessJoin.join(current.as_deref(), states[index]).unwrap();
+                if let Joined::Changed(state) = joined {
+                    current = Some(state);
+                }
+            }
+            assert_eq!(current.as_deref(), Some(states[2]), "{order:?}");
+        }
+        for malformed in [&b""[..], b"{}", br#"{"version":-1}"#, &[b' '; FACT_BYTES_MAX + 1]] {
+            assert!(AccessJoin.join(None, malformed).is_err());
+        }
+    }
+}

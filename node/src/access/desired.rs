@@ -1,0 +1,103 @@
+//! Derives this host's forwarding state from the access records, the members and the backends.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weft_api::{Definition, NetworkId};
+use weft_names::TASKS;
+use weft_overlay::access::{Access, NetworkAccess, PublishedService};
+
+use super::{exposures, is_member, published};
+use crate::{HOSTNAMES_TABLE, Hostnames, Node, services};
+
+/// A container in a network.
+struct Container {
+    hostnames: Hostnames,
+    is_local: bool,
+    is_reachable: bool,
+}
+
+/// Returns the state that the planner needs. The caller sets [`Access::is_complete`].
+pub fn desired(node: &Node) -> Access {
+    let mut networks: BTreeMap<NetworkId, NetworkAccess> = BTreeMap::new();
+    let peers = node.db().members().filter(|one| one.id != node.id() && is_member(one.state));
+    let peers: BTreeMap<_, _> = peers.map(|member| (member.id, member.addr.ip())).collect();
+    for ((network, host), exposure) in exposures(node) {
+        let access = networks.entry(network).or_default();
+        if let Some(address) = peers.get(&host) {
+            access.hosts.insert(host, *address);
+            access.kubernetes_nodes.extend(exposure.kubernetes.then_some(host));
+        } else {
+            (access.is_exposed, access.is_kubernetes) = (true, exposure.kubernetes);
+        }
+    }
+    for ((network, name), published) in published(node) {
+        let access = networks.entry(network).or_default();
+        access.hosts.clone_from(&peers);
+        let mut service = PublishedService::default();
+        service.publication = published.publication;
+        access.published.insert(name, service);
+    }
+    for (id, access) in networks.iter_mut().filter(|(_, access)| access.forwards()) {
+        if let Some(definition) = node.db().definition(*id) {
+            add_backends(node, definition, access);
+        }
+    }
+    let mut access = Access::default();
+    (access.node, access.networks) = (node.id(), networks);
+    access
+}
+
+fn add_backends(node: &Node, network: &Definition, access: &mut NetworkAccess) {
+    let entries = node.db().walk_counting(network.id, HOSTNAMES_TABLE).into_iter();
+    let containers = entries.filter_map(|entry| {
+        Some(Container {
+            hostnames: Hostnames::decode(&entry.value)?,
+            is_local: entry.owner == node.id(),
+            is_reachable: node.db().entry(network.id, HOSTNAMES_TABLE, &entry.key).is_some(),
+        })
+    });
+    let containers: Vec<Container> = containers.collect();
+    let backends = backends_by_virtual_ip(&containers);
+    let mut virtual_ips: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
+    for service in services::of_network(node, network) {
+        virtual_ips.entry(service.name.name).or_default().extend(service.addresses);
+    }
+    for Hostnames { names, serves, .. } in containers.iter().map(|one| &one.hostnames) {
+        if let Some(service) = names.iter().find_map(|name| name.strip_prefix(TASKS)) {
+            virtual_ips.entry(service.to_ascii_lowercase()).or_default().extend(serves);
+        }
+    }
+    for (name, service) in &mut access.published {
+        let addresses = virtual_ips.get(name).into_iter().flatten();
+        service.backends.extend(addresses.filter_map(|ip| backends.get(ip)).flatten());
+    }
+    if access.is_exposed {
+        let addresses = |(ip, all): (_, BTreeMap<_, _>)| (ip, all.into_keys().collect());
+        access.virtual_ips = backends.into_iter().map(addresses).collect();
+    }
+}
+
+/// Selects the same backends as the containers' rules do: those on unreachable nodes count only if
+/// there are no others. The value is whether the backend is local.
+fn backends_by_virtual_ip(containers: &[Container]) -> BTreeMap<IpAddr, BTreeMap<IpAddr, bool>> {
+    let mut serving: BTreeMap<IpAddr, Vec<&Container>> = BTreeMap::new();
+    for container in containers {
+        for address in &container.hostnames.serves {
+            serving.entry(*address).or_default().push(container);
+        }
+    }
+    for address in containers.iter().flat_map(|container| &container.hostnames.addresses) {
+        serving.remove(address);
+    }
+    let select = |(virtual_ip, all): (IpAddr, Vec<&Container>)| {
+        let any_reachable = all.iter().any(|one| one.is_reachable);
+        let usable = all.into_iter().filter(|one| one.is_reachable || !any_reachable);
+        let backends = usable.filter_map(|one| {
+            let mut addresses = one.hostnames.addresses.iter();
+            Some((*addresses.find(|ip| ip.is_ipv4() == virtual_ip.is_ipv4())?, one.is_local))
+        });
+        (virtual_ip, backends.collect())
+    };
+    serving.into_iter().map(select).collect()
+}

@@ -1,0 +1,8 @@
+//! Hosts and outside clients reach containers on other hosts: `weft expose`, and published
+//! services.
+
+mod expose;
+mod fixture;
+mod flows;
+mod publish;
+mod refusals;

@@ -1,0 +1,96 @@
+//! The life of connections through other hosts.
+
+use std::io::{Read, Write};
+use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use weft_overlay::netlink::namespace::run_in;
+use weft_tests::testbed::reporter::{self, ATTEMPT};
+use weft_tests::testbed::{PATIENCE, eventually, weft_binary};
+
+use super::fixture::{Fixture, NODES, PUBLISHED, weft};
+
+/// Opens an idle connection through the first node. Returns the client's and the server's end.
+async fn idle_connection(fixture: &Fixture) -> (TcpStream, TcpStream) {
+    let listen = || TcpListener::bind((Ipv6Addr::UNSPECIFIED, 82));
+    let listener = run_in(fixture.web.sandbox.namespace(), listen).expect("the namespace");
+    let listener = listener.expect("a free port");
+    fixture.publish("-p 8082:82").await;
+    let to = (fixture.nodes()[0].address(), 8082).into();
+    let client = reporter::open(&fixture.outside().namespace, 0, to, PATIENCE).expect("TCP");
+    (client, listener.accept().expect("a connection").0)
+}
+
+/// Data from the server needs the stored flow, because no packet of the client renews it.
+#[track_caller]
+fn assert_server_can_speak_first((client, server): &mut (TcpStream, TcpStream)) {
+    server.write_all(b"push").expect("the connection is open");
+    client.read_exact(&mut [0; 4]).expect("the data arrives");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_connection_is_lost_in_a_rolling_restart_of_the_agents() {
+    let mut fixture = Fixture::new().await;
+    let mut idle = idle_connection(&fixture).await;
+    let (entrances, is_done) = (fixture.entrances(), AtomicBool::new(false));
+    let outside = fixture.outside().namespace.try_clone().unwrap();
+    let runtime = tokio::runtime::Handle::current();
+    let requests = tokio::task::block_in_place(|| {
+        std::thread::scope(|scope| {
+            let load = scope.spawn(|| {
+                let all = entrances.iter().cycle().take(20_000);
+                let all = all.take_while(|_| !is_done.load(Ordering::Relaxed));
+                all.inspect(|to| drop(reporter::tcp(&outside, **to, PATIENCE).unwrap())).count()
+            });
+            for node in 0..NODES {
+                fixture.testbed.hosts[node].stop();
+                fixture.testbed.hosts[node].install(&weft_binary());
+                fixture.testbed.hosts[node].start(&[]);
+                runtime.block_on(fixture.testbed.settled());
+            }
+            is_done.store(true, Ordering::Relaxed);
+            load.join().unwrap()
+        })
+    });
+    assert!(requests > entrances.len());
+    assert_server_can_speak_first(&mut idle);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_connection_outlives_more_short_flows_than_the_tables_hold() {
+    let fixture = Fixture::new().await;
+    let mut idle = idle_connection(&fixture).await;
+    let outside = &fixture.outside().namespace;
+    let entrances = fixture.entrances();
+    // Each flow has its own source port, and four entrances lead through other hosts.
+    for port in 20_000..60_000 {
+        for to in &entrances[..2] {
+            let bind = || std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port));
+            if let Ok(socket) = run_in(outside, bind).unwrap() {
+                drop(socket.send_to(b"", to));
+            }
+        }
+    }
+    assert_server_can_speak_first(&mut idle);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_client_port_through_two_nodes_does_not_end_the_first_connection() {
+    const CLIENT_PORT: u16 = 15_001;
+    let fixture = Fixture::new().await;
+    fixture.publish("").await;
+    let outside = &fixture.outside().namespace;
+    let through = |node: usize| SocketAddr::new(fixture.nodes()[node].address(), PUBLISHED);
+    // The backend runs on node 1.
+    for (port, (first, second)) in (CLIENT_PORT..).zip([(0, 2), (0, 1), (1, 0)]) {
+        let open = reporter::open(outside, port, through(first), PATIENCE).unwrap();
+        reporter::report_of(&open).unwrap();
+        assert!(reporter::open(outside, port, through(second), ATTEMPT).is_err());
+        reporter::assert_echoes(&open, 100);
+        drop(open);
+        let reuse = async || reporter::open(outside, port, through(second), ATTEMPT).ok();
+        reporter::report_of(&eventually("the port is free again", reuse).await).unwrap();
+    }
+    let doctor = weft(&fixture.nodes()[1], "doctor --json").stdout;
+    assert!(doctor.contains("their client port was in use"), "{doctor}");
+}

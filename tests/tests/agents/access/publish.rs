@@ -1,0 +1,180 @@
+//! `weft service create --publish`.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use serde_json::{Value, json};
+use weft_overlay::netlink::Namespace;
+use weft_tests::testbed::reporter::{self, ATTEMPT};
+use weft_tests::testbed::{Host, PATIENCE, Testbed, Underlay, eventually};
+
+use super::fixture::{Fixture, NODES, PORT, PUBLISHED, address_like, sh, stops_reaching, weft};
+
+/// Checks large TCP transfers and fragmented UDP through every node.
+fn assert_keeps_client_address(fixture: &Fixture) {
+    let outside = fixture.outside();
+    for entrance in fixture.entrances() {
+        let client = address_like(outside, entrance.ip());
+        let stream = reporter::open(&outside.namespace, 0, entrance, PATIENCE).expect("TCP");
+        assert_eq!(reporter::report_of(&stream).expect("a report").client, client, "{entrance}");
+        reporter::assert_echoes(&stream, 30_000);
+        for bytes in [10, 5000] {
+            let socket = reporter::udp_socket(&outside.namespace, entrance);
+            // The first large IPv6 datagram only discovers the path MTU.
+            let mut attempts = (0..30).map(|_| reporter::udp(&socket, bytes, ATTEMPT));
+            let report = attempts.find_map(Result::ok);
+            assert_eq!(report.map(|report| report.client), Some(client), "{entrance} {bytes}");
+        }
+    }
+}
+
+/// The names of the backends that answer a series of connections.
+fn backends(from: &Namespace, to: SocketAddr) -> BTreeSet<String> {
+    (0..40).map(|_| reporter::tcp(from, to, PATIENCE).expect("a connection").server).collect()
+}
+
+async fn has_backends(from: &Namespace, to: SocketAddr, names: &[&str]) {
+    let has = async || backends(from, to).iter().eq(names).then_some(());
+    eventually(&format!("{to} has the backends {names:?}"), has).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_forwards_with_the_clients_address_also_without_agents() {
+    let mut fixture = Fixture::new().await;
+    for host in fixture.nodes() {
+        sh(&host.namespace, "iptables-nft -P FORWARD DROP; ip6tables-nft -P FORWARD DROP");
+    }
+    fixture.publish("").await;
+    assert_keeps_client_address(&fixture);
+    let listed: Value = weft(&fixture.nodes()[0], "service inspect web --json").json();
+    assert_eq!(listed["published"]["ports"], json!(["8080:80/tcp", "8080:80/udp"]));
+    fixture.testbed.hosts[..NODES].iter_mut().for_each(Host::kill);
+    assert_keeps_client_address(&fixture);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn publishing_works_without_the_fast_path_on_an_ipv6_underlay() {
+    let testbed = Testbed::configured_on(Underlay::V6, NODES, "fast_path = false").await;
+    let fixture = Fixture::on(testbed).await;
+    fixture.publish("").await;
+    assert_keeps_client_address(&fixture);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hosts_and_containers_use_published_ports_and_gain_nothing_else() {
+    let fixture = Fixture::new().await;
+    let (client, _) = fixture.testbed.attach(2, "blue", "client").await;
+    let _server = reporter::Reporter::start(client.namespace(), "client", PORT);
+    fixture.publish("").await;
+    for from in [client.namespace(), fixture.web.sandbox.namespace(), &fixture.nodes()[0].namespace]
+    {
+        for entrance in fixture.entrances() {
+            reporter::tcp(from, entrance, PATIENCE).expect("a connection");
+        }
+    }
+    for host in fixture.nodes() {
+        let loopback = (Ipv4Addr::LOCALHOST, PUBLISHED).into();
+        let report = reporter::tcp(&host.namespace, loopback, PATIENCE).unwrap();
+        assert_eq!(report.client, host.address());
+    }
+    let listed: Value = weft(&fixture.nodes()[0], "ps blue --json").json();
+    let address = listed[0]["addresses"][0].as_str().unwrap().parse().unwrap();
+    assert_eq!(listed[0]["name"], "client");
+    let direct = SocketAddr::new(address, PORT);
+    assert!(reporter::tcp(&fixture.nodes()[0].namespace, direct, ATTEMPT).is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn icmp_errors_pass_in_both_directions() {
+    let fixture = Fixture::new().await;
+    fixture.publish("-p 8081:81/udp").await;
+    let (first, outside) = (&fixture.nodes()[0], fixture.outside());
+    for address in first.addresses() {
+        let closed = reporter::udp_socket(&outside.namespace, (address, 8081).into());
+        let error = reporter::udp(&closed, 10, PATIENCE).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{address}");
+        // The backend learns of the smaller MTU from the first node.
+        let client = address_like(outside, address);
+        sh(&first.namespace, &format!("ip route add {client} dev eth0 mtu lock 1280"));
+        let stream = reporter::open(&outside.namespace, 0, (address, PUBLISHED).into(), PATIENCE);
+        let stream = stream.unwrap();
+        reporter::report_of(&stream).unwrap();
+        reporter::assert_echoes(&stream, 30_000);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn options_select_the_backends() {
+    let mut fixture = Fixture::new().await;
+    let mut third = fixture.add_backend(2, "third").await;
+    fixture.publish("").await;
+    let outside = &fixture.testbed.hosts[NODES].namespace;
+    let entrances: Vec<_> = fixture.entrances().into_iter().filter(SocketAddr::is_ipv4).collect();
+    for entrance in fixture.entrances() {
+        has_backends(outside, entrance, &["third", "web"]).await;
+    }
+
+    fixture.publish("--prefer-local").await;
+    for (entrance, names) in entrances.iter().zip([&["third", "web"][..], &["web"], &["third"]]) {
+        has_backends(outside, *entrance, names).await;
+    }
+
+    fixture.publish("--sticky").await;
+    let selected = eventually("all nodes select one backend", async || {
+        let all: BTreeSet<_> = entrances.iter().flat_map(|to| backends(outside, *to)).collect();
+        all.first().filter(|_| all.len() == 1).cloned()
+    });
+    // A UDP client that keeps its port moves when its backend fails.
+    let (selected, socket) = (selected.await, reporter::udp_socket(outside, entrances[0]));
+    assert_eq!(reporter::udp(&socket, 10, PATIENCE).unwrap().server, selected);
+    if selected == "web" { &mut fixture.web } else { &mut third }.server = None;
+    let moved = eventually("a reply", async || reporter::udp(&socket, 10, ATTEMPT).ok()).await;
+    assert_ne!(moved.server, selected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sources_and_addresses_restrict_a_port_until_the_service_is_removed() {
+    let fixture = Fixture::new().await;
+    let (first, second, outside) = (&fixture.nodes()[0], &fixture.nodes()[1], fixture.outside());
+    let (address, client) = (first.address(), outside.address());
+    fixture.create_service(&format!("-p {address}:8080:80 --from {client}/32"));
+    let entrance = (address, PUBLISHED).into();
+    reporter::reaches(&outside.namespace, entrance).await;
+    for (from, to) in
+        [(second, address), (outside, second.address()), (outside, first.addresses()[1])]
+    {
+        let error = reporter::tcp(&from.namespace, (to, PUBLISHED).into(), PATIENCE).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{to}");
+    }
+    weft(first, "network rm blue").refuses(&["published service `web`"]);
+    weft(second, "service rm web --network blue").done();
+    stops_reaching(&outside.namespace, entrance).await;
+    second.detach("web").await;
+    let removed = async || (weft(first, "network rm blue").code == 0).then_some(());
+    eventually("no node holds the network", removed).await;
+    assert!(!sh(&first.namespace, "nft list tables").contains("weft-access"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_joins_later_opens_the_port_and_repairs_its_rules() {
+    let mut fixture = Fixture::new().await;
+    fixture.publish("").await;
+    let late = fixture.testbed.add_host().await;
+    fixture.testbed.hosts[late].start(&[]);
+    fixture.testbed.hosts[late].answers().await;
+    fixture.testbed.join(late).await;
+    let (late, outside) = (&fixture.testbed.hosts[late], &fixture.outside().namespace);
+    let entrance = (late.address(), PUBLISHED).into();
+    reporter::reaches(outside, entrance).await;
+    for damage in ["nft flush ruleset", "nft flush chain ip weft-access published"] {
+        sh(&late.namespace, damage);
+        reporter::reaches(outside, entrance).await;
+    }
+    let pins = fixture.nodes()[1].run_dir().join("netns");
+    let strip = "for link in $(ip -br link | grep -o '^w[px][0-9a-f]*'); do \
+                 tc filter del dev $link ingress prio 7910; done";
+    let pinned = std::fs::read_dir(pins).unwrap().next().unwrap().unwrap().path();
+    sh(&Namespace::open(pinned).unwrap(), strip);
+    reporter::reaches(outside, entrance).await;
+}
