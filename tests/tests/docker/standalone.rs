@@ -1,5 +1,6 @@
 //! Real standalone engines (no Swarm), each with an agent on its host.
 
+mod access;
 mod another_ipam;
 mod compose;
 mod connections;

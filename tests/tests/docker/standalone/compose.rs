@@ -11,23 +11,28 @@ use weft_tests::testbed::{Container, Docker, IMAGE, PATIENCE, Shared, eventually
 const COMPOSE_5: &str = "/var/cache/weft/runtimes/compose/bin/docker-compose";
 
 /// Writes a Compose project. The directory's name is the project name.
-fn project(docker: &Docker, engine: usize, name: &str, text: &str) -> PathBuf {
+pub(super) fn project(docker: &Docker, engine: usize, name: &str, text: &str) -> PathBuf {
     let directory = docker.testbed.path(&format!("h{}/{name}", engine + 1));
     fs::create_dir_all(&directory).expect("a directory");
     fs::write(directory.join("docker-compose.yml"), text).expect("a file");
     directory
 }
 
-fn up(docker: &Docker, engine: usize, directory: &Path) {
+pub(super) fn up(docker: &Docker, engine: usize, directory: &Path) {
     docker.engines[engine].cli.compose(directory, &["up", "--detach"]).done();
 }
 
-fn down(docker: &Docker, engine: usize, directory: &Path) {
+pub(super) fn down(docker: &Docker, engine: usize, directory: &Path) {
     docker.engines[engine].cli.compose(directory, &["down", "--timeout", "1"]).done();
 }
 
 /// Looks up a service's container by id, because Compose 1 and 2 name containers differently.
-fn container(docker: &Docker, engine: usize, directory: &Path, service: &str) -> Container {
+pub(super) fn container(
+    docker: &Docker,
+    engine: usize,
+    directory: &Path,
+    service: &str,
+) -> Container {
     let id = docker.engines[engine].cli.compose(directory, &["ps", "--quiet", service]).line();
     docker.engines[engine].container(&id)
 }

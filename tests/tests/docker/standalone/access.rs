@@ -1,0 +1,176 @@
+//! Services that Compose labels publish, and networks that are exposed to a host.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use serde_json::{Value, json};
+use weft_api::control::ServiceQuery;
+use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
+use weft_tests::testbed::{Docker, Host, IMAGE, PATIENCE, eventually};
+
+use super::compose::{container, down, project, up};
+
+const NETWORK: &str = "shop";
+const NODES: usize = 3;
+const PORT: u16 = 80;
+/// Replies from a published UDP port have their own routing rule.
+const UNPUBLISHED_PORT: u16 = 81;
+const PUBLISHED: u16 = 8080;
+const VIRTUAL_IP: &str = "10.93.0.200";
+const FRAGMENTED_BYTES: usize = 5000;
+
+/// Starts the nodes, followed by a machine outside the cluster.
+async fn cluster() -> Docker {
+    let mut docker = Docker::cluster(NODES).await;
+    docker.testbed.add_host().await;
+    docker
+}
+
+/// Starts a project with a dual-stack network. `services` maps each name to its labels.
+fn start(docker: &Docker, engine: usize, gateway: Option<&str>, services: &Value) -> PathBuf {
+    let subnets = json!([{"subnet": "10.93.0.0/24"}, {"subnet": "fd93::/64"}]);
+    let mut file = json!({"networks": {"default": {
+        "driver": "weft",
+        "driver_opts": {"network": NETWORK},
+        "enable_ipv6": true,
+        "ipam": {"driver": "weft", "config": subnets},
+    }}});
+    if let Some(gateway) = gateway {
+        file["networks"]["default"]["driver_opts"]["gateway"] = json!(gateway);
+    }
+    for (name, labels) in services.as_object().expect("a map") {
+        file["services"][name] = json!({"image": IMAGE, "labels": labels});
+    }
+    let directory = project(docker, engine, NETWORK, &file.to_string());
+    up(docker, engine, &directory);
+    directory
+}
+
+/// Waits until a backend responds over TCP and UDP, and checks that it sees the client's address.
+async fn assert_reaches(client: &Host, to: SocketAddr, backend: &str) {
+    let own = client.addresses()[usize::from(to.is_ipv6())];
+    let tcp = async || reporter::tcp(&client.namespace, to, ATTEMPT).ok();
+    let of_backend = async || tcp().await.filter(|report| report.server == backend);
+    let report = eventually(&format!("{backend} accepts at {to}"), of_backend).await;
+    assert_eq!(report.client, own, "TCP to {to}");
+    for bytes in [10, FRAGMENTED_BYTES] {
+        let what = format!("{backend} returns {bytes} bytes at {to}");
+        let report = eventually(&what, async || {
+            let socket = reporter::udp_socket(&client.namespace, to);
+            reporter::udp(&socket, bytes, ATTEMPT).ok().filter(|report| report.server == backend)
+        });
+        assert_eq!(report.await.client, own, "UDP to {to}");
+    }
+}
+
+fn is_refused(client: &Host, to: SocketAddr) -> bool {
+    let error = reporter::tcp(&client.namespace, to, ATTEMPT).err();
+    error.is_some_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+}
+
+/// A port on both addresses of every node.
+fn on_all_nodes(docker: &Docker, port: u16) -> Vec<SocketAddr> {
+    let addresses = docker.testbed.hosts[..NODES].iter().flat_map(Host::addresses);
+    addresses.map(|address| (address, port).into()).collect()
+}
+
+/// The project runs on the second and third node. The first node has no container.
+async fn publish_expose_and_remove(gateway: Option<&str>) {
+    let mut docker = cluster().await;
+    let (first, outside) = (&docker.testbed.hosts[0], &docker.testbed.hosts[NODES]);
+    let services = json!({"web": {
+        "weft.service": "web:80",
+        "weft.service.ip": VIRTUAL_IP,
+        "weft.publish": "8080:80,8080:80/udp",
+    }});
+    let mut backends = Vec::from([1, 2].map(|engine| {
+        let directory = start(&docker, engine, gateway, &services);
+        let (web, name) = (container(&docker, engine, &directory, "web"), format!("web{engine}"));
+        let is_weft = web.exec(&["ip", "route"]).contains("default via 10.93.0.1 ");
+        assert_eq!(is_weft, gateway == Some("weft"), "the container's default route");
+        let listen = |port| Reporter::start(web.sandbox().namespace(), &name, port);
+        let servers = [PORT, UNPUBLISHED_PORT].map(listen);
+        (engine, directory, name, web.addresses("shop_default"), servers)
+    }));
+    let network = first.client.network(NETWORK, weft_agent::control::Detail::Plain).await;
+    let ports = on_all_nodes(&docker, PUBLISHED);
+    for (_, _, name, ..) in &backends {
+        for to in &ports {
+            assert_reaches(outside, *to, name).await;
+        }
+    }
+
+    let service = first.client.services(&ServiceQuery::default()).await.expect("services");
+    assert_eq!(service[0].addresses[0], VIRTUAL_IP.parse::<IpAddr>().expect("an address"));
+    for host in &docker.testbed.hosts[..2] {
+        host.weft(&["expose", NETWORK]).done();
+        for (_, _, name, addresses, _) in &backends {
+            for address in addresses.iter().chain(&service[0].addresses) {
+                assert_reaches(host, (*address, UNPUBLISHED_PORT).into(), name).await;
+            }
+        }
+        host.weft(&["unexpose", NETWORK]).done();
+    }
+
+    // The first container created the record, and the port outlives that container.
+    let (engine, directory, .., servers) = backends.remove(0);
+    drop(servers);
+    down(&docker, engine, &directory);
+    let (engine, directory, name, _, servers) = backends.remove(0);
+    for to in &ports {
+        assert_reaches(outside, *to, &name).await;
+    }
+    drop(servers);
+    down(&docker, engine, &directory);
+    for to in ports {
+        eventually(&format!("{to} is closed"), async || is_refused(outside, to).then_some(()))
+            .await;
+    }
+    docker.testbed.hosts.truncate(NODES);
+    docker.nothing_is_left_of(&network.expect("the network")).await;
+    docker.nothing_is_left().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn published_and_exposed_containers_see_the_client_with_the_engines_gateway() {
+    publish_expose_and_remove(None).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn published_and_exposed_containers_see_the_client_with_wefts_gateway() {
+    publish_expose_and_remove(Some("weft")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_labels_are_reported_and_open_no_port() {
+    let docker = cluster().await;
+    let (host, outside) = (&docker.testbed.hosts[1], &docker.testbed.hosts[NODES]);
+    let services = json!({
+        "valid": {"weft.service": "valid", "weft.publish": "8080:80"},
+        "port": {"weft.service": "port", "weft.publish": "8081:80,8082:http"},
+        "typo": {"weft.service": "typo", "weft.publish": "8083:80", "weft.publish.form": "::/0"},
+        "unnamed": {"weft.publish": "8084:80"},
+    });
+    let directory = start(&docker, 1, None, &services);
+    let _servers = ["valid", "port", "typo", "unnamed"].map(|name| {
+        Reporter::start(container(&docker, 1, &directory, name).sandbox().namespace(), name, PORT)
+    });
+    for reason in
+        ["`http` is not a port", "`weft.publish.form` is unknown", "needs the label `weft.service`"]
+    {
+        eventually(&format!("an event contains {reason}"), async || {
+            let events = host.weft(&["events", "--network", NETWORK]).stdout;
+            let mut unusable = events.lines().filter(|line| line.contains("label `weft.publish`"));
+            unusable.any(|line| line.contains(reason)).then_some(())
+        })
+        .await;
+    }
+    for to in on_all_nodes(&docker, PUBLISHED) {
+        reporter::reaches(&outside.namespace, to).await;
+    }
+    for to in (8081..=8084).flat_map(|port| on_all_nodes(&docker, port)) {
+        let error = reporter::tcp(&outside.namespace, to, PATIENCE).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{to}");
+    }
+}
