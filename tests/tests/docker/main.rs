@@ -9,6 +9,7 @@ mod managed;
 mod parity;
 mod podman;
 mod port_upgrade;
+mod published_service;
 mod services;
 mod standalone;
 mod swarm;

@@ -1,0 +1,118 @@
+//! A Swarm service with Debian's nginx, which the label `weft.publish` opens on every node.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use weft_agent::control::Detail;
+use weft_tests::testbed::caller::Caller;
+use weft_tests::testbed::{Docker, IMAGE, eventually};
+
+const NETWORK: &str = "blue";
+const SERVICE: &str = "web";
+const NODES: usize = 3;
+const NGINX: &str = "/usr/sbin/nginx";
+/// Responds as [`Caller`] expects.
+const CONFIG: &str = r#"
+daemon off;
+user root;
+pid /tmp/nginx.pid;
+events {}
+http {
+    access_log /dev/stdout;
+    server {
+        listen 80;
+        location /health { access_log off; return 200; }
+        location / { return 200 "$hostname $remote_addr"; }
+    }
+}
+"#;
+
+/// Creates two tasks, so that one node has none. They run the test machine's nginx.
+fn create_service(docker: &Docker) {
+    assert!(Path::new(NGINX).exists(), "`{NGINX}` is missing: run `scripts/setup engine` first");
+    let config = docker.testbed.path("nginx.conf");
+    std::fs::write(&config, CONFIG).expect("a file");
+    let paths = ["/usr", "/lib", "/lib64", config.to_str().expect("a path")];
+    let paths = paths.into_iter().filter(|path| Path::new(path).exists());
+    let mounts: Vec<_> =
+        paths.map(|path| format!("--mount=type=bind,src={path},dst={path},readonly")).collect();
+    let command = format!(
+        "echo root:x:0:0::/: >/etc/passwd && echo root:x:0: >/etc/group && \
+         mkdir -p /var/lib/nginx && exec {NGINX} -c {}",
+        config.display()
+    );
+    let mut create = vec!["service", "create", "--quiet", "--no-resolve-image", "--name", SERVICE];
+    create.extend(["--network", NETWORK, "--replicas=2", "--container-label=weft.publish=80:80"]);
+    create.extend(["--health-cmd=/bin/wget -qO- http://127.0.0.1/health", "--health-interval=1s"]);
+    create.extend(["--stop-signal=SIGQUIT", "--update-monitor=500ms"]);
+    create.extend(mounts.iter().map(String::as_str));
+    create.extend([IMAGE, "sh", "-c", &command]);
+    docker.engines[0].docker(&create).done();
+}
+
+/// The client address of each request in the access logs of the running tasks.
+fn logged_clients(docker: &Docker) -> Vec<String> {
+    let tasks = docker.tasks(SERVICE).into_iter();
+    let logs =
+        tasks.map(|(engine, task)| docker.engines[engine].docker(&["logs", &task.id]).stdout);
+    let logs: String = logs.collect();
+    logs.lines().filter_map(|line| Some(line.split_once(' ')?.0.to_owned())).collect()
+}
+
+/// Checks that each node forwards to all tasks, and that nginx logs the client's address. Returns
+/// the tasks' host names.
+async fn assert_logs_the_client(docker: &Docker) -> BTreeSet<String> {
+    let outside = &docker.testbed.hosts[NODES];
+    let (caller, client) = (Caller::inside(&outside.namespace), outside.address().to_string());
+    let tasks = docker.tasks(SERVICE).into_iter();
+    let tasks: BTreeSet<String> = tasks.map(|(_, task)| task.id[..12].to_owned()).collect();
+    for node in &docker.testbed.hosts[..NODES] {
+        let before = logged_clients(docker).len();
+        let what = format!("all tasks respond through {}", node.name);
+        let seen = eventually(&what, async || {
+            let (servers, seen) = caller.calls(node.address(), 20).ok()?;
+            (servers == tasks).then_some(seen)
+        });
+        assert_eq!(seen.await, BTreeSet::from([client.clone()]), "through {}", node.name);
+        let logged = eventually("nginx logs the requests", async || {
+            Some(logged_clients(docker)).filter(|logged| logged.len() >= before + 20)
+        });
+        assert_eq!(BTreeSet::from_iter(logged.await), BTreeSet::from([client.clone()]));
+    }
+    tasks
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nginx_logs_the_client_through_each_node_and_a_rolling_update_loses_no_request() {
+    let mut docker = Docker::swarm(NODES).await;
+    docker.testbed.add_host().await;
+    let (manager, nodes) = (&docker.engines[0], &docker.testbed.hosts[..NODES]);
+    let caller = || Caller::inside(&docker.testbed.hosts[NODES].namespace);
+    manager.docker(&["network", "create", "--driver", "weft:latest", NETWORK]).line();
+    create_service(&docker);
+    let before = assert_logs_the_client(&docker).await;
+
+    let calls: Vec<_> = nodes.iter().map(|node| caller().goes_on(node.address())).collect();
+    manager.docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
+    for calls in calls {
+        calls.all_succeeded();
+    }
+    assert!(assert_logs_the_client(&docker).await.is_disjoint(&before), "all tasks are new");
+
+    let network = nodes[0].client.network(NETWORK, Detail::Plain).await.unwrap();
+    manager.docker(&["service", "rm", SERVICE]).done();
+    eventually("the network is removed", async || {
+        (manager.docker(&["network", "rm", NETWORK]).code == 0).then_some(())
+    })
+    .await;
+    for node in nodes {
+        eventually(&format!("the port is closed on {}", node.name), async || {
+            caller().call(node.address()).err().filter(|e| e.kind() == ErrorKind::ConnectionRefused)
+        })
+        .await;
+    }
+    docker.testbed.hosts.truncate(NODES);
+    docker.nothing_is_left_of(&network).await;
+    docker.nothing_is_left().await;
+}
