@@ -8,6 +8,7 @@
 //! session keys have been renewed. `--set-clock` adds the check that changes the system clock, and
 //! is meant for guests only.
 
+mod access;
 mod isolation;
 mod sessions;
 mod wire;
@@ -91,6 +92,7 @@ async fn main() -> ExitCode {
         ("flush", isolation::endpoint_is_closed_to_the_lan_after_a_ruleset_flush().boxed_local()),
         ("dns", isolation::dns_prefers_the_shared_encrypted_network().boxed_local()),
         ("detach", isolation::encrypted_subnet_never_takes_the_default_route().boxed_local()),
+        ("access", access::hosts_and_outside_clients_reach_a_container().boxed_local()),
         ("rotation", sessions::peer_stays_routable_during_key_rotation().boxed_local()),
     ];
     if has_flag("--set-clock") {
