@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 use weft_api::control::ServiceQuery;
+use weft_overlay::netlink::Namespace;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
 use weft_tests::testbed::{Docker, Host, IMAGE, PATIENCE, eventually};
 
@@ -47,13 +48,16 @@ fn start(docker: &Docker, engine: usize, gateway: Option<&str>, services: &Value
     directory
 }
 
+/// Connects until this backend responds, and returns the client address that it sees.
+async fn reaches_backend(from: &Namespace, to: SocketAddr, backend: &str) -> IpAddr {
+    let connect = async || reporter::tcp(from, to, ATTEMPT).ok().filter(|r| r.server == backend);
+    eventually(&format!("{backend} accepts at {to}"), connect).await.client
+}
+
 /// Waits until a backend responds over TCP and UDP, and checks that it sees the client's address.
 async fn assert_reaches(client: &Host, to: SocketAddr, backend: &str) {
     let own = client.addresses()[usize::from(to.is_ipv6())];
-    let tcp = async || reporter::tcp(&client.namespace, to, ATTEMPT).ok();
-    let of_backend = async || tcp().await.filter(|report| report.server == backend);
-    let report = eventually(&format!("{backend} accepts at {to}"), of_backend).await;
-    assert_eq!(report.client, own, "TCP to {to}");
+    assert_eq!(reaches_backend(&client.namespace, to, backend).await, own, "TCP to {to}");
     for bytes in [10, FRAGMENTED_BYTES] {
         let what = format!("{backend} returns {bytes} bytes at {to}");
         let report = eventually(&what, async || {
@@ -100,6 +104,19 @@ async fn publish_expose_and_remove(gateway: Option<&str>) {
             assert_reaches(outside, *to, name).await;
         }
     }
+
+    // Containers use the port too, on their own host and on others.
+    let client = container(&docker, 1, &backends[0].1, "web").sandbox();
+    for to in ports.iter().filter(|to| to.is_ipv4()) {
+        for (_, _, name, ..) in &backends {
+            let seen = reaches_backend(client.namespace(), *to, name).await;
+            let own_host = docker.testbed.hosts[1].address();
+            // Docker masquerades these connections to the address of the transit veth.
+            let is_masqueraded = gateway.is_none() && to.ip() == own_host;
+            assert!(seen == own_host || is_masqueraded, "{name} through {to} sees {seen}");
+        }
+    }
+    drop(client);
 
     let service = first.client.services(&ServiceQuery::default()).await.expect("services");
     assert_eq!(service[0].addresses[0], VIRTUAL_IP.parse::<IpAddr>().expect("an address"));
