@@ -1,11 +1,12 @@
 //! Host changes under traffic: a seeded sequence of changes to three hosts that have Docker, CNI
 //! and `weft attach` endpoints. After each step, every allowed flow has recovered, flows that the
 //! step does not concern have lost nothing, no forbidden datagram has arrived, and `weft trace`
-//! agrees with a real client.
+//! agrees with a real client. A published port and an exposed network have recovered too.
 //!
 //! `WEFT_SEEDS=A..B` selects the seeds. Each seed has its own cluster, so it can be repeated alone.
 //! `WEFT_STEPS` replaces the steps, in the JSON form that a failure prints, to narrow it down.
 
+mod access;
 mod cluster;
 mod endpoints;
 mod plan;
@@ -38,6 +39,9 @@ fn steps_of(seed: u64) -> Vec<plan::Step> {
 async fn run(seed: u64) {
     let start = Instant::now();
     let mut cluster = Cluster::create().await;
+    let backend = cluster.publish();
+    cluster.expose().await;
+    cluster.access_recovers(&backend).await;
     let mut since = cluster.traffic.recovers().await;
     for step in steps_of(seed) {
         eprintln!("seed {seed}, {} s: {step:?}", start.elapsed().as_secs());
@@ -46,6 +50,7 @@ async fn run(seed: u64) {
         let recovered = cluster.traffic.recovers().await;
         cluster.traffic.lost_nothing(since..recovered, |flow| !step.may_interrupt(flow)).await;
         since = recovered;
+        cluster.access_recovers(&backend).await;
         cluster.traces_agree().await;
     }
     // Existing flows need no agent. New endpoints show that the control plane works too.

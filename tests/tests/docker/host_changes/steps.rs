@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use weft_api::control::ForgetRequest;
 use weft_tests::testbed::eventually;
 
+use super::access::EXPOSED_HOST;
 use super::cluster::{Cluster, DEFAULT_MTU, ENGINE_HOST, HOSTS, POLL_INTERVAL, ip, set_address};
 use super::plan::Step;
 
@@ -147,5 +148,8 @@ impl Cluster {
         })
         .await;
         self.add_endpoints(host).await;
+        if host == EXPOSED_HOST {
+            self.expose().await;
+        }
     }
 }
