@@ -9,7 +9,7 @@
 //! nodes) are stored on disk by all nodes. **Entries** of tables belong to the node that wrote
 //! them, and are replicated to the nodes attached to their network. Anything that must be unique in
 //! the cluster is created by a claim that all nodes must accept ([`NetworkDb::define`]).
-//! `docs/design/protocol.md` specifies the invariants and messages.
+//! `docs/design/protocol.md` specifies the messages.
 //!
 //! A single node attaches to a network, writes an entry and reads it back:
 //!

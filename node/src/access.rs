@@ -4,19 +4,22 @@
 //! record stays as a version without a value until its network is deleted.
 
 mod desired;
+mod memory;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Instant;
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use weft_api::access::Publication;
 use weft_api::{EndpointId, NetworkId, NodeId};
-use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined, MemberState};
+use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined};
 
 use crate::Node;
 
 pub use desired::desired;
+pub use memory::{BackendMemory, PeerBackend};
 
 /// A subject is the network's id, one of these bytes, and the node's id or the service's name.
 const EXPOSURE: u8 = b'h';
@@ -28,6 +31,8 @@ const FACT_BYTES_MAX: usize = 16 << 10;
 pub struct Exposure {
     /// The host is a Kubernetes node, and the network is its pod network.
     pub kubernetes: bool,
+    /// Behind NAT, the host's own address, which containers see as the client.
+    pub local_address: Option<IpAddr>,
 }
 
 /// Every node opens a service's ports.
@@ -106,16 +111,11 @@ fn write<T: Serialize>(
     node.with_db(now, |db| db.put_fact(FactKind::ACCESS, &subject, &state, now))
 }
 
-/// The nodes that are still in the cluster, including failed ones.
-fn is_member(state: MemberState) -> bool {
-    !matches!(state, MemberState::Left | MemberState::Forgotten)
-}
-
 /// Lists which members expose which networks.
 pub fn exposures(node: &Node) -> BTreeMap<(NetworkId, NodeId), Exposure> {
     let all = records(node, EXPOSURE).filter_map(|(network, key, exposure)| {
         let host = node.db().member(NodeId::from_bytes(key.try_into().ok()?))?;
-        is_member(host.state).then_some(((network, host.id), exposure))
+        (!host.state.is_gone()).then_some(((network, host.id), exposure))
     });
     all.collect()
 }
@@ -143,6 +143,23 @@ pub fn set_exposure(
     write(node, (network, EXPOSURE, id.as_bytes()), exposure, now)
 }
 
+/// Updates [`Exposure::local_address`] in this host's records.
+///
+/// # Errors
+/// networkdb refused a fact.
+pub fn set_local_address(
+    node: &mut Node,
+    local_address: Option<IpAddr>,
+    now: Instant,
+) -> Result<(), FactError> {
+    for ((network, host), exposure) in exposures(node) {
+        if host == node.id() && exposure.local_address != local_address {
+            set_exposure(node, network, Some(Exposure { local_address, ..exposure }), now)?;
+        }
+    }
+    Ok(())
+}
+
 /// Publishes a service, or with `None` withdraws its ports.
 ///
 /// # Errors
@@ -154,6 +171,20 @@ pub fn set_published(
     now: Instant,
 ) -> Result<(), FactError> {
     write(node, (network, SERVICE, name.to_ascii_lowercase().as_bytes()), published, now)
+}
+
+/// Ends all exposures and published services of a network, so that it can be deleted.
+///
+/// # Errors
+/// networkdb refused a fact.
+pub fn withdraw_all(node: &mut Node, network: NetworkId, now: Instant) -> Result<(), FactError> {
+    for (_, host) in exposures(node).keys().filter(|(id, _)| *id == network) {
+        write(node, (network, EXPOSURE, host.as_bytes()), None::<Exposure>, now)?;
+    }
+    for (_, name) in published(node).keys().filter(|(id, _)| *id == network) {
+        set_published(node, (network, name), None, now)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

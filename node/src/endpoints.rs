@@ -182,6 +182,11 @@ impl Endpoints {
         usages.any(|usage| usage.known != DriverState::Created)
     }
 
+    /// The networks that this host should forward traffic into, but that the driver has refused.
+    pub fn refused_by_driver(&self) -> impl Iterator<Item = NetworkId> {
+        self.forwarded.iter().copied().filter(|network| !self.usages.contains_key(network))
+    }
+
     /// Whether an engine keeps this node attached to the network.
     pub fn is_held(&self, network: NetworkId) -> bool {
         let keeps = |hold: &Hold| match hold.attached_for {

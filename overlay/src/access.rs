@@ -8,9 +8,9 @@ use weft_api::{Mac, NetworkId, NodeId};
 
 /// The first bytes of every host's MAC address. `fast_path.c` has them too.
 const MAC_PREFIX: [u8; 2] = [0x0e, 0x77];
-/// A sticky service has at least this many slots, so that its backends get similar shares.
-const STICKY_SLOTS_MIN: usize = 256;
-const STICKY_SLOTS_MAX: usize = 4096;
+/// The number of hash buckets of a sticky service. Changing it moves all clients.
+const STICKY_SLOTS: u64 = 1024;
+const BACKENDS_MAX: usize = 4096;
 
 /// The MAC address from which a host sends into networks.
 pub fn host_mac(node: NodeId) -> Mac {
@@ -26,8 +26,6 @@ pub struct Access {
     pub node: NodeId,
     /// The state of each such network.
     pub networks: BTreeMap<NetworkId, NetworkAccess>,
-    /// Whether the backends of all peers are known. Until then, the previous agent's rules stay.
-    pub is_complete: bool,
 }
 
 /// How hosts reach one network.
@@ -63,6 +61,8 @@ pub struct PublishedService {
     pub publication: Publication,
     /// The backends' addresses, and whether each is on this host.
     pub backends: BTreeMap<IpAddr, bool>,
+    /// The addresses of all its containers. An unhealthy one may still have open connections.
+    pub containers: BTreeSet<IpAddr>,
 }
 
 impl PublishedService {
@@ -72,15 +72,13 @@ impl PublishedService {
         let family = || self.backends.iter().filter(|(ip, _)| ip.is_ipv6() == is_ipv6);
         let local_only = self.publication.prefer_local && family().any(|(_, is_local)| *is_local);
         let usable = family().filter(|(_, is_local)| **is_local || !local_only);
-        let usable: Vec<IpAddr> = usable.map(|(ip, _)| *ip).take(STICKY_SLOTS_MAX).collect();
+        let usable: Vec<IpAddr> = usable.map(|(ip, _)| *ip).take(BACKENDS_MAX).collect();
         if !self.publication.sticky {
             return usable;
         }
         // Rendezvous hashing: a change moves only the clients of the backend that came or went.
-        let slots =
-            if usable.len() <= STICKY_SLOTS_MIN / 16 { STICKY_SLOTS_MIN } else { STICKY_SLOTS_MAX };
-        let winner = |slot| usable.iter().copied().max_by_key(|ip| weight(slot as u64, *ip));
-        (0..slots).filter_map(winner).collect()
+        let winner = |slot| usable.iter().copied().max_by_key(|ip| weight(slot, *ip));
+        (0..STICKY_SLOTS).filter_map(winner).collect()
     }
 }
 
@@ -121,8 +119,10 @@ mod tests {
         let (before, after) = (slots(4), slots(3));
         for number in 1..=4 {
             let share = before.iter().filter(|ip| **ip == backend(number)).count();
-            assert!((40..90).contains(&share), "backend {number} has {share} of 256 slots");
+            assert!((200..310).contains(&share), "backend {number} has {share} of 1024 slots");
         }
+        let (many, fewer) = (slots(17), slots(16));
+        assert!(many.iter().zip(&fewer).all(|(old, new)| old == new || *old == backend(17)));
         assert!(before.iter().zip(&after).all(|(old, new)| old == new || *old == backend(4)));
         assert!(slots(0).is_empty());
     }

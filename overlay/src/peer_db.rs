@@ -111,6 +111,11 @@ impl PeerDb {
         self.peers.len()
     }
 
+    /// The host of each remote endpoint.
+    pub(crate) fn endpoint_hosts(&self) -> impl Iterator<Item = IpAddr> {
+        self.peers.values().filter(|peer| peer.addresses().next().is_some()).map(|peer| peer.vtep)
+    }
+
     pub(crate) fn contains(&self, endpoint: EndpointId) -> bool {
         self.peers.contains_key(&endpoint)
     }

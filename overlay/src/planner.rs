@@ -525,7 +525,18 @@ impl Planner {
     /// Compares the kernel state with the desired state. Drain and execute [`Self::poll_output`]
     /// before observing, or pending operations count as drift.
     pub fn reconcile(&self, observed: &Observed, knowledge: Knowledge) -> Repair {
-        reconcile::reconcile(&self.networks, self.wireguard(), observed, knowledge)
+        self.reconcile_without(observed, knowledge, &BTreeSet::new())
+    }
+
+    /// Like [`Self::reconcile`], but keeps the entries that lead to `unreachable` hosts whose
+    /// records have not arrived. Their containers run even while their agents do not.
+    pub fn reconcile_without(
+        &self,
+        observed: &Observed,
+        knowledge: Knowledge,
+        unreachable: &BTreeSet<IpAddr>,
+    ) -> Repair {
+        reconcile::reconcile(&self.networks, self.wireguard(), observed, (knowledge, unreachable))
     }
 
     /// Loads the neighbour entries from before a restart, which local endpoints may have cached,

@@ -1,6 +1,7 @@
 //! Compares the desired with the observed state, and computes the operations that repair drift.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use weft_api::{EndpointId, NetworkId};
 
@@ -94,7 +95,7 @@ pub(crate) fn reconcile(
     networks: &BTreeMap<NetworkId, Network>,
     wireguard: Option<Wireguard>,
     observed: &Observed,
-    knowledge: Knowledge,
+    (knowledge, unreachable): (Knowledge, &BTreeSet<IpAddr>),
 ) -> Repair {
     let built: BTreeMap<&str, &Network> =
         networks.values().filter(|n| n.is_built()).map(|n| (n.namespace.as_str(), n)).collect();
@@ -116,7 +117,7 @@ pub(crate) fn reconcile(
         links.bridges();
         let fresh = links.vxlans();
         links.way_out(observed);
-        entries(network, there, &fresh, knowledge, &mut repair);
+        entries(network, there, &fresh, (knowledge, unreachable), &mut repair);
         Links { network, there, repair: &mut repair }.ports();
         published(network, observed, &mut repair);
     }
@@ -386,9 +387,15 @@ fn entries(
     network: &Network,
     there: &ObservedNamespace,
     fresh: &BTreeSet<SegmentIndex>,
-    knowledge: Knowledge,
+    (knowledge, unreachable): (Knowledge, &BTreeSet<IpAddr>),
     repair: &mut Repair,
 ) {
+    // A host's records arrive together, so one record shows that the others are known too.
+    let mut unheard = unreachable.clone();
+    if !unheard.is_empty() {
+        network.peers.endpoint_hosts().for_each(|host| _ = unheard.remove(&host));
+    }
+    let is_complete = knowledge == Knowledge::Complete;
     for (index, segment) in network.segments.iter().enumerate() {
         let device = &segment.vxlan.name;
         let none = (BTreeSet::new(), BTreeSet::new());
@@ -398,11 +405,13 @@ fn entries(
         };
         let (namespace, device) = (|| network.namespace.clone(), || device.clone());
         let neighbour_device = || segment.vxlan.neighbours_on().to_owned();
+        let kept = fdb.iter().filter(|entry| unheard.contains(&entry.vtep));
+        let kept: BTreeSet<_> = kept.map(|entry| entry.mac).collect();
         let drift = difference(
             network.peers.fdb(index),
             fdb,
             |e| e.mac,
-            knowledge,
+            |e| is_complete && !kept.contains(&e.mac),
             |change| {
                 repair.ops.push(match change {
                     EntryChange::Set(entry) => {
@@ -420,7 +429,7 @@ fn entries(
             desired,
             neighbours,
             |e| e.ip,
-            knowledge,
+            |e| is_complete && !kept.contains(&e.mac),
             |change| {
                 repair.ops.push(match change {
                     EntryChange::Set(entry) => KernelOp::ReplaceNeighbour {
@@ -451,18 +460,16 @@ fn difference<E: Ord + Clone, K: Ord>(
     desired: impl Iterator<Item = E>,
     observed: &BTreeSet<E>,
     key: impl Fn(&E) -> K,
-    knowledge: Knowledge,
+    is_removable: impl Fn(&E) -> bool,
     mut emit: impl FnMut(EntryChange<E>),
 ) -> Drift {
     let mut drift = Drift::default();
     let mut there = observed.iter().peekable();
-    let stray = |entry: &E, drift: &mut Drift, emit: &mut dyn FnMut(EntryChange<E>)| match knowledge
-    {
-        Knowledge::Complete => {
+    let stray = |entry: &E, drift: &mut Drift, emit: &mut dyn FnMut(EntryChange<E>)| {
+        if is_removable(entry) {
             drift.stray += 1;
             emit(EntryChange::Remove(entry.clone()));
         }
-        Knowledge::Partial => {}
     };
     let mut same_key = Vec::new();
     for entry in desired {

@@ -100,7 +100,7 @@ check_node_ports() {
   check 'hostPort, source preserved' "web1 $LAN.100" get external "$LAN.1:8081"
   check "hostPort, from the node's loopback address" 'web1 *' get node1 127.0.0.1:8081
   check 'hostPort, from a local pod' 'web1 *' get client "$LAN.1:8081"
-  check 'hostPort, from a remote pod' 'web1 *' get web2 "$LAN.1:8081"
+  check 'hostPort, from a remote pod' "web1 $LAN.1" get web2 "$LAN.1:8081"
 }
 
 check_cluster_services() {
@@ -150,6 +150,8 @@ check_diagnostics() {
     weft_verdict 1 trace client "$SERVICES.11:80"
   check 'weft trace, pod to ClusterIP, other node' 'exit code 0' \
     weft_verdict 1 trace client "$SERVICES.12:80"
+  check 'weft trace names the backend of a ClusterIP' '*forwarded the connection, and 10.244.*' \
+    on_node 1 weft trace client "$SERVICES.12:80"
   for node in "${NODES[@]}"; do
     check "weft doctor on node$node" 'exit code 0' weft_verdict "$node" doctor
   done

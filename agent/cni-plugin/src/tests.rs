@@ -124,6 +124,16 @@ fn capitalised_keys_are_read_and_empty_values_ignored() {
 }
 
 #[test]
+fn the_burst_of_a_kubernetes_annotation_selects_the_default() {
+    let agent = MockAgent::answering(|_| ok(attachment(&[ADDRESS])));
+    let mut call = agent.call("ADD");
+    let limit = json!({"EgressRate": 1_000_000, "EgressBurst": u32::MAX});
+    call.conf["runtimeConfig"] = json!({"bandwidth": limit});
+    call.succeeds();
+    assert_eq!(agent.only_request().1["bandwidth"]["egress_burst"], 0);
+}
+
+#[test]
 fn keys_ignore_case_and_plural() {
     for (key, value) in [
         ("subnets", json!(["10.9.0.0/24"])),

@@ -51,7 +51,11 @@ impl HostAccess {
             .node(set)
             .await?
             .map_err(|error| ControlError::invalid(error.to_string()))?;
-        self.sync.apply_and_wait().await
+        if exposure.is_some() {
+            self.sync.apply_to(network).await
+        } else {
+            self.sync.apply_and_wait().await
+        }
     }
 
     async fn exposure(&self, network: NetworkId) -> Answer<Option<Exposure>> {
@@ -70,11 +74,10 @@ impl HostAccess {
         check_gateway(&definition)?;
         let before = self.exposure(definition.id).await?;
         let kubernetes = request.kubernetes || before.is_some_and(|before| before.kubernetes);
-        if before != Some(Exposure { kubernetes }) {
+        let exposure = Exposure { kubernetes, local_address: self.sync.address_behind_nat() };
+        if before != Some(exposure) {
             self.diagnostics.check_access_on_members(Vec::new()).await?;
-            if let Err(error) =
-                self.set_exposure(definition.id, Some(Exposure { kubernetes })).await
-            {
+            if let Err(error) = self.set_exposure(definition.id, Some(exposure)).await {
                 drop(self.set_exposure(definition.id, before).await);
                 return Err(error);
             }
@@ -148,7 +151,7 @@ impl HostAccess {
             let text = format!("publishes service `{name}` on {}", ports.join(", "));
             self.controller.note_network(&network.name, &text);
         }
-        self.sync.apply_and_wait().await
+        self.sync.apply_to(network.id).await
     }
 }
 
@@ -186,7 +189,7 @@ impl AccessApi for HostAccess {
     async fn exposures(&self) -> Answer<Vec<ExposureResource>> {
         let all = self.controller.node(|node, _| {
             let all = access::exposures(node).into_iter();
-            let all = all.map(|((network, host), Exposure { kubernetes })| ExposureResource {
+            let all = all.map(|((network, host), Exposure { kubernetes, .. })| ExposureResource {
                 network: node.network_name(network),
                 node: node.member_name(host),
                 kubernetes,

@@ -115,6 +115,11 @@ impl OverlayDriver {
         self.submit(move |task| task.knowledge = knowledge).await;
     }
 
+    /// Sets the members' addresses. Unknown kernel entries that lead to unreachable members stay.
+    pub(crate) async fn set_members(&self, unreachable: BTreeSet<IpAddr>, alive: BTreeSet<IpAddr>) {
+        self.submit(move |task| task.unreachable.set(unreachable, &alive)).await;
+    }
+
     /// Keeps a network's devices in the kernel after its last endpoint leaves.
     pub async fn keep(&self, network: NetworkId) {
         self.submit(move |task| {

@@ -31,6 +31,6 @@ fn row(exposure: &ExposureResource) -> Vec<String> {
 /// Ends a network's exposure.
 pub(crate) async fn undo(args: UnexposeArgs) -> Result<(), Failure> {
     Access(&Client::new(args.connection.socket)).unexpose(&args.network).await?;
-    output::say(&format!("`{}` is not exposed to this host", args.network));
+    output::say(&format!("`{}` is no longer exposed to this host", args.network));
     Ok(())
 }

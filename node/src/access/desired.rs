@@ -7,7 +7,7 @@ use weft_api::{Definition, NetworkId};
 use weft_names::TASKS;
 use weft_overlay::access::{Access, NetworkAccess, PublishedService};
 
-use super::{exposures, is_member, published};
+use super::{BackendMemory, PeerBackend, exposures, published};
 use crate::{HOSTNAMES_TABLE, Hostnames, Node, services};
 
 /// A container in a network.
@@ -17,10 +17,11 @@ struct Container {
     is_reachable: bool,
 }
 
-/// Returns the state that the planner needs. The caller sets [`Access::is_complete`].
-pub fn desired(node: &Node) -> Access {
+/// Returns the state that the planner needs, and records the peers' backends in `memory`.
+pub fn desired(node: &Node, memory: &mut BackendMemory) -> Access {
+    memory.current.clear();
     let mut networks: BTreeMap<NetworkId, NetworkAccess> = BTreeMap::new();
-    let peers = node.db().members().filter(|one| one.id != node.id() && is_member(one.state));
+    let peers = node.db().members().filter(|one| one.id != node.id() && !one.state.is_gone());
     let peers: BTreeMap<_, _> = peers.map(|member| (member.id, member.addr.ip())).collect();
     for ((network, host), exposure) in exposures(node) {
         let access = networks.entry(network).or_default();
@@ -40,7 +41,7 @@ pub fn desired(node: &Node) -> Access {
     }
     for (id, access) in networks.iter_mut().filter(|(_, access)| access.forwards()) {
         if let Some(definition) = node.db().definition(*id) {
-            add_backends(node, definition, access);
+            add_backends(node, definition, &containers(node, *id, memory), access);
         }
     }
     let mut access = Access::default();
@@ -48,22 +49,43 @@ pub fn desired(node: &Node) -> Access {
     access
 }
 
-fn add_backends(node: &Node, network: &Definition, access: &mut NetworkAccess) {
-    let entries = node.db().walk_counting(network.id, HOSTNAMES_TABLE).into_iter();
-    let containers = entries.filter_map(|entry| {
-        Some(Container {
-            hostnames: Hostnames::decode(&entry.value)?,
-            is_local: entry.owner == node.id(),
-            is_reachable: node.db().entry(network.id, HOSTNAMES_TABLE, &entry.key).is_some(),
-        })
+fn containers(node: &Node, network: NetworkId, memory: &mut BackendMemory) -> Vec<Container> {
+    let entries = node.db().walk_counting(network, HOSTNAMES_TABLE).into_iter();
+    let known = entries.filter_map(|entry| {
+        let is_reachable = node.db().entry(network, HOSTNAMES_TABLE, &entry.key).is_some();
+        Some((entry.owner, Hostnames::decode(&entry.value)?, is_reachable))
     });
-    let containers: Vec<Container> = containers.collect();
-    let backends = backends_by_virtual_ip(&containers);
+    let inherited = memory.inherited.iter().filter(|one| one.network == network).map(|one| {
+        let is_reachable = node.db().member(one.node).is_some_and(|peer| peer.state.is_live());
+        (one.node, one.hostnames.clone(), is_reachable)
+    });
+    let container = |(owner, hostnames, is_reachable): (_, Hostnames, _)| {
+        let is_local = owner == node.id();
+        if !is_local && !hostnames.serves.is_empty() {
+            memory.current.push(PeerBackend { network, node: owner, hostnames: hostnames.clone() });
+        }
+        Container { hostnames, is_local, is_reachable }
+    };
+    known.chain(inherited).map(container).collect()
+}
+
+fn add_backends(
+    node: &Node,
+    network: &Definition,
+    containers: &[Container],
+    access: &mut NetworkAccess,
+) {
+    let backends = backends_by_virtual_ip(containers);
     let mut virtual_ips: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
     for service in services::of_network(node, network) {
         virtual_ips.entry(service.name.name).or_default().extend(service.addresses);
     }
-    for Hostnames { names, serves, .. } in containers.iter().map(|one| &one.hostnames) {
+    for Hostnames { names, addresses, serves, .. } in containers.iter().map(|one| &one.hostnames) {
+        for name in names {
+            if let Some(service) = access.published.get_mut(&name.to_ascii_lowercase()) {
+                service.containers.extend(addresses);
+            }
+        }
         if let Some(service) = names.iter().find_map(|name| name.strip_prefix(TASKS)) {
             virtual_ips.entry(service.to_ascii_lowercase()).or_default().extend(serves);
         }

@@ -27,6 +27,9 @@ pub(crate) struct ReturnPath {
     program: Program,
     /// By namespace.
     networks: BTreeMap<String, Installed>,
+    /// The last reading of the count of TCP segments without a flow.
+    unknown_flows: u64,
+    evicted_flows: u64,
 }
 
 /// What has been written for one network.
@@ -45,8 +48,6 @@ pub(crate) struct Wanted<'a> {
     pub(crate) node: NodeId,
     pub(crate) network: &'a Network,
     pub(crate) access: &'a NetworkAccess,
-    /// Forward to all containers, because the backends are not known yet.
-    pub(crate) is_open: bool,
     /// The qdisc for ports that have none.
     pub(crate) qdisc: Qdisc,
 }
@@ -54,12 +55,23 @@ pub(crate) struct Wanted<'a> {
 impl ReturnPath {
     /// `previous` is from [`previous_program`], and `scratch` is a free path in the run directory.
     pub(crate) fn load(previous: Option<u32>, scratch: &Path) -> Result<Self, NetlinkError> {
-        Ok(Self { program: Program::load(previous, scratch)?, networks: BTreeMap::new() })
+        let program = Program::load(previous, scratch)?;
+        Ok(Self { program, networks: BTreeMap::new(), unknown_flows: 0, evicted_flows: 0 })
+    }
+
+    /// Counts the unknown flows since the last call as evicted if the table is full. Otherwise they
+    /// are port scans, or older than the filters.
+    pub(crate) fn count_evictions(&mut self) {
+        let [unknown, _] = self.program.counters();
+        let new = unknown - std::mem::replace(&mut self.unknown_flows, unknown);
+        if new > 0 && self.program.is_full() {
+            self.evicted_flows += new;
+        }
     }
 
     /// Flows that were evicted from a full table, and SYNs dropped for a client port conflict.
     pub(crate) fn counters(&self) -> [u64; 2] {
-        self.program.counters()
+        [self.evicted_flows, self.program.counters()[1]]
     }
 
     /// Updates a network's maps, and attaches the filters to its new links. With `verify`, also
@@ -78,7 +90,7 @@ impl ReturnPath {
         let entry = self.networks.entry(network.namespace.clone());
         let installed = entry.or_insert_with(|| Installed { number, ..Installed::default() });
         let flag = |is_set, flag| if is_set { flag } else { 0 };
-        let flags = flag(access.is_exposed || wanted.is_open, program::EXPOSED)
+        let flags = flag(access.is_exposed, program::EXPOSED)
             | flag(access.is_kubernetes, program::KUBERNETES);
         let (gateway, own) = (network.mac, host_mac(wanted.node));
         let settings = Settings { egress: egress.unwrap_or(u32::MAX), flags, gateway, own };
@@ -139,7 +151,7 @@ fn prefixes(network: &Network, access: &NetworkAccess) -> BTreeMap<IpNetwork, Ad
     let in_pool = if access.is_kubernetes { program::IN_POOL } else { 0 };
     let pools = network.way.iter().flat_map(|way| &way.pools).map(|pool| (*pool, 0));
     let local = network.joined().flat_map(|(_, endpoint, _)| endpoint.peer.addresses());
-    let backends = access.published.values().flat_map(|service| service.backends.keys());
+    let backends = access.published.values().flat_map(|service| &service.containers);
     let local = local.map(|ip| (ip.into(), program::LOCAL));
     let backends = backends.map(|ip| ((*ip).into(), program::BACKEND));
     for (prefix, flag) in pools.chain(local).chain(backends) {

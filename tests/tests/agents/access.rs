@@ -6,3 +6,4 @@ mod fixture;
 mod flows;
 mod publish;
 mod refusals;
+mod trace;

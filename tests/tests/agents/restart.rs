@@ -283,3 +283,30 @@ async fn one_of_two_cloned_nodes_rejoins_with_a_new_id() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_agent_keeps_the_path_to_containers_of_a_stopped_peer() {
+    // The third node has no container, so it cannot supply the records.
+    let mut testbed = Testbed::cluster(3).await;
+    testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.unwrap();
+    let (here, _) = testbed.attach(0, "blue", "one").await;
+    let (_there, two) = testbed.attach(1, "blue", "two").await;
+    here.reaches(&addresses(&two)).await;
+    testbed.hosts[..2].iter_mut().for_each(Host::kill);
+    // The removal of this orphan shows that the agent no longer waits for records.
+    let pins = std::fs::read_dir(testbed.hosts[0].run_dir().join("netns")).unwrap();
+    let network = format!("--net={}", pins.flatten().next().unwrap().path().display());
+    let in_network = |script: &str| {
+        let ran = Command::new("nsenter").args([&network, "sh", "-ec", script]).status();
+        ran.unwrap().success()
+    };
+    let device = "$(ip -br link | grep -o '^wx[0-9]*')";
+    let orphan = "02:00:00:00:00:99";
+    assert!(in_network(&format!("ip neigh add 192.0.2.9 lladdr {orphan} dev {device}")));
+    let pings = here.stream_to(addresses(&two)[0]);
+    testbed.hosts[0].start(&[]);
+    let is_removed = async || (!in_network(&format!("ip neigh | grep -q {orphan}"))).then_some(());
+    eventually_within(Duration::from_secs(90), "the orphan is removed", is_removed).await;
+    tokio::time::sleep(TRAFFIC_TIME).await;
+    pings.lost_nothing().await;
+}

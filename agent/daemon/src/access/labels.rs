@@ -12,18 +12,21 @@ use weft_agent_client::views::Severity;
 use weft_api::access::Publication;
 use weft_api::control::ControlError;
 use weft_api::{Definition, EndpointId, NetworkId};
-use weft_node::access::{self, Published};
+use weft_networkdb::MemberState;
+use weft_node::access;
 use weft_node::endpoints::Endpoint;
 use weft_node::{HOSTNAMES_TABLE, Node, services};
 
 use super::{HostAccess, check_gateway};
 use crate::control::Answer;
 use crate::controller::container_views;
+use crate::controller::engine::now_s;
 use crate::discovery::Services;
 use crate::engine_api::{ContainerNetwork, PUBLISH_LABEL};
 
 /// The interval between rounds while there are labelled containers or records.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const BATCH_DELAY: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// How long ports stay open after the last container of their service has exited.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
@@ -54,11 +57,13 @@ pub(crate) struct LabelPublisher {
     access: Arc<HostAccess>,
     attempts: BTreeMap<(ServiceKey, Labels), Attempt>,
     sightings: BTreeMap<ServiceKey, Sighting>,
+    /// Containers from before this time, in seconds since 1970, have had their labels applied.
+    started_s: u64,
 }
 
 impl LabelPublisher {
-    pub(crate) const fn new(access: Arc<HostAccess>) -> Self {
-        Self { access, attempts: BTreeMap::new(), sightings: BTreeMap::new() }
+    pub(crate) fn new(access: Arc<HostAccess>) -> Self {
+        Self { access, attempts: BTreeMap::new(), sightings: BTreeMap::new(), started_s: now_s() }
     }
 
     /// Runs until the agent stops.
@@ -71,6 +76,7 @@ impl LabelPublisher {
             }
             if self.attempts.is_empty() && self.sightings.is_empty() {
                 let _ = changed.changed().await;
+                sleep(BATCH_DELAY).await;
             } else {
                 sleep(POLL_INTERVAL).await;
             }
@@ -79,6 +85,11 @@ impl LabelPublisher {
 
     async fn publish_all(&mut self) -> Answer<()> {
         let containers = self.access.controller.dns().containers().publishing();
+        if containers.is_empty() {
+            self.attempts.clear();
+            return Ok(());
+        }
+        let records = self.access.controller.node(|node, _| Records::of(node)).await?;
         let mut seen = BTreeSet::new();
         for places in containers {
             let Some((place, endpoint, network)) = self.select_network(places).await? else {
@@ -95,7 +106,9 @@ impl LabelPublisher {
                 continue;
             }
             let request = Request { place: &place, endpoint: &endpoint, network: &network, name };
-            match request.apply(&self.access, attempt.has_succeeded).await {
+            let since_s = endpoint.sandbox.as_ref().and_then(|sandbox| sandbox.since_s);
+            let was_applied = attempt.has_succeeded || since_s.is_none_or(|at| at < self.started_s);
+            match request.apply(&self.access, &records, was_applied).await {
                 Ok(is_applied) => {
                     attempt.has_succeeded |= is_applied;
                     attempt.failure = None;
@@ -131,10 +144,18 @@ impl LabelPublisher {
     }
 
     async fn withdraw_unused(&mut self) -> Answer<()> {
-        let presences = self.access.controller.node(|node, _| presences(node)).await?;
+        let look = self.access.controller.node(|node, _| {
+            let mut members = node.db().members().map(|member| member.state);
+            (presences(node), members.any(|state| state == MemberState::Failed))
+        });
+        let (presences, misses_peers) = look.await?;
         self.sightings.retain(|key, _| presences.contains_key(key));
         for (key, presence) in presences {
             let sighting = self.sightings.entry(key.clone()).or_default();
+            // After a restart, this node lacks the containers of unreachable peers.
+            if !sighting.was_present && misses_peers && presence != Presence::Present {
+                continue;
+            }
             if presence == Presence::Present {
                 *sighting = Sighting { was_present: true, missing_since: None };
                 continue;
@@ -150,6 +171,24 @@ impl LabelPublisher {
     }
 }
 
+/// The replicated state at the start of a round.
+struct Records {
+    services: BTreeSet<ServiceKey>,
+    /// Each publication, and whether the container that requested it is gone.
+    published: BTreeMap<ServiceKey, (Publication, bool)>,
+}
+
+impl Records {
+    fn of(node: &Node) -> Self {
+        let services = services::here(node).into_iter().map(|one| (one.network, one.name.name));
+        let published = access::published(node).into_iter().map(|(key, record)| {
+            let is_orphan = record.labels_of.is_some_and(|id| !has(node, key.0, id));
+            (key, (record.publication, is_orphan))
+        });
+        Self { services: services.collect(), published: published.collect() }
+    }
+}
+
 /// A labelled container.
 struct Request<'a> {
     place: &'a ContainerNetwork,
@@ -161,25 +200,23 @@ struct Request<'a> {
 impl Request<'_> {
     /// Labels that were applied before only renew a record, so that the old and new containers of
     /// a rolling update do not overwrite each other. Returns `false` if there is no service yet.
-    async fn apply(&self, access: &HostAccess, was_applied: bool) -> Answer<bool> {
+    async fn apply(
+        &self,
+        access: &HostAccess,
+        records: &Records,
+        was_applied: bool,
+    ) -> Answer<bool> {
         if self.name.is_empty() {
             return Err(ControlError::invalid("the container also needs the label `weft.service`"));
         }
         let publication = parse(&self.place.publish).map_err(ControlError::invalid)?;
-        let (network, name) = (self.network.clone(), self.name.clone());
-        let look = access.controller.node(move |node, _| {
-            let exists = services::of_network(node, &network).iter().any(|s| s.name.name == name);
-            let current = access::published(node).remove(&(network.id, name));
-            let is_orphan =
-                |one: &Published| one.labels_of.is_some_and(|id| !has(node, network.id, id));
-            (exists, current.as_ref().is_some_and(is_orphan), current)
-        });
-        let (exists, is_orphan, current) = look.await?;
-        if !exists && self.place.service.is_none() {
+        let key = (self.network.id, self.name.clone());
+        if self.place.service.is_none() && !records.services.contains(&key) {
             return Ok(false);
         }
-        let is_same = current.as_ref().is_some_and(|current| current.publication == publication);
-        if current.is_some() && !is_orphan && (was_applied || is_same) {
+        let current = records.published.get(&key);
+        let is_same = current.is_some_and(|(current, _)| *current == publication);
+        if current.is_some_and(|(_, is_orphan)| !is_orphan) && (was_applied || is_same) {
             return Ok(true);
         }
         let _publishing = access.publishing.lock().await;

@@ -55,8 +55,16 @@ pub(super) fn wanted(node: &Node, access: &Access) -> BTreeMap<EndpointId, Inter
         let services = network.published.iter().filter(|(name, _)| names.contains(*name));
         let ports = services.flat_map(|(_, service)| &service.publication.ports);
         routes.udp_ports = ports.filter(|port| port.is_udp).map(|port| port.target).collect();
-        let hosts = exposures.keys().filter(|(network, _)| *network == endpoint.network);
-        routes.hosts = hosts.filter_map(|(_, id)| Some(node.db().member(*id)?.addr.ip())).collect();
+        // Rules for hosts would also divert the replies of the network with the default route.
+        let has_other = node.endpoints().in_sandbox(&sandbox.key).any(|(other, its)| {
+            its.placed_by == PlacedBy::Driver
+                && its.default_route
+                && access.networks.contains_key(&other.network)
+        });
+        let hosts = exposures.iter().filter(|((id, _), _)| *id == endpoint.network && !has_other);
+        let advertised = |id| Some(node.db().member(id)?.addr.ip());
+        routes.hosts =
+            hosts.filter_map(|((_, id), one)| one.local_address.or(advertised(*id))).collect();
         Some((endpoint.id, Interface { sandbox: sandbox.key.clone(), mac: endpoint.mac?, routes }))
     };
     node.endpoints().all().filter_map(interface).collect()

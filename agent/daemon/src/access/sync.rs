@@ -1,19 +1,25 @@
 //! Applies the replicated records of exposed networks and published services to this host.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
+use weft_api::NetworkId;
 use weft_api::control::ControlError;
-use weft_node::access;
+use weft_node::access::{self, BackendMemory, PeerBackend};
 use weft_overlay::access::Access;
 
 use super::reply_routes::{self, ReplyRouter};
 use crate::control::Answer;
 use crate::controller::Controller;
 
-/// Notifications are dropped when the dispatcher falls behind.
+/// The file in the run directory that passes the peers' backends to the next agent.
+const BACKENDS_FILE: &str = "backends.json";
+/// The interval of retries, and of updates without a notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Changes are batched for this long.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
@@ -24,34 +30,58 @@ const DRIVER_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct AccessSync {
     controller: Arc<Controller>,
-    /// The state that the data path has. The lock keeps updates in order.
-    applied: Mutex<Option<Access>>,
+    backends_file: PathBuf,
+    /// The lock keeps updates in order.
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// What the data path has.
+    applied: Option<Access>,
+    memory: BackendMemory,
+    /// The networks that the node was last asked to stay attached to, and when.
+    requested: Option<(BTreeSet<NetworkId>, Instant)>,
 }
 
 impl AccessSync {
     pub(crate) fn new(controller: Arc<Controller>) -> Self {
-        Self { controller, applied: Mutex::default() }
+        let backends_file = controller.settings().run_dir.join(BACKENDS_FILE);
+        // Without the file, ports open when the peers' tables have arrived.
+        let stored = std::fs::read(&backends_file).unwrap_or_default();
+        let memory = BackendMemory::new(serde_json::from_slice(&stored).unwrap_or_default());
+        Self { controller, backends_file, state: Mutex::new(State { memory, ..State::default() }) }
     }
 
     pub(super) const fn controller(&self) -> &Arc<Controller> {
         &self.controller
     }
 
+    /// This host's own address, if peers reach the host at another one.
+    pub(super) fn address_behind_nat(&self) -> Option<IpAddr> {
+        let settings = self.controller.settings();
+        Some(settings.local_address).filter(|local| *local != settings.advertise.ip())
+    }
+
     /// Runs until the agent stops, which leaves the kernel state as it is.
     pub(crate) async fn run(&self) {
         let mut changed = self.controller.access_changes().subscribe();
-        let mut synced = self.controller.dns().synced.subscribe();
         let mut router = ReplyRouter::default();
+        // The address changes only with a restart.
+        let address = self.address_behind_nat();
+        let update = move |node: &mut _, now| access::set_local_address(node, address, now);
+        if let Ok(Err(error)) = self.controller.node(update).await {
+            tracing::warn!(%error, "cannot update this host's address in its exposed networks");
+        }
         loop {
             // Failures are in the data path's status, and its periodic scan retries them.
             drop(self.apply().await);
-            let access = self.applied.lock().await.clone().unwrap_or_default();
+            let access = self.state.lock().await.applied.clone().unwrap_or_default();
             let wanted = self.controller.node(move |node, _| reply_routes::wanted(node, &access));
             let retry_after = router.apply(wanted.await.unwrap_or_default()).await;
             tokio::select! {
                 _ = changed.changed() => sleep(BATCH_DELAY).await,
-                _ = synced.changed() => {}
-                () = sleep(retry_after.unwrap_or(POLL_INTERVAL)) => {}
+                () = sleep(retry_after.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)) => {}
             }
             changed.mark_unchanged();
         }
@@ -71,22 +101,63 @@ impl AccessSync {
         timeout(DRIVER_TIMEOUT, created).await.unwrap_or_else(|_| late())
     }
 
+    /// Like [`Self::apply_and_wait`], and fails unless this host then forwards into the network.
+    pub(super) async fn apply_to(&self, network: NetworkId) -> Answer<()> {
+        self.apply_and_wait().await?;
+        let refused =
+            self.controller.endpoints(move |all| all.refused_by_driver().any(|id| id == network));
+        let error = if refused.await? {
+            Some("the network's devices cannot be created; its MTU may be too large".to_owned())
+        } else {
+            self.controller.overlay().access_status().await.and_then(|status| status.error)
+        };
+        error.map_or(Ok(()), |error| {
+            Err(ControlError::internal(format!(
+                "this host cannot forward into the network: {error}"
+            ))
+            .with_hint("run `weft doctor`"))
+        })
+    }
+
     async fn apply(&self) -> Answer<()> {
-        let mut applied = self.applied.lock().await;
-        let desired = self.controller.core(|core, _| core.node().map(access::desired)).await?;
-        let is_member = desired.is_some();
-        let mut desired = desired.unwrap_or_default();
-        desired.is_complete = *self.controller.dns().synced.borrow();
+        let mut state = self.state.lock().await;
+        let mut memory = state.memory.clone();
+        let derive = self.controller.core(move |core, now| {
+            let node = core.node()?;
+            memory.expire(node, now);
+            Some((access::desired(node, &mut memory), memory))
+        });
+        let (desired, memory) = derive.await?.unwrap_or_default();
+        if memory.current() != state.memory.current()
+            && let Err(error) = store(&self.backends_file, memory.current())
+        {
+            tracing::warn!(%error, "cannot store the backends of published services");
+        }
+        state.memory = memory;
         let mut outcome = Ok(());
-        if applied.as_ref() != Some(&desired) {
+        if state.applied.as_ref() != Some(&desired) {
             outcome = self.controller.overlay().set_access(desired.clone()).await;
         }
         let forwarding = desired.networks.iter().filter(|(_, access)| access.forwards());
-        let networks = forwarding.map(|(id, _)| *id).collect();
-        *applied = Some(desired);
-        if is_member {
-            self.controller.node(move |node, now| node.forward_into(networks, now)).await?;
+        let networks: BTreeSet<_> = forwarding.map(|(id, _)| *id).collect();
+        state.applied = Some(desired);
+        let is_current =
+            |(last, at): &(_, Instant)| *last == networks && at.elapsed() < POLL_INTERVAL;
+        if !state.requested.as_ref().is_some_and(is_current) {
+            state.requested = Some((networks.clone(), Instant::now()));
+            // This fails only outside a cluster, where there are no networks.
+            drop(self.controller.node(move |node, now| node.forward_into(networks, now)).await);
         }
         outcome.map_err(crate::errors::driver_error)
     }
+}
+
+/// Replaces the file atomically. It need not survive a reboot, which also deletes the rules.
+fn store(path: &Path, backends: &[PeerBackend]) -> std::io::Result<()> {
+    if backends.is_empty() {
+        return std::fs::remove_file(path);
+    }
+    let temporary = path.with_extension("new");
+    std::fs::write(&temporary, serde_json::to_vec(backends)?)?;
+    std::fs::rename(temporary, path)
 }

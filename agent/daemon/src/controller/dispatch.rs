@@ -189,8 +189,12 @@ impl Dispatcher {
                 () = stop.cancelled() => return,
                 batch = self.events.recv() => {
                     let Some(batch) = batch else { return };
+                    let has_members = batch.iter().any(|one| matches!(one, CoreEvent::Member(_)));
                     for event in batch {
                         self.dispatch(event).await;
+                    }
+                    if has_members {
+                        self.controller.report_unreachable().await;
                     }
                     self.controller.access_changes.send_replace(());
                 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weft_api::EndpointId;
+use weft_networkdb::MemberState;
 use weft_node::endpoints::{Endpoint, PlacedBy, Reply, Sandbox};
 use weft_overlay::netlink::connection::Connection;
 use weft_overlay::netlink::{Namespace, link, namespace};
@@ -105,6 +106,7 @@ impl Controller {
             if !is_still().await {
                 return;
             }
+            controller.report_unreachable().await;
             controller.overlay.set_synced(true).await;
             controller.dns.synced.send_replace(true);
             // An isolated node cannot have received the data that its disk lacks. The restore must
@@ -120,6 +122,20 @@ impl Controller {
             }
             drop(controller.node(weft_node::Node::delete_strays).await);
         });
+    }
+
+    /// Passes the members' reachability to the data path.
+    pub(super) async fn report_unreachable(&self) {
+        let members = self.node(|node, _| {
+            let (mut unreachable, mut alive) = (BTreeSet::new(), BTreeSet::new());
+            for member in node.db().members().filter(|member| !member.state.is_gone()) {
+                let is_alive = member.state == MemberState::Alive;
+                if is_alive { &mut alive } else { &mut unreachable }.insert(member.addr.ip());
+            }
+            (unreachable, alive)
+        });
+        let (unreachable, alive) = members.await.unwrap_or_default();
+        self.overlay.set_members(unreachable, alive).await;
     }
 
     /// Marks the DNS records as synced once they are complete. A resolver without a predecessor

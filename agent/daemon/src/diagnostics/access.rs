@@ -1,9 +1,11 @@
-//! Asks all nodes whether they support exposed networks and published ports.
+//! Checks exposed networks and published ports, on this node and on all others.
 
 use futures_util::StreamExt;
+use weft_agent_diagnostics::doctor;
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_api::access::PortMapping;
-use weft_api::control::{ControlError, ErrorKind};
+use weft_api::control::{Check, ControlError, ErrorKind};
+use weft_node::access;
 
 use super::Diagnostics;
 use super::peer_client::Timeouts;
@@ -15,6 +17,20 @@ const CONCURRENT_CALLS: usize = 64;
 const NODES_LISTED_MAX: usize = 5;
 
 impl Diagnostics {
+    /// The doctor's checks of this node.
+    pub(super) async fn access_checks(&self) -> Answer<Vec<Check>> {
+        let mut status = self.controller.overlay().access_status().await.unwrap_or_default();
+        let state = self.controller.node(|node, _| {
+            let is_used =
+                !access::exposures(node).is_empty() || !access::published(node).is_empty();
+            (is_used, node.endpoints().refused_by_driver().next().map(|id| node.network_name(id)))
+        });
+        let (is_used, refused) = state.await?;
+        let refused = refused.map(|name| format!("the devices of `{name}` cannot be created"));
+        status.error = status.error.or(refused);
+        Ok(doctor::access::checks(&status, is_used))
+    }
+
     /// Checks that every live node has the return path, and can open these ports.
     pub(crate) async fn check_access_on_members(&self, ports: Vec<PortMapping>) -> Answer<()> {
         let members = self.controller.node(|node, _| {

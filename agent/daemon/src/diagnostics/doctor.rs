@@ -116,12 +116,7 @@ impl Diagnostics {
             [doctor::service_health(&local.services), doctor::pools(&pools.collect::<Vec<_>>())]
         });
         checks.extend(health.await?.concat());
-        let access = self.controller.overlay().access_status().await.unwrap_or_default();
-        let is_used = self.controller.node(|node, _| {
-            !weft_node::access::exposures(node).is_empty()
-                || !weft_node::access::published(node).is_empty()
-        });
-        checks.extend(doctor::access::checks(&access, is_used.await?));
+        checks.extend(self.access_checks().await?);
         checks.extend(self.added_address_checks().await?);
         checks.extend(self.swarm_checks().await?);
         checks.extend(self.compose_checks(&members, &networks).await?);

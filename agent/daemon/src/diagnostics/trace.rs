@@ -2,6 +2,7 @@
 //! makes real [connections](connection). Without one, both hosts inspect the [path] and ping.
 //! [`weft_agent_diagnostics::trace`] evaluates the observations.
 
+mod access;
 mod agent_state;
 mod connection;
 mod container;

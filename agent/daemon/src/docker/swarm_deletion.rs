@@ -12,6 +12,7 @@ use weft_agent_diagnostics::doctor::overlap;
 use weft_api::Definition;
 use weft_api::control::ControlError;
 use weft_api::plugin::network::NetworkRequest;
+use weft_node::access::withdraw_all;
 use weft_node::swarm::swarm_network_id;
 
 use super::records::RetryPolicy;
@@ -36,6 +37,10 @@ impl Plugin {
         let of_swarm =
             definitions.into_iter().find(|definition| swarm_network_id(definition) == Some(id));
         let Some(definition) = of_swarm else { return Ok(()) };
+        // The Swarm has removed the network already, so an exposure must not keep it.
+        let network = definition.id;
+        let withdrawn = self.controller.node(move |node, now| withdraw_all(node, network, now));
+        withdrawn.await?.map_err(|error| ControlError::internal(error.to_string()))?;
         self.retire(definition.id, RetryPolicy::Always).await
     }
 

@@ -7,6 +7,7 @@ mod repair;
 mod sandboxes;
 mod schedule;
 mod status;
+mod unreachable;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -77,6 +78,7 @@ pub struct OverlayTask {
     reconcile_every: Duration,
     vanished: mpsc::Sender<Vanished>,
     pub(super) knowledge: Knowledge,
+    pub(super) unreachable: unreachable::UnreachableHosts,
     /// Holds the kernel state from startup until the previous run's endpoints are rejoined.
     restore_state: RestoreState,
     pub(super) joined: BTreeMap<EndpointId, Joined>,
@@ -164,6 +166,7 @@ impl OverlayTask {
             reconcile_every,
             vanished,
             knowledge: Knowledge::Partial,
+            unreachable: unreachable::UnreachableHosts::default(),
             restore_state: RestoreState::Restoring(Box::default()),
             joined: BTreeMap::new(),
             unreported: VecDeque::new(),

@@ -218,14 +218,10 @@ impl Evidence {
             let detail = format!("{server} accepted the connection only after a packet was lost");
             return self.cause_on_path().unwrap_or(hops.fault(CONNECTION, detail, "trace again"));
         }
-        match forwarded.filter(|forwarded| *forwarded != self.to) {
-            Some(to) => {
-                let host = &self.server.name;
-                hops.ok(
-                    CONNECTION,
-                    format!("`{host}` forwarded the connection, and {to} accepted it"),
-                )
-            }
+        let by_server = forwarded.filter(|to| *to != self.to).map(|to| (&self.server.name, to));
+        match by_server.or(self.translated().map(|to| (&self.client.host, to))) {
+            Some((host, to)) => hops
+                .ok(CONNECTION, format!("`{host}` forwarded the connection, and {to} accepted it")),
             None if process == Some(DOCKER_PROXY) => hops.unknown(
                 CONNECTION,
                 format!("{server} accepted the connection, but its container was not tested"),
@@ -233,6 +229,12 @@ impl Evidence {
             ),
             None => hops.ok(CONNECTION, format!("{server} accepted the connection")),
         }
+    }
+
+    /// The address to which the client's host translated an outside one, as kube-proxy does.
+    fn translated(&self) -> Option<SocketAddr> {
+        let sent_to = self.client.on_host?.request_out?;
+        (self.server.host.is_empty() && sent_to != self.to).then_some(sent_to)
     }
 
     fn describe_server(&self) -> String {
@@ -285,7 +287,7 @@ impl Evidence {
     /// Detects a request to a container that has a source address to which no reply can return.
     fn wrong_source(&self) -> Option<TraceHop> {
         let Party { name, addresses, seen, .. } = &self.client;
-        let is_container = !self.is_host && !self.server.host.is_empty();
+        let is_container = !self.is_host && !self.is_from_host && !self.server.host.is_empty();
         let from =
             (*seen)?.request_from.filter(|from| is_container && !addresses.contains(from))?;
         let has_replied = self.server.seen.is_some_and(|seen| seen.reply_out);
@@ -366,7 +368,11 @@ impl Evidence {
 
     /// The server is outside the cluster, or its agent did not respond.
     fn unobserved(&self, outcome: Outcome, error: Option<&str>) -> Finding {
-        let (hops, to) = (self.at_client(), self.to);
+        let to = match self.translated() {
+            Some(to) => format!("{to} (translated from {} on `{}`)", self.to, self.client.host),
+            None => self.to.to_string(),
+        };
+        let hops = self.at_client();
         let at_edge = self.client.on_host.or(self.client.seen).unwrap_or_default();
         if error.is_none() && at_edge.reply_in {
             return (outcome, self.reply_lost());

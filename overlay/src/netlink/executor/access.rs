@@ -48,6 +48,9 @@ impl Executor {
     /// Brings the kernel in line with [`Planner::set_access`]. Call it after the planner's
     /// operations. With `verify`, it also repairs the changes of other programs.
     pub async fn ensure_access(&mut self, planner: &Planner, verify: bool) {
+        if let Some(path) = self.access.return_path.as_mut().filter(|_| verify) {
+            path.count_evictions();
+        }
         let filtered = self.ensure_return_path(planner, verify).await;
         let outcome = filtered.and(self.ensure_access_rules(planner, verify).await);
         if outcome.as_ref().is_err_and(NetlinkError::lost_responses) {
@@ -66,7 +69,7 @@ impl Executor {
     /// The eBPF programs cannot be loaded, or another program uses a port.
     pub async fn check_access(&mut self, ports: &[PortMapping]) -> Result<(), NetlinkError> {
         self.find_previous_filters().await?;
-        self.load_return_path()?;
+        self.load_return_path().await?;
         let is_ours = |port| self.access.reserved.keys().any(|other| other.overlaps(port));
         let mut new = ports.iter().filter(|port| !is_ours(port));
         new.try_for_each(|port| reserve(&self.connections.host, *port).map(drop))
@@ -79,12 +82,17 @@ impl Executor {
         AccessStatus { evicted_flows, port_conflicts, ..self.access.status.clone() }
     }
 
-    fn load_return_path(&mut self) -> Result<(), NetlinkError> {
-        if self.access.return_path.is_none() {
-            let scratch = self.connections.pins().with_file_name("bpf");
-            let loaded = ReturnPath::load(self.access.previous_program, &scratch)?;
-            (self.access.return_path, self.access.previous_program) = (Some(loaded), None);
+    async fn load_return_path(&mut self) -> Result<(), NetlinkError> {
+        if self.access.return_path.is_some() {
+            return Ok(());
         }
+        let scratch = self.connections.pins().with_file_name("bpf");
+        let previous = self.access.previous_program;
+        // The kernel's verifier would stall the runtime, and with it the agent's gossip.
+        let loaded = tokio::task::spawn_blocking(move || ReturnPath::load(previous, &scratch));
+        let aborted = |error| NetlinkError::io("load eBPF programs", std::io::Error::other(error));
+        self.access.return_path = Some(loaded.await.map_err(aborted)??);
+        self.access.previous_program = None;
         Ok(())
     }
 
@@ -123,10 +131,9 @@ impl Executor {
             self.access.return_path = None;
         }
         for (network, access) in planner.accessed_networks() {
-            self.load_return_path()?;
+            self.load_return_path().await?;
             let (node, qdisc) = (planner.access().node, self.port_qdisc());
-            let is_open = !planner.access().is_complete && access.forwards();
-            let wanted = Wanted { node, network, access, is_open, qdisc };
+            let wanted = Wanted { node, network, access, qdisc };
             let there = self.connections.network(&network.namespace).await;
             outcome = outcome.and(match (there, &mut self.access.return_path) {
                 (Ok(there), Some(path)) => path.ensure(&mut there.connection, wanted, verify).await,
@@ -154,7 +161,11 @@ impl Executor {
         planner: &Planner,
         verify: bool,
     ) -> Result<(), NetlinkError> {
-        let rules = self.reserve_ports(planner);
+        let mut rules = self.reserve_ports(planner);
+        if self.access.return_path.is_none() {
+            // Clients are refused, instead of waiting for replies that cannot return.
+            rules.networks.clear();
+        }
         let (host, firewall) = self.connections.outside().await?;
         let before = self.access.written.as_ref();
         match before {
@@ -167,22 +178,16 @@ impl Executor {
                 }
                 tracing::warn!("restoring the rules of exposed networks and published services");
             }
-            Some(_) => {}
-            None => {
-                let has_previous = firewall.access_rule_count().await? > 0;
-                if !has_previous && rules.networks.is_empty() {
-                    self.access.written = Some((rules, 0));
-                    return Ok(());
-                }
-                if has_previous && !rules.networks.is_empty() && !planner.access().is_complete {
-                    return Ok(());
-                }
+            None if rules.networks.is_empty() && firewall.access_rule_count().await? == 0 => {
+                self.access.written = Some((rules, 0));
+                return Ok(());
             }
+            Some(_) | None => {}
         }
-        firewall.set_access(&rules).await?;
+        let count = firewall.set_access(&rules).await?;
         let before = before.map(|(written, _)| written).filter(|written| **written != rules);
         firewall.forget_stale_backends(host, before, &rules).await;
-        self.access.written = Some((rules, firewall.access_rule_count().await?));
+        self.access.written = Some((rules, count));
         Ok(())
     }
 

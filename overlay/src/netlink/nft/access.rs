@@ -37,8 +37,8 @@ const SERVICES: &str = "services";
 /// Before the NAT rules of Docker, CNI plugins and kube-proxy.
 const DNAT_PRIORITY: i32 = -110;
 const SNAT_PRIORITY: i32 = 90;
-/// The mark with which kube-proxy requests masquerading.
-const KUBE_PROXY_MARK: u32 = 0x4000;
+/// The mark bits with which kube-proxy and CNI's `portmap` request masquerading.
+const MASQUERADE_MARKS: u32 = 0x4000 | 0x2000;
 const FAMILIES: [Family; 2] = [Family::Ip, Family::Ip6];
 
 /// The desired rules of a host.
@@ -51,23 +51,45 @@ pub(crate) struct AccessRules {
 }
 
 impl AccessRules {
-    /// Each published port and virtual IP, with its backends.
-    pub(super) fn destinations(&self) -> BTreeMap<Destination, BTreeSet<IpAddr>> {
+    /// Each published port and virtual IP, with its valid flows.
+    pub(super) fn destinations(&self) -> BTreeMap<Destination, ValidFlows> {
         let mut all = BTreeMap::new();
         for (_, access) in self.networks.values() {
             for (address, backends) in &access.virtual_ips {
-                all.insert(Destination::VirtualIp(*address), backends.clone());
+                let valid = ValidFlows { backends: backends.clone(), from: Vec::new() };
+                all.insert(Destination::VirtualIp(*address), valid);
             }
             for service in access.published.values() {
                 for port in &service.publication.ports {
-                    all.insert(
-                        Destination::Port(*port),
-                        service.backends.keys().copied().collect(),
-                    );
+                    let backends = service.backends.keys().copied().collect();
+                    let from = service.publication.from.clone();
+                    all.insert(Destination::Port(*port), ValidFlows { backends, from });
                 }
             }
         }
         all
+    }
+}
+
+/// The backends and clients of a destination.
+#[derive(Debug, Default)]
+pub(super) struct ValidFlows {
+    backends: BTreeSet<IpAddr>,
+    /// Empty for all clients.
+    from: Vec<IpNetwork>,
+}
+
+impl ValidFlows {
+    pub(super) fn contains(&self, client: IpAddr, backend: IpAddr) -> bool {
+        self.backends.contains(&backend)
+            && (self.from.is_empty() || self.from.iter().any(|prefix| prefix.contains(client)))
+    }
+
+    /// Whether all flows from `before` are still valid. Without backends, flows were not translated.
+    pub(super) fn includes(&self, before: &Self) -> bool {
+        !before.backends.is_empty()
+            && before.backends.is_subset(&self.backends)
+            && before.from == self.from
     }
 }
 
@@ -79,10 +101,14 @@ pub(super) enum Destination {
 }
 
 impl Firewall {
-    /// Replaces both tables atomically. Open connections keep their backends.
-    pub(crate) async fn set_access(&mut self, rules: &AccessRules) -> Result<(), NetlinkError> {
-        let changes = FAMILIES.into_iter().flat_map(|family| Table::of(family, rules).changes);
-        self.transact(|| format!("set the rules of table `{TABLE}`"), changes.collect()).await
+    /// Replaces both tables atomically, and returns the number of rules. Open connections keep
+    /// their backends.
+    pub(crate) async fn set_access(&mut self, rules: &AccessRules) -> Result<usize, NetlinkError> {
+        let tables = FAMILIES.map(|family| Table::of(family, rules));
+        let count = tables.iter().map(|table| table.rules).sum();
+        let changes = tables.into_iter().flat_map(|table| table.changes).collect();
+        self.transact(|| format!("set the rules of table `{TABLE}`"), changes).await?;
+        Ok(count)
     }
 
     /// The number of rules in both tables.
@@ -92,11 +118,16 @@ impl Firewall {
     }
 }
 
+fn ipv4_loopback() -> IpNetwork {
+    IpNetwork::new(Ipv4Addr::LOCALHOST.into(), 8).expect("a valid length")
+}
+
 /// The changes that recreate the table of one address family.
 struct Table {
     family: Family,
     host: IpAddr,
     changes: Vec<Change>,
+    rules: usize,
     /// The id of the last map in the transaction.
     last_map: u32,
 }
@@ -107,7 +138,7 @@ impl Table {
         let changes = vec![rule::add_table(family, TABLE), rule::delete_table(family, TABLE)];
         // Map ids are shared by both families in a transaction.
         let last_map = if family == Family::Ip { maps::TO_CHAINS } else { 1 << 24 };
-        let mut table = Self { family, host: rules.host, changes, last_map };
+        let mut table = Self { family, host: rules.host, changes, rules: 0, last_map };
         let networks = rules.networks.iter().filter(|(_, (pools, _))| {
             pools.iter().any(|pool| pool.is_ipv6() == (family == Family::Ip6))
         });
@@ -131,6 +162,7 @@ impl Table {
     }
 
     fn add(&mut self, chain: &str, comment: &str, expressions: Expressions) {
+        self.rules += 1;
         self.changes.push(rule::add_rule(&self.chain(chain), Place::Tail, comment, expressions));
     }
 
@@ -152,6 +184,10 @@ impl Table {
             let loopback = IpAddr::from(Ipv6Addr::LOCALHOST).into();
             let to_loopback = new().own_address(Side::Destination, Is::Equal, loopback);
             self.add("output", "weft v6 loopback", to_loopback.verdict(Verdict::Accept));
+        } else {
+            // A neighbour can route 127.0.0.1 here, and the kernel drops it only after DNAT.
+            let to_loopback = new().own_address(Side::Destination, Is::Equal, ipv4_loopback());
+            self.add("prerouting", "weft loopback", to_loopback.verdict(Verdict::Accept));
         }
         for chain in ["prerouting", "output"] {
             self.add(chain, "weft local destination", new().local_destination().jump(PUBLISHED));
@@ -180,15 +216,14 @@ impl Table {
         let leaving = || Expressions::default().link(Meta::OutName, link);
         if self.family == Family::Ip {
             let transit = IpAddr::from(HOST_V4).into();
-            let loopback = IpNetwork::new(Ipv4Addr::LOCALHOST.into(), 8).expect("a valid length");
-            for source in [transit, loopback] {
+            for source in [transit, ipv4_loopback()] {
                 let from = leaving().own_address(Side::Source, Is::Equal, source);
                 let from = if access.is_exposed { from } else { from.redirected() };
                 self.add_snat("weft from this host", from);
             }
         }
         if access.is_kubernetes {
-            self.add_snat("weft kube-proxy", leaving().with_mark_bit(KUBE_PROXY_MARK));
+            self.add_snat("weft kube-proxy", leaving().with_mark_bit(MASQUERADE_MARKS));
         }
     }
 
@@ -224,10 +259,13 @@ impl Table {
                 self.add(PUBLISHED, &comment, from.jump(&chain));
             }
         }
-        // A backend would reply to another container directly, or could not reach it at all.
-        let hairpin = Expressions::default().group(Meta::InGroup, Is::Equal, GROUP);
-        let hairpin = hairpin.link(Meta::OutName, link).redirected().transport(protocol);
-        self.add_snat(&comment, hairpin.original_destination_port(port.port));
+        // A backend would reply to another container directly, and other hosts have the same
+        // addresses on Docker's bridges.
+        let from_weft = Expressions::default().group(Meta::InGroup, Is::Equal, GROUP);
+        for from in [from_weft, Expressions::default().link_prefix(Meta::InName, "docker")] {
+            let hairpin = from.link(Meta::OutName, link).redirected().transport(protocol);
+            self.add_snat(&comment, hairpin.original_destination_port(port.port));
+        }
     }
 
     fn add_balancer(&mut self, chain: &str, slots: &[IpAddr], sticky: bool, port: Option<u16>) {

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use ipnetwork::IpNetwork;
 use nix::errno::Errno;
 
-use super::access::{AccessRules, Destination};
+use super::access::{AccessRules, Destination, ValidFlows};
 use super::matches::TRANSLATED;
 use super::message::{Attributes, Family, NftMessage, Tracked, find};
 use super::{Firewall, NetlinkError};
@@ -86,8 +86,9 @@ impl Firewall {
         report(deleted.await);
     }
 
-    /// Deletes UDP and unanswered flows to published services and virtual IPs that have no valid
-    /// backend, so that their next packet selects one. `before` is `None` if it is unknown.
+    /// Deletes UDP and unanswered flows to published services and virtual IPs whose backend or
+    /// client is not valid, so that their next packet passes the rules again.
+    /// `before` is `None` if it is unknown.
     pub(crate) async fn forget_stale_backends(
         &mut self,
         host: &mut Connection,
@@ -99,9 +100,8 @@ impl Firewall {
         for destination in before.keys() {
             changed.entry(*destination).or_default();
         }
-        // Additional backends leave existing flows valid.
-        changed.retain(|destination, backends| {
-            !before.get(destination).is_some_and(|old| !old.is_empty() && old.is_subset(backends))
+        changed.retain(|destination, now| {
+            !before.get(destination).is_some_and(|old| now.includes(old))
         });
         if changed.is_empty() {
             return;
@@ -110,7 +110,7 @@ impl Firewall {
             let local = local_addresses(host).await?;
             let is_stale = |flow: &Flow| {
                 let is_local = flow.to.ip().is_loopback() || local.contains(&flow.to.ip());
-                let lacks_backend = |(destination, backends): (&Destination, &BTreeSet<IpAddr>)| {
+                let is_invalid = |(destination, valid): (&Destination, &ValidFlows)| {
                     let matches = match destination {
                         Destination::VirtualIp(address) => flow.to.ip() == *address,
                         Destination::Port(port) => {
@@ -120,9 +120,9 @@ impl Firewall {
                                 && is_local
                         }
                     };
-                    matches && !backends.contains(&flow.backend.ip())
+                    matches && !valid.contains(flow.from.ip(), flow.backend.ip())
                 };
-                (flow.is_udp || flow.status & SEEN_REPLY == 0) && changed.iter().any(lacks_backend)
+                (flow.is_udp || flow.status & SEEN_REPLY == 0) && changed.iter().any(is_invalid)
             };
             self.delete_flows(Family::Any, is_stale).await
         };

@@ -4,6 +4,7 @@
 //! table inet weft {
 //!   chain prerouting {                    # from elsewhere
 //!     type nat hook prerouting priority dstnat; policy accept;
+//!     ip daddr 127.0.0.0/8 accept         # a neighbour can route it here
 //!     fib daddr type local jump published
 //!   }
 //!   chain output {                        # from this host
@@ -63,6 +64,7 @@ fn base() -> [Base; 3] {
     };
     let to_host = || ("weft local destination", new().local_destination().jump("published"));
     let v6_loopback = address(new(), Side::Destination, "::1/128").verdict(Verdict::Accept);
+    let loopback = address(new(), Side::Destination, "127.0.0.0/8").verdict(Verdict::Accept);
     let from_group = new().group(Meta::InGroup, Is::Equal, GROUP);
     let from_loopback = address(new(), Side::Source, "127.0.0.0/8");
     let turning = vec![
@@ -70,7 +72,12 @@ fn base() -> [Base; 3] {
         ("weft loopback", to_group(from_loopback).masquerade()),
     ];
     [
-        nat("prerouting", PREROUTING_HOOK, DSTNAT, vec![to_host()]),
+        nat(
+            "prerouting",
+            PREROUTING_HOOK,
+            DSTNAT,
+            vec![("weft loopback destination", loopback), to_host()],
+        ),
         nat("output", OUTPUT_HOOK, DSTNAT, vec![("weft v6 loopback", v6_loopback), to_host()]),
         nat("turning", POSTROUTING_HOOK, BEFORE_SRCNAT, turning),
     ]

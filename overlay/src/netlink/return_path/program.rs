@@ -55,6 +55,7 @@ pub(super) struct Program {
     hosts: HashMap<MapData, [u8; 8], u8>,
     addresses: LpmTrie<MapData, [u8; 20], [u8; 8]>,
     counters: Array<MapData, u64>,
+    connections: HashMap<MapData, [u8; 40], [u8; 16]>,
 }
 
 impl fmt::Debug for Program {
@@ -81,6 +82,7 @@ impl Program {
             hosts: bpf::take(&mut loaded, "hosts")?,
             addresses: bpf::take(&mut loaded, "addresses")?,
             counters: bpf::take(&mut loaded, "counters")?,
+            connections: bpf::take(&mut loaded, FLOW_TABLES[0])?,
         })
     }
 
@@ -129,6 +131,12 @@ impl Program {
         let value = joined(&[&flags.to_ne_bytes(), &node.map_or([0; 6], |mac| mac.octets())]);
         let inserted = self.addresses.insert(&key, value, 0);
         inserted.map_err(|error| failed("add an address to the return path", error))
+    }
+
+    /// Whether the table of connections evicts entries, which it starts shortly before it is full.
+    pub(super) fn is_full(&self) -> bool {
+        const NEARLY_FULL: usize = 65_536 / 8 * 7;
+        self.connections.keys().nth(NEARLY_FULL).is_some()
     }
 
     /// The values of `enum counter`.

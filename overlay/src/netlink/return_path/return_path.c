@@ -103,7 +103,7 @@ struct flow {
   __u16 state;
 };
 
-enum counter { EVICTED, PORT_CONFLICTS, COUNTERS };
+enum counter { UNKNOWN_FLOWS, PORT_CONFLICTS, COUNTERS };
 
 #define MAP(name, kind, key_type, value_type, count, how) \
   struct {                                                \
@@ -274,7 +274,7 @@ INLINE int open_connection(struct flow_key *key, struct flow *fresh) {
 
 // Stores the host that an inbound packet came through. Every packet does so, which restores an
 // evicted flow and follows a client that a load balancer moves to another host.
-INLINE int track(struct packet *packet, const struct mac *host, int counts_evictions) {
+INLINE int track(struct packet *packet, const struct mac *host, int counts_unknown) {
   struct flow_key key = {};
   key_of(packet, INBOUND, &key);
   struct flow fresh = {.seen_ns = now_ns(), .host = *host};
@@ -296,7 +296,7 @@ INLINE int track(struct packet *packet, const struct mac *host, int counts_evict
     fresh.state = is_tcp ? CLOSED : 0;
     update(&transient_v1, &key, &fresh, BPF_ANY);
   } else {
-    if (!flow && counts_evictions && !(flags & TCP_SYN)) count(EVICTED);
+    if (!flow && counts_unknown && !(flags & TCP_SYN)) count(UNKNOWN_FLOWS);
     fresh.state = flags & TCP_FIN ? FIN_RECEIVED : 0;
     update(&connections_v1, &key, &fresh, BPF_ANY);
     if (flow) delete(&transient_v1, &key);

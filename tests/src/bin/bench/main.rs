@@ -39,7 +39,7 @@ use table::{Row, Table};
 const PART_MAX: Duration = Duration::from_secs(240);
 
 const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...
-parts: entries attach peers addresses race idle metrics insight background trace page
+parts: entries attach peers addresses race access idle metrics insight background trace page
        strangers docker names services cni repair";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +49,7 @@ enum Part {
     Peers,
     Addresses,
     Race,
+    Access,
     Idle,
     Metrics,
     Insight,
@@ -64,12 +65,13 @@ enum Part {
 }
 
 /// In the order of the table.
-const PARTS: [(&str, Part); 17] = [
+const PARTS: [(&str, Part); 18] = [
     ("entries", Part::Entries),
     ("attach", Part::Attach),
     ("peers", Part::Peers),
     ("addresses", Part::Addresses),
     ("race", Part::Race),
+    ("access", Part::Access),
     ("idle", Part::Idle),
     ("metrics", Part::Metrics),
     ("insight", Part::Insight),
@@ -189,6 +191,7 @@ async fn one(part: Part, beds: Fixtures) -> anyhow::Result<Vec<Row>> {
         Part::Peers => peers::measure().await,
         Part::Addresses => addresses::measure(&beds).await,
         Part::Race => race::measure().await,
+        Part::Access => race::access::measure().await,
         Part::Idle => idle::measure(&beds).await,
         Part::Metrics => metrics::measure().await,
         Part::Insight => insight::measure().await,

@@ -4,6 +4,7 @@
 //! All setups run interleaved on one machine, and ratios are taken within a round, so that a
 //! slowdown of the machine affects all of them equally.
 
+pub(crate) mod access;
 mod contenders;
 mod courses;
 mod news;

@@ -106,3 +106,17 @@ async fn a_container_replies_through_the_network_that_the_request_came_from() {
         eventually("a UDP reply", async || reporter::udp(&socket, 10, ATTEMPT).ok()).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exposing_a_second_network_keeps_udp_working_in_the_first() {
+    let fixture = Fixture::new().await;
+    weft(&fixture.nodes()[1], "network create green --subnet 10.92.0.0/24").done();
+    let second = fixture.nodes()[1].attach("green", "web", &fixture.web.sandbox).await;
+    let host = &fixture.nodes()[0];
+    for network in ["blue", "green"] {
+        weft(host, &format!("expose {network}")).done();
+    }
+    // This needs the container's rules for the second network.
+    reporter::reaches(&host.namespace, (addresses(&second)[0], PORT).into()).await;
+    assert_reaches(host, &fixture.web.addresses).await;
+}

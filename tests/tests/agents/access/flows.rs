@@ -1,14 +1,16 @@
 //! The life of connections through other hosts.
 
 use std::io::{Read, Write};
-use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use etherparse::TcpHeader;
+use socket2::{Domain, Protocol, Socket, Type};
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::reporter::{self, ATTEMPT};
 use weft_tests::testbed::{PATIENCE, eventually, weft_binary};
 
-use super::fixture::{Fixture, NODES, PUBLISHED, weft};
+use super::fixture::{Fixture, NODES, PUBLISHED, sh, weft};
 
 /// Opens an idle connection through the first node. Returns the client's and the server's end.
 async fn idle_connection(fixture: &Fixture) -> (TcpStream, TcpStream) {
@@ -62,15 +64,15 @@ async fn an_idle_connection_outlives_more_short_flows_than_the_tables_hold() {
     let mut idle = idle_connection(&fixture).await;
     let outside = &fixture.outside().namespace;
     let entrances = fixture.entrances();
-    // Each flow has its own source port, and four entrances lead through other hosts.
-    for port in 20_000..60_000 {
-        for to in &entrances[..2] {
-            let bind = || std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port));
-            if let Ok(socket) = run_in(outside, bind).unwrap() {
-                drop(socket.send_to(b"", to));
+    // Each flow has its own source port, and both entrances lead through the first node.
+    let flood = || {
+        for port in 20_000..60_000 {
+            if let Ok(socket) = std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)) {
+                entrances[..2].iter().for_each(|to| drop(socket.send_to(b"", to)));
             }
         }
-    }
+    };
+    run_in(outside, flood).unwrap();
     assert_server_can_speak_first(&mut idle);
 }
 
@@ -93,4 +95,37 @@ async fn one_client_port_through_two_nodes_does_not_end_the_first_connection() {
     }
     let doctor = weft(&fixture.nodes()[1], "doctor --json").stdout;
     assert!(doctor.contains("their client port was in use"), "{doctor}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_flow_table_is_reported_and_a_client_restores_its_connection() {
+    let fixture = Fixture::new().await;
+    let (client, server) = idle_connection(&fixture).await;
+    // Without resets from the backend, each acknowledgement looks like an open connection.
+    let silence = "nft 'add table ip t { chain i { type filter hook input priority 0; \
+                   tcp dport 83-84 drop; }; }'";
+    fixture.create_service("-p 8082:82 -p 8083:83 -p 8084:84");
+    sh(fixture.web.sandbox.namespace(), silence);
+    let (outside, doctor) = (fixture.outside(), || weft(&fixture.nodes()[1], "doctor").stdout);
+    let (IpAddr::V4(from), IpAddr::V4(to)) = (outside.address(), fixture.nodes()[0].address())
+    else {
+        panic!("an IPv4 underlay");
+    };
+    let open = || Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP));
+    let raw = run_in(&outside.namespace, open).unwrap().unwrap();
+    eventually("doctor reports the full table", async || {
+        for (source, port) in (20_000..60_000).flat_map(|source| [(source, 8083), (source, 8084)]) {
+            let mut header = TcpHeader::new(source, port, 1, 1000);
+            header.ack = true;
+            header.checksum =
+                header.calc_checksum_ipv4_raw(from.octets(), to.octets(), &[]).ok()?;
+            raw.send_to(&header.to_bytes(), &SocketAddr::from((to, 0)).into()).ok()?;
+        }
+        tokio::time::sleep(PATIENCE / 8).await;
+        doctor().contains("missing from the flow table").then_some(())
+    })
+    .await;
+    let mut connection = (client, server);
+    connection.0.write_all(b"ping").unwrap();
+    assert_server_can_speak_first(&mut connection);
 }

@@ -176,5 +176,43 @@ async fn a_node_that_joins_later_opens_the_port_and_repairs_its_rules() {
                  tc filter del dev $link ingress prio 7910; done";
     let pinned = std::fs::read_dir(pins).unwrap().next().unwrap().unwrap().path();
     sh(&Namespace::open(pinned).unwrap(), strip);
+    // The kernel reports this change, which brings the next scan forward.
+    sh(&fixture.nodes()[1].namespace, "nft flush chain ip weft-access published");
     reporter::reaches(outside, entrance).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_agent_keeps_backends_whose_own_agent_is_down() {
+    let mut fixture = Fixture::new().await;
+    fixture.publish("").await;
+    fixture.testbed.hosts[..NODES].iter_mut().for_each(Host::kill);
+    fixture.testbed.hosts[0].start(&[]);
+    fixture.testbed.hosts[0].answers().await;
+    let (first, outside) = (&fixture.nodes()[0], &fixture.outside().namespace);
+    // Only the new agent can restore the rules.
+    sh(&first.namespace, "nft delete table ip weft-access");
+    reporter::reaches(outside, (first.address(), PUBLISHED).into()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_port_on_the_loopback_address_is_closed_to_neighbours() {
+    let fixture = Fixture::new().await;
+    fixture.create_service("-p 127.0.0.1:8080:80");
+    let (first, outside) = (&fixture.nodes()[0], &fixture.outside().namespace);
+    let loopback = (Ipv4Addr::LOCALHOST, PUBLISHED).into();
+    reporter::reaches(&first.namespace, loopback).await;
+    let route = format!("ip route add 127.0.0.1 via {}", first.address());
+    let setup = "sysctl -qw net.ipv4.conf.all.route_localnet=1; ip addr flush dev lo";
+    sh(outside, &format!("{setup}; {route}"));
+    assert!(reporter::tcp(outside, loopback, ATTEMPT).is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_source_restriction_ends_the_udp_flows_of_other_clients() {
+    let fixture = Fixture::new().await;
+    fixture.publish("").await;
+    let socket = reporter::udp_socket(&fixture.outside().namespace, fixture.entrances()[0]);
+    reporter::udp(&socket, 10, PATIENCE).unwrap();
+    fixture.create_service("-p 8080:80 -p 8080:80/udp --from 192.0.2.0/24");
+    eventually("no reply", async || reporter::udp(&socket, 10, ATTEMPT).err()).await;
 }

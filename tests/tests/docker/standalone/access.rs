@@ -111,9 +111,7 @@ async fn publish_expose_and_remove(gateway: Option<&str>) {
         for (_, _, name, ..) in &backends {
             let seen = reaches_backend(client.namespace(), *to, name).await;
             let own_host = docker.testbed.hosts[1].address();
-            // Docker masquerades these connections to the address of the transit veth.
-            let is_masqueraded = gateway.is_none() && to.ip() == own_host;
-            assert!(seen == own_host || is_masqueraded, "{name} through {to} sees {seen}");
+            assert_eq!(seen, own_host, "{name} through {to}");
         }
     }
     drop(client);

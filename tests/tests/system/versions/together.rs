@@ -238,3 +238,23 @@ async fn a_release_that_cannot_encrypt_never_builds_an_encrypted_network() {
         assert!(events.contains("h2 sent no events"), "{events}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_too_old_for_access_from_hosts_is_named() {
+    let mut testbed = Testbed::cluster(HOSTS).await;
+    testbed.hosts[0].weft(&["network", "create", "blue"]).done();
+    // The earlier release must start with the remains of these records in its state file.
+    knows(&testbed.hosts[2], "blue").await;
+    for command in ["expose", "unexpose"] {
+        testbed.hosts[2].weft(&[command, "blue"]).done();
+    }
+    testbed.hosts[2].stop();
+    testbed.hosts[2].install(&weft_tests::testbed::released_binary());
+    testbed.hosts[2].start(&[]);
+    settled(&testbed).await;
+    let is_old = testbed.hosts[2].weft(&["expose", "--help"]).code != 0;
+    for command in ["expose blue", "service create web --network blue -p 8080:80"] {
+        let ran = testbed.hosts[0].weft(&command.split(' ').collect::<Vec<_>>());
+        if is_old { ran.refuses(&["node `h3`", "older release"]) } else { ran.done() }
+    }
+}

@@ -20,6 +20,8 @@ use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_node::Node;
 use weft_overlay::netlink::Namespace;
 
+use super::DIRECTORY_TIMEOUT;
+use super::access::AccessRecords;
 use super::container;
 use super::ends::{End, Pair, end, matching, own};
 use super::targets::{self, Host, Server, TARGETS_MAX, Target};
@@ -42,6 +44,7 @@ struct Client {
     endpoints: Vec<ContainerResource>,
     /// The networks whose packets cannot be read on a host.
     encrypted: BTreeSet<NetworkId>,
+    access: AccessRecords,
 }
 
 /// What the client's socket reported for one target.
@@ -90,7 +93,8 @@ impl Client {
             },
         };
         let encrypted = node.db().definitions().filter(|one| one.is_encrypted());
-        Self { node: node.id(), end, endpoints, encrypted: encrypted.map(|one| one.id).collect() }
+        let (encrypted, access) = (encrypted.map(|one| one.id).collect(), AccessRecords::of(node));
+        Self { node: node.id(), end, endpoints, encrypted, access }
     }
 
     fn host(&self) -> &str {
@@ -163,7 +167,11 @@ impl Diagnostics {
         let known = self.controller.node(move |node, _| {
             (Client::of(node, from), Directory::local(node), targets::hosts(node))
         });
-        let (client, directory, hosts) = known.await?;
+        let (client, mut directory, hosts) = known.await?;
+        if from.is_none() {
+            let all = tokio::time::timeout(DIRECTORY_TIMEOUT, self.directory(None)).await;
+            directory = all.ok().and_then(Result::ok).unwrap_or(directory);
+        }
         let text = destination.host.clone();
         let (addresses, name) = self.addresses_of(&text, &client, &directory, &hosts).await?;
         let mut targets = targets::at(&addresses, &directory, &client.endpoints, &hosts);
@@ -213,11 +221,21 @@ impl Diagnostics {
             return Ok((vec![address], None));
         }
         let expected = targets::expected(directory, &client.endpoints, text);
-        let host = hosts.iter().find(|host| host.name == text && expected.addresses.is_empty());
+        let host = hosts.iter().find(|host| host.name == text);
+        if client.endpoints.is_empty() {
+            // A host's resolver need not know the names of nodes and containers.
+            let own = targets::services(directory, &[], text);
+            let own = own.iter().flat_map(|one| one.service.addresses.clone()).collect();
+            let of_host = host.map(|host| vec![host.address]);
+            let known = of_host.into_iter().chain([own, expected.addresses.clone()]);
+            if let Some(addresses) = known.into_iter().find(|addresses| !addresses.is_empty()) {
+                return Ok((addresses, None));
+            }
+        }
+        let host = host.filter(|_| expected.addresses.is_empty());
         if expected.addresses.is_empty() {
             let by_id = matching(targets::neighbours(directory, &client.endpoints), text);
-            let host = host.filter(|_| client.endpoints.is_empty()).map(|host| vec![host.address]);
-            if let Some(addresses) = by_id.into_iter().next().map(|one| one.addresses).or(host) {
+            if let Some(addresses) = by_id.into_iter().next().map(|one| one.addresses) {
                 return Ok((addresses, None));
             }
         }
@@ -340,6 +358,10 @@ impl Record<'_> {
                 tested.mark_unserved(self.client.host());
             }
             Server::Container { .. } | Server::Service(_) | Server::Host(_) | Server::Outside => {}
+        }
+        if !tested.outcome.passes() {
+            let cause = self.client.access.explain(&self.client.end, target, self.port);
+            tested.finding = cause.unwrap_or(tested.finding);
         }
         tested
     }

@@ -62,7 +62,8 @@ impl Diagnostics {
             Resolved::Outside(_) => Vec::new(),
         };
         let name = self.check_name(directory, &sources, &request.to);
-        if let Some(service) = targets::services(directory, &sources, &request.to).first() {
+        let services = targets::services(directory, &sources, &request.to);
+        if let Some(service) = services.first().filter(|_| !sources.is_empty()) {
             let backends: Vec<_> = targets::backends(service).collect();
             if let Some(check) = unserved(std::slice::from_ref(&service.service))
                 && backends.is_empty()

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use weft_agent_client::views::ServiceView;
 use weft_agent_diagnostics::trace::name::Expected;
-use weft_api::NodeId;
 use weft_api::control::{ContainerResource, TraceEnd};
+use weft_api::{NetworkId, NodeId};
 use weft_names::InNetwork;
 use weft_node::Node;
 
@@ -69,13 +69,18 @@ pub(super) fn hosts(node: &Node) -> Vec<Host> {
     members.into_iter().map(host).collect()
 }
 
+/// A client without endpoints is a host, which may try any network.
+fn is_in_scope(client: &[ContainerResource], network: NetworkId) -> bool {
+    client.is_empty() || client.iter().any(|own| own.network_id == network)
+}
+
 /// Returns the containers in the networks of a client's endpoints.
 pub(super) fn neighbours<'a>(
     directory: &'a Directory,
     client: &'a [ContainerResource],
 ) -> impl Iterator<Item = &'a ContainerResource> + Clone {
     let all = directory.containers.iter().map(|one| &one.container);
-    all.filter(|one| client.iter().any(|own| own.network_id == one.network_id))
+    all.filter(|one| is_in_scope(client, one.network_id))
 }
 
 /// Returns the services in a client's networks that have `text` as their name or address.
@@ -88,7 +93,7 @@ pub(super) fn services<'a>(
     let is_meant = |ServiceView { service, .. }: &&ServiceView| {
         let place = InNetwork { network: service.network_id, name: service.network.clone() };
         let has_name = || place.meant(&name).any(|one| one.eq_ignore_ascii_case(&service.name));
-        client.iter().any(|own| own.network_id == service.network_id)
+        is_in_scope(client, service.network_id)
             && ip.map_or_else(has_name, |ip| service.addresses.contains(&ip))
     };
     directory.services.iter().filter(is_meant).collect()

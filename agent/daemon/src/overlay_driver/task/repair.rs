@@ -52,7 +52,8 @@ impl OverlayTask {
         };
         let took = start.elapsed();
         self.leave_vanished(&observed, GracePeriod::Full).await;
-        let repair = self.planner.reconcile(&observed, self.knowledge);
+        let repair =
+            self.planner.reconcile_without(&observed, self.knowledge, &self.unreachable.all());
         for (kind, drift) in &repair.drift {
             // A new firewall chain lacks Weft's accept rules, but nothing was damaged.
             if *kind == Kind::WayOut && !obstacles().await.is_subset(&earlier_obstacles) {

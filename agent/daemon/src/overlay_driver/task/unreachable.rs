@@ -1,0 +1,32 @@
+//! The hosts whose records this node may lack, because their agents do not respond.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+/// Time for a peer's tables to arrive after it has returned.
+const SYNC_DELAY: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(in super::super) struct UnreachableHosts {
+    current: BTreeSet<IpAddr>,
+    returned: Vec<(IpAddr, Instant)>,
+}
+
+impl UnreachableHosts {
+    /// `alive` separates the hosts that returned from those that were removed from the cluster.
+    pub(in super::super) fn set(
+        &mut self,
+        unreachable: BTreeSet<IpAddr>,
+        alive: &BTreeSet<IpAddr>,
+    ) {
+        self.returned.retain(|(_, at)| at.elapsed() < SYNC_DELAY);
+        self.returned.extend(self.current.intersection(alive).map(|host| (*host, Instant::now())));
+        self.current = &unreachable - alive;
+    }
+
+    pub(super) fn all(&self) -> BTreeSet<IpAddr> {
+        let returned = self.returned.iter().filter(|(_, at)| at.elapsed() < SYNC_DELAY);
+        returned.map(|(host, _)| host).chain(&self.current).copied().collect()
+    }
+}

@@ -1,0 +1,59 @@
+//! The peers' backends from before a restart. Their tables arrive only after the agent has started,
+//! or never while a peer's agent is down, and published ports must keep working meanwhile.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use weft_api::{NetworkId, NodeId};
+use weft_networkdb::MemberState;
+
+use crate::{HOSTNAMES_TABLE, Hostnames, Node};
+
+/// If a peer has been alive for this long and has no entries in a network, it has no containers.
+const SYNC_DELAY: Duration = Duration::from_secs(10);
+
+/// A healthy backend on another node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerBackend {
+    pub(super) network: NetworkId,
+    pub(super) node: NodeId,
+    pub(super) hostnames: Hostnames,
+}
+
+/// The backends that the previous agent knew, and those to store for the next one.
+#[derive(Debug, Clone, Default)]
+pub struct BackendMemory {
+    pub(super) inherited: Vec<PeerBackend>,
+    pub(super) current: Vec<PeerBackend>,
+    alive_since: BTreeMap<NodeId, Instant>,
+}
+
+impl BackendMemory {
+    /// Starts with the previous agent's [`Self::current`].
+    pub fn new(stored: Vec<PeerBackend>) -> Self {
+        Self { inherited: stored.clone(), current: stored, alive_since: BTreeMap::new() }
+    }
+
+    /// The peers' backends that the last call of [`desired`](super::desired()) used.
+    pub fn current(&self) -> &[PeerBackend] {
+        &self.current
+    }
+
+    /// Drops the inherited backends of peers whose current ones are known.
+    pub fn expire(&mut self, node: &Node, now: Instant) {
+        let networks: BTreeSet<_> = self.inherited.iter().map(|one| one.network).collect();
+        let entries = |id| node.db().walk_counting(id, HOSTNAMES_TABLE).into_iter();
+        let heard = networks.into_iter().flat_map(|id| entries(id).map(move |one| (id, one.owner)));
+        let heard: BTreeSet<_> = heard.collect();
+        self.inherited.retain(|backend| {
+            let Some(peer) = node.db().member(backend.node) else { return false };
+            if peer.state != MemberState::Alive {
+                self.alive_since.remove(&peer.id);
+            }
+            let has_synced = peer.state == MemberState::Alive
+                && now >= *self.alive_since.entry(peer.id).or_insert(now) + SYNC_DELAY;
+            !has_synced && !peer.state.is_gone() && !heard.contains(&(backend.network, peer.id))
+        });
+    }
+}
