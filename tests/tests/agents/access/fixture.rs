@@ -47,7 +47,7 @@ impl Fixture {
     }
 
     /// Adds another container named `web` through CNI. Its server reports `name`.
-    pub(super) async fn add_backend(&self, host: usize, name: &str) -> Backend {
+    pub(super) fn add_backend(&self, host: usize, name: &str) -> Backend {
         let sandbox = self.testbed.sandbox(name);
         let runtime = Runtime::on(&self.testbed, host);
         let mut pod = pod(name, &sandbox);

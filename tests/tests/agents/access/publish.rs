@@ -107,7 +107,7 @@ async fn icmp_errors_pass_in_both_directions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn options_select_the_backends() {
     let mut fixture = Fixture::new().await;
-    let mut third = fixture.add_backend(2, "third").await;
+    let mut third = fixture.add_backend(2, "third");
     fixture.publish("").await;
     let outside = &fixture.testbed.hosts[NODES].namespace;
     let entrances: Vec<_> = fixture.entrances().into_iter().filter(SocketAddr::is_ipv4).collect();
