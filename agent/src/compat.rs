@@ -1,4 +1,5 @@
-//! Released items that the agent no longer uses. Each is re-exported at its released path.
+//! Public items of earlier releases that the agent no longer uses. Each is re-exported at its
+//! original path.
 
 pub(crate) mod exports;
 pub mod inventory;

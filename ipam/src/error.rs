@@ -92,13 +92,16 @@ pub enum Error {
     #[error("the name of an auxiliary address has {0} bytes; the limit is 128")]
     LongName(usize),
     /// Unavailable: this node has not synced facts with every live member since it started.
-    #[error("not ready: the cluster's facts are not yet synced with every live member")]
+    #[error("not ready: the cluster state is not yet synced with every live member")]
     NotReady,
     /// Unavailable: this node is handing over its ranges to leave the cluster.
     #[error("this node is leaving the cluster")]
     Leaving,
     /// Unavailable: this node's disk has lost earlier writes, so the node needs a new identity.
-    #[error("this node's disk was rolled back; it cannot allocate until it has a new identity")]
+    #[error(
+        "this node's disk was rolled back; it cannot allocate addresses until it rejoins with a \
+         new node id"
+    )]
     RolledBack,
     /// Unavailable: the limit on waiting requests is reached.
     #[error("too many address requests are pending")]
@@ -146,7 +149,7 @@ pub enum RestoreError {
         key: String,
     },
     /// A fact cannot be decoded.
-    #[error("ipam fact {subject} is damaged or from a newer version")]
+    #[error("replicated IPAM record {subject} is damaged or from a newer version")]
     Fact {
         /// The fact's subject, in hexadecimal.
         subject: String,

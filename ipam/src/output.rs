@@ -58,7 +58,9 @@ pub enum Output {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Alarm {
     /// One version of an address has two owners, so two nodes share an identity.
-    #[error("{space:?} from {first} has version {version} of both {one} and {other}")]
+    #[error(
+        "the range of {space:?} at {first} has two owners in version {version}: {one} and {other}"
+    )]
     TwoOwners {
         /// The affected space.
         space: Space,
@@ -74,7 +76,10 @@ pub enum Alarm {
     /// A successor took over a range that a forgotten member had transferred to this node, which
     /// was unreachable when the member was forcibly forgotten. Endpoints keep their addresses in
     /// the range.
-    #[error("{space:?} from {first} was taken over by {heir}, the successor of a forgotten member")]
+    #[error(
+        "the range of {space:?} at {first} was taken over by {heir}, which inherited the ranges \
+         of a node removed with `weft forget`"
+    )]
     TakenOver {
         /// The affected space.
         space: Space,
@@ -85,7 +90,10 @@ pub enum Alarm {
     },
     /// A peer has a write from this node that is missing from its disk, so the disk was rolled back
     /// or cloned. The node has stopped allocating and donating.
-    #[error("{space:?} from {first} was given away by this node, whose disk does not know it")]
+    #[error(
+        "this node transferred the range of {space:?} at {first} to a peer, but its disk has no \
+         record of the transfer"
+    )]
     RolledBack {
         /// The affected space.
         space: Space,

@@ -193,7 +193,7 @@ impl Claims {
         }
     }
 
-    /// Handles a membership change, which `view` already reflects. A new boot counts as `Up`.
+    /// Handles a membership change, which `view` already reflects. A node's restart counts as `Up`.
     pub(crate) fn on_member(
         &mut self,
         node: NodeId,

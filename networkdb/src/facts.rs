@@ -50,7 +50,8 @@ pub enum Joined {
     Changed(Vec<u8>),
 }
 
-/// The bytes from a peer or the caller are not a valid state of this kind. Nothing has changed.
+/// A merge failed because the incoming bytes, from a peer or the local caller, are not a valid
+/// value for this kind of fact. The stored fact is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct JoinError(pub String);
@@ -67,14 +68,14 @@ pub trait Join: Send + std::marker::Sync {
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError>;
 
     /// Returns the network that a fact belongs to. When that network is deleted, the fact is
-    /// dropped, and later copies are treated as known. By default there is none, and the fact is
-    /// permanent.
+    /// dropped, and copies that arrive later are ignored. The default is `None`, which makes the
+    /// fact permanent.
     fn network(&self, _subject: &[u8]) -> Option<NetworkId> {
         None
     }
 
-    /// Returns the prefix of the subjects of a network's facts, if the kind has one. By default
-    /// there is none.
+    /// Returns the prefix shared by the subjects (keys) of all facts of this kind that belong to
+    /// the network. The default is `None`: there is no such prefix.
     fn parts(&self, _network: NetworkId) -> Option<Vec<u8>> {
         None
     }
@@ -84,7 +85,7 @@ pub trait Join: Send + std::marker::Sync {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FactError {
     /// No merge function is registered for this kind.
-    #[error("fact kind {0:?} is unknown")]
+    #[error("replicated record type {0:?} is unknown")]
     Kind(FactKind),
     /// The merge function rejected the bytes.
     #[error("fact is malformed: {0}")]

@@ -126,10 +126,13 @@ pub enum JoinRefusal {
     #[error("node {0} was forgotten by this cluster and cannot return under its old id")]
     Forgotten(NodeId),
     /// The seed belongs to another cluster.
-    #[error("the seed belongs to another cluster")]
+    #[error("the node at the join address belongs to another cluster")]
     ForeignCluster,
     /// The seed uses another protocol version.
-    #[error("the seed uses protocol version {theirs}, but this node uses version {ours}")]
+    #[error(
+        "the node at the join address uses protocol version {theirs}, but this node uses version \
+         {ours}"
+    )]
     Version {
         /// The seed's version.
         theirs: u8,
@@ -140,7 +143,8 @@ pub enum JoinRefusal {
     #[error("the cluster has reached its limit of {0} nodes")]
     Full(u64),
     /// This NodeId is known with a newer boot, or with another one of the same counter.
-    #[error("peers know boot {} of this node: its disk was rolled back or cloned", .0.counter)]
+    #[error("peers have already seen start number {} of this node: its disk was rolled back or \
+         cloned", .0.counter)]
     RolledBack(Boot),
     /// The seed accepts none of the joining node's keys.
     #[error("the cluster does not accept this key: it was rotated out, or the token is wrong")]

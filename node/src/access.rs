@@ -26,7 +26,7 @@ const EXPOSURE: u8 = b'h';
 const SERVICE: u8 = b's';
 const FACT_BYTES_MAX: usize = 16 << 10;
 
-/// A host's programs reach a network.
+/// The record that a network is exposed to the programs on one host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exposure {
     /// The host is a Kubernetes node, and the network is its pod network.
@@ -35,12 +35,12 @@ pub struct Exposure {
     pub local_address: Option<IpAddr>,
 }
 
-/// Every node opens a service's ports.
+/// The record that a service is published: every node opens the service's ports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Published {
     /// The ports and options.
     pub publication: Publication,
-    /// The endpoint whose container's labels request it. `None` if a command did.
+    /// The endpoint of the container whose labels published the service. `None` if a command did.
     pub labels_of: Option<EndpointId>,
 }
 
@@ -102,7 +102,8 @@ fn write<T: Serialize>(
 ) -> Result<(), FactError> {
     let subject = [network.as_bytes(), &[tag][..], key].concat();
     let current = node.db().fact(FactKind::ACCESS, &subject).and_then(|state| version(state).ok());
-    // Nodes of earlier releases never agree with a cluster that has this kind of fact.
+    // Do not write a removal for a record that never existed. Nodes of earlier releases cannot
+    // store this kind of fact, so their facts would never match the cluster's again.
     if current.is_none() && value.is_none() {
         return Ok(());
     }
@@ -129,7 +130,7 @@ pub fn published(node: &Node) -> BTreeMap<(NetworkId, String), Published> {
     all.collect()
 }
 
-/// Exposes a network on this host, or with `None` ends that.
+/// Exposes a network on this host. `None` removes the exposure.
 ///
 /// # Errors
 /// networkdb refused the fact.

@@ -32,13 +32,13 @@ impl Node {
             "run `weft token -o FILE` on a live member, then `weft join --token-file FILE ADDR`";
         match who {
             Outdated::This(node) => format!(
-                "member `{}` accepts none of this node's keys: the cluster key was rotated \
-                 while this node was unreachable; {rejoin} here, which keeps its endpoints",
+                "member `{}` accepts none of this node's keys: the cluster key was rotated while \
+                 this node was unreachable; {rejoin} on this node, which keeps its endpoints",
                 self.member_name(node)
             ),
             Outdated::Other(node) => format!(
                 "member `{}` accepts none of the cluster's keys: they were rotated while it was \
-                 unreachable; {rejoin} there, which keeps its endpoints",
+                 unreachable; {rejoin} on that member, which keeps its endpoints",
                 self.member_name(node)
             ),
         }
@@ -53,7 +53,11 @@ impl Node {
                 } else {
                     format!("its tables of network `{}`", self.network_name(*network))
                 };
-                format!("two nodes write as member `{}`, seen in {what}", self.member_name(*owner))
+                format!(
+                    "two nodes write as member `{}` (they have the same node id): there are \
+                     conflicting updates to {what}",
+                    self.member_name(*owner)
+                )
             }
         }
     }
@@ -63,18 +67,21 @@ impl Node {
         use weft_ipam::Alarm as A;
         match alarm {
             A::TwoOwners { space, first, version, one, other } => format!(
-                "{} has version {version} of both `{}` and `{}`",
+                "{} has version {version} of both `{}` and `{}`: two nodes are recorded as its \
+                 owner",
                 self.place(*space, *first),
                 self.member_name(*one),
                 self.member_name(*other)
             ),
             A::TakenOver { space, first, heir } => format!(
-                "{} was taken over by `{}`, the successor of a forgotten member",
+                "{} was taken over by `{}`, which inherited the ranges of a node removed with \
+                 `weft forget`",
                 self.place(*space, *first),
                 self.member_name(*heir)
             ),
             A::RolledBack { space, first } => format!(
-                "{} was given away by this node, whose disk does not know it",
+                "{} was given away by this node, whose disk does not know it: the state file is \
+                 an old copy or a clone",
                 self.place(*space, *first)
             ),
         }

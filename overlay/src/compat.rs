@@ -1,4 +1,4 @@
-//! Released names of renamed items. Each is re-exported at its released path.
+//! The names that renamed items had in earlier releases, re-exported at their original paths.
 
 pub use crate::ContainerEnd as FarEnd;
 pub use crate::op::Egress as WayOut;

@@ -92,7 +92,7 @@ pub enum PlanError {
         address: IpAddr,
     },
     /// The IPv4 and the IPv6 address of an endpoint are in different segments.
-    #[error("pools {0} and {1} are in different segments: one endpoint cannot be in both")]
+    #[error("pools {0} and {1} have different VNIs: one endpoint cannot be in both")]
     TwoSegments(IpNetwork, IpNetwork),
     /// An IPv6 address was given as IPv4, or the other way round.
     #[error("address {0} has the wrong address family")]
@@ -171,7 +171,7 @@ pub enum Refusal {
         address: IpAddr,
     },
     /// The peer's addresses are in different segments, but it has only one interface.
-    #[error("addresses of peer {0} are in different segments")]
+    #[error("addresses of peer {0} are in subnets with different VNIs")]
     TwoSegments(EndpointId),
     /// The peer's MAC is multicast, zero, or the gateway's.
     #[error("mac {mac} of peer {endpoint} is not valid for an endpoint")]

@@ -1,8 +1,8 @@
 //! Resolves conflicts between endpoints that claim the same address or MAC.
 //!
-//! The lowest (allocation stamp, endpoint) wins, unless a later claim names its stamp as replaced.
-//! Node liveness is ignored, so the winner depends only on the set of records, and nodes with the
-//! same records agree.
+//! The claim with the lowest (allocation stamp, endpoint id) wins, unless a later claim declares
+//! that it replaces that stamp. Node liveness is ignored, so the winner depends only on the set of
+//! records, and nodes with the same records agree.
 
 use std::collections::btree_map::Entry;
 use std::net::IpAddr;

@@ -31,7 +31,7 @@ pub(crate) struct Network {
     pub(crate) kept: bool,
     /// This host forwards traffic into the network, which also keeps the namespace.
     pub(crate) forwards: bool,
-    /// The other hosts that do so. They are among `peers`.
+    /// The other hosts that forward traffic into the network. Each also has an entry in `peers`.
     pub(crate) hosts: BTreeMap<NodeId, IpAddr>,
     pub(crate) peers: PeerDb,
     /// The MTU in the definition.

@@ -338,7 +338,8 @@ impl Links<'_> {
                 }
                 (Some(_), _) => self.repair.drift(Kind::Port).wrong += 1,
                 (None, ContainerEnd::Placed(_)) => self.repair.drift(Kind::Port).missing += 1,
-                // Weft cannot recreate it: see `Planner::vanished`.
+                // Weft cannot recreate a veth pair that an engine has taken: see
+                // `Planner::vanished`.
                 (None, ContainerEnd::Handed(_)) => continue,
             }
             self.repair.ops.extend(self.network.ensure_endpoint(id));
@@ -390,7 +391,7 @@ fn entries(
     (knowledge, unreachable): (Knowledge, &BTreeSet<IpAddr>),
     repair: &mut Repair,
 ) {
-    // A host's records arrive together, so one record shows that the others are known too.
+    // A host's records arrive together: if this node has one of them, it has them all.
     let mut unheard = unreachable.clone();
     if !unheard.is_empty() {
         network.peers.endpoint_hosts().for_each(|host| _ = unheard.remove(&host));

@@ -17,7 +17,7 @@ pub struct ExposeRequest {
     pub kubernetes: bool,
 }
 
-/// A network that one node's programs reach.
+/// A network that is exposed on one node, so that programs on that host can connect to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExposureResource {
     /// The network's name.
@@ -31,7 +31,7 @@ pub struct ExposureResource {
 /// The body of `POST /services/configured`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSpec {
-    /// The released fields.
+    /// The fields that earlier releases also accept.
     #[serde(flatten)]
     pub service: ServiceCreate,
     /// Fixed virtual IPs, at most one per address family.

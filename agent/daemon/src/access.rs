@@ -155,7 +155,8 @@ impl HostAccess {
     }
 }
 
-/// Hosts reach a network through its gateway.
+/// Checks that hosts can reach the network: it needs a built-in driver and a gateway, and must not
+/// be internal.
 fn check_gateway(network: &Definition) -> Answer<()> {
     let name = &network.name;
     if !Definition::is_built_in(&network.driver) {

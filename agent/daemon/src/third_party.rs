@@ -3,7 +3,8 @@
 //! Each resource is in the durable [`Ledger`] before the next plugin call, and stays there until
 //! the plugin has confirmed its release. Releases are retried while a plugin is unreachable.
 //!
-//! This component never calls the controller, so its locks come after all of the controller's.
+//! This component never calls the controller. A task must take any controller locks before this
+//! component's locks.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -134,7 +135,9 @@ impl ThirdParty {
     async fn remove(&self, key: Key) {
         self.ledger().remove(key);
         if self.core.call(move |core, _| core.persist([key.removal()])).await.is_err() {
-            tracing::debug!("the agent is stopping; the next run repeats the release");
+            tracing::debug!(
+                "the agent is stopping; it releases the plugin's resource again at the next start"
+            );
         }
     }
 

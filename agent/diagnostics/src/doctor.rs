@@ -79,8 +79,9 @@ pub fn obstacle(chain: &str, open: bool) -> Check {
     }
     Check::warn(
         name,
-        "drops forwarded packets, and Weft does not write to its table",
-        "accept packets from and to the links `weft-*`, or containers have no egress",
+        "drops forwarded packets, and Weft does not add accept rules to this chain's table",
+        "add rules that accept packets from and to the interfaces `weft-*`; without them, \
+         containers have no egress",
     )
 }
 
@@ -153,7 +154,11 @@ pub fn repairs(repairs: &BTreeMap<String, u64>, last: Option<Duration>) -> Check
     if last > RECENT {
         return Check::ok("repairs", detail);
     }
-    Check::warn("repairs", detail, "`weft events` shows when; compare that with firewall reloads")
+    Check::warn(
+        "repairs",
+        detail,
+        "`weft events` shows the times of the repairs; check whether they match firewall reloads",
+    )
 }
 
 /// Spells out a counter's name, such as `wayout_stray`.
@@ -340,7 +345,11 @@ pub fn peer_checks(members: &[MemberResource], foreign: &[ForeignHost]) -> Vec<C
     let detail = format!("{alive} of {expected} are reachable");
     let mut checks = vec![if alive == 0 && expected > 1 {
         let hint = "check this host's own network first; container traffic may still work";
-        Check::warn("peers", format!("{detail}: this node is cut off, or all others are"), hint)
+        Check::warn(
+            "peers",
+            format!("{detail}: this node is cut off, or all other nodes are down"),
+            hint,
+        )
     } else {
         Check::ok("peers", detail)
     }];
@@ -375,7 +384,8 @@ pub fn probes(sent: u32, missed: u32) -> Check {
     Check::warn(
         "probes",
         detail,
-        "if `peers` reports no unreachable node, check the network between the hosts for loss",
+        "if the `peers` check reports no unreachable node, check the network between the hosts \
+         for packet loss",
     )
 }
 
@@ -396,7 +406,8 @@ pub fn frozen(networks: &[NetworkResource]) -> Vec<Check> {
             Check::warn(
                 format!("network {}", network.name),
                 format!("{} is frozen: another network has its name or subnet", network.id),
-                "move its endpoints to a new network, then remove it by its id",
+                "move the network's endpoints to a new network, then run `weft network rm` with \
+                 its id",
             )
         })
         .collect()

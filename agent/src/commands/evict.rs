@@ -19,7 +19,7 @@ pub(crate) async fn exec(args: EvictArgs) -> Result<(), Failure> {
         let result = match node.state {
             MemberState::Left | MemberState::Forgotten => "evicted",
             MemberState::Alive | MemberState::Suspect | MemberState::Failed => {
-                "locked out: run `weft join` there with a new token"
+                "locked out: run `weft join` on that node with a new token"
             }
         };
         output::say(&format!(

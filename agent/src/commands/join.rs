@@ -79,7 +79,7 @@ fn name_warning(own: &ClusterResource, peer: &MemberResource) -> Option<String> 
     let remedy = if peer.state.is_live() && peer.address != own.advertise {
         "give each host its own hostname or `name`".to_owned()
     } else {
-        format!("if this host replaces it, run `weft forget {id}`")
+        format!("if this host replaces that node, run `weft forget {id}`")
     };
     Some(format!("node {id} at {} has the same name; {remedy}", peer.address))
 }

@@ -16,7 +16,8 @@ pub use weft_node::endpoints::{
     WayOutBy,
 };
 
-/// Converts a record to its successor through the stored format, which every release can read.
+/// Converts a deprecated record to the type that replaces it, through the stored JSON format, which
+/// every release can read.
 fn convert<T: DeserializeOwned>(record: &impl Serialize) -> T {
     serde_json::to_value(record).and_then(serde_json::from_value).expect("stored records decode")
 }
@@ -27,16 +28,16 @@ fn convert<T: DeserializeOwned>(record: &impl Serialize) -> T {
 pub struct Container {
     /// The runtime's key for the attachment.
     pub key: AttachmentKey,
-    /// The CNI configuration it was made by.
+    /// The CNI configuration that the endpoint was created with.
     #[serde(default)]
     pub configuration: String,
-    /// Addresses that were asked for by name.
+    /// The addresses that were requested explicitly.
     #[serde(default)]
     pub named: Vec<IpAddr>,
 }
 
 impl Container {
-    /// Returns a name for people, which another container's endpoint may have already.
+    /// Returns a human-readable name. Another container's endpoint may already have the same name.
     pub fn name(&self) -> String {
         convert::<endpoints::Container>(self).name()
     }
@@ -50,7 +51,7 @@ pub struct Endpoint {
     pub id: EndpointId,
     /// Its network.
     pub network: NetworkId,
-    /// Its network's name, for people.
+    /// The network's name, for display.
     pub network_name: String,
     /// Unique in its network.
     pub name: String,
@@ -64,11 +65,11 @@ pub struct Endpoint {
     pub stamp: Stamp,
     /// Driver options.
     pub options: BTreeMap<String, String>,
-    /// Where it is joined.
+    /// The sandbox (network namespace) that the endpoint is joined to.
     pub sandbox: Option<Sandbox>,
     /// Its sandbox vanished.
     pub stale: bool,
-    /// Made by an engine, which places the interface itself.
+    /// Set if a container engine created the endpoint. The engine moves the interface itself.
     #[serde(default)]
     pub engine: Option<EngineEndpoint>,
     /// Made for a CNI container.
@@ -76,17 +77,17 @@ pub struct Endpoint {
     pub container: Option<Container>,
 }
 
-/// A sandbox as one endpoint is joined to it.
+/// One endpoint's attachment to a sandbox (a container's network namespace).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[deprecated(note = "use `weft_node::endpoints::Sandbox`")]
 pub struct Sandbox {
-    /// Its id: the same for all endpoints in one namespace.
+    /// The sandbox's id, shared by all endpoints in one namespace.
     pub id: String,
     /// Path of the namespace.
     pub key: String,
     /// Name of the interface.
     pub ifname: String,
-    /// It carries the sandbox's default routes.
+    /// Whether the sandbox's default routes use this interface.
     pub default_route: bool,
     /// IPv4 gateway.
     pub gateway: Option<std::net::IpAddr>,
@@ -94,11 +95,11 @@ pub struct Sandbox {
     pub gateway_ipv6: Option<std::net::IpAddr>,
     /// MTU of the interface.
     pub mtu: Option<u32>,
-    /// Routes beside the default ones.
+    /// Routes other than the default routes.
     pub routes: Vec<StaticRoute>,
-    /// Table entries that stand while it is joined.
+    /// The table entries that exist while the endpoint is joined.
     pub entries: Vec<(String, String)>,
-    /// The run of the host's kernel it was joined in; absent when that could not be read.
+    /// The host kernel's boot id when the endpoint joined; `None` if it could not be read.
     #[serde(default)]
     pub boot: Option<String>,
     /// The component that moves the interface into the namespace.
@@ -107,17 +108,18 @@ pub struct Sandbox {
 }
 
 impl Endpoint {
-    /// Returns the write that keeps it.
+    /// Returns the database write that stores this endpoint.
     pub fn to_write(&self) -> Write {
         convert::<endpoints::Endpoint>(self).to_write()
     }
 
-    /// Returns the write that removes it.
+    /// Returns the database write that deletes the endpoint's record.
     pub fn removal(id: EndpointId) -> Write {
         endpoints::Endpoint::removal(id)
     }
 
-    /// Returns whether an engine or a runtime made it, which knows it by a key of its own.
+    /// Returns whether a container engine or CNI runtime created the endpoint, and so refers to it
+    /// by its own identifier.
     pub fn is_known_outside(&self) -> bool {
         self.engine.is_some() || self.container.is_some()
     }
@@ -142,17 +144,17 @@ impl Endpoint {
 #[deprecated(note = "use `weft_node::endpoints::Endpoints`")]
 pub struct Inventory {
     endpoints: BTreeMap<EndpointId, Endpoint>,
-    /// Names that an endpoint being made has taken.
+    /// Names reserved for endpoints that are being created.
     reserved: BTreeSet<(NetworkId, String)>,
-    /// Networks that their drivers know on this node.
+    /// The networks that have been created in their network driver on this node.
     created: BTreeSet<NetworkId>,
-    /// Networks an engine has, by the engine's id.
+    /// The networks that a container engine uses, keyed by the engine's network id.
     holds: BTreeMap<String, Hold>,
-    /// Addresses that wait for their endpoints.
+    /// Addresses reserved for endpoints that have not been created yet.
     claims: BTreeMap<(NetworkId, IpAddr), Claim>,
 }
 
-/// Says that a name is taken.
+/// The endpoint name is already in use in the network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("endpoint `{0}` exists already in this network")]
 #[deprecated(note = "use `weft_node::endpoints::Refusal`")]
@@ -162,7 +164,7 @@ impl Inventory {
     /// Restores stored records.
     ///
     /// # Errors
-    /// A record does not decode; its error says which.
+    /// A record cannot be decoded.
     pub fn restore(&mut self, records: &[(Vec<u8>, Vec<u8>)]) -> Result<(), serde_json::Error> {
         for (key, value) in records {
             if endpoints::Endpoint::is_key(key) {
@@ -179,7 +181,7 @@ impl Inventory {
         Ok(())
     }
 
-    /// Takes a name for an endpoint that is being made.
+    /// Reserves a name for an endpoint that is being created.
     ///
     /// # Errors
     /// [`NameTaken`].
@@ -189,7 +191,7 @@ impl Inventory {
         if taken { Err(NameTaken(name.to_owned())) } else { Ok(()) }
     }
 
-    /// Gives a reserved name back.
+    /// Releases a reserved name.
     pub fn unreserve(&mut self, network: NetworkId, name: &str) {
         self.reserved.remove(&(network, name.to_owned()));
     }
@@ -227,7 +229,8 @@ impl Inventory {
             .filter_map(|endpoint| Some((endpoint, endpoint.container.as_ref()?)))
     }
 
-    /// Returns whether an endpoint of the network is there or being made, or an engine has it.
+    /// Returns whether the network has an endpoint, existing or being created, or a container
+    /// engine keeps this node attached to the network.
     pub fn in_use(&self, network: NetworkId) -> bool {
         self.of(network).next().is_some()
             || self.reserved.iter().any(|(id, _)| *id == network)
@@ -243,7 +246,7 @@ impl Inventory {
         self.holds.values().any(keeps)
     }
 
-    /// Adds or replaces a hold.
+    /// Adds or replaces a hold: the record that a container engine uses a network.
     pub fn put_hold(&mut self, hold: Hold) {
         self.holds.insert(hold.engine_network.clone(), hold);
     }
@@ -253,12 +256,12 @@ impl Inventory {
         self.holds.remove(engine_network)
     }
 
-    /// Returns a network as the engine has it.
+    /// Returns the hold for a container engine's network id.
     pub fn hold(&self, engine_network: &str) -> Option<&Hold> {
         self.holds.get(engine_network)
     }
 
-    /// Returns all networks engines have.
+    /// Returns the holds of all networks that container engines use.
     pub fn holds(&self) -> impl Iterator<Item = &Hold> {
         self.holds.values()
     }
@@ -270,7 +273,7 @@ impl Inventory {
         })
     }
 
-    /// Adds or replaces a claim.
+    /// Adds or replaces a claim: an address reservation for a future endpoint.
     pub fn put_claim(&mut self, claim: Claim) {
         self.claims.insert((claim.network, claim.address.ip()), claim);
     }
@@ -301,17 +304,18 @@ impl Inventory {
             .filter(move |(_, sandbox)| sandbox.key == key)
     }
 
-    /// Marks a network as known to its driver; false when it was.
+    /// Records that the network was created in its driver. Returns `false` if already recorded.
     pub fn mark_created(&mut self, network: NetworkId) -> bool {
         self.created.insert(network)
     }
 
-    /// Marks a network as unknown to its driver; false when it was.
+    /// Records that the network was deleted from its driver. Returns `false` if it was not recorded
+    /// as created.
     pub fn mark_deleted(&mut self, network: NetworkId) -> bool {
         self.created.remove(&network)
     }
 
-    /// Returns whether its driver knows a network.
+    /// Returns whether the network has been created in its driver.
     pub fn is_created(&self, network: NetworkId) -> bool {
         self.created.contains(&network)
     }

@@ -64,7 +64,7 @@ pub(crate) async fn install(
     if running.is_some() && fs::read_to_string(failure_file).is_ok_and(|failed| failed == name) {
         let file = failure_file.file_name().unwrap_or_default().display();
         return Err(Failure::failed(format!(
-            "the agent in plugin `{name}` failed to start before"
+            "the agent in plugin `{name}` failed to start in an earlier deployment"
         ))
         .with_hint(format!("deploy another image, or delete `/var/lib/weft/{file}` to retry")));
     }

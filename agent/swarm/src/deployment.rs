@@ -50,12 +50,14 @@ pub async fn deploy(node: &mut LocalNode, image: &str) -> Result<(), Failure> {
     node.require_manager()?;
     Layer::from_env(|name| std::env::var_os(name))?;
     if let Some((name, _)) = settings().iter().find(|(name, _)| PER_NODE.contains(&name.as_str())) {
-        return Err(Failure::usage(format!("`{name}` cannot be set for all nodes"))
-            .with_hint("omit it: each node takes its name, address and seeds from the Swarm"));
+        return Err(Failure::usage(format!("`{name}` cannot be set for all nodes")).with_hint(
+            "omit this setting: each node gets its name, its address and the addresses to join \
+             from the Swarm",
+        ));
     }
     let nodes = node.engine.swarm_nodes().await?;
     let Some(first) = service::coordinator(&nodes) else {
-        return Err(Failure::failed("no manager of the Swarm runs tasks")
+        return Err(Failure::failed("no Swarm manager is available to run tasks")
             .with_hint("run `docker node update --availability active MANAGER`"));
     };
     let image = pinned(node, image).await;
@@ -77,7 +79,8 @@ pub async fn deploy(node: &mut LocalNode, image: &str) -> Result<(), Failure> {
         }
     }
     await_rollout(node, &earlier, "running").await?;
-    warn_of_skipped(node, "a manager needs Weft before it becomes the leader").await
+    warn_of_skipped(node, "install Weft on a skipped manager before it becomes the Swarm leader")
+        .await
 }
 
 async fn warn_of_skipped(node: &LocalNode, advice: &str) -> Result<(), Failure> {

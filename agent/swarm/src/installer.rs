@@ -36,7 +36,8 @@ pub async fn run(node: &mut LocalNode, first_node: Option<&str>) -> Result<(), F
         install_agent(node).await?;
     } else {
         node.show_progress(
-            "using the packaged agent; if the package is gone, delete /var/lib/weft",
+            "using the agent from the Weft package; if the package was uninstalled, delete \
+             /var/lib/weft",
         );
     }
     let file = Path::new(token_secret::FILE);
@@ -131,8 +132,10 @@ async fn enter_cluster(
     let status = node.agent.status().await?;
     match (status.cluster, token) {
         (Some(own), Some(token)) if own != token.cluster => {
-            return Err(Failure::failed("this node is in another cluster than the Swarm's")
-                .with_hint("run `weft leave` on it"));
+            return Err(Failure::failed(
+                "this node is in another cluster than the Swarm's other Weft nodes",
+            )
+            .with_hint("run `weft leave` on it"));
         }
         (Some(_), _) => {}
         (None, Some(token)) => node.join(token, status.advertise.port()).await?,

@@ -29,7 +29,9 @@ impl Service {
         };
         if found["Spec"]["Labels"][LABEL].is_null() {
             return Err(Failure::failed(format!("the service `{NAME}` does not belong to Weft"))
-                .with_hint("create that service again under another name"));
+                .with_hint(
+                    "recreate that service under another name, because Weft needs this name",
+                ));
         }
         Ok(Some(Self {
             id: text(&found["ID"]),

@@ -53,8 +53,10 @@ pub async fn run(node: &mut LocalNode, config: &Path, entry: Entry) -> Result<()
             node.join(&token, status.advertise.port()).await?;
         }
         (Entry::Join(token), Some(cluster)) if cluster != token.cluster => {
-            return Err(Failure::failed("this node is in another cluster than the token's")
-                .with_hint("run `weft leave`, then repeat this command"));
+            return Err(Failure::failed(
+                "this node is in another cluster than the one that the join token is for",
+            )
+            .with_hint("run `weft leave`, then repeat this command"));
         }
         (Entry::Init | Entry::Join(_), Some(_)) | (Entry::Member, _) => {}
     }

@@ -37,7 +37,8 @@ impl Claims {
         view: &dyn View,
         now: Instant,
     ) {
-        // No reply: by the next retransmission, missing data may have arrived or the claim ended.
+        // Do not reply. By the next retransmission, the missing data may have arrived, or the claim
+        // may have ended.
         if self.is_overtaken(claim, &body) || rotate::is_early(&body, view, now) {
             return;
         }
@@ -187,8 +188,9 @@ impl Claims {
         }
     }
 
-    /// Reports only this node and nodes that are not live. A live node replies for itself, and the
-    /// local copy of its log may be stale.
+    /// Returns the reason to refuse a network's deletion. Of the nodes that use the network, it
+    /// lists only this node and nodes that are not live. A live node sends its own reply, and the
+    /// local copy of its state may be stale.
     fn objection_to_delete(&self, network: NetworkId, view: &dyn View) -> Option<Refusal> {
         if view.is_deleted(network) {
             return Some(Refusal::Deleted);
@@ -216,7 +218,9 @@ impl Claims {
             .map(|(claim, body)| Refusal::Pending { claim, body: body.clone() })
     }
 
-    /// A claimant has one claim per subject at a time, so a lower number is a delayed message.
+    /// Returns whether this node holds a newer, conflicting claim from the same claimant. A
+    /// claimant has one claim per subject at a time, so the lower-numbered claim is a delayed
+    /// message.
     fn is_overtaken(&self, claim: ClaimId, body: &ClaimBody) -> bool {
         self.held.iter().any(|(other, held)| {
             replaces(*other, claim) && conflict::rivals(body, &held.record.body)
@@ -270,7 +274,8 @@ pub(super) fn is_done(subject: &Subject, view: &dyn View) -> bool {
     }
 }
 
-/// A claimant opens a claim on a subject only after settling its previous one.
+/// Returns whether `newer` is a later claim by the same claimant. A claimant starts a claim on a
+/// subject only after its previous claim on that subject has ended.
 fn replaces(newer: ClaimId, older: ClaimId) -> bool {
     newer.node == older.node && newer.number > older.number
 }

@@ -134,7 +134,8 @@ impl Claims {
         }
     }
 
-    /// Stamps a definition later than all known ones, and sorts the targets of a `Forget` claim.
+    /// Gives a definition a Lamport timestamp later than all known ones, and sorts the targets of a
+    /// `Forget` claim.
     fn stamped(&mut self, mut body: ClaimBody, view: &dyn View) -> ClaimBody {
         match &mut body {
             ClaimBody::Define { definition, .. } => {

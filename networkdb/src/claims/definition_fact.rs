@@ -71,7 +71,7 @@ pub(crate) struct GoneJoin;
 impl Join for GoneJoin {
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError> {
         if incoming != TOMBSTONE {
-            return Err(JoinError("not a node removal fact".to_owned()));
+            return Err(JoinError("not a valid node removal record".to_owned()));
         }
         Ok(current.map_or_else(|| Joined::Changed(incoming.to_vec()), |_| Joined::Unchanged))
     }
@@ -178,8 +178,9 @@ impl Definitions {
 
     /// Finds a network with a lower stamp that has the same name or an overlapping pool.
     ///
-    /// That network may itself be frozen. A deletion can therefore unfreeze a network, and only a
-    /// healing partition can freeze one.
+    /// Such a conflict freezes network `id`: it refuses new endpoints. The returned network counts
+    /// even if it is frozen itself, so a deletion can only unfreeze networks. A network becomes
+    /// frozen only when a partition heals.
     pub(crate) fn frozen_by(&self, id: NetworkId) -> Option<&Definition> {
         let mine = self.get(id)?;
         self.iter()

@@ -91,9 +91,9 @@ impl Claims {
         self.is_own_victim(node) || self.claimants_targeting(node).next().is_some()
     }
 
-    /// Returns whether `node` is excluded from the claim protocol. It still takes part if all
-    /// claims that target it come from nodes that are targets themselves. Its acceptance is needed
-    /// to forget those claimants, and their claims end with them.
+    /// Returns whether `node` is excluded from the claim protocol because a `Forget` claim targets
+    /// it. The node still takes part if all those claims come from peers that are being forgotten
+    /// themselves: forgetting those peers needs the node's acceptance, and ends their claims.
     pub(crate) fn is_outside(&self, node: NodeId) -> bool {
         self.is_own_victim(node) || !self.claimants_targeting(node).all(|by| self.is_named(by))
     }
@@ -168,10 +168,10 @@ impl Claims {
         }
     }
 
-    /// Resolves the open claims of a forgotten claimant. An unreachable node may have seen them
-    /// take effect, so they take effect late, with exceptions. A network in use is not deleted. A
-    /// `Forget` claim is dropped, because its targets would have no successor. A rotation is
-    /// dropped, because no reachable node encrypts with its key.
+    /// Resolves the open claims of a forgotten claimant. An unreachable node may have seen these
+    /// claims take effect, so this node applies them too, with three exceptions. A network in use
+    /// is not deleted. A `Forget` claim is dropped, because its targets would have no successor. A
+    /// rotation is dropped, because no reachable node encrypts with its key.
     pub(super) fn complete_of(&mut self, claimant: NodeId, view: &dyn View) {
         let open: Vec<ClaimId> =
             self.held.keys().filter(|claim| claim.node == claimant).copied().collect();

@@ -66,7 +66,7 @@ pub enum ClaimError {
     },
     /// Another node's conflicting claim did not end in time. If its claimant has failed, the claim
     /// remains until that node returns.
-    #[error("node {node} has a conflicting pending claim on `{what}`")]
+    #[error("node {node} has a conflicting operation in progress on `{what}`")]
     Contended {
         /// The other claimant.
         node: NodeId,
@@ -128,7 +128,7 @@ pub enum ClaimError {
     #[error("a key rotation is already in progress on this node")]
     Rotating,
     /// Too many claims are in progress on this node or a peer.
-    #[error("too many claims are in progress")]
+    #[error("too many cluster-wide operations are in progress")]
     Full,
     /// The node is leaving the cluster.
     #[error("this node is leaving")]

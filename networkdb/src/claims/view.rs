@@ -56,7 +56,7 @@ pub(crate) trait View {
     /// Returns whether a deleted network had the VNI.
     fn was_deleted_with(&self, vni: Vni) -> bool;
 
-    /// Lists the nodes attached to the network, including hidden owners and this node.
+    /// Lists the nodes attached to the network, including failed nodes and this node.
     fn attached(&self, network: NetworkId) -> Vec<NodeId>;
 
     /// Returns whether this node has endpoints in the network, attached or not.

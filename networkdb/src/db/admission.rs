@@ -108,11 +108,15 @@ impl NetworkDb {
     pub(super) fn refuse_own_id(&mut self, sender: &Identity) -> JoinRefusal {
         let own = self.config.boot;
         if sender.boot == own {
-            return JoinRefusal::Unreachable("the seed is this node itself".to_owned());
+            return JoinRefusal::Unreachable(
+                "the join address belongs to this node itself".to_owned(),
+            );
         }
         if self.admission.moved_from == Some(sender.addr) {
             self.yield_to_original(sender);
-            return JoinRefusal::Unreachable("the seed is a clone of this node".to_owned());
+            return JoinRefusal::Unreachable(
+                "the node at the join address is a clone of this node".to_owned(),
+            );
         }
         if sender.addr == self.config.advertise && contradicts(sender.boot, own) {
             self.roll_back(RolledBackBy::Boot(sender.boot));

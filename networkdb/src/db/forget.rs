@@ -126,7 +126,8 @@ impl NetworkDb {
                 // seed.
                 return self.dialer.want(Target::Seed(by.addr), now);
             }
-            let refusal = JoinRefusal::Unreachable("another node lives here now".to_owned());
+            let refusal =
+                JoinRefusal::Unreachable("a different node now uses this address".to_owned());
             return self.put_frame(stream, &Message::Join(JoinMessage::Refused(refusal)));
         }
         let forgot_it = members.iter().chain([&by.node]).any(|node| self.is_forgotten(*node));

@@ -52,10 +52,10 @@ pub struct KeyStatus {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RetireError {
     /// No key has this fingerprint.
-    #[error("key {0} is not in the ring")]
+    #[error("key {0} is not one of the cluster's keys")]
     Unknown(Fingerprint),
     /// The key is the primary key. The caller must rotate it first.
-    #[error("key {0} is the primary")]
+    #[error("key {0} is the primary key")]
     Primary(Fingerprint),
     /// The key's rotation is still in progress.
     #[error("key {0} is not active yet")]

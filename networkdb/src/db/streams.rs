@@ -191,7 +191,9 @@ impl NetworkDb {
             return Err(self.refuse_own_id(identity));
         }
         if self.is_verifying_move() {
-            return Err(JoinRefusal::Unreachable("the seed is still starting".to_owned()));
+            return Err(JoinRefusal::Unreachable(
+                "the node at the join address is still starting".to_owned(),
+            ));
         }
         if self.is_fenced(node) {
             return Err(JoinRefusal::Unreachable("an eviction is in progress".to_owned()));
@@ -231,17 +233,19 @@ impl NetworkDb {
     fn met_before(&mut self, by: &Identity) -> JoinRefusal {
         self.told_by = Some(by.addr);
         self.roll_back(RolledBackBy::Record);
-        JoinRefusal::Unreachable("the disk of the seed was rolled back".to_owned())
+        JoinRefusal::Unreachable(
+            "the disk of the node at the join address was rolled back".to_owned(),
+        )
     }
 
     /// Returns the reason to refuse new nodes, if any. A seed must remain a member until its peers
     /// know the new node, which would otherwise be isolated forever.
     pub(super) fn is_shut(&self) -> Option<&'static str> {
         if self.join != Joining::Idle {
-            return Some("the seed is itself about to join");
+            return Some("the node at the join address is itself still joining a cluster");
         }
         let leaves = self.shut || self.leave != Leave::None;
-        leaves.then_some("the seed is about to leave the cluster")
+        leaves.then_some("the node at the join address is about to leave the cluster")
     }
 
     pub(super) fn welcome(
@@ -343,7 +347,7 @@ impl NetworkDb {
     /// The peer may be an evicted host. It must neither receive the current key nor supply one.
     fn refuse_retired_key(&mut self, stream: StreamId, now: Instant) {
         self.wrong_key = true;
-        self.drop_stream(stream, "the token's key is retired", now);
+        self.drop_stream(stream, "the join token's key is no longer in use in the cluster", now);
     }
 
     fn on_refused(&mut self, stream: StreamId, target: Target, refusal: JoinRefusal, now: Instant) {

@@ -98,9 +98,10 @@ impl Store {
             || self.network_of(kind, subject).is_some_and(|network| self.is_deleted(network))
     }
 
-    /// Drops a removed node's own facts once the removed nodes exceed the node limit, and returns
-    /// the writes. Nodes of the first release never drop them, so below that limit their hashes
-    /// would differ forever. Above it, they admit no nodes anyway.
+    /// Drops the facts that a removed node published about itself, and returns the writes. This
+    /// happens only once the number of removed nodes exceeds the node limit. Nodes that run the
+    /// first release never drop these facts, so dropping them earlier would make the fact hashes
+    /// differ forever. Above the limit, that release admits no new nodes anyway.
     pub(crate) fn drop_of_gone(&mut self, node: NodeId, limits: &Limits) -> Vec<Write> {
         match self.gone.len().cmp(&(limits.owners + 1)) {
             Ordering::Less => Vec::new(),

@@ -40,7 +40,7 @@ impl BackendMemory {
         &self.current
     }
 
-    /// Drops the inherited backends of peers whose current ones are known.
+    /// Drops a peer's backends from before the restart once its current backends are known.
     pub fn expire(&mut self, node: &Node, now: Instant) {
         let networks: BTreeSet<_> = self.inherited.iter().map(|one| one.network).collect();
         let entries = |id| node.db().walk_counting(id, HOSTNAMES_TABLE).into_iter();

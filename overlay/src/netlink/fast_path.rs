@@ -229,7 +229,7 @@ impl FastPath {
         let taken: BTreeSet<u16> = self.segments.values().map(|segment| segment.number).collect();
         let mut numbers = (self.last + 1..maps::SEGMENTS).chain(1..=self.last);
         let full = || std::io::Error::from(std::io::ErrorKind::StorageFull);
-        let doing = "add a segment to the eBPF fast path";
+        let doing = "add a VXLAN network to the eBPF fast path";
         let free = numbers.find(|number| !taken.contains(number));
         self.last = free.ok_or_else(|| NetlinkError::io(doing, full()))?;
         Ok(self.last)

@@ -70,7 +70,7 @@ pub async fn replace_static(
     message.header.flags = NeighbourFlags::Controller;
     message.header.state = NeighbourState::Noarp;
     let request = RouteNetlinkMessage::NewNeighbour(message);
-    let doing = || format!("set the port of {mac}");
+    let doing = || format!("set the bridge port of MAC address {mac}");
     connection.change(doing, (request, NLM_F_CREATE | NLM_F_REPLACE)).await
 }
 

@@ -123,7 +123,7 @@ async fn send(
     network: &mut Connection,
     requests: Vec<Request<netlink_packet_route::RouteNetlinkMessage>>,
 ) -> Result<(), NetlinkError> {
-    let doing = || "update a segment's flood list".to_owned();
+    let doing = || "update the list of hosts that receive a network's broadcasts".to_owned();
     let mut requests = requests.into_iter().peekable();
     while requests.peek().is_some() {
         let refusals = network.batch(doing, requests.by_ref().take(BATCH_MAX).collect()).await?;

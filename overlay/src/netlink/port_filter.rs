@@ -236,7 +236,11 @@ impl Network {
         for (name, port) in &mut self.ports {
             if port.state == State::Inherited && self.unadopted.is_empty() {
                 if matches!(tc::qdisc(connection, port.index).await, Ok(None)) {
-                    tracing::warn!(port = name, "no port filter until this container is restarted");
+                    tracing::warn!(
+                        port = name,
+                        "address spoofing is possible: no port filter until this container is \
+                         restarted"
+                    );
                     port.state = State::Unfiltered;
                 } else {
                     port.state = State::Pending;

@@ -108,7 +108,9 @@ async fn redirect_to_shaper(
         tc::detach(network, index, tc::LIMIT).await?;
         let message = redirect(index, shaper);
         let request = (RouteNetlinkMessage::NewTrafficFilter(message), NLM_F_CREATE | NLM_F_EXCL);
-        network.change(|| format!("redirect `{port}` to its shaper"), request).await?;
+        network
+            .change(|| format!("redirect `{port}` to its bandwidth-limiting device"), request)
+            .await?;
     }
     tc::detach(network, index, tc::OLD_LIMIT).await
 }

@@ -33,7 +33,7 @@ const PRIORITY: u32 = 32761;
 /// An interface's table is this number plus its index.
 const TABLES: u32 = 7_950_000;
 
-/// The replies that one interface of a container must send.
+/// Selects the replies that must leave through one interface of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplyRoutes {
@@ -78,12 +78,15 @@ pub async fn ensure(
     let present = present(connection, table).await?;
     for rule in present.iter().filter(|rule| !rules.iter().any(|other| is_same(rule, other))) {
         let request = (RouteNetlinkMessage::DelRule(rule.clone()), 0);
-        let removed = connection.change(|| "remove a rule for replies".to_owned(), request).await;
+        let removed = connection
+            .change(|| "remove a routing rule for reply packets".to_owned(), request)
+            .await;
         removed.tolerate(&[Errno::ENOENT])?;
     }
     for rule in rules.into_iter().filter(|rule| !present.iter().any(|other| is_same(other, rule))) {
         let request = (RouteNetlinkMessage::NewRule(rule), NLM_F_CREATE | NLM_F_EXCL);
-        let added = connection.change(|| "add a rule for replies".to_owned(), request).await;
+        let added =
+            connection.change(|| "add a routing rule for reply packets".to_owned(), request).await;
         added.tolerate(&[Errno::EEXIST])?;
     }
     Ok(true)
@@ -115,7 +118,8 @@ fn message(address: IpAddr, table: u32, selector: Vec<RuleAttribute>) -> RuleMes
     message
 }
 
-/// The kernel reports more attributes than were set.
+/// Whether two rules are equivalent. The kernel reports more attributes than were set, so `==`
+/// would not work.
 fn is_same(present: &RuleMessage, wanted: &RuleMessage) -> bool {
     present.header.family == wanted.header.family
         && wanted.attributes.iter().all(|attribute| present.attributes.contains(attribute))

@@ -59,8 +59,9 @@ impl ReturnPath {
         Ok(Self { program, networks: BTreeMap::new(), unknown_flows: 0, evicted_flows: 0 })
     }
 
-    /// Counts the unknown flows since the last call as evicted if the table is full. Otherwise they
-    /// are port scans, or older than the filters.
+    /// If the flow table is full, counts the TCP segments that matched no flow since the last call
+    /// as evictions. Otherwise such segments come from port scans, or from connections that are
+    /// older than the filters.
     pub(crate) fn count_evictions(&mut self) {
         let [unknown, _] = self.program.counters();
         let new = unknown - std::mem::replace(&mut self.unknown_flows, unknown);
@@ -145,7 +146,8 @@ impl Installed {
     }
 }
 
-/// Classifies the addresses that the programs look up. The longest prefix has all of its flags.
+/// Computes the flags of each prefix that the eBPF programs look up. A lookup returns only the
+/// longest matching prefix, so each entry carries all flags that apply to it.
 fn prefixes(network: &Network, access: &NetworkAccess) -> BTreeMap<IpNetwork, AddressInfo> {
     let mut prefixes: BTreeMap<IpNetwork, AddressInfo> = BTreeMap::new();
     let in_pool = if access.is_kubernetes { program::IN_POOL } else { 0 };

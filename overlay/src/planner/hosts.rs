@@ -19,7 +19,7 @@ impl Planner {
         self.plan_all_hosts();
     }
 
-    /// The built networks that hosts reach, with their desired state.
+    /// The networks that hosts can access and whose devices exist here, with their desired state.
     #[cfg(feature = "netlink")]
     pub(crate) fn accessed_networks(&self) -> impl Iterator<Item = (&Network, &NetworkAccess)> {
         self.access.networks.iter().filter_map(|(id, access)| {
@@ -71,7 +71,8 @@ impl Planner {
     }
 }
 
-/// Enters each host in each segment as a peer without addresses.
+/// Registers each host as a peer in every segment (VNI) of the network, and returns the kernel
+/// operations. These peers have a MAC but no IP address, so they get only an FDB entry.
 fn set_hosts(network: &mut Network, hosts: BTreeMap<NodeId, IpAddr>) -> Vec<KernelOp> {
     let before = std::mem::replace(&mut network.hosts, hosts.clone());
     let changed = before.keys().chain(hosts.keys());
@@ -89,7 +90,8 @@ fn set_hosts(network: &mut Network, hosts: BTreeMap<NodeId, IpAddr>) -> Vec<Kern
     ops
 }
 
-/// Node ids are as random as endpoint ids, so the result is no real endpoint's id.
+/// Derives a synthetic endpoint id for a host's peer entry. Node ids are random, like endpoint ids,
+/// so the result does not collide with a real endpoint's id.
 fn peer_id(node: NodeId, segment: SegmentIndex) -> EndpointId {
     let id = u128::from_be_bytes(*node.as_bytes()) ^ segment as u128;
     EndpointId::from_bytes(id.to_be_bytes())

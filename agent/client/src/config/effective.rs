@@ -177,8 +177,10 @@ fn startup_meanings(config: &Config) -> Vec<(&'static str, String)> {
 }
 
 fn docker_meanings(docker: Option<&Docker>) -> Vec<(&'static str, String)> {
-    let plugins =
-        ("plugin_dirs", "third-party plugins: sockets in the first, spec files in the rest".into());
+    let plugins = (
+        "plugin_dirs",
+        "third-party plugins: the first directory has sockets, the others have spec files".into(),
+    );
     let Some(docker) = docker else {
         let unused = ["docker_engine", "docker_scope", "docker_name", "docker_unused_seconds"];
         let unused = unused.map(|key| (key, "not used without `docker_socket`".to_owned()));
@@ -199,7 +201,7 @@ fn docker_meanings(docker: Option<&Docker>) -> Vec<(&'static str, String)> {
         ("docker_name", format!("create networks with `docker network create -d {name}`")),
         (
             "docker_unused_seconds",
-            format!("addresses that the engine never uses are released after {unused} s"),
+            format!("addresses that Docker requests but never uses are released after {unused} s"),
         ),
     ]
 }
@@ -221,9 +223,9 @@ fn dns_and_pool_meanings(config: &Config) -> Vec<(&'static str, String)> {
         (
             "name_servers",
             if names.servers.is_empty() {
-                "containers without an engine use the host's DNS servers for other names"
+                "containers not run by Docker use the host's DNS servers for external names"
             } else {
-                "containers without an engine use these DNS servers for other names"
+                "containers not run by Docker use these DNS servers for external names"
             }
             .into(),
         ),

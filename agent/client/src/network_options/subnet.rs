@@ -47,7 +47,8 @@ pub fn validate_subnet(subnet: &SubnetRequest) -> Answer<()> {
         host(&format!("auxiliary address `{name}`"), *address)?;
         if Some(*address) == subnet.gateway || !taken.insert(*address) {
             return Err(ControlError::invalid(format!(
-                "auxiliary address `{name}` `{address}` is named twice"
+                "auxiliary address `{name}` (`{address}`) duplicates the gateway or another \
+                 auxiliary address"
             )));
         }
     }

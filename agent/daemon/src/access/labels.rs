@@ -1,7 +1,8 @@
 //! Publishes the services that Docker containers request with the label `weft.publish`.
 //!
-//! The record names one labelled container. When that container exits, a node that has another one
-//! renews the record. If none does, any node withdraws it.
+//! A service's replicated record refers to one container that has the label. When that container
+//! exits, a node with another such container rewrites the record. If no node does, any node deletes
+//! the record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,7 +31,8 @@ const BATCH_DELAY: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// How long ports stay open after the last container of their service has exited.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// The same if this node may lack the network's containers, or if some may still have the label.
+/// Replaces `GRACE_PERIOD` if this node may not have received the network's container list yet, or
+/// if the service has other containers, which may have the label too.
 const UNCERTAIN_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 type ServiceKey = (NetworkId, String);
@@ -44,7 +46,7 @@ struct Attempt {
     failure: Option<(String, Instant)>,
 }
 
-/// What this node has seen of a record's container.
+/// Whether this node has seen the container that a record refers to, and since when it is missing.
 #[derive(Debug, Default)]
 struct Sighting {
     was_present: bool,
@@ -57,7 +59,8 @@ pub(crate) struct LabelPublisher {
     access: Arc<HostAccess>,
     attempts: BTreeMap<(ServiceKey, Labels), Attempt>,
     sightings: BTreeMap<ServiceKey, Sighting>,
-    /// Containers from before this time, in seconds since 1970, have had their labels applied.
+    /// The publisher's start time, in seconds since 1970. The labels of older containers count as
+    /// already applied.
     started_s: u64,
 }
 
@@ -127,7 +130,8 @@ impl LabelPublisher {
         Ok(())
     }
 
-    /// A container's ports are published in its first Weft network by name that has a gateway.
+    /// Selects the network in which to publish a container's ports: the alphabetically first of its
+    /// Weft networks that has a gateway.
     async fn select_network(
         &self,
         places: Vec<ContainerNetwork>,
@@ -152,7 +156,7 @@ impl LabelPublisher {
         self.sightings.retain(|key, _| presences.contains_key(key));
         for (key, presence) in presences {
             let sighting = self.sightings.entry(key.clone()).or_default();
-            // After a restart, this node lacks the containers of unreachable peers.
+            // After a restart, this node does not know the containers on unreachable peers.
             if !sighting.was_present && misses_peers && presence != Presence::Present {
                 continue;
             }
@@ -198,8 +202,9 @@ struct Request<'a> {
 }
 
 impl Request<'_> {
-    /// Labels that were applied before only renew a record, so that the old and new containers of
-    /// a rolling update do not overwrite each other. Returns `false` if there is no service yet.
+    /// Writes the service's record from the labels. Labels that were applied before never overwrite
+    /// the record of a running container, so that the old and new containers of a rolling update do
+    /// not overwrite each other. Returns `false` if there is no service yet.
     async fn apply(
         &self,
         access: &HostAccess,
@@ -236,7 +241,7 @@ enum Presence {
     NoContainers,
 }
 
-/// Includes the containers of unreachable nodes.
+/// Whether the endpoint exists on any node, including unreachable nodes.
 fn has(node: &Node, network: NetworkId, endpoint: EndpointId) -> bool {
     let key = endpoint.to_string();
     node.db().entry(network, HOSTNAMES_TABLE, &key).is_some()

@@ -33,7 +33,8 @@ struct Entry {
 #[derive(Debug, Default)]
 pub(super) struct ReplyRouter(BTreeMap<EndpointId, Entry>);
 
-/// The local endpoints that hosts reach, unless Weft has given them the default route.
+/// The local endpoints that need reply routes: those in networks that hosts can access, except
+/// endpoints through which Weft has set the container's default route.
 pub(super) fn wanted(node: &Node, access: &Access) -> BTreeMap<EndpointId, Interface> {
     if access.networks.is_empty() {
         return BTreeMap::new();
@@ -55,7 +56,8 @@ pub(super) fn wanted(node: &Node, access: &Access) -> BTreeMap<EndpointId, Inter
         let services = network.published.iter().filter(|(name, _)| names.contains(*name));
         let ports = services.flat_map(|(_, service)| &service.publication.ports);
         routes.udp_ports = ports.filter(|port| port.is_udp).map(|port| port.target).collect();
-        // Rules for hosts would also divert the replies of the network with the default route.
+        // Omit the per-host rules if the container's default route uses another network that hosts
+        // access: the rules would divert that network's replies too.
         let has_other = node.endpoints().in_sandbox(&sandbox.key).any(|(other, its)| {
             its.placed_by == PlacedBy::Driver
                 && its.default_route
@@ -106,7 +108,8 @@ impl Interface {
         let Some(namespace) = weft_agent_dns::namespace(&self.sandbox) else { return false };
         let written = reply_routes::ensure(&namespace, self.mac, &self.routes).await;
         written.unwrap_or_else(|error| {
-            tracing::debug!(sandbox = self.sandbox, %error, "cannot set the routes for replies");
+            tracing::debug!(sandbox = self.sandbox, %error, "cannot set the container's routes \
+                 for reply packets");
             false
         })
     }

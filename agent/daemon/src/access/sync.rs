@@ -37,7 +37,7 @@ pub(crate) struct AccessSync {
 
 #[derive(Debug, Default)]
 struct State {
-    /// What the data path has.
+    /// The state that was last applied to the data path.
     applied: Option<Access>,
     memory: BackendMemory,
     /// The networks that the node was last asked to stay attached to, and when.
@@ -47,7 +47,7 @@ struct State {
 impl AccessSync {
     pub(crate) fn new(controller: Arc<Controller>) -> Self {
         let backends_file = controller.settings().run_dir.join(BACKENDS_FILE);
-        // Without the file, ports open when the peers' tables have arrived.
+        // If the file is missing, published ports open only once the peers' tables have synced.
         let stored = std::fs::read(&backends_file).unwrap_or_default();
         let memory = BackendMemory::new(serde_json::from_slice(&stored).unwrap_or_default());
         Self { controller, backends_file, state: Mutex::new(State { memory, ..State::default() }) }

@@ -385,8 +385,8 @@ fn membership_error(error: MembershipError) -> ControlError {
                 ),
                 JoinRefusal::WrongKey => (
                     ErrorKind::Forbidden,
-                    "get a new token from a member that its peers see as alive: `weft token -o \
-                     FILE`",
+                    "get a new token: run `weft token -o FILE` on a node that `weft members` on \
+                     the other nodes lists as alive",
                 ),
                 JoinRefusal::ForeignCluster => (
                     ErrorKind::Forbidden,

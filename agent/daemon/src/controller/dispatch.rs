@@ -257,7 +257,7 @@ impl Dispatcher {
                 self.controller.note_endpoint(Severity::Warning, &lost, "lost its container");
             }
             Ok(None) => {}
-            Err(error) => tracing::debug!(%error, "ignoring a vanished sandbox outside a cluster"),
+            Err(error) => tracing::debug!(%error, "not in a cluster; ignoring a deleted namespace"),
         }
         self.controller.dns.moved.notify_one();
         self.controller.engines.notify_one();

@@ -63,7 +63,8 @@ impl Controller {
         }
         self.eviction_step(&plan, EvictionStep::Prepare).await.map_err(|error| {
             error.with_hint(
-                "nothing was changed; check that these agents run and are upgraded to this version",
+                "nothing was changed; check that the agents on those nodes are running and are \
+                 upgraded to this version",
             )
         })?;
         let present = members.iter().filter(|member| !member.state.is_gone()).map(|m| m.id);
@@ -138,7 +139,10 @@ fn check_safety(plan: &Eviction, members: &[MemberResource]) -> Answer<()> {
         if let Some(new) = others.iter().find(|other| other.address == old.address) {
             let (old, new) = (describe(old), describe(new));
             return Err(ControlError::conflict(format!("{old} has the same address as {new}"))
-                .with_hint("if it is the same host, name both ids; otherwise add --force"));
+                .with_hint(
+                    "if both nodes are the same host, pass both ids to `weft evict`; otherwise \
+                     add --force",
+                ));
         }
     }
     let absent = others.iter().filter(|member| !plan.remaining().contains(&member.id));
@@ -146,7 +150,8 @@ fn check_safety(plan: &Eviction, members: &[MemberResource]) -> Answer<()> {
     if !absent.is_empty() {
         let error = format!("unreachable nodes would be locked out: {}", absent.join(", "));
         return Err(ControlError::forbidden(error).with_hint(
-            "start them first, or add --force and later run `weft join` there with a new token",
+            "start the unreachable nodes first; or add --force, and later run `weft join` with a \
+             new token on each of them",
         ));
     }
     if evicted.len() >= others.len() {

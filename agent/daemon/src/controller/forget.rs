@@ -45,7 +45,9 @@ impl Controller {
             | Outcome::Joined(_)
             | Outcome::Deleted(_)
             | Outcome::Rotated(_) => {
-                return Err(ControlError::internal("unexpected outcome of a forget claim"));
+                return Err(ControlError::internal(
+                    "internal error: unexpected result of the request to forget a node",
+                ));
             }
         }
         let members = self.list_members().await?;
@@ -108,20 +110,21 @@ fn refused(error: &ClaimError, names: &Names) -> ControlError {
         ClaimError::Unanswered { members } => ControlError::new(
             ErrorKind::Unavailable,
             format!(
-                "cannot forget: no answer from {}, whose consent is required",
+                "cannot forget: no answer from {}; all remaining members must confirm the removal",
                 listed(members, names)
             ),
         )
         .with_hint(format!(
-            "start it and try again; if it is permanently gone, name it too; {FORCE}"
+            "start the unreachable node and try again; if it is permanently gone, add it to the \
+             `weft forget` command; {FORCE}"
         )),
         ClaimError::Half { named, members } => ControlError::forbidden(format!(
-            "cannot forget {named} of {members} members: in a partition, they could also forget \
-             this side"
+            "cannot forget {named} of {members} members: if the network is only partitioned, \
+             those members could also remove the remaining nodes"
         ))
-        .with_hint(format!("start some of them and try again, {FORCE}")),
+        .with_hint(format!("start some of the unreachable members and try again, {FORCE}")),
         ClaimError::Contended { node, .. } => ControlError::conflict(format!(
-            "{} is about to forget one of these members too",
+            "{} is already running `weft forget` for one of these members",
             listed(&[*node], names)
         ))
         .with_hint("try again in a few seconds"),

@@ -30,7 +30,9 @@ impl Controller {
             | Outcome::Joined(_)
             | Outcome::Deleted(_)
             | Outcome::Forgotten(_) => {
-                return Err(ControlError::internal("unexpected outcome of a key rotation claim"));
+                return Err(ControlError::internal(
+                    "internal error: unexpected result of the request to rotate the key",
+                ));
             }
         }
         self.list_keys().await
@@ -83,15 +85,16 @@ fn refused(error: &ClaimError, names: &Names) -> ControlError {
             format!("cannot rotate the key: no answer from {}", listed(members, names)),
         )
         .with_hint(
-            "start it and try again, `weft forget` it if it is permanently gone, or run `weft \
-             key rotate --force`; a member that misses more than one rotation, or the old key's \
-             removal, must then rejoin with a new token",
+            "start the unreachable node and try again, remove it with `weft forget` if it is \
+             permanently gone, or run `weft key rotate --force`; after --force, a node must \
+             rejoin with a new token if it stays unreachable during another rotation or the \
+             removal of the old key",
         ),
         ClaimError::Contended { node, .. } => {
             ControlError::conflict(format!("{} is also rotating the key", listed(&[*node], names)))
                 .with_hint(
-                    "`weft key ls` shows its rotation; if that node is unreachable, the \
-                     rotation ends when it returns or is forgotten",
+                    "`weft key ls` shows that rotation; if that node is unreachable, the rotation \
+                     ends when the node returns or is removed with `weft forget`",
                 )
         }
         ClaimError::Rotated => ControlError::conflict(
@@ -132,13 +135,13 @@ fn not_retired(error: &RetireError, names: &Names) -> ControlError {
         ))
         .with_hint("wait for the rotation to finish; `weft key ls` shows which node started it"),
         RetireError::Unconfirmed(nodes) => ControlError::forbidden(format!(
-            "{} would be cut off: not known to have a newer key",
+            "{} would be cut off from the cluster: receipt of a newer key is not confirmed",
             listed(nodes, names)
         ))
         .with_hint(
-            "start it and wait until `weft key ls` shows no pending nodes, `weft forget` it if \
-             it is permanently gone, or run `weft key rm --force`; it must then rejoin with a \
-             new token",
+            "start the node and wait until `weft key ls` shows no pending nodes, remove it with \
+             `weft forget` if it is permanently gone, or run `weft key rm --force`; after \
+             --force, the node must rejoin with a new token",
         ),
     }
 }

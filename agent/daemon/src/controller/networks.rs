@@ -211,9 +211,9 @@ impl Controller {
             Outcome::Defined(_)
             | Outcome::Joined(_)
             | Outcome::Forgotten(_)
-            | Outcome::Rotated(_) => {
-                Err(ControlError::internal("unexpected outcome of a deletion claim"))
-            }
+            | Outcome::Rotated(_) => Err(ControlError::internal(
+                "internal error: unexpected result of the request to delete a network",
+            )),
         }
     }
 }

@@ -129,8 +129,9 @@ fn name_conflict_hint(node: &Node, network: NetworkId, name: &str) -> String {
     }
     let endpoint = format!("{}/{name}", node.network_name(network));
     format!(
-        "its namespace no longer exists; `weft endpoint join {endpoint} --netns PATH` reattaches \
-         it with the same addresses, and `weft detach {endpoint}` deletes it"
+        "that endpoint is stale: its namespace no longer exists; `weft endpoint join {endpoint} \
+         --netns PATH` reattaches it with the same addresses, and `weft detach {endpoint}` \
+         deletes it"
     )
 }
 
@@ -227,7 +228,8 @@ fn refused_block(want: BlockWant, error: &weft_ipam::Error) -> ControlError {
         (BlockWant::ExactVni(vni), weft_ipam::Error::IpAlreadyAllocated) => {
             ControlError::forbidden(format!("VNI {vni} is or was used by another network"))
                 .with_hint(
-                    "choose another VNI; VNIs are never reused, even those of refused networks",
+                    "choose another VNI; VNIs are never reused, even if creating their network \
+                     failed",
                 )
         }
         (BlockWant::Vni | BlockWant::ExactVni(_), error) => {

@@ -57,7 +57,7 @@ impl Controller {
                 format!("no answer from {}", listed(&members, &names)),
             )
             .with_hint(
-                "try again when they answer or are declared failed; `weft members` shows them",
+                "try again when those nodes respond, or when `weft members` lists them as failed",
             ),
             ClaimError::NoSuchNetwork(id) => {
                 ControlError::not_found(format!("network `{id}` no longer exists"))

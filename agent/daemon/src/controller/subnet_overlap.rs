@@ -156,7 +156,8 @@ async fn bypass_blocking_routes() {
         blocking_routes::open(&mut connection).await
     };
     if let Err(error) = opened.await {
-        tracing::warn!(%error, "cannot bypass blocking routes; the host may not reach endpoints");
+        tracing::warn!(%error, "cannot override the host's blocking routes; the host may not \
+             reach containers");
     }
 }
 

@@ -295,7 +295,10 @@ impl Core {
     pub(super) fn handed_over(&mut self, unacknowledged: &[weft_api::NodeId]) {
         if !unacknowledged.is_empty() {
             let members = self.names(unacknowledged);
-            tracing::warn!(members, "some peers did not acknowledge the handover of ranges");
+            tracing::warn!(
+                members,
+                "some peers did not confirm that they took over this node's address ranges"
+            );
         }
         let now = Instant::now();
         if let Some(node) = &mut self.node {
@@ -338,10 +341,13 @@ impl Core {
             });
         let text = match renewed {
             Ok(id) => format!(
-                "{became}: this agent joins again as a new node ({}), without the endpoints it had",
+                "{became}: this agent joins again as a new node ({}), without its previous \
+                 endpoints",
                 id.short()
             ),
-            Err(error) => format!("{became}; this agent takes no part any more: {error:#}"),
+            Err(error) => {
+                format!("{became}; this agent no longer participates in the cluster: {error:#}")
+            }
         };
         tracing::error!("{text}");
         self.alarms.insert(text, 1);
@@ -403,16 +409,17 @@ impl Core {
 fn rollback_explanation(name: &str, id: weft_api::NodeId, reason: RolledBackBy) -> String {
     let node = format!("node `{name}` ({})", id.short());
     let known = match reason {
-        RolledBackBy::Boot(_) => "another start of it",
-        RolledBackBy::Record => "what it wrote, and its disk does not",
+        RolledBackBy::Boot(_) => "of another agent start with this node id",
+        RolledBackBy::Record => "of writes by this node that are missing from its disk",
         RolledBackBy::Forgotten => {
             return format!(
-                "{node} was forgotten by the other members, who may use its addresses now"
+                "{node} was forgotten by the other members (`weft forget`), which may now reuse \
+                 its addresses"
             );
         }
     };
     format!(
-        "{node} was rolled back or cloned, since others know {known}; unless the original host \
-         still runs, the old id stays among the members as failed until `weft forget`"
+        "{node} was rolled back or cloned, since other nodes know {known}; unless the original \
+         host still runs, the old id is listed as a failed member until you run `weft forget`"
     )
 }

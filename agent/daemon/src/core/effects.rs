@@ -53,7 +53,7 @@ impl Core {
             Effect::HandedOver(unacknowledged) => self.handed_over(&unacknowledged),
             Effect::Left => self.left(),
             Effect::Ready => {
-                tracing::info!("facts are synced with every live member");
+                tracing::info!("cluster state is synced with every live member");
                 self.pending_events.push(CoreEvent::Ready);
             }
             Effect::RolledBack(reason) => self.rolled_back(reason),

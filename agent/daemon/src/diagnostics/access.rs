@@ -11,7 +11,7 @@ use super::Diagnostics;
 use super::peer_client::Timeouts;
 use crate::control::Answer;
 
-/// A node loads its eBPF programs for the check.
+/// The timeouts allow for each node loading its eBPF programs during the check.
 const TIMEOUTS: Timeouts = Timeouts::from_millis(3000, 14_000);
 const CONCURRENT_CALLS: usize = 64;
 const NODES_LISTED_MAX: usize = 5;
@@ -31,7 +31,8 @@ impl Diagnostics {
         Ok(doctor::access::checks(&status, is_used))
     }
 
-    /// Checks that every live node has the return path, and can open these ports.
+    /// Checks that every live node can load the eBPF programs that route replies, and can open
+    /// these ports.
     pub(crate) async fn check_access_on_members(&self, ports: Vec<PortMapping>) -> Answer<()> {
         let members = self.controller.node(|node, _| {
             let live = node.db().members().filter(|member| member.state.is_live());

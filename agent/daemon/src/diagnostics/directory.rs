@@ -131,7 +131,9 @@ impl Diagnostics {
             let is_complete = db.is_ready() && db.is_attached(id) && !db.is_fetching(id, now);
             Some(containers(node, db.definition(id).filter(|_| is_complete)?))
         });
-        listed.await?.ok_or_else(|| ControlError::unavailable("it lacks the network's tables"))
+        listed.await?.ok_or_else(|| {
+            ControlError::unavailable("the node has not synced this network's state")
+        })
     }
 }
 

@@ -31,8 +31,8 @@ const DUPLICATES_MAX: usize = 1024;
 const RENEW_EVERY: Duration = Duration::from_secs(5);
 /// Reports of the same membership change within this window count as one event.
 const DEDUP_WINDOW_MS: u64 = 30_000;
-const NOT_FOLLOWED: &str =
-    "sends no events while it is unreachable; list them later with `--since`";
+const NOT_FOLLOWED: &str = "sends no events while it is unreachable; when it returns, list the \
+     missed events with `--since`";
 
 impl Diagnostics {
     /// Returns the events of all nodes, with a gap event for each incomplete list.
@@ -76,13 +76,15 @@ impl Diagnostics {
                 MemberState::Left | MemberState::Forgotten => return events,
             };
             let Some(response) = response else {
-                break "sent no events up to this time: it is unreachable, or runs 0.1.0";
+                break "sent no events for the period before this time: the node is unreachable, \
+                     or runs 0.1.0";
             };
             events.extend(response.events);
             let Some(until_ms) = response.more_until_ms else { return events };
             let is_stuck = query.until_ms.replace(until_ms) == Some(until_ms);
             if is_stuck || Instant::now() >= deadline {
-                break "has more events up to this time; list them with `--until`";
+                break "has more events before this time than were fetched; list them with \
+                     `--until`";
             }
         };
         events.push(gap(query.until_ms.unwrap_or_else(now_ms), name, text));

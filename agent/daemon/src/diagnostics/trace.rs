@@ -83,7 +83,8 @@ impl Diagnostics {
         };
         if has_port && trace.report.fault.is_none() {
             let from = &request.from;
-            trace.report.verdict = format!("`{from}` made no connection: {}", error.error);
+            trace.report.verdict =
+                format!("`{from}` could not attempt a connection: {}", error.error);
             (trace.status, trace.report.passes) = (TraceStatus::Unknown, None);
         }
         Ok(trace)

@@ -67,7 +67,10 @@ impl Services {
         let has = |address: &&IpAddr| existing.iter().any(|one| one.addresses.contains(address));
         if let Some(address) = fixed.iter().find(|ip| !existing.is_empty() && !has(ip)) {
             let (name, network) = (&name.name, &definition.name);
-            let text = format!("service `{name}` already exists in `{network}`, not at {address}");
+            let text = format!(
+                "service `{name}` already exists in `{network}`, with an address other than \
+                 {address}"
+            );
             let hint = format!("run `weft service rm {name} --network {network}` first");
             return Err(ControlError::new(ErrorKind::Conflict, text).with_hint(hint));
         }

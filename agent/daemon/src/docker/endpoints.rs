@@ -157,8 +157,10 @@ impl Plugin {
                 .with_hint("the agent does not know this network; remove and recreate it")
         })?;
         let definition = self.controller.definition_of(hold.network).await?.ok_or_else(|| {
-            ControlError::not_found(format!("the cluster network behind ({id}) has been deleted"))
-                .with_hint("remove and recreate the network")
+            ControlError::not_found(format!(
+                "the Weft network that Docker network ({id}) uses has been deleted"
+            ))
+            .with_hint("remove and recreate the network")
         })?;
         Ok((hold, definition))
     }

@@ -64,7 +64,11 @@ impl Plugin {
             if missed_restart(&container, &self.name) {
                 let name = text(&container["Name"]);
                 match engine.post(&format!("{path}/start")).await {
-                    Ok(()) => tracing::info!(name, "started a container that lacked the driver"),
+                    Ok(()) => tracing::info!(
+                        name,
+                        "started a container that Docker could not start before Weft's driver was \
+                         available"
+                    ),
                     Err(error) => tracing::warn!(name, %error, "cannot start the container"),
                 }
             }

@@ -41,13 +41,16 @@ impl NetworkSpec {
             let Some(pool) = data.pool else { continue };
             let Some(subnet) = definition.subnets.iter().find(|subnet| subnet.pool == pool) else {
                 let pools: Vec<_> = definition.subnets.iter().map(|s| s.pool.to_string()).collect();
-                found.push(format!("subnet {pool} is not one of {}", pools.join(", ")));
+                found.push(format!(
+                    "subnet {pool} is not one of the existing subnets {}",
+                    pools.join(", ")
+                ));
                 continue;
             };
             if let (Some(gateway), Some(theirs)) = (data.gateway, subnet.gateway)
                 && gateway.ip() != theirs
             {
-                found.push(format!("gateway {} is not {theirs}", gateway.ip()));
+                found.push(format!("gateway {} differs from the existing {theirs}", gateway.ip()));
             }
         }
         let settings = &self.settings;
@@ -80,12 +83,12 @@ impl NetworkSpec {
         {
             let theirs =
                 definition.mtu.map_or_else(|| "the per-host default".to_owned(), |m| m.to_string());
-            found.push(format!("MTU {mtu} is not {theirs}"));
+            found.push(format!("MTU {mtu} differs from the existing {theirs}"));
         }
         if let Some(vnis) = &settings.vnis {
             let theirs = vnis_of(definition);
             if vnis.replace(' ', "") != theirs {
-                found.push(format!("VNI {vnis} is not {theirs}"));
+                found.push(format!("VNI {vnis} differs from the existing {theirs}"));
             }
         }
         found

@@ -351,7 +351,9 @@ fn pools_from(spec: &NetworkSpec, plugin: &str, scope: Scope) -> Answer<PoolsFro
             return Err(builtin_ipam_error(spec, data, plugin, scope));
         }
         let Some(pool) = data.pool else {
-            return Err(ControlError::invalid("a subnet of the network has no pool"));
+            return Err(ControlError::invalid(
+                "a subnet of the network has no address range (CIDR)",
+            ));
         };
         if pool.prefix() == 0 {
             return Err(builtin_ipam_error(spec, data, plugin, scope));

@@ -70,7 +70,10 @@ fn authorize(stream: &UnixStream, owner: Owner) -> bool {
     let allowed =
         stream.peer_cred().is_ok_and(|credentials| is_authorized(&Peer::of(&credentials), owner));
     if !allowed {
-        tracing::warn!("connection to the plugin's socket refused: not root, its owner or group");
+        tracing::warn!(
+            "connection to the plugin's socket refused: the client is not root, the socket's \
+             owner or in its group"
+        );
     }
     allowed
 }

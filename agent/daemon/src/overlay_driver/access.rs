@@ -21,7 +21,8 @@ impl OverlayDriver {
         .await
     }
 
-    /// Checks that this host has the return path, and can open these ports.
+    /// Checks that this host can load the eBPF programs that route replies, and can open these
+    /// ports.
     pub(crate) async fn check_access(&self, ports: Vec<PortMapping>) -> Result<(), ControlError> {
         let checked = self.ask(|answer| Request::CheckAccess { ports, answer }).await;
         checked.map_err(crate::errors::driver_error)?.map_err(|error| {
@@ -30,8 +31,8 @@ impl OverlayDriver {
                     .with_hint("use another port; `ss -lntup` on that node shows the program");
             }
             ControlError::forbidden(error.to_string()).with_hint(
-                "exposed networks and published services need eBPF on every node, and ports \
-                 that the agent may bind",
+                "exposed networks and published services need eBPF on every node, and the agent \
+                 needs permission to bind the published ports",
             )
         })
     }

@@ -102,8 +102,9 @@ pub fn definition_from(
         .into_iter()
         .zip(vnis)
         .map(|(data, vni)| {
-            let pool =
-                data.pool.ok_or_else(|| Error::invalid_parameter("a subnet without a pool"))?;
+            let pool = data
+                .pool
+                .ok_or_else(|| Error::invalid_parameter("a subnet has no address range (CIDR)"))?;
             Ok(Subnet {
                 pool,
                 gateway: data.gateway.map(|gateway| gateway.ip()),

@@ -191,7 +191,8 @@ impl OverlayTask {
     pub async fn run(mut self, stop: CancellationToken) {
         self.obstacles = repair::obstacles().await;
         if let Err(error) = self.executor.subscribe() {
-            tracing::warn!(%error, "drift is repaired only by the periodic scan");
+            tracing::warn!(%error, "cannot watch for kernel changes; only the periodic scan will \
+                 repair them");
         }
         match self.executor.observe().await {
             Ok(observed) => self.restore_state = RestoreState::Restoring(Box::new(observed)),

@@ -5,7 +5,8 @@ use weft_overlay::netlink::executor::AccessStatus;
 
 const ID: &str = "host-access";
 
-/// Reports this host's faults. `is_used` is whether the cluster has either feature.
+/// Reports this host's faults. `is_used` is whether the cluster has any exposed network or
+/// published service.
 pub fn checks(status: &AccessStatus, is_used: bool) -> Vec<Check> {
     let mut checks = Vec::new();
     if let Some(error) = &status.error {
@@ -38,7 +39,7 @@ pub fn checks(status: &AccessStatus, is_used: bool) -> Vec<Check> {
             0 => "the return path and all published ports are set up".to_owned(),
             count => format!(
                 "the return path and all published ports are set up; {count} SYNs were dropped \
-                 because their client port was in use through another node"
+                 because their client port was in use by a connection through another node"
             ),
         };
         checks.push(Check::ok(ID, detail));

@@ -49,7 +49,8 @@ pub fn projects(containers: &[ContainerResource]) -> Vec<Check> {
                  them in network `{network}`",
                 quoted(hosts)
             ),
-            "if that is unintended, remove one, and use `docker compose up --no-deps SERVICE`",
+            "if that is unintended, remove the extra containers, and start only the services you \
+             need on each host: `docker compose up --no-deps SERVICE`",
         )
     });
     let shared = projects.into_iter().filter(|(_, projects)| projects.len() > 1);
@@ -71,11 +72,15 @@ pub fn unconnected(own: &NetworksByName, peers: &[(String, NetworksByName)]) -> 
             peers.iter().filter(|(_, theirs)| theirs.get(name).is_some_and(|one| one != id));
         let hosts: BTreeSet<&str> = others.map(|(host, _)| host.as_str()).collect();
         let hint = format!(
-            "to connect them, create both again with `--ipam-opt network={name}`, or with the \
-             same `driver_opts` and subnet in a Compose file"
+            "to connect them, recreate the network on each host with `--ipam-opt network={name}`, \
+             or with the same `driver_opts` and subnet in a Compose file"
         );
         (!hosts.is_empty()).then(|| {
-            let detail = format!("`{name}` is not connected to `{name}` on {}", quoted(hosts));
+            let detail = format!(
+                "network `{name}` is not connected to `{name}` on {}: they are separate networks \
+                 with the same name",
+                quoted(hosts)
+            );
             Check::warn("unconnected network", detail, hint)
         })
     });

@@ -44,11 +44,11 @@ pub fn plugin(served: Option<(&Path, Scope, &SocketListener)>, networks: &Engine
     let name = "docker plugin";
     let Some((socket, scope, answers)) = served else {
         if networks.is_empty() {
-            return Check::ok(name, "not served: `docker_socket` is not set");
+            return Check::ok(name, "disabled: `docker_socket` is not set");
         }
         return Check::warn(
             name,
-            "not served, but a Docker Engine still has Weft networks",
+            "disabled, but a Docker Engine still has Weft networks",
             "set `docker_socket` again, or remove the networks with `weft network rm --force`",
         );
     };
@@ -106,8 +106,9 @@ pub fn networks(networks: &EngineNetworks) -> Vec<Check> {
             checks.push(Check::warn(
                 format!("docker network {name}"),
                 format!("endpoints without an interface: {}", list_names(&network.gone)),
-                "Weft deletes them two minutes after the engine's next call; `weft endpoint rm` \
-                 deletes one now, and `weft network rm --force` deletes a whole network",
+                "Weft deletes these endpoints two minutes after Docker next calls the plugin; \
+                 `weft endpoint rm` deletes one now, and `weft network rm --force` deletes a \
+                 whole network",
             ));
         }
     }

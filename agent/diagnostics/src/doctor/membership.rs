@@ -13,8 +13,9 @@ pub fn lost_address(address: IpAddr) -> Check {
     Check::fail(
         "address",
         format!("this node's address {address} is on no interface of the host"),
-        "restore the address, or set `advertise` (behind NAT, `local_address`) to the new one and \
-         restart the agent; without these keys the agent follows the default route's address",
+        "restore the address, or set `advertise` (behind NAT, `local_address`) to the new address \
+         and restart the agent; if neither is set, the agent uses the address of the default \
+         route's interface",
     )
 }
 
@@ -50,8 +51,8 @@ pub(super) fn failed_peer(
             check,
             format!("the agent at {address} is in another cluster"),
             format!(
-                "if the host was reinstalled with `init = true`, remove that key and run `weft \
-                 leave` and `weft join` there; then run `weft forget {id}`"
+                "if that host was reinstalled with `init = true`, remove that setting and run \
+                 `weft leave` and `weft join` on it; then run `weft forget {id}`"
             ),
         );
     }
@@ -74,7 +75,8 @@ pub fn other_clusters(foreign: &[ForeignHost], members: &[MemberResource]) -> Ve
             return Check::ok("cluster", detail);
         }
         let hint = "a host reinstalled with `init = true` creates a second cluster; to return to \
-                    the first, remove that key, then run `weft leave` and `weft join ADDR`";
+             the original cluster, remove that setting, then run `weft leave` and `weft join \
+             ADDR`";
         Check::warn("cluster", detail, hint)
     };
     clusters.into_iter().map(describe).collect()

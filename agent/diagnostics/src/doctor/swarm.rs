@@ -66,7 +66,14 @@ pub fn allocations(refusals: &[Refusal], networks: Option<&[SwarmNetwork]>) -> V
             "run `weft doctor` on the leader; a Swarm needs the name `{SWARM_PLUGIN}` for both \
              --driver and --ipam-driver"
         );
-        Check::warn(name, format!("network `{network}` is not allocated, so its tasks wait"), hint)
+        Check::warn(
+            name,
+            format!(
+                "network `{network}` is not allocated by the Swarm, so tasks that use it cannot \
+                 start"
+            ),
+            hint,
+        )
     }));
     checks
 }
@@ -79,9 +86,10 @@ pub fn plugins(nodes: &[SwarmNode], networks: &[SwarmNetwork]) -> Vec<Check> {
     let lacking = nodes.iter().filter(|node| node.is_ready && !node.has_plugin);
     let checks = lacking.map(|node| {
         let effect = if node.is_manager {
-            "as the leader, it could not start any task on a Weft network"
+            "as the leader (if it is elected), this manager could not start any task on a Weft \
+             network"
         } else {
-            "it gets no tasks on Weft networks"
+            "Swarm schedules no tasks that use Weft networks on it"
         };
         let detail = format!("node `{}` lacks the plugin `{SWARM_PLUGIN}`: {effect}", node.name);
         Check::warn("swarm plugin", detail, "run `weft swarm setup` on that node")
@@ -101,7 +109,8 @@ pub fn subnets(networks: &[SwarmNetwork]) -> Vec<Check> {
         Some(Check::warn(
             "swarm subnet",
             format!("{subnet} of network `{}` overlaps network `{}`", one.name, other.name),
-            "do not attach a service to both; or create one of them again with another --subnet",
+            "do not attach a service to both networks, or recreate one of them with another \
+             --subnet",
         ))
     });
     checks.collect()
@@ -115,7 +124,7 @@ pub fn virtual_ips(services: &[ServiceResource]) -> Vec<Check> {
         let ServiceResource { name, network, .. } = service;
         let detail = format!(
             "the Swarm and its engines disagree on the virtual IP of `{name}` in `{network}` \
-             ({}); its tasks serve all of them",
+             ({}); each of these addresses reaches the service's tasks",
             vips.join(", ")
         );
         let hint = format!("to get one address again, scale `{name}` to 0 and back");

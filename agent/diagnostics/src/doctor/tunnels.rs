@@ -118,7 +118,7 @@ pub fn peer_check(way: &Way, tried: &PeerProbe) -> Option<Check> {
         }
         Outcome::Late => (
             CheckStatus::Warn,
-            "not probed, because other probes used up the time".to_owned(),
+            "not probed: the time limit was reached while probing other tunnels".to_owned(),
             format!("run `weft ping {}`", tried.name),
         ),
         Outcome::OtherPort(theirs) => (
@@ -146,8 +146,8 @@ fn narrow(way: &Way, passes: usize, in_pieces: bool) -> (CheckStatus, String, St
     // The encapsulation overhead does not depend on the packet size.
     let less = (*size as usize).saturating_sub(passes);
     let hint = format!(
-        "raise the path's MTU, or lower the MTU of `{uplink}` on both hosts by {less}; new networks \
-         can use `--mtu {passes}`"
+        "raise the path's MTU, or lower the MTU of `{uplink}` on both hosts by {less}; new \
+         networks can use `--mtu {passes}`"
     );
     (status, format!("{passing}: {rest}"), hint)
 }

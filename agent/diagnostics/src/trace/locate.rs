@@ -147,7 +147,10 @@ impl Evidence {
         let (name, to) = (&self.server.name, self.to);
         let (detail, hint) = match self.server.seen {
             None if !self.server.host.is_empty() => (
-                format!("{to} responded, but whether that was `{name}` could not be observed"),
+                format!(
+                    "{to} responded, but the trace could not verify that the response came from \
+                     `{name}`"
+                ),
                 "run `weft doctor` on the server's node".to_owned(),
             ),
             Some(_) if !self.is_host && self.listener().is_none() => (
@@ -203,7 +206,10 @@ impl Evidence {
             ),
             None => self.at_server().unknown(
                 CONNECTION,
-                format!("the TCP handshake with {to} succeeded, but the server did not react"),
+                format!(
+                    "the TCP handshake with {to} succeeded, but the trace could not confirm that \
+                     the server process accepted the connection"
+                ),
                 "the server's process may be paused or overloaded",
             ),
         };
@@ -225,7 +231,7 @@ impl Evidence {
             None if process == Some(DOCKER_PROXY) => hops.unknown(
                 CONNECTION,
                 format!("{server} accepted the connection, but its container was not tested"),
-                "trace to the container's name and port",
+                "run `weft trace` with the container's name and port as the destination",
             ),
             None => hops.ok(CONNECTION, format!("{server} accepted the connection")),
         }
@@ -256,7 +262,8 @@ impl Evidence {
 
     /// A capture shows only whether any packet of a connection passed, so this is not located.
     fn lost_later(&self, what: &str) -> TraceHop {
-        let hint = "look for rules on established connections in both containers and on both hosts";
+        let hint = "look for firewall rules that match established connections, in both \
+             containers and on both hosts";
         let detail = format!("{what}; the cause is unknown");
         self.cause_on_path().unwrap_or(self.at_server().fault(CONNECTION, detail, hint))
     }
@@ -381,7 +388,10 @@ impl Evidence {
         match error {
             Some(error) => (outcome, hops.fault(CONNECTION, format!("{to}: {error}"), hint)),
             None if self.protocol == Protocol::Udp => {
-                let detail = format!("datagrams to {to} got no reply; their arrival is unknown");
+                let detail = format!(
+                    "datagrams to {to} got no reply; the trace cannot determine whether they \
+                     arrived"
+                );
                 (Outcome::NoReply, hops.unknown(CONNECTION, detail, hint))
             }
             None => {
@@ -434,7 +444,8 @@ impl Evidence {
         match (self.protocol, self.progress) {
             (Protocol::Udp, Some(Progress::Taken)) if !self.is_host => {
                 let detail = format!("delivered, no reply: {server} read the datagram");
-                let hint = "many servers ignore such a datagram; else check their outgoing rules";
+                let hint = "many servers ignore the test datagram; if this one should reply, \
+                     check its outgoing firewall rules";
                 (Outcome::Delivered, hops.unknown(CONNECTION, detail, hint))
             }
             _ if listener.queued > 0 => self.not_taken(),
@@ -459,7 +470,8 @@ impl Evidence {
         }
         let result = if has_replied { "which refused it" } else { "which sent no reply" };
         let detail = format!("`{}` forwarded the request to {next}, {result}", self.server.name);
-        let hint = "trace to the name and port of the container that publishes this port";
+        let hint =
+            "run `weft trace` to the name and port of the container that publishes this port";
         if self.protocol == Protocol::Udp && !has_replied {
             return (Outcome::NoReply, self.at_server().unknown(CONNECTION, detail, hint));
         }

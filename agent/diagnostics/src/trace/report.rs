@@ -115,7 +115,8 @@ pub fn report(
             && [&near, &far].contains(&&HostResult::NoLocalAgent)
         {
             let there = other.host.as_deref().unwrap_or_default();
-            hop.hint = Some(format!("no agent runs on this host, so trace on `{there}`"));
+            hop.hint =
+                Some(format!("no agent runs on this host, so run `weft trace` on `{there}`"));
         }
         // Packet loss between the hosts replaces the result of their probes.
         hops.retain(|hop| last.as_ref().is_none_or(|last| last.hop != hop.hop));
@@ -126,7 +127,8 @@ pub fn report(
     if near == HostResult::External {
         // Weft cannot send from an external address, so only the reverse direction was tested.
         let detail = format!("connections from {} were not tested", from.name);
-        let hint = "only published ports are reachable from outside; connect to one from there";
+        let hint =
+            "only published ports are reachable from outside; test one from the external host";
         let verdict = format!("{}; {detail}", verdict(&to, &from, fault.as_ref(), passes));
         let host = to.host.as_deref().unwrap_or_default();
         hops.insert(0, Hops { host }.unknown("way in", detail, hint));
@@ -146,20 +148,22 @@ pub fn unattended(host: &str, mut side: Side) -> Side {
         if hop.hint.as_deref() == Some(REPAIR_HINT) {
             hop.hint = Some(format!("{start}, which repairs this"));
         } else if hop.hop == "tunnel neighbour" && is_fault(hop) {
-            let why = "the address is unused, is newer than the agent's exit, or lost its entry";
+            let why = "the address is unused, was assigned after the agent exited, or its \
+                 neighbour entry was deleted";
             hop.hint = Some(format!("{why}: {start}"));
             hop.state = if passes { HopState::Unknown } else { HopState::Fault };
         } else if is_inter_host(hop) && passes {
             *hop = hops.ok("underlay", "the other host is reachable");
         } else if is_inter_host(hop) && side.host_answers == Some(false) {
-            let hint = "check that the host is up; if it always ignores pings, trace there";
+            let hint = "check that the other host is up; if it always ignores pings, run `weft \
+                 trace` on that host";
             *hop = hops.fault("underlay", "the other host does not reply to pings", hint);
         } else if is_inter_host(hop) {
             hop.hint = Some(start.to_owned());
         }
     }
     let detail = "the agent does not respond, so this host receives no updates";
-    let hint = format!("{start}; to check the other host, trace there");
+    let hint = format!("{start}; to check the other host, run `weft trace` on it");
     // Forwarding does not need the agent, so packet loss has another cause.
     let is_all = side.pings.iter().all(Ping::is_well) && side.loss.is_none();
     let state = if is_all { HopState::Fault } else { HopState::Unknown };
@@ -334,7 +338,7 @@ fn packets(hops: Hops<'_>, own: &TraceEnd, other: &TraceEnd, pings: &[Ping]) -> 
     let (from, to) = (&own.name, &other.name);
     let silent = pings.iter().filter(|ping| ping.time_us.is_none()).map(|ping| ping.to);
     let silent: Vec<_> = silent.collect();
-    let look = "trace a port (NAME:PORT), which shows how far its packets get";
+    let look = "run `weft trace` to a port (NAME:PORT) to see where the packets are dropped";
     if !silent.is_empty() {
         let detail =
             format!("`{from}` gets no ping reply from {}; the cause is unknown", listed(silent));

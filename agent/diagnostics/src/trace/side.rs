@@ -496,8 +496,8 @@ impl HostObservation {
             }
             Some(false) => {
                 let detail = format!("{to} replies neither to the host nor to the container");
-                let hint = "it may only ignore pings, so trace a port (ADDRESS:PORT); otherwise \
-                            check the host's own network";
+                let hint = "the destination may just ignore pings, so trace a port \
+                     (ADDRESS:PORT); otherwise check the host's own network";
                 judged.push(hops.fault("outside", detail, hint));
             }
             None => {}
@@ -528,7 +528,11 @@ fn unknown_peer(hops: Hops<'_>, hop: &str, seen: &HostObservation, host: &str) -
 fn fdb(hops: Hops<'_>, there: &ObservedVxlan, far: &Elsewhere) -> TraceHop {
     let hop = "tunnel fdb";
     let Some((mac, wanted)) = far.peer else {
-        return hops.unknown(hop, "the destination has no record", "see the previous hop");
+        return hops.unknown(
+            hop,
+            "this node has no record of the destination endpoint",
+            "see the previous hop",
+        );
     };
     let found = there.fdb.iter().find(|entry| entry.mac == mac).map(|entry| entry.vtep);
     match (found, wanted) {

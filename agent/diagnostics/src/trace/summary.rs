@@ -78,7 +78,11 @@ impl Tested {
         if self.finding.state != HopState::Fault {
             let hops = Hops { host: self.end.host.as_deref().unwrap_or_default() };
             let detail = format!("`{}` is reachable, but is not a healthy backend", self.end.name);
-            self.finding = hops.fault(SERVICE, detail, "check its health check and its port");
+            self.finding = hops.fault(
+                SERVICE,
+                detail,
+                "check the service's health check, and that the container listens on its port",
+            );
         }
     }
 
@@ -269,7 +273,7 @@ impl Parts {
         let (probe, untested) = match self.destination.port.map(|port| port.protocol) {
             Some(Protocol::Tcp) => ("a TCP connection", "no application data was sent"),
             Some(Protocol::Udp) => ("one-byte UDP datagrams", "no real request was sent"),
-            None => ("", "no port was tested, which needs `:PORT`"),
+            None => ("", "no port was tested (add `:PORT` to test one)"),
         };
         let tested = [
             ("name resolution", self.name.is_some()),

@@ -143,7 +143,8 @@ impl Executor {
         outcome
     }
 
-    /// Forgets a network whose namespace was deleted. A new one has the same name and link indexes.
+    /// Drops the cached state of a network whose namespace was deleted, because a recreated
+    /// namespace has the same name and link indexes.
     pub(super) fn forget_return_path(&mut self, namespace: &str) -> Result<(), NetlinkError> {
         self.access.return_path.as_mut().map_or(Ok(()), |path| path.forget(namespace))
     }
@@ -163,7 +164,8 @@ impl Executor {
     ) -> Result<(), NetlinkError> {
         let mut rules = self.reserve_ports(planner);
         if self.access.return_path.is_none() {
-            // Clients are refused, instead of waiting for replies that cannot return.
+            // Without the eBPF programs, replies cannot reach clients. Remove the rules, so that
+            // connections are refused instead of timing out.
             rules.networks.clear();
         }
         let (host, firewall) = self.connections.outside().await?;

@@ -34,7 +34,8 @@ impl Executor {
             let namespace = &network.namespace;
             let unchanged = sources.is_empty() && known.contains(namespace);
             if !unchanged && let Err(error) = self.allow_sources(namespace, &sources).await {
-                tracing::warn!(%error, namespace, "could not update the gateway's source check");
+                tracing::warn!(%error, namespace, "could not update the source addresses that the \
+                     gateway accepts");
             } else if sources.is_empty() {
                 self.single_homed.insert(namespace.clone());
             }

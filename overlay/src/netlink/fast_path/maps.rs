@@ -173,7 +173,7 @@ impl Maps {
         let value = [to.vni, to.inner, to.outer, to.mtu];
         let set = self.segments.set(number.into(), value, 0);
         let set = set.and_then(|()| self.numbers.insert(to.vni, u32::from(number), 0));
-        set.map_err(|error| failed("update a segment of the fast path", error))
+        set.map_err(|error| failed("update a VXLAN network in the eBPF fast path", error))
     }
 
     /// Registers the host end of a segment's transit veth. Deleting the link removes the entry.

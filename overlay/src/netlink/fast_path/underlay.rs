@@ -84,7 +84,9 @@ impl FastPath {
             ));
         }
         let shared = filters.iter().any(|filter| !SLOTS.iter().any(|s| tc::is_in(filter, *s)));
-        Ok(shared.then_some("other tc filters on the uplink can keep incoming packets from it"))
+        Ok(shared.then_some(
+            "other tc filters on the uplink can divert incoming packets from the fast path",
+        ))
     }
 
     /// Why some packets between hosts take the bridge path, apart from an obstacle.

@@ -46,7 +46,7 @@ const FAMILIES: [Family; 2] = [Family::Ip, Family::Ip6];
 pub(crate) struct AccessRules {
     /// The host's address on the underlay.
     pub(crate) host: IpAddr,
-    /// By the name of the egress link, with the network's pools.
+    /// Each network's pools and access settings, keyed by the name of its egress link.
     pub(crate) networks: BTreeMap<String, (Vec<IpNetwork>, NetworkAccess)>,
 }
 
@@ -85,7 +85,8 @@ impl ValidFlows {
             && (self.from.is_empty() || self.from.iter().any(|prefix| prefix.contains(client)))
     }
 
-    /// Whether all flows from `before` are still valid. Without backends, flows were not translated.
+    /// Whether all flows that were valid under `before` are still valid. False if `before` had no
+    /// backends, because its flows then bypassed DNAT.
     pub(super) fn includes(&self, before: &Self) -> bool {
         !before.backends.is_empty()
             && before.backends.is_subset(&self.backends)
@@ -241,7 +242,8 @@ impl Table {
             matching = matching.own_address(Side::Destination, Is::Equal, address.into());
         }
         if !port.is_udp {
-            // Such segments skip DNAT, and the host's reset would end the client's connection.
+            // Drop TCP segments that conntrack considers invalid. They skip DNAT, so the host would
+            // answer with a reset that ends the client's connection.
             let invalid = matching.clone().invalid_connection().verdict(Verdict::Drop);
             self.add("input", &comment, invalid);
         }
@@ -259,8 +261,9 @@ impl Table {
                 self.add(PUBLISHED, &comment, from.jump(&chain));
             }
         }
-        // A backend would reply to another container directly, and other hosts have the same
-        // addresses on Docker's bridges.
+        // SNAT connections from containers. Otherwise the backend would reply directly to a Weft
+        // container, bypassing the DNAT, and addresses on Docker's bridges are not unique across
+        // hosts.
         let from_weft = Expressions::default().group(Meta::InGroup, Is::Equal, GROUP);
         for from in [from_weft, Expressions::default().link_prefix(Meta::InName, "docker")] {
             let hairpin = from.link(Meta::OutName, link).redirected().transport(protocol);
@@ -281,7 +284,8 @@ impl Table {
         self.add(chain, "weft service", dnat);
     }
 
-    /// In the other address family, the kernel selects one of the host's addresses.
+    /// Adds SNAT to the host's underlay address. If that address is not in this table's family, the
+    /// rule masquerades, and the kernel selects the source address.
     fn add_snat(&mut self, comment: &str, matching: Expressions) {
         let snat =
             if self.has(self.host) { matching.snat(self.host) } else { matching.masquerade() };

@@ -26,8 +26,8 @@ impl Expressions {
         self.load_address(Side::Source, family).push("hash", hash.number(4, count).number(5, SEED))
     }
 
-    /// Applies DNAT to the address that a map has for the last number: `dnat to … map { … }`.
-    /// `map_number` is the map's id in the transaction.
+    /// Looks up the result of the preceding expression in a map, and applies DNAT to the address
+    /// found: `dnat to … map { … }`. `map_number` is the map's id in the transaction.
     pub(super) fn dnat_by_map(
         self,
         family: Family,

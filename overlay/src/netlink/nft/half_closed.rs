@@ -49,7 +49,8 @@ impl Firewall {
             rule::add_rule(&chain, Place::Tail, "weft half-closed", assign),
         ];
         if let Err(error) = self.transact(|| "set conntrack timeouts".to_owned(), changes).await {
-            tracing::info!(%error, "published ports use the host's conntrack timeouts");
+            tracing::info!(%error, "cannot set conntrack timeouts; published ports use the host's \
+                 timeouts");
         }
     }
 }

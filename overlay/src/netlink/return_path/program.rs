@@ -69,7 +69,8 @@ impl Program {
     pub(super) fn load(previous: Option<u32>, scratch: &Path) -> Result<Self, NetlinkError> {
         let inherited = previous.and_then(|id| {
             let warn = |error: &NetlinkError| {
-                tracing::warn!(%error, "flows through other hosts resume with their next request");
+                tracing::warn!(%error, "cannot reuse the previous agent's flow tables; \
+                     connections through other hosts resume when the client next sends");
             };
             load_with_flows_of(id, scratch).inspect_err(warn).ok()
         });
@@ -133,7 +134,8 @@ impl Program {
         inserted.map_err(|error| failed("add an address to the return path", error))
     }
 
-    /// Whether the table of connections evicts entries, which it starts shortly before it is full.
+    /// Whether the connection table is full enough to evict entries. Eviction starts shortly before
+    /// the table is completely full.
     pub(super) fn is_full(&self) -> bool {
         const NEARLY_FULL: usize = 65_536 / 8 * 7;
         self.connections.keys().nth(NEARLY_FULL).is_some()
@@ -153,7 +155,8 @@ fn load(loader: &mut EbpfLoader<'_>) -> Result<Ebpf, NetlinkError> {
     loader.load(OBJECT).map_err(|error| failed("load the return path's eBPF programs", error))
 }
 
-/// The loader can share a map only through a BPF file system, so one is mounted for the moment.
+/// Loads the programs with an earlier program's flow tables. The loader can share a map only
+/// through a BPF file system, so this function mounts one temporarily.
 fn load_with_flows_of(program: u32, directory: &Path) -> Result<Ebpf, NetlinkError> {
     const DOING: &str = "take over the previous agent's flow tables";
     let mut programs = aya::programs::loaded_programs().flatten();

@@ -109,7 +109,8 @@ fn a_hundred_rotations_over_a_live_cluster_lose_nothing() {
     let mut written = 0;
     for n in 0..100_u8 {
         let host = usize::from(n) % 5;
-        // A node that has missed the last rotation would lose to it as a concurrent rotation.
+        // Wait until this node has received the previous rotation. Otherwise its new rotation would
+        // start from an outdated key and be refused.
         cluster.until(seconds(5), "it knows the last one", |c| {
             c.db(host).keys()[0].rotation == u64::from(n)
         });

@@ -1,4 +1,4 @@
-//! The life of connections through other hosts.
+//! Tests of the lifetime of connections that another host forwards.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
@@ -23,7 +23,8 @@ async fn idle_connection(fixture: &Fixture) -> (TcpStream, TcpStream) {
     (client, listener.accept().expect("a connection").0)
 }
 
-/// Data from the server needs the stored flow, because no packet of the client renews it.
+/// Checks that the server can send first on an idle connection. This works only if the flow table
+/// still has the entry, because no client packet has recreated it.
 #[track_caller]
 fn assert_server_can_speak_first((client, server): &mut (TcpStream, TcpStream)) {
     server.write_all(b"push").expect("the connection is open");
@@ -64,7 +65,7 @@ async fn an_idle_connection_outlives_more_short_flows_than_the_tables_hold() {
     let mut idle = idle_connection(&fixture).await;
     let outside = &fixture.outside().namespace;
     let entrances = fixture.entrances();
-    // Each flow has its own source port, and both entrances lead through the first node.
+    // Each flow has its own source port. Both destinations are addresses of the first node.
     let flood = || {
         for port in 20_000..60_000 {
             if let Ok(socket) = std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)) {

@@ -10,7 +10,8 @@ use super::endpoints::{NETWORKS, RED};
 
 pub(super) const EXPOSED_HOST: usize = 2;
 const PORT: u16 = 80;
-/// Replies from a published UDP port have their own routing rule.
+/// The port for testing access from an exposing host. It is not published, because replies from a
+/// published UDP port match a separate routing rule, which could hide a failure.
 const UNPUBLISHED_PORT: u16 = 81;
 const PUBLISHED: u16 = 8080;
 
@@ -35,7 +36,8 @@ impl Cluster {
         self.host(EXPOSED_HOST).weft(&["expose", NETWORKS[RED]]).done();
     }
 
-    /// Waits until the LAN reaches the backend through each host, and the exposed host directly.
+    /// Waits until the LAN reaches the backend through each host's published port, and the host
+    /// that exposes the network reaches the backend directly.
     pub(super) async fn access_recovers(&self, backend: &Backend) {
         for host in 0..HOSTS {
             let to = (self.nodes[host].local, PUBLISHED).into();

@@ -15,7 +15,8 @@ use super::compose::{container, down, project, up};
 const NETWORK: &str = "shop";
 const NODES: usize = 3;
 const PORT: u16 = 80;
-/// Replies from a published UDP port have their own routing rule.
+/// The port for testing access from an exposing host. It is not published, because replies from a
+/// published UDP port match a separate routing rule, which could hide a failure.
 const UNPUBLISHED_PORT: u16 = 81;
 const PUBLISHED: u16 = 8080;
 const VIRTUAL_IP: &str = "10.93.0.200";

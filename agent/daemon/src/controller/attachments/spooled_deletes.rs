@@ -32,10 +32,10 @@ impl Controller {
             match &ended {
                 Ok(()) => warned = false,
                 Err(error) if !warned => {
-                    tracing::warn!(%error, "cannot process spooled DELs; will retry");
+                    tracing::warn!(%error, "cannot process queued CNI DEL requests; will retry");
                     warned = true;
                 }
-                Err(error) => tracing::debug!(%error, "cannot process spooled DELs; will retry"),
+                Err(error) => tracing::debug!(%error, "cannot process queued CNI DELs; will retry"),
             }
             let arrived = async {
                 let Ok(arrivals) = &watched else { return std::future::pending().await };
@@ -70,7 +70,7 @@ impl Controller {
         let Listed { detached, damaged } =
             spawn_blocking(move || spool.list()).await.map_err(internal)?.map_err(internal)?;
         for path in damaged {
-            tracing::warn!(path = %path.display(), "cannot read a spooled DEL");
+            tracing::warn!(path = %path.display(), "cannot read a queued CNI DEL request");
         }
         let mut ended = Ok(());
         for one in detached {
@@ -103,7 +103,8 @@ impl Controller {
         let write = move || ended.iter().try_for_each(|one| spool.add(one));
         let written = spawn_blocking(write).await.map_err(internal);
         if let Err(error) = written.and_then(|written| written.map_err(internal)) {
-            tracing::warn!(%error, "cannot spool DELs for containers of an earlier boot");
+            tracing::warn!(%error, "cannot queue CNI DEL requests for containers from before the \
+                 reboot");
         }
     }
 
@@ -128,7 +129,7 @@ fn of_earlier_boot(endpoints: &[Endpoint], boot: Option<&str>) -> Vec<Attachment
 }
 
 fn internal(error: impl std::fmt::Display) -> ControlError {
-    ControlError::internal(format!("cannot access the DEL spool: {error}"))
+    ControlError::internal(format!("cannot access the queue of CNI DEL requests: {error}"))
 }
 
 #[cfg(test)]

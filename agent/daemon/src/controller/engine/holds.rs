@@ -78,7 +78,8 @@ impl Controller {
             of.map(|hold| hold.engine_network.clone()).collect::<Vec<_>>()
         });
         for engine_network in engines.await? {
-            tracing::warn!(%network, engine_network, "releasing the engine's hold on the network");
+            tracing::warn!(%network, engine_network, "removing the Docker Engine's reference to \
+                 the network");
             self.release_hold(&engine_network).await?;
         }
         Ok(())

@@ -33,10 +33,11 @@ fn describe(node: &Node, conflict: &Conflict) -> String {
     };
     let losers: Vec<String> = conflict.losers.iter().map(name).collect();
     format!(
-        "{what} in network `{}` is that of {} and of {}; packets go to the first",
+        "{what} in network `{}` is used by both {} and {}; packets go to the first of these \
+         endpoints",
         node.network_name(conflict.network),
         name(&conflict.winner),
-        losers.join(" and of ")
+        losers.join(" and ")
     )
 }
 

@@ -1,4 +1,5 @@
-//! Explains failed connections from hosts and to published ports by the access records.
+//! Uses the records of exposed networks and published services to explain why a connection from a
+//! host, or to a published port, failed.
 
 use std::collections::BTreeSet;
 
@@ -58,7 +59,7 @@ impl AccessRecords {
         })?;
         let from = &service.publication.from;
         let is_allowed = |ip: &_| from.iter().any(|prefix| prefix.contains(*ip));
-        // A container's address may be masqueraded on the way.
+        // Do not check containers against the allowed sources: their address may be masqueraded.
         let is_denied = !from.is_empty()
             && client.endpoint.is_none()
             && !client.addresses.iter().any(is_allowed);

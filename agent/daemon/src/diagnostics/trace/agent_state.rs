@@ -103,8 +103,9 @@ impl Peering {
         let entries = node.db().walk_counting(network, PEER_TABLE);
         let entry = entries.into_iter().find(|entry| *entry.key == key);
         let member = node.db().member(far.node);
-        let member = member
-            .ok_or_else(|| ControlError::not_found("the other end's host has left the cluster"))?;
+        let member = member.ok_or_else(|| {
+            ControlError::not_found("the host of the remote container has left the cluster")
+        })?;
         Ok(Self {
             node: far.node,
             host: node.member_name(far.node),
@@ -224,7 +225,7 @@ impl Diagnostics {
             return Underlay::Encrypted { agreed, port };
         }
         if let Some(why) = self.tunnels.broken() {
-            return Underlay::Untried(format!("no probe can arrive at this host: {why}"));
+            return Underlay::Untried(format!("this host cannot receive tunnel probes: {why}"));
         }
         let way = self.way(self.size_of(&plan.walk.definition)).await;
         let peer = Peer { asker: far.asker, address: far.address };

@@ -204,7 +204,7 @@ impl OfflineTracer {
                 host: other.host.clone(),
                 device: walk.device(to.first(), names::vxlan),
                 peer,
-                underlay: Underlay::Untried("only an agent probes tunnels".to_owned()),
+                underlay: Underlay::Untried("tunnel probes need a running agent".to_owned()),
             }))
         };
         let there = self.networks.get(&own.network_id).cloned().unwrap_or_default();

@@ -43,7 +43,8 @@ impl Sandbox {
 pub(super) enum GracePeriod {
     /// The full timeout.
     Full,
-    /// An engine's typical time, because another endpoint needs this endpoint's published ports.
+    /// Only as long as an engine typically needs, because another endpoint is waiting for this
+    /// endpoint's published ports.
     Short,
 }
 
@@ -59,10 +60,12 @@ impl GracePeriod {
 }
 
 impl OverlayTask {
-    /// Removes endpoints from sandboxes that no longer exist. Either the port is gone and the
-    /// sandbox path is missing or refers to another namespace, or the engine has not moved the
-    /// interface, or it moved it back while no agent ran. No request is served between the
-    /// observation and this call, so `observed` covers every joined endpoint.
+    /// Removes endpoints from sandboxes that no longer exist. A sandbox that Weft manages is gone
+    /// if the bridge port is missing and the sandbox path is missing or refers to another
+    /// namespace. An engine's sandbox is gone if the port is missing, or if the interface has
+    /// stayed on the host too long: the engine never moved it, or moved it back while no agent ran.
+    /// No request is served between the observation and this call, so `observed` covers every
+    /// joined endpoint.
     pub(super) async fn leave_vanished(&mut self, observed: &Observed, grace_period: GracePeriod) {
         let ports: BTreeSet<_> = observed
             .namespaces
@@ -100,7 +103,7 @@ impl OverlayTask {
             }
             self.unreported.push_back(vanished);
         }
-        // Never wait for room, because the receiver may be waiting for this task.
+        // Never block on a full channel, because the receiver may be waiting for this task.
         while let Some(vanished) = self.unreported.front() {
             if let Err(mpsc::error::TrySendError::Full(_)) =
                 self.vanished.try_send(vanished.clone())

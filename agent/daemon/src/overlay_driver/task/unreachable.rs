@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-/// Time for a peer's tables to arrive after it has returned.
+/// How long a peer's tables may take to sync after the peer becomes reachable again.
 const SYNC_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
@@ -14,7 +14,8 @@ pub(in super::super) struct UnreachableHosts {
 }
 
 impl UnreachableHosts {
-    /// `alive` separates the hosts that returned from those that were removed from the cluster.
+    /// Replaces the set of unreachable hosts. A host that leaves the set has recovered if it is in
+    /// `alive`; otherwise it was removed from the cluster.
     pub(in super::super) fn set(
         &mut self,
         unreachable: BTreeSet<IpAddr>,

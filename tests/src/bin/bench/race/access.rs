@@ -9,7 +9,7 @@ use super::ratios::{Quartiles, order};
 use super::{BENCHMARKS, ROUNDS};
 use crate::table::Row;
 
-/// Runs on its own thread, which the benchmark keeps busy.
+/// Runs the benchmark on a separate thread, because it keeps that thread busy.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     let work = || tokio::runtime::Runtime::new()?.block_on(compare());
     tokio::task::spawn_blocking(work).await?
