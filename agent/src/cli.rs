@@ -140,7 +140,8 @@ fn with_long_verbs(command: clap::Command) -> clap::Command {
     }
 }
 
-/// Any command. [`Command`] is public and exhaustive, so new ones go here and in [`definition`].
+/// A parsed command line. Adding a variant to the public enum [`Command`] would be a breaking
+/// change, so new commands are added here and in [`definition`].
 #[derive(Debug)]
 pub(crate) enum Invocation {
     Bugreport(BugreportArgs),

@@ -69,7 +69,7 @@ where
     let invocation = match Invocation::parse(&arguments) {
         Ok(invocation) => invocation,
         Err(error) if error.use_stderr() && arguments.iter().any(|word| may_be_token(word)) => {
-            // The error from clap would print the token.
+            // Replace clap's error message, because it would print the join token.
             let failure =
                 Failure::usage("a join token is a secret and must not be passed as an argument")
                     .with_hint("use `weft join --token-file FILE ADDR`, or standard input");

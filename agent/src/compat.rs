@@ -23,7 +23,7 @@ pub const fn is_global(capability: Capability) -> bool {
     matches!(capability.data_scope, Scope::Global)
 }
 
-/// The released path of [`weft_node::dns_updates`].
+/// The name under which earlier releases exported [`weft_node::dns_updates`].
 pub mod told {
     use weft_names::Told;
     use weft_networkdb::TableEvent;

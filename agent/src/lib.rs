@@ -28,7 +28,8 @@ pub fn program() -> std::process::ExitCode {
     if weft_agent_swarm::relay::is_called_by(std::env::args_os().next().as_deref()) {
         return weft_agent_swarm::relay::run();
     }
-    // If this fails, the engine reports that it cannot connect to the plugin.
+    // When running as the managed plugin `weft-agent`, bind the plugin's socket. An error is
+    // ignored, because Docker then reports that it cannot connect to the plugin.
     let _socket = weft_agent_swarm::agent_plugin::listen(std::env::args_os().next().as_deref());
     commands::answer_shell();
     commands::run(std::env::args_os(), async |config, stop| {

@@ -25,7 +25,8 @@ pub const SOURCES_MAX: usize = 64;
 #[serde(try_from = "String", into = "String")]
 #[non_exhaustive]
 pub struct PortMapping {
-    /// The hosts' address. An unspecified address selects one family, and `None` both.
+    /// The host address on which the port is published. `0.0.0.0` or `::` selects all addresses of
+    /// that family, and `None` selects all addresses of both families.
     pub address: Option<IpAddr>,
     /// The hosts' port.
     pub port: u16,

@@ -8,14 +8,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{NetworkId, NodeId, Vni};
 
-/// Orders concurrently created facts by Lamport time, then by creator. The lower stamp wins.
+/// A logical timestamp that orders concurrently created records, such as network definitions: by
+/// Lamport time, then by the creating node. In a conflict, the record with the lower stamp wins.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub struct Stamp {
     /// Lamport time at creation.
     pub lamport: u64,
-    /// The node that created the fact.
+    /// The node that created the record.
     pub node: NodeId,
 }
 

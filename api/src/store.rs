@@ -4,19 +4,22 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Space {
-    /// The node's id, boot, cluster and keys. Owned by the agent.
+    /// The node's id, start counter, cluster and keys. Owned by the agent.
     Node = 1,
     /// This node's networks, endpoints and sandboxes. Owned by the agent's controller.
     Controller = 2,
     /// Known members. Owned by `networkdb`.
     Members = 3,
-    /// Facts. Owned by `networkdb`.
+    /// Cluster-wide records that every node stores, such as network definitions. Owned by
+    /// `networkdb`.
     Facts = 4,
     /// This node's own logs, and all nodes' attachments. Owned by `networkdb`.
     Logs = 5,
-    /// Claims that this node made or accepted. Owned by `networkdb`.
+    /// Proposals for unique records, such as a new network, that this node made or accepted. Owned
+    /// by `networkdb`.
     Claims = 6,
-    /// Addresses allocated from this node's ranges, and donations in progress. Owned by `ipam`.
+    /// Addresses allocated from this node's ranges, and unfinished transfers of ranges between
+    /// nodes. Owned by `ipam`.
     Ipam = 7,
     /// The cluster's keys after a rotation. Owned by `networkdb`.
     Keys = 8,
@@ -38,8 +41,8 @@ impl Space {
 
 /// One durable change: a key set to a value, or removed.
 ///
-/// A state machine emits a write before the outputs that depend on it. The caller commits all
-/// writes of one drain in a single transaction, and only then acts on the other outputs.
+/// A state machine emits a write before the outputs that depend on it. The caller collects the
+/// pending outputs, commits all their writes in one transaction, and only then acts on the rest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub struct Write {

@@ -8,8 +8,8 @@ use std::time::Duration;
 use crate::types::{Code, PluginError};
 use crate::version::ErrorIncompatible;
 
-/// The end of the CHECK error for configurations older than 0.4.0 (libcni's `ErrorCheckNotSupp`).
-/// It is a separate type because callers match on it.
+/// The cause of the error that CHECK returns for configurations older than 0.4.0 (libcni's
+/// `ErrorCheckNotSupp`). It is a separate type because callers match on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("does not support the CHECK command")]
 pub struct ErrorCheckNotSupp;

@@ -282,7 +282,7 @@ impl Ocicni {
         let watch_thread = self.watch_thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(WatchThread { _stop, _cancel, ended }) = watch_thread {
             drop((_stop, _cancel));
-            // An error means that the thread has exited, which is the awaited event.
+            // Wait for the thread to exit. The exit closes the channel, so an error is expected.
             let _gone = ended.await;
         }
         self.engine.close().await;

@@ -1,4 +1,5 @@
-//! Allocations without an endpoint: the fact of kind 6.
+//! Allocations without an endpoint, such as gateways. Each is a replicated record (a fact) of kind
+//! 6.
 //!
 //! The address's owner writes the fact. While the owner is unreachable, a Swarm leader that replays
 //! an allocation may write it too. Each allocation increments the generation, and a release

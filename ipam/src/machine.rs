@@ -119,7 +119,8 @@ enum Phase {
     /// Facts are not synced yet, so the node neither allocates nor donates.
     Starting,
     Ready,
-    /// Leaves as soon as it is ready, or at `until` at the latest.
+    /// A leave was requested before the node was ready. The node leaves as soon as it is ready, or
+    /// at `until` at the latest.
     Unready {
         until: Instant,
     },

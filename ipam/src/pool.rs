@@ -49,7 +49,8 @@ pub(crate) struct Pool {
     free: IntervalSet,
     /// The last allocated address, for serial order.
     cursor: Option<Cursor>,
-    /// Whether this node has granted a reserve from a minority share since it started.
+    /// Whether this node, since it started, has granted a reserve to a peer while it owned at most
+    /// half of the space.
     pub(crate) has_split: bool,
     /// The earliest time for the next top-up.
     pub(crate) top_up_after: Option<Instant>,
@@ -279,8 +280,8 @@ impl Pool {
 
     // ---- ranges
 
-    /// Merges local or remote marks. Lost ranges are no longer settled. The caller must settle
-    /// gained ranges or start their reuse delay.
+    /// Merges local or remote ownership marks. Ranges that this node loses are removed from
+    /// `settled`. For gained ranges, the caller must call `settle` or start their reuse delay.
     pub(crate) fn join(
         &mut self,
         delta: &IntervalMap<Mark>,

@@ -1,4 +1,4 @@
-//! Range ownership: the fact of kind 5.
+//! The owners of address ranges, stored as a replicated record (a fact) of kind 5.
 //!
 //! Each integer has a mark (version, owner), and a merge keeps the greater mark. Only the current
 //! owner writes, incrementing the version, so each version has one owner. Two owners for one

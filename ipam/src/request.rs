@@ -86,10 +86,10 @@ pub enum Block {
 pub enum ReturnReason {
     /// The block was never used or announced, so it is free immediately.
     Unused,
-    /// The network's claim was refused after it had been proposed to peers. A pool is free
-    /// immediately, but a VNI is never reused. An unreachable peer may still hold the claim, and
-    /// activate the network when this node is forgotten. A reused pool would then cause that
-    /// network to be frozen.
+    /// The network's creation was refused after it had been proposed to peers. A pool is free
+    /// immediately, but a VNI is never reused. An unreachable peer may still hold the proposal, and
+    /// activate the network when this node is forgotten. If the pool was reused by then, the two
+    /// networks conflict and one is frozen (it accepts no new endpoints).
     Refused,
     /// The network was deleted. A pool is free after the reuse delay, but a VNI is never reused.
     Deleted,

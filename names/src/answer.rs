@@ -78,7 +78,8 @@ pub(crate) fn respond(
         }
     };
     if data.is_empty() || has_unknown_edns(query, &packet) {
-        // NODATA: after NXDOMAIN, clients would discard the name's other record types too.
+        // Return an empty answer (NODATA). NXDOMAIN would make clients discard the name's other
+        // record types too.
         return refuse(query, |_| RCODE::NoError);
     }
     let mut reply = reply_to(&packet);

@@ -23,8 +23,8 @@ pub enum Upstream {
 pub struct Sandbox {
     /// The path of its network namespace.
     pub path: String,
-    /// Distinguishes it from an earlier sandbox at the same path. An engine's paths are unique
-    /// already.
+    /// Distinguishes this sandbox from an earlier one at the same path. Container engines do not
+    /// need this, because they never reuse a path.
     #[serde(default)]
     pub id: String,
     /// The upstream for other names.
@@ -35,11 +35,11 @@ pub struct Sandbox {
     /// ([`EngineNames`](crate::Update::EngineNames)).
     #[serde(default)]
     pub others: Vec<String>,
-    /// Whether the engine has reported the container. Until then, the previous agent's data
-    /// applies.
+    /// Whether the container engine has reported this container. Until it has, the resolver keeps
+    /// the data that it received from the previous agent.
     #[serde(default)]
     pub engine_told: bool,
-    /// Its name in `ip netns`, which needs this name to configure a name server for it.
+    /// The namespace's name in `ip netns`. It is needed to write `/etc/netns/NAME/resolv.conf`.
     #[serde(default)]
     pub netns: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! Released items that the crate no longer uses. Each is re-exported at its released path.
+//! Public items of earlier releases, kept for compatibility and re-exported at their old paths.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ pub use crate::{
     Zone as Book,
 };
 
-/// The released form of [`Update`], which documents the variants.
+/// [`Update`] as an earlier release defined it. See that type for the variants.
 #[expect(missing_docs, reason = "documented on the successor")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

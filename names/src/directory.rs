@@ -175,8 +175,8 @@ impl Directory {
             .or_else(|| deny_below(query, networks))
     }
 
-    /// Whether a sandbox's query is for a name without a dot that its engine has not reported
-    /// either, so that no known container has it.
+    /// Whether a sandbox's query is for a name that has no dot and that the engine has not
+    /// reported. If Weft has no record for such a name either, no known container has it.
     pub fn is_nobodys(&self, query: &[u8], sandbox: &str) -> bool {
         let sandbox = self.sandboxes.get(sandbox);
         asked_name(query).is_some_and(|name| {
@@ -232,8 +232,9 @@ impl Directory {
         respond(query, addresses, name, transport, seed)
     }
 
-    /// If a Weft network answers `query`, returns an A query for the same name, and the subnets of
-    /// that network and all later ones. An engine's answer outside them takes precedence.
+    /// Prepares a query that tests whether the engine knows the name in an earlier network. If a
+    /// Weft network answers `query`, returns an A query for the name, and the subnets of that
+    /// network and of those searched after it. An engine's answer outside these subnets wins.
     pub fn probe(&self, query: &[u8], view: &View) -> Option<(Vec<u8>, Vec<IpNetwork>)> {
         let name = asked_name(query)?;
         let found = self.search(view).find(&name).filter(|found| found.addresses.is_some())?;

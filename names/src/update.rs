@@ -58,7 +58,8 @@ pub enum Update {
         /// The container's endpoint in that network.
         endpoint: EndpointId,
     },
-    /// An id that all endpoints of one container share. It precedes the endpoint's record.
+    /// Gives the id of an endpoint's container, which links that container's endpoints in different
+    /// networks. It is sent before the endpoint's record.
     Identity(NetworkId, EndpointId, String),
     /// Names that the engine's DNS server resolves.
     #[serde(rename = "others")]

@@ -19,7 +19,7 @@ pub struct View {
     pub inspection: Inspection,
     /// All networks are internal, so no query may be forwarded through the host.
     pub is_internal: bool,
-    /// `networks` starts with the result of an earlier inspection.
+    /// Whether `networks` begins with networks that were kept from an earlier report by the engine.
     is_inherited: bool,
 }
 
@@ -69,7 +69,7 @@ impl ViewNetwork {
         Self { engine_set, ..Self::default() }
     }
 
-    /// A Weft network once for each of its names.
+    /// Returns one entry for each name of a Weft network, and none for another driver's network.
     pub fn by_name(&self) -> impl Iterator<Item = InNetwork> {
         let names = self.names.iter();
         names.filter_map(|name| Some(InNetwork { network: self.id?, name: name.clone() }))
@@ -88,7 +88,8 @@ impl View {
         Self { networks, ..Self::default() }
     }
 
-    /// The view of a sandbox that was announced without one: the engine's names come first.
+    /// Builds a default view for a sandbox that was announced without a view. The names that the
+    /// engine resolves are searched before the Weft networks.
     pub(crate) fn implied(engine_sets: &[String], networks: &[InNetwork]) -> Self {
         let is_inherited = !engine_sets.is_empty();
         let engine = engine_sets.iter().cloned().map(ViewNetwork::engine);

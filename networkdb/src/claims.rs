@@ -75,7 +75,8 @@ pub(crate) enum Output {
     Persist(Write),
     /// Sends a message, best effort. An unknown recipient is skipped.
     Send { to: NodeId, message: Message },
-    /// Sends all ownership facts to the claimant of a `Forget` claim that this node accepted.
+    /// Sends this node's records of address ownership (ranges and allocations) to the node that
+    /// proposed a `Forget` claim, after this node has accepted that claim.
     Cede { to: NodeId, claim: ClaimId, answer: u64 },
     /// Stores a fact. Its write is committed with the same batch of outputs.
     PutFact { kind: FactKind, subject: Vec<u8>, value: Vec<u8> },
@@ -264,7 +265,7 @@ impl Claims {
         self.outputs.extend(self.key_alone(body).map(Output::ReleaseKey));
     }
 
-    /// Returns a rotation's key, unless another claim needs it.
+    /// Returns the new key of a rotation claim, unless another pending claim needs that key.
     fn key_alone(&self, body: &ClaimBody) -> Option<Fingerprint> {
         let ClaimBody::Rotate { key, .. } = body else { return None };
         (!self.needs_key(*key)).then_some(*key)

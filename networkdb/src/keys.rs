@@ -20,7 +20,7 @@ const FINGERPRINT_NONCE: [u8; 24] = *b"weft key fingerprint v01";
 /// The nonce reserved for tunnel secrets.
 const TUNNEL_NONCE: [u8; 24] = *b"weft tunnel secret   v01";
 
-/// The id sent for a key whose id is unknown.
+/// The placeholder key id that is sent when a key's real id is unknown.
 const GUESS: u8 = 1;
 
 /// A cluster key: 32 secret bytes. Its `Debug` form does not show them.

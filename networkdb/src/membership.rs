@@ -72,10 +72,12 @@ pub(crate) struct Membership {
     health: Health,
     probing: Probing,
     confirmations: Confirmations,
-    /// This node's renewal and incarnation that were last suspected.
+    /// Identifies the last suspicion of this node, by the renewal and incarnation numbers that this
+    /// node had then.
     suspected: Option<(u32, u16)>,
     buddy_at: Option<Instant>,
-    /// Number of reminders sent to nodes that only peers suspect; selects the next in round-robin.
+    /// Counts the notifications sent to nodes that peers suspect but this node does not. The count
+    /// selects the next recipient in round-robin order.
     reminded: usize,
     outbox: Outbox,
     outputs: VecDeque<Output>,
@@ -187,8 +189,8 @@ impl Membership {
         }
     }
 
-    /// Returns the stored record of a peer not seen since startup. It shows the recipient of a
-    /// hello that this node knows it.
+    /// Returns the stored record of a peer not seen since startup. It is included in a hello to
+    /// that peer, to show that this node already knows the peer.
     pub(crate) fn unheard_record(&self, node: NodeId) -> Option<Record> {
         let member = self.roster.get(node).filter(|_| self.record(node).is_none())?;
         Some(Record { identity: identity_of(member), incarnation: 0, standing: Standing::Alive })
@@ -238,9 +240,10 @@ impl Membership {
         let known = Known::new(self.foca.iter_membership_state());
         let mut useful = Vec::new();
         for record in admitted.into_iter().filter(|record| known.is_update(record)) {
-            // foca has no record of this node itself.
+            // This check never matches this node, because foca keeps no record of it.
             if known.is_false_death(&record) {
-                // `Down` is final, so forward the record and let the node take a new renewal.
+                // `Down` is final for an identity, so send the record to the affected node instead
+                // of applying it. That node then increments its `renewal` number.
                 let to = record.identity.node;
                 let message = JoinMessage::Members(vec![record]);
                 self.outputs.push_back(Output::Send { to, message });
@@ -280,7 +283,8 @@ impl Membership {
         if node == self.identity().node {
             return;
         }
-        // foca does not know nodes without a record, and there may be very many of them.
+        // Search foca's list only for nodes in the member table. foca knows no others, and there
+        // may be very many removed nodes.
         let record = self.roster.get(node).and_then(|_| self.record(node));
         for change in self.roster.set_gone(node, gone) {
             self.changed(change);
@@ -465,7 +469,8 @@ impl Membership {
                 | OwnedNotification::DataSent(_) => {}
             }
         }
-        // Scale by the score from before this probe: one dead peer is not a local problem.
+        // Extend the timers by the health score from before this probe, because one dead peer does
+        // not indicate a problem on this node.
         while let Some((after, timer)) = self.outbox.timers.pop_front() {
             let after = match &timer {
                 Timer::ProbeRandomMember(_)
@@ -504,8 +509,9 @@ impl Membership {
         }
     }
 
-    /// Notifies one node that only peers suspect, in round-robin order, because the peer that
-    /// raised the suspicion may be gone. A dead suspect also fails this node's own probes.
+    /// Notifies one node that peers suspect but this node does not, in round-robin order, because
+    /// the peer that raised the suspicion may be gone. If the suspect is really dead, this node's
+    /// own probes detect that.
     fn remind_suspect(&mut self) {
         let waiting: Vec<&Identity> = self.timers.suspects().collect();
         let suspects: Vec<Record> = self

@@ -142,7 +142,7 @@ pub enum JoinRefusal {
     /// The member list is full.
     #[error("the cluster has reached its limit of {0} nodes")]
     Full(u64),
-    /// This NodeId is known with a newer boot, or with another one of the same counter.
+    /// Peers know a newer boot of this NodeId, or a different boot with the same counter.
     #[error("peers have already seen start number {} of this node: its disk was rolled back or \
          cloned", .0.counter)]
     RolledBack(Boot),
@@ -154,9 +154,10 @@ pub enum JoinRefusal {
 /// Which of two nodes missed a key rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outdated {
-    /// This node, because no other peer responds to it. Contains the peer that rejected its keys.
+    /// This node missed the rotation, since no other peer responds to it. Contains the peer that
+    /// rejected its keys.
     This(NodeId),
-    /// The given peer, because other peers respond to this node.
+    /// The given peer missed the rotation, since other peers still respond to this node.
     Other(NodeId),
 }
 
@@ -165,7 +166,7 @@ pub enum Outdated {
 pub enum RolledBackBy {
     /// A peer knows a boot of this NodeId that is missing from this disk.
     Boot(Boot),
-    /// A record written by this NodeId that this disk lacks.
+    /// A peer has a record that this NodeId wrote, but that is missing from this disk.
     Record,
     /// The cluster forgot this NodeId; the disk is intact.
     Forgotten,
@@ -261,9 +262,10 @@ pub enum Output {
         /// The payload.
         bytes: Vec<u8>,
     },
-    /// The winning record for a key changed, or its owner failed or returned. For drivers.
+    /// An event for network drivers: the winning record for a key changed, or its owner failed or
+    /// returned.
     Table(TableEvent),
-    /// A visible entry changed. For one watch.
+    /// A visible entry that matches a watch changed.
     Watch {
         /// The watch's id.
         id: WatchId,

@@ -84,7 +84,7 @@ pub struct Sync {
     write_spread: DurationHistogram,
     /// The networks that this node wrote to during the last round, and when.
     written: BTreeMap<NetworkId, Instant>,
-    /// Peers whose attachment to those networks became known after the write.
+    /// Peers whose attachment to a network in `written` became known only after the write.
     late: Vec<(NetworkId, NodeId)>,
     next_round: Instant,
     next_collection: Instant,
@@ -299,7 +299,8 @@ impl Sync {
                 }
                 let log = replica.log(owner).expect("a log that was collected stays");
                 let lamport = if owner == self.node { self.lamport } else { 0 };
-                // Coverage first: a removal alone would let a restart reuse the seqs.
+                // Store the log's received sequence numbers before removing its tombstones.
+                // Otherwise this node could reuse those numbers after a restart.
                 let coverage = coverage_write(*network, owner, log, lamport);
                 self.outputs.push_back(Output::Persist(coverage));
                 let removals = dropped.iter().map(|at| record_removal(*network, owner, at));

@@ -1,4 +1,5 @@
-//! Released items that the crate no longer uses. Each is re-exported at its released path.
+//! Public items from earlier releases that the crate no longer uses. Each is re-exported at its
+//! original path.
 
 use std::net::SocketAddr;
 

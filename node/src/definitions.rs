@@ -28,7 +28,8 @@ pub(crate) struct Draft {
     pool: Option<IpNetwork>,
     /// The explicitly requested VNIs.
     asked: Vec<Vni>,
-    /// The VNI of each segment: the i-th subnets of both families share the i-th.
+    /// The VNI of each segment. The n-th IPv4 subnet and the n-th IPv6 subnet form one segment, and
+    /// share the n-th VNI.
     vnis: Vec<Vni>,
     /// The existing network with the same name.
     existing: Option<Definition>,
@@ -42,7 +43,8 @@ pub(crate) struct BlockRequest {
     want: BlockWant,
     /// Additional prefixes to avoid.
     also: Vec<IpNetwork>,
-    /// Routes with at most this reach are avoided.
+    /// Selects the members' routes that the block must avoid: only the on-link prefixes, or the
+    /// routed prefixes too.
     reach: Reach,
     recipient: Recipient,
 }

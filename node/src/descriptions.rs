@@ -102,7 +102,7 @@ impl Node {
     }
 }
 
-/// A bound's name in the counters of `weft status`, which never changes.
+/// Returns the name of a limit in the counters of `weft status`. These names must not change.
 pub(crate) const fn bound_name(bound: Bound) -> &'static str {
     match bound {
         Bound::Members => "Members",

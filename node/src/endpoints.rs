@@ -107,7 +107,8 @@ impl Endpoints {
                 let mut life = Lifecycle::new(serde_json::from_slice(value)?);
                 life.stage = Stage::Addressed;
                 life.is_persisted = true;
-                // Assume so until a driver operation shows otherwise.
+                // Assume that a third-party plugin holds resources for the endpoint, until a driver
+                // operation shows otherwise.
                 life.is_at_plugin = true;
                 endpoints.insert(life);
             } else if key.starts_with(engine::HOLD) {

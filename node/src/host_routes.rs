@@ -67,8 +67,8 @@ impl Join for HostRoutesJoin {
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError> {
         let incoming = decode(incoming)?;
         let newer = match current {
-            // Only one node writes, so equal versions have equal routes. The order is total
-            // regardless.
+            // Only one node writes this fact, so equal versions have equal routes. The comparison
+            // still includes the routes, so that all nodes always pick the same state.
             Some(current) => incoming > decode(current)?,
             None => true,
         };

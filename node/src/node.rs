@@ -296,7 +296,8 @@ impl Node {
                 if let Some(kind) = joins::ipam_kind(kind) {
                     self.ipam.handle_fact(kind, &subject, &value, now);
                 }
-                // Access records determine the hosts that tunnels lead to.
+                // Records of exposed networks and published services also affect which peers need
+                // an encrypted tunnel.
                 if kind == FactKind::TUNNEL_END || kind == FactKind::ACCESS {
                     self.outputs.push_back(Effect::TunnelEnds);
                 }
@@ -385,7 +386,8 @@ impl Node {
         self.outputs.push_back(output);
     }
 
-    /// Takes over the ranges of forgotten members in the same drain that forgets them.
+    /// Takes over the ranges of forgotten members, so that the takeover is committed in the same
+    /// transaction as their removal.
     fn inherit(&mut self, outcome: &weft_networkdb::Outcome, now: Instant) {
         if let weft_networkdb::Outcome::Forgotten(nodes) = outcome {
             let taken: Vec<_> = self.db.vnis().collect();

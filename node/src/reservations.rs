@@ -129,9 +129,9 @@ impl Node {
         })
     }
 
-    /// Takes over an unused, explicitly requested reservation, whose original call was aborted. An
-    /// automatically assigned address stays with its endpoint, whose engine would not expect to
-    /// lose it.
+    /// Gives this request an unused reservation that an aborted call made for the same explicit
+    /// address. An automatically assigned address is never taken over, because the engine that
+    /// received it does not expect to lose it.
     fn take_over(&mut self, params: &ReservationRequest) -> Option<Reservation> {
         let named = self.endpoints.booking(params.network, params.address?)?.clone();
         let is_free = named.choice == Choice::Named
@@ -304,7 +304,8 @@ impl Node {
             let age_s_max = match (booking.standing, booking.by) {
                 (ReservationState::Waiting, _) => waiting_s_max,
                 (ReservationState::Lingering, AllocatedBy::SwarmLeader) => lingering_s_max,
-                // Left by an older release. An explicit request gets the address without it.
+                // Only older releases created such a reservation. Drop it at once, because an
+                // explicit request can get the address without a reservation.
                 (ReservationState::Lingering, AllocatedBy::ThisNode) => 0,
             };
             let left = (booking.since_s + age_s_max).saturating_sub(now_s);

@@ -358,8 +358,8 @@ impl Node {
         let Some(transition) = &mut life.transition else { return };
         if transition.taken == SetupMode::Again && life.stage < transition.goal {
             match transition.entry.take() {
-                // The driver has not been asked to join yet, but the endpoint is still in the
-                // sandbox.
+                // The restore failed before the driver was asked to rejoin the sandbox. The
+                // interface is still in that sandbox, so keep the sandbox in the record.
                 Some(JoinTarget::Again(sandbox)) if life.stage < Stage::Made => {
                     life.endpoint.sandbox = Some(*sandbox);
                 }

@@ -32,8 +32,8 @@ pub struct EncryptedEnd {
     pub key: [u8; 32],
     /// The UDP port.
     pub port: u16,
-    /// The Lamport time of publication. If two unreachable nodes have the same address, the later
-    /// one represents the host.
+    /// The Lamport time of publication. If two unreachable nodes have the same address, the key of
+    /// the node that published later is used for that address.
     pub told: u64,
 }
 

@@ -8,7 +8,7 @@ use weft_api::{Mac, NetworkId, NodeId};
 
 /// The first bytes of every host's MAC address. `fast_path.c` has them too.
 const MAC_PREFIX: [u8; 2] = [0x0e, 0x77];
-/// The number of hash buckets of a sticky service. Changing it moves all clients.
+/// The number of hash buckets of a sticky service. Changing it reassigns clients to backends.
 const STICKY_SLOTS: u64 = 1024;
 const BACKENDS_MAX: usize = 4096;
 
@@ -66,8 +66,8 @@ pub struct PublishedService {
 }
 
 impl PublishedService {
-    /// The backends of one address family that receive this host's new connections. A sticky
-    /// service repeats them, and a hash of the client's address selects an element.
+    /// The backends of one address family that receive this host's new connections. For a sticky
+    /// service the list has one backend per hash bucket, and the client's address selects a bucket.
     pub fn slots(&self, is_ipv6: bool) -> Vec<IpAddr> {
         let family = || self.backends.iter().filter(|(ip, _)| ip.is_ipv6() == is_ipv6);
         let local_only = self.publication.prefer_local && family().any(|(_, is_local)| *is_local);

@@ -226,7 +226,7 @@ impl Network {
         })
     }
 
-    /// Borrows the peer database together with the converter of its changes into operations.
+    /// Borrows the peer database, and the `Programmer` that turns its changes into operations.
     pub(crate) fn programming(&mut self) -> (&mut PeerDb, Programmer<'_>) {
         let Self { peers, namespace, segments, endpoints, .. } = self;
         (peers, Programmer { namespace, segments, endpoints })

@@ -96,8 +96,8 @@ pub(crate) struct PeerDb {
     addresses: BTreeMap<(SegmentIndex, IpAddr), Holders<Mac>>,
     /// The last MACs of released addresses. Disjoint from `addresses`.
     released: ReleasedAddresses,
-    /// Local endpoints get neighbour entries too. Floating networks need them to know the owner of
-    /// every allocated address.
+    /// Whether local endpoints get neighbour entries too. A network that allows floating addresses
+    /// needs these entries to know the owner of every allocated address.
     includes_local: bool,
 }
 

@@ -124,7 +124,8 @@ pub(crate) fn reconcile(
     repair
 }
 
-/// Must run before VXLAN devices are repaired, because they send from its namespace.
+/// Repairs the WireGuard device. It must run before VXLAN devices are repaired, because those of
+/// encrypted networks send from the WireGuard namespace.
 fn repair_wireguard(desired: Option<Wireguard>, observed: &Observed, repair: &mut Repair) {
     let moved = match (&desired, &observed.wireguard) {
         (None, None) => return,

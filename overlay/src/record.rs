@@ -55,7 +55,7 @@ pub enum RecordError {
     NoAddress,
 }
 
-/// The layout that follows the version byte.
+/// The version of the record format. It is the first byte of an encoded record.
 const VERSION: u8 = 1;
 
 /// The data after the version byte, in bincode's standard encoding. A golden test pins it.

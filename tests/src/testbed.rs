@@ -237,7 +237,8 @@ impl Drop for Testbed {
         for host in &mut self.hosts {
             host.end();
         }
-        // Mounts can be stacked: each start mounts a network's pin on a shared directory again.
+        // Unmount repeatedly, because mounts can be stacked: each agent start bind-mounts a
+        // network's namespace file in a shared directory again.
         for _ in 0..100 {
             let mounts = mounts_below(self.directory.path());
             for path in mounts.iter().rev() {

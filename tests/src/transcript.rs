@@ -138,7 +138,7 @@ impl Caller {
 
     fn learn(&mut self, stub: &str, ours: &str) {
         self.learnt.insert(stub.to_owned(), ours.to_owned());
-        // Requests name addresses without the prefix length.
+        // Requests contain addresses without a prefix length, so also map the bare address.
         if let (Some((stub, _)), Some((ours, _))) = (stub.split_once('/'), ours.split_once('/'))
             && stub.parse::<std::net::IpAddr>().is_ok()
         {

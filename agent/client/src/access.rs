@@ -13,7 +13,8 @@ use crate::client::{Called, Client, Target, segment};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ExposeRequest {
-    /// The network is this Kubernetes node's pod network. An earlier `true` stays in effect.
+    /// Marks the network as this Kubernetes node's pod network. If an earlier request set this,
+    /// `false` does not remove the mark.
     pub kubernetes: bool,
 }
 
@@ -42,7 +43,7 @@ pub struct ServiceSpec {
     pub published: Option<Publication>,
 }
 
-/// Makes these requests through one agent.
+/// A wrapper of the client that makes the requests for exposed networks and services.
 #[derive(Debug, Clone, Copy)]
 pub struct Access<'a>(pub &'a Client);
 

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 pub const SWARM_PLUGIN: &str = "weft:latest";
 /// The socket at which an engine finds the plugin `weft`.
 pub const PLUGIN_SOCKET: &str = "/run/docker/plugins/weft.sock";
-/// Precedes the engine's short network id.
+/// The name of a network that is local to one Docker Engine is this prefix, followed by the
+/// engine's short network id.
 pub const LOCAL_PREFIX: &str = "docker-";
 /// Hexadecimal digits in a short Docker id.
 pub const SHORT_ID_LENGTH: usize = 12;
@@ -17,8 +18,9 @@ pub fn is_engine_local(name: &str) -> bool {
     id.len() == SHORT_ID_LENGTH && id.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Returns the socket that an agent with this plugin socket serves for the Swarm's relay plugin.
-/// The file is not named after its directory, so the engine does not take it for another plugin.
+/// Returns the path of the socket on which the agent accepts calls from the Swarm's relay plugin.
+/// The file is not named after its directory, because Docker would then detect it as another
+/// plugin.
 pub fn relay_socket(plugin_socket: &Path) -> PathBuf {
     let mut directory = plugin_socket.with_extension("").into_os_string();
     directory.push("-swarm");

@@ -73,7 +73,7 @@ pub struct Engine {
     socket: PathBuf,
     /// The prefix of request paths, such as `/v1.41`. Empty before the negotiation.
     version: String,
-    /// The connection of all requests. Without it, each request has its own.
+    /// The connection that all requests share. If `None`, each request opens its own connection.
     connection: Option<Arc<Mutex<SendRequest<Full<Bytes>>>>>,
 }
 
@@ -97,7 +97,7 @@ impl Engine {
     pub async fn on_one_connection(&self) -> Result<Self, EngineError> {
         let sender = connect(&self.socket).await.map_err(|error| self.exchange_error(error))?;
         let engine = Self { connection: Some(Arc::new(Mutex::new(sender))), ..self.clone() };
-        // The engine closes a connection that has never had a request.
+        // Send a ping now, because the engine closes a connection that has never had a request.
         engine.collect(engine.get("/_ping").await?).await?;
         Ok(engine)
     }

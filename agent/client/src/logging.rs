@@ -18,8 +18,8 @@ pub fn filter(config: &Config) -> Result<EnvFilter, Failure> {
     })
 }
 
-/// Repeats each directive for `weft_agent::MODULE` for the crates that may define that module.
-/// `weft_agent` alone needs no help, because a target matches by its prefix.
+/// Copies each `weft_agent::MODULE` directive for every internal crate that may define the module.
+/// A plain `weft_agent` directive needs no copies, because it is a prefix of those crates' names.
 fn with_internal_crates(filter: &str) -> String {
     let modules = filter.split(',').filter_map(|directive| directive.strip_prefix("weft_agent::"));
     let more = modules.flat_map(|module| {
@@ -35,7 +35,8 @@ fn with_internal_crates(filter: &str) -> String {
 pub fn start(config: &Config) -> Result<(), Failure> {
     let filter = filter(config)?;
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr);
-    // Reporting a failed write to the same full disk or closed pipe would panic.
+    // Do not report failed log writes. The report would go to the same full disk or closed pipe,
+    // and that would panic.
     let lines = lines.log_internal_errors(false);
     let started = match config.log_format {
         LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).try_init(),

@@ -14,8 +14,9 @@ pub struct PublishedAttachmentAdd {
     pub attachment: AttachmentAdd,
     /// The container's DNS names. Names that cannot be queried in DNS are ignored.
     pub names: Vec<String>,
-    /// The container's ports. The attachment publishes them for each address family in which it
-    /// provides the default route, so a runtime may pass the same ports to every network.
+    /// The ports to publish. They are published only for the address families in which this
+    /// attachment provides the container's default route. A runtime may therefore pass the same
+    /// ports to each of the container's networks.
     pub ports: Vec<PortMapping>,
 }
 

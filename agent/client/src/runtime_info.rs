@@ -1,5 +1,5 @@
-//! Files beside the control socket for callers that find no agent: where its state is, and whether
-//! it is restarting.
+//! Files that the agent writes beside its control socket. While the agent is down, clients read
+//! them to find its state file and to check whether it is restarting.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -19,7 +19,7 @@ const INFO_BYTES_MAX: u64 = 16 << 10;
 /// How long callers wait for an agent that is stopping or starting.
 pub const EXPECTED_FOR: Duration = Duration::from_secs(10);
 
-/// The identity and the directories of a socket's last agent.
+/// The identity and the directories of the agent that last listened on a control socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RuntimeInfo {
     /// The node's name.
@@ -55,7 +55,8 @@ pub fn expect(socket: &Path) {
     write_atomically(&beside(socket, EXPECTED_SUFFIX), &[]);
 }
 
-/// Removes the mark, because the agent runs or has failed.
+/// Removes the file that makes callers wait for the agent. Called once the agent runs or has
+/// failed.
 pub fn expect_no_more(socket: &Path) {
     // If the removal fails, the mark expires anyway.
     let _ = fs::remove_file(beside(socket, EXPECTED_SUFFIX));

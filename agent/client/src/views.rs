@@ -1,8 +1,8 @@
 //! Views of the whole cluster, which any agent gathers from its peers: the routes below `/cluster`
 //! that `weft ps`, `service ls`, `doctor`, `trace`, `events` and the web UI read.
 //!
-//! Each type serialises as the released resource of the control API, with further fields. An
-//! agent of release 0.2.0 lacks these routes, so its own resources are read instead.
+//! Each type serialises like its older counterpart in the control API, with additional fields. An
+//! agent of release 0.2.0 lacks these routes, so the client then falls back to the older routes.
 
 mod event;
 mod finding;
@@ -70,7 +70,8 @@ impl Views<'_> {
     }
 }
 
-/// Makes the `released` request if the agent has no route for the first one.
+/// Returns `response`, unless it shows that the agent is too old to have the requested route. In
+/// that case, awaits `released`, the equivalent request that older agents support.
 async fn or_released<T>(
     response: Called<T>,
     released: impl Future<Output = Called<T>>,

@@ -92,7 +92,7 @@ impl Configuration {
     /// Rejects a misspelt key, because ignoring it would create the network with the wrong
     /// settings.
     pub(super) fn refuse_mistyped(&self) -> Result<(), PluginError> {
-        // Short keys resemble each other by coincidence.
+        // Skip short keys, because they often resemble a known key by coincidence.
         let mistyped = self.unknown().filter(|key| key.len() > 4);
         let mut meant = mistyped.filter_map(|key| Some((key, nearest(key, PLUGIN_KEYS)?)));
         match meant.next() {

@@ -13,7 +13,7 @@ use super::{delegated, errors, log};
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
     let configuration = Configuration::decode(&args.stdin)?;
     let Some(valid) = &configuration.standard.valid_attachments else {
-        // A missing list does not mean that no attachment is in use.
+        // Without the list, it is unknown which attachments are in use, so none can be deleted.
         log("GC without `cni.dev/valid-attachments` does nothing");
         return Ok(());
     };

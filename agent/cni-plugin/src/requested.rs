@@ -285,8 +285,9 @@ fn bandwidth(runtime: &Map<String, Value>) -> Result<Option<Bandwidth>, PluginEr
     Ok(limits.filter(|limits| *limits != Bandwidth::default()))
 }
 
-/// Kubernetes annotations have only a rate, and runtimes add the largest burst that they can. Taken
-/// literally, it would let 512 MB pass unlimited, so it selects the default.
+/// Returns the burst size in bits, or 0 to select the default. Kubernetes annotations specify only
+/// a rate, so runtimes pass a huge placeholder as the burst. A placeholder is treated as unset,
+/// because it would let up to 512 MB pass without a rate limit.
 fn burst(bits: Option<u64>) -> u64 {
     const PLACEHOLDERS: [u64; 3] = [i32::MAX as u64, u32::MAX as u64, u32::MAX as u64 * 8 - 1];
     bits.filter(|bits| !PLACEHOLDERS.contains(bits)).unwrap_or_default()

@@ -20,7 +20,8 @@ use weft_agent_client::client::{attachment_target, segment};
 use weft_agent_client::ports::{PortMapping, PublishedAttachmentAdd};
 use weft_agent_client::runtime_info::{EXPECTED_FOR, is_expected};
 
-/// How long to wait for an absent agent that announced no restart, in case it is starting.
+/// How long to wait for an agent that is not listening and has not announced a restart. The agent
+/// may be starting.
 const STARTUP_GRACE: Duration = Duration::from_millis(900);
 /// Interval between retries.
 const RETRY_INTERVAL: Duration = Duration::from_millis(30);
@@ -96,7 +97,8 @@ impl Agent {
         self.across_restart(|| self.post("/attachments/network", request)).map_err(if_outdated)
     }
 
-    /// Retries while an announced restart lasts, or briefly if the agent is absent without notice.
+    /// Runs `call`, and retries it while the agent is restarting. If the agent is down and has not
+    /// announced a restart, retries only briefly.
     fn across_restart<T>(&self, call: impl Fn() -> CallResult<T>) -> CallResult<T> {
         let began = Instant::now();
         let mut lost = None;
@@ -107,7 +109,7 @@ impl Agent {
                 Err(error) => error,
             };
             let next = began.elapsed() + RETRY_INTERVAL;
-            // One period for the shutdown, and one for the start.
+            // Wait for up to twice `EXPECTED_FOR`: once for the shutdown, and once for the start.
             let is_restarting =
                 (was_expected || is_expected(&self.socket)) && next < 2 * EXPECTED_FOR;
             match error {

@@ -303,7 +303,8 @@ async fn start_docker(
     tasks: &mut Supervisor,
 ) -> Option<watch::Receiver<BTreeSet<IpAddr>>> {
     let Some((server, plugin)) = docker else {
-        // Reservations of an earlier plugin still have to expire.
+        // The Docker plugin is disabled, but addresses that it reserved in an earlier run still
+        // have to expire.
         let expire = |this: Arc<Controller>, stop| async move { this.expire_until(stop).await };
         tasks.background.spawn_on(controller, expire);
         return None;

@@ -1,4 +1,4 @@
-//! Released items that the daemon no longer uses itself.
+//! Public items from earlier releases, kept for compatibility. The daemon no longer uses them.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -26,7 +26,8 @@ impl Components for Api {
         &self.0
     }
 
-    /// Only an `App` runs the tasks that give diagnostics a state worth keeping between calls.
+    /// Creates new diagnostics for each call. Without the background tasks of an `App`, they have
+    /// no state to keep between calls.
     fn diagnostics(&self) -> Arc<Diagnostics> {
         Arc::new(Diagnostics::new(self.0.clone(), None))
     }

@@ -357,8 +357,8 @@ impl Core {
         tokio::task::block_in_place(|| self.store.commit(&writes))
     }
 
-    /// Sends the pending events. Dropped events are replaced by one `Missed`, but `Ended` is never
-    /// lost.
+    /// Sends the pending events. If the receiver's queue overflowed, sends one `Missed` event in
+    /// place of the dropped ones. An `Ended` event is always delivered.
     fn send_events(&mut self) {
         if let Some(ended) = self.events_missed.take() {
             let ended = ended || self.pending_events.contains(&CoreEvent::Ended);
@@ -378,7 +378,7 @@ impl Core {
         };
     }
 
-    /// Queues the removal of all records in these spaces.
+    /// Queues the removal of all records in these key spaces of the state file.
     fn wipe(&mut self, spaces: &[Space]) {
         for space in spaces {
             match self.store.load(*space) {

@@ -12,7 +12,7 @@ use crate::engine_api::Containers;
 
 /// How long an attachment waits for the DNS server. It succeeds without DNS after that.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same while the DNS server keeps failing, so that attachments stay quick.
+/// Replaces `READY_TIMEOUT` while the DNS server keeps failing, so that attachments stay quick.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Local DNS state that is not in the replicated tables, and its change notifications.

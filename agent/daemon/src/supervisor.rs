@@ -91,11 +91,12 @@ impl RequestTasks {
 /// The task groups of a running agent.
 #[derive(Debug)]
 pub(crate) struct Supervisor {
-    /// Accept requests, so they stop first.
+    /// The tasks that accept requests. They stop first.
     pub(crate) servers: TaskGroup,
-    /// May be aborted at any point.
+    /// The tasks that may be aborted at any point.
     pub(crate) background: TaskGroup,
-    /// Must finish its kernel operations, because the next agent may be another release.
+    /// The data path's tasks. They must finish their kernel operations, because the next agent may
+    /// be another release.
     pub(crate) data_path: TaskGroup,
     /// Records the events of all other tasks, so it stops last.
     pub(crate) journal: TaskGroup,
@@ -158,7 +159,8 @@ impl Supervisor {
     pub(crate) async fn abort(mut self) {
         self.core_stop.cancel();
         drop(self.core.await);
-        // The exit reason is stored only once the control socket is closed.
+        // Wait for the servers to end, because the agent's exit reason is stored only after the
+        // control socket is closed.
         self.servers.tasks.shutdown().await;
         self.background.tasks.shutdown().await;
         self.requests.abort_and_wait().await;

@@ -1,4 +1,4 @@
-//! Released items that diagnostics no longer use. `weft-agent` re-exports them.
+//! Public items of earlier releases, kept only for compatibility. `weft-agent` re-exports them.
 
 use serde::{Deserialize, Serialize};
 use weft_api::control::{EventResource, TraceEnd, TraceReport};
@@ -7,7 +7,7 @@ use crate::peer_messages::{self, EventFilter, EventPage, PathRequest, PeerMessag
 use crate::trace::Side;
 use crate::trace::report::{self, HostResult};
 
-/// The released form of [`PeerMessage`], which documents the variants.
+/// [`PeerMessage`] as an earlier release defined it. See that type for the variants.
 #[expect(missing_docs, reason = "documented on the successor")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -42,7 +42,7 @@ impl From<Word> for PeerMessage {
 }
 
 impl Word {
-    /// Returns `None` for a message that the release did not have.
+    /// Returns `None` for a message type that the earlier release did not have.
     fn released(message: PeerMessage) -> Option<Self> {
         Some(match message {
             PeerMessage::Call { .. } | PeerMessage::Resend { .. } => return None,
@@ -76,7 +76,7 @@ impl Word {
     }
 }
 
-/// The released form of [`EventPage`], which documents the fields.
+/// [`EventPage`] as an earlier release defined it. See that type for the fields.
 #[expect(missing_docs, reason = "documented on the successor")]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct EventsTold {
@@ -98,7 +98,7 @@ pub fn tell(number: u64, answer: &impl Serialize) -> Vec<Word> {
     peer_messages::chunks(number, answer).into_iter().filter_map(Word::released).collect()
 }
 
-/// The released form of [`HostResult`], which documents the variants.
+/// [`HostResult`] as an earlier release defined it. See that type for the variants.
 #[expect(missing_docs, reason = "documented on the successor")]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Part {
@@ -160,7 +160,7 @@ mod tests {
             Word::Told { number: 1, part: 2, parts: 3, text: "{".to_owned() },
         ] {
             let released = serde_json::to_vec(&word).unwrap();
-            // An event also has a severity, which the release ignores.
+            // Events now also carry a severity, which the earlier release ignores.
             assert!(word.encode() == released || matches!(word, Word::Event { .. }));
             assert_eq!(serde_json::from_slice::<Word>(&word.encode()).unwrap(), word);
             assert_eq!(Word::decode(&released), Some(word));

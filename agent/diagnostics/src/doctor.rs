@@ -369,7 +369,8 @@ pub fn peer_checks(members: &[MemberResource], foreign: &[ForeignHost]) -> Vec<C
     checks
 }
 
-/// A warning needs this many probes, this many missed ones, and one in `MISSED_SHARE` missed.
+/// Packet loss causes a warning only if at least `PROBES_MIN` probes were sent, at least
+/// `PROBES_MISSED_MIN` got no reply, and the loss is at least one in `MISSED_SHARE`.
 const PROBES_MIN: u32 = 8;
 const PROBES_MISSED_MIN: u32 = 3;
 const MISSED_SHARE: u32 = 8;

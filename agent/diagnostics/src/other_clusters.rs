@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use weft_api::ClusterId;
 
 const HOSTS_MAX: usize = 16;
-/// Several times the longest interval at which a node dials a failed peer.
+/// How long a host stays in the list. This is several times the longest interval between a node's
+/// attempts to reconnect to a failed peer.
 const RETENTION: Duration = Duration::from_secs(30);
 
 /// A host in another cluster.

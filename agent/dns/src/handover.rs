@@ -23,8 +23,8 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The byte that lets the old resolver exit.
 const END: u8 = b'\n';
 
-/// A handover in progress. A lock makes other new resolvers wait. If this one is killed, they still
-/// find the old one.
+/// A handover in progress. It holds a lock that makes other new resolvers wait. If this process is
+/// killed before it finishes, the waiting resolvers can still connect to the old resolver.
 pub(super) struct Takeover {
     predecessor: Option<UnixStream>,
     begun: Instant,
@@ -58,7 +58,7 @@ impl Takeover {
     pub(super) async fn finish(self) -> io::Result<()> {
         std::fs::rename(&self.own, &self.socket)?;
         if let Some(mut predecessor) = self.predecessor {
-            // A write error means that it has already exited.
+            // A write error means that the old resolver has already exited.
             let _ = predecessor.write_all(&[END]).await;
         }
         Ok(())

@@ -143,9 +143,9 @@ fn raise_files_max() {
 #[derive(Debug, Default)]
 struct Shared {
     directory: RwLock<Directory>,
-    /// Reference counts of sandbox paths, by namespace inode. A container can be attached under a
-    /// different path than its engine uses. A path's next task may start before the previous one
-    /// exits.
+    /// The paths of each namespace, by inode, with the number of tasks that serve each path. A
+    /// namespace can have several paths, because a container can be attached under another path
+    /// than its engine uses. A path's new task may start before the previous task exits.
     places: Mutex<BTreeMap<u64, BTreeMap<String, usize>>>,
     hasher: RandomState,
     asked: AtomicU64,

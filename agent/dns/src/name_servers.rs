@@ -83,10 +83,10 @@ mod tests {
         let stub = (RESOLV, "nameserver 127.0.0.53\noptions edns0\n");
         let asked = "nameserver 10.128.0.2\n";
         assert_eq!(found(&[stub, (RESOLVED, asked)]), ["10.128.0.2"]);
-        // As the managed plugin sees it.
+        // The managed plugin sees the host's files below `/host`.
         assert_eq!(found(&[stub, ("host/run/systemd/resolve/resolv.conf", asked)]), ["10.128.0.2"]);
         assert_eq!(found(&[stub]), [""; 0]);
-        // An engine reads that file only if the stub is the only server.
+        // Docker reads systemd-resolved's server list only if the stub is the only name server.
         let two = (RESOLV, "nameserver 127.0.0.53\nnameserver 10.7.0.2\n");
         assert_eq!(found(&[two, (RESOLVED, asked)]), ["10.7.0.2"]);
     }

@@ -54,11 +54,13 @@ impl Queries {
         }
         let is_internal = self.shared.view(self.namespace.inode(), |_, view| view.is_internal)?;
         match &self.engine {
-            // Older engines would forward it to a name server on the host's loopback interface.
+            // An internal network must not resolve outside names. Older Docker Engines would
+            // forward the query to a name server on the host's loopback interface.
             Some(_) if is_internal && self.is_engine_endpoint => weft_names::deny(query),
             Some(engine) => self.forward_to_engine(engine, query, transport).await,
             None => {
-                // The sandbox itself may have a route to a server, from another CNI plugin.
+                // If its Weft networks are all internal, send the query from the sandbox itself.
+                // Another CNI plugin may have given the sandbox a route to a name server.
                 let from = is_internal.then_some(&self.namespace);
                 upstream::forward(&self.shared.servers(), from, query, transport).await
             }
@@ -96,8 +98,9 @@ impl Queries {
         true
     }
 
-    /// Whether the engine's DNS server knows the name in an earlier network than Weft does. An
-    /// engine that boots serves DNS to the containers it restarts long before it serves its API.
+    /// Whether the engine's DNS server finds the name in a network that is searched before the Weft
+    /// network that has the name. This uses DNS because a starting engine serves DNS to its
+    /// restarted containers long before it serves its API.
     async fn engine_precedes(&self, query: &[u8]) -> bool {
         let probe = async {
             let inode = self.namespace.inode();

@@ -36,7 +36,8 @@ impl ResolvConf {
         let own = format!("{head}nameserver {SERVER}\n");
         let mut text: String =
             [&*own].into_iter().chain(kept.flat_map(|line| [line, "\n"])).collect();
-        // As in Docker: `db` is a container before it is a host in a search domain.
+        // As in Docker, set `ndots:0` so that `db` is tried as a container name before the search
+        // domains are appended.
         if !text.split_whitespace().any(|word| word.starts_with("ndots:")) {
             text.push_str("options ndots:0\n");
         }

@@ -71,8 +71,8 @@ pub(super) async fn run(
         let served = serve(&place, Arc::new(namespace), shared.clone(), &events, ends.clone());
         if let Err(error) = served.await {
             report(&events, &place, Some(format!("{error:#}")), None).await;
-            // If a successor has taken over the nftables table, this task is cancelled during the
-            // delay.
+            // The error may mean that a new resolver has taken over the nftables table. In that
+            // case this task is cancelled during the delay.
             sleep(RETRY_DELAY).await;
         }
     }
@@ -120,7 +120,8 @@ async fn serve(
     let services_fault = balancer.follow(Trigger::BackendsChanged).await.flatten();
     let mut answering = answering.transpose()?;
     report(events, place, None, services_fault).await;
-    // The open sockets would keep a deleted container's namespace alive.
+    // Check periodically whether the container was deleted, because the open sockets would
+    // otherwise keep its namespace alive.
     let mut look = interval(POLL_INTERVAL_MAX.min(RENEW_EVERY));
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut has_ended = false;

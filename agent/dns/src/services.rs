@@ -126,7 +126,7 @@ impl Balancer {
             None if self.is_clear && behind.is_empty() => return Ok(()),
             None => {
                 let mut services = Services::open(&self.namespace).await?;
-                // An earlier resolver's rules may be more complete than this one's records so far.
+                // Keep an earlier resolver's rules until this resolver has received all records.
                 let stands = services.stand().await?;
                 self.is_clear = !stands;
                 let is_kept = stands && !is_whole;

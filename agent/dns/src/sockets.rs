@@ -121,8 +121,9 @@ pub(super) async fn send(stream: &mut TcpStream, message: &[u8]) -> io::Result<(
     stream.write_all(&framed).await
 }
 
-/// Sockets to the engine's server, each used for one query. A reused socket could still be
-/// redirected to the port of an engine that has exited.
+/// A supply of unused UDP sockets to the Docker Engine's DNS server. Each query gets a new socket,
+/// because conntrack would keep sending a reused socket's packets to the server's old port after
+/// the engine restarts.
 #[derive(Debug)]
 pub(super) struct SocketPool {
     namespace: Arc<Namespace>,

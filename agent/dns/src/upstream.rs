@@ -50,7 +50,8 @@ pub(super) async fn forward(
                 }
                 failure = Some(answer);
             }
-            // SERVFAIL would stop musl at a search domain, before it tries the container's name.
+            // Treat a server without a route as absent, and do not return SERVFAIL. After SERVFAIL
+            // for a search domain, musl gives up without trying the plain container name.
             Some(Ok(Err(error))) if from.is_some() && is_unroutable(&error) => {}
             Some(Ok(Err(_)) | Err(_)) => failure = failure.or_else(|| weft_names::fail(query)),
         }

@@ -22,7 +22,7 @@ use super::topology::explain;
 
 /// Number of extra endpoints that measure the time to the first ping reply.
 const FIRST_PINGS: usize = 20;
-/// A short interval, so that it does not distort the time to the first reply.
+/// Ping timing for measuring the time to the first reply. The interval is short for accuracy.
 const EAGER: PingTiming =
     PingTiming { every: Duration::from_millis(2), give_up: Duration::from_secs(10) };
 /// Timing of the continuous ping to an endpoint whose agent is killed.

@@ -9,10 +9,12 @@ use weft_agent_diagnostics::ping::{PingTiming, Probe};
 
 use super::endpoint::Endpoint;
 
-/// For pairs that should reply. The timeout allows for convergence, which is not measured here.
+/// Ping timing for pairs of endpoints that should reach each other. The timeout leaves time for the
+/// hosts to learn about new endpoints.
 const EXPECT_REPLY: PingTiming =
     PingTiming { every: Duration::from_millis(100), give_up: Duration::from_secs(10) };
-/// For pairs that should not reply. Long enough for several requests and slow replies.
+/// Ping timing for pairs of endpoints that should be isolated. The timeout is long enough for
+/// several requests and slow replies.
 const EXPECT_NO_REPLY: PingTiming =
     PingTiming { every: Duration::from_millis(300), give_up: Duration::from_millis(1000) };
 /// For round trips.

@@ -20,10 +20,12 @@ pub const DEFAULT_ENDPOINTS: u32 = 2;
 const NODES_MAX: u32 = 64;
 const NETWORKS_MAX: u32 = 32;
 const ENDPOINTS_MAX: u32 = 32;
-/// Each endpoint is a namespace, and the number of pairs grows quadratically.
+/// Maximum number of endpoints in a lab. Each endpoint needs a namespace, and the number of pairs
+/// to ping grows quadratically.
 const ENDPOINTS_TOTAL_MAX: usize = 512;
 const NAME_MAX: usize = 32;
-/// Outside the default pools, because the cluster avoids subnets that overlap host routes.
+/// The first two octets of the hosts' IPv4 addresses. They are outside the default subnet pools,
+/// because the cluster does not allocate subnets that overlap a host's routes.
 const UNDERLAY4: [u8; 2] = [10, 99];
 const UNDERLAY6: [u16; 4] = [0xfd57, 0x6566, 0x7400, 0];
 const NETWORK_NAMES: [&str; 8] =

@@ -58,7 +58,7 @@ pub(crate) fn moment(text: &str) -> Result<u64, String> {
 
 /// A time without a date refers to its most recent occurrence.
 fn moment_before(now: &Zoned, text: &str) -> Option<Zoned> {
-    // Otherwise `10:27:00` would be a duration.
+    // Text with a colon is not parsed as a duration, because `10:27:00` is a time of day.
     if let Some(ago) = text.parse::<Span>().ok().filter(|_| !text.contains(':')) {
         return now.checked_sub(ago.abs()).ok();
     }
@@ -68,7 +68,8 @@ fn moment_before(now: &Zoned, text: &str) -> Option<Zoned> {
         return Some(at.to_zoned(now.time_zone().clone()));
     }
     if let Ok(at) = today_at() {
-        // The date at that offset may differ from the local one by a day.
+        // The text has a UTC offset, where the date may differ from the local date. Try tomorrow,
+        // today and yesterday, and take the latest time that is not in the future.
         let days = [24, 0, -24].map(|hours| at.checked_add(Span::new().hours(hours)).ok());
         let latest = days.into_iter().flatten().find(|at| *at <= now.timestamp())?;
         return Some(latest.to_zoned(now.time_zone().clone()));

@@ -98,7 +98,7 @@ fn parts<'a>(client: &'a Client, config: &'a Path) -> Vec<Part<'a>> {
         let text = std::fs::read_to_string(config).map_err(|error| error.to_string())?;
         Ok(redact::config(&text))
     };
-    // Unlike `events.json`, this needs no agent.
+    // Read the event log from disk. Unlike the request for `events.json`, this needs no agent.
     let read_journal = async move {
         let state =
             RuntimeInfo::read(client.socket()).ok_or("no agent has used this socket")?.state;

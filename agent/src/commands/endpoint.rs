@@ -161,7 +161,8 @@ pub(crate) fn row(endpoint: &EndpointResource) -> Vec<String> {
     let container = endpoint.container.as_ref();
     let short = |id: &str| id.chars().take(CONTAINER_CHARS).collect::<String>();
     vec![
-        // An engine names an endpoint by an internal id that none of its commands shows.
+        // Prefer the container's name. Docker names an endpoint by an internal id that users never
+        // see.
         endpoint.called().to_owned(),
         endpoint.id.short(),
         endpoint.network.clone(),

@@ -28,7 +28,8 @@ pub(crate) async fn exec(args: EvictArgs) -> Result<(), Failure> {
             node.id.short()
         ));
     }
-    // `--force` skips the agent's check for this.
+    // Warn if a remaining node has an evicted node's address. With `--force`, the agent does not
+    // check for this.
     for node in client.members().await?.iter().filter(|node| !node.state.is_gone()) {
         if excluded.iter().any(|old| old.state.is_gone() && old.address == node.address) {
             let (name, id) = (output::printable(&node.name), node.id.short());

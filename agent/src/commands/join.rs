@@ -52,7 +52,7 @@ pub(super) async fn check_tunnel(socket: &Path) {
     let peer = members.iter().find(|member| !member.this && member.state == MemberState::Alive);
     let Some(peer) = peer.map(|peer| peer.id.to_string()) else { return };
     let test = async {
-        // The first probes may precede the peer's knowledge of this node.
+        // Ping up to three times, because the peer may not know about this node yet.
         for explain in [false, false, true] {
             let ping = client.ping(&peer, &PingRequest { size: None, explain }).await.ok()?;
             if ping.time_us.is_some() || explain {

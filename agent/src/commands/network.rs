@@ -58,8 +58,8 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
     for (_, switch) in switches.into_iter().filter(|(is_on, _)| *is_on) {
         request.options.insert(switch.to_owned(), "true".to_owned());
     }
-    // Also done in the client, so that an agent without encryption support refuses the unknown
-    // driver.
+    // Select the encrypted driver here in the client too. An agent without encryption support then
+    // refuses the unknown driver instead of creating an unencrypted network.
     network_options::settle_encryption(&mut request).map_err(usage_error)?;
     let client = Client::new(args.connection.socket);
     let waiting = "waiting for the other members to accept";

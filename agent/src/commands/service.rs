@@ -41,7 +41,7 @@ pub(crate) async fn create(
     (publication.ports, publication.from) = (options.publish, options.from);
     (publication.sticky, publication.prefer_local) = (options.sticky, options.prefer_local);
     let published = Some(publication).filter(|publication| !publication.ports.is_empty());
-    // Agents of earlier releases have only the first route.
+    // Use the older API route if no option needs the newer one, which older agents lack.
     let made = if published.is_none() && options.ip.is_empty() {
         client.create_service(&service).await?
     } else {

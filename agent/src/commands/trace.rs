@@ -65,7 +65,8 @@ fn print(trace: &Trace) -> Result<(), Failure> {
 /// stored state.
 async fn follow(client: &Client, request: &TraceRequest) -> Result<Trace, Failure> {
     let asked = timeout(TRACE_TIMEOUT, Views(client).trace(request));
-    // A stalled agent still accepts connections. An agent that is only slow may still finish first.
+    // A stalled agent still accepts connections, so if a status request times out, also trace in
+    // this process. If the agent is only slow, its trace may still finish first.
     let beside = async {
         timeout(STALL_TIMEOUT, client.status()).await.err()?;
         let report = trace_offline(&alone(client).await.ok()?, request).await.ok()?;
@@ -101,7 +102,7 @@ async fn alone(client: &Client) -> anyhow::Result<OfflineTracer> {
     .await
 }
 
-/// Without an agent, only the path can be traced.
+/// Traces without an agent. This checks the network path, but cannot test the destination port.
 async fn trace_offline(
     tracer: &OfflineTracer,
     request: &TraceRequest,

@@ -18,7 +18,8 @@ use crate::cli::UiArgs;
 use crate::commands::output;
 use crate::ui;
 
-/// Each connection may open another to the agent; both fit the usual limit of 1,024 descriptors.
+/// Each browser connection may open a second connection to the agent. The limit keeps their total
+/// below the usual maximum of 1,024 file descriptors.
 const BOUNDS: Bounds = Bounds { connections: 256, drain: Duration::ZERO };
 /// Idle connections are closed after this time, so that they cannot occupy every slot.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -61,7 +61,7 @@ pub struct Endpoint {
     pub address_ipv6: Option<IpNetwork>,
     /// MAC address.
     pub mac: Option<Mac>,
-    /// Stamp of the address allocation.
+    /// The logical (Lamport) time and the node of the address allocation.
     pub stamp: Stamp,
     /// Driver options.
     pub options: BTreeMap<String, String>,
@@ -72,7 +72,7 @@ pub struct Endpoint {
     /// Set if a container engine created the endpoint. The engine moves the interface itself.
     #[serde(default)]
     pub engine: Option<EngineEndpoint>,
-    /// Made for a CNI container.
+    /// Set if the endpoint was created for a CNI container.
     #[serde(default)]
     pub container: Option<Container>,
 }

@@ -1,8 +1,9 @@
-//! The managed plugin `weft-agent`, which runs the agent on a host without the package.
+//! The managed plugin `weft-agent`, which runs the agent on hosts where Weft's package is not
+//! installed.
 //!
-//! The engine starts a plugin before it restores its networks, which it would not do for a
-//! container. No network uses this plugin and its state is on the host, so it can be replaced at
-//! any time.
+//! The agent runs as a plugin because Docker starts plugins before it restores its networks, but
+//! containers only afterwards. No network uses this plugin and its state is on the host, so the
+//! plugin can be replaced at any time.
 
 use std::ffi::OsStr;
 use std::os::unix::net::UnixListener;
@@ -19,7 +20,7 @@ use crate::node::LocalNode;
 use crate::plugin::Plugin;
 
 const PROGRAM: &str = "/bin/weft-agent-plugin";
-/// The tag is a digest of the executable and its settings.
+/// The plugin's name without its tag. The tag is a digest of the executable and its settings.
 const NAME: &str = "weft-agent";
 const SOCKET: &str = "alive.sock";
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,8 +31,8 @@ const LINKS: [(&str, &str); 3] = [
     ("/run/docker/netns", "/host/run/docker/netns"),
 ];
 
-/// If `program` (`argv[0]`) is this plugin, binds the socket that the engine connects to once, to
-/// check that a plugin has started.
+/// If `program` (`argv[0]`) is this plugin, binds the plugin's socket. Docker connects to the
+/// socket once, to check that the plugin has started.
 pub fn listen(program: Option<&OsStr>) -> Option<io::Result<UnixListener>> {
     (program == Some(OsStr::new(PROGRAM))).then(|| {
         let socket = format!("/run/docker/plugins/{SOCKET}");
@@ -48,8 +49,9 @@ pub(crate) async fn installed(node: &LocalNode) -> Result<Vec<Plugin>, Failure> 
     Ok(plugins)
 }
 
-/// Runs this executable as the agent, with these environment variables. If it does not start, the
-/// previous version is enabled again, and `failure_file` keeps later tasks from stopping it again.
+/// Installs this executable as the agent plugin, with `settings` as its environment. If the new
+/// version does not start, the previous version is enabled again. The failure is recorded in
+/// `failure_file`, so that later installer tasks do not stop the working version to retry.
 pub(crate) async fn install(
     node: &mut LocalNode,
     settings: &[(String, String)],
@@ -82,7 +84,7 @@ pub(crate) async fn install(
     }
     if let Err(failure) = start(node, &current).await {
         if let Some(running) = running {
-            // Without the file, the next task merely tries again.
+            // A failed write is harmless: the next installer task then retries the upgrade.
             let _ = fs::write(failure_file, &name);
             current.remove(&node.engine).await?;
             running.enable(&node.engine).await?;

@@ -28,7 +28,8 @@ pub(crate) fn pack(
     executable: &[u8],
     links: &[(&str, &str)],
 ) -> Result<Vec<u8>, Failure> {
-    // The engine refuses a root file system that it already stores, so each one gets the time.
+    // Docker refuses a root file system that is identical to one it already stores. Using the
+    // current time in the file headers makes each archive different.
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let header = |kind, size: usize| {
         let mut header = Header::new_gnu();

@@ -118,7 +118,8 @@ pub async fn remove(node: &mut LocalNode) -> Result<bool, Failure> {
 }
 
 /// Adds the registry's digest to an image's name, so that all nodes run the same build and a moved
-/// tag counts as an update. An image that was loaded on each node has none.
+/// tag counts as an update. Returns the name unchanged if no registry has the image, for example
+/// because it was loaded on each node by hand.
 async fn pinned(node: &LocalNode, image: &str) -> String {
     let is_name =
         image.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:".contains(&byte));
@@ -136,18 +137,19 @@ fn task_arguments(more: &[&str]) -> Value {
     json!([&["swarm", "task"], &paths[..], more].concat())
 }
 
-/// Sets the parts of the service that this command owns. The secret and earlier settings stay.
+/// Sets the fields of the service specification that `weft swarm deploy` manages. The join token's
+/// secret and the settings of earlier deployments are kept.
 fn configure(spec: &mut Value, image: &str, first_node: &str) {
     spec["Mode"] = json!({"Global": {}});
     spec["UpdateConfig"] =
         json!({"Parallelism": 1, "FailureAction": "pause", "Monitor": SECOND_NS});
     spec["TaskTemplate"]["RestartPolicy"] = json!({"Condition": "any", "Delay": 2 * SECOND_NS});
     let container = &mut spec["TaskTemplate"]["ContainerSpec"];
-    // After an interrupted removal, the token's cluster may no longer exist.
+    // After an interrupted removal, drop the join token, because its cluster may no longer exist.
     if items(&container["Args"]).any(|one| one == "--remove") {
         container["Secrets"] = Value::Null;
     }
-    // The first node matters only until the service has a token.
+    // If the service has no join token yet, name the node that must create the cluster.
     if container["Secrets"].is_null() {
         container["Args"] = task_arguments(&["--first-node", first_node]);
     }

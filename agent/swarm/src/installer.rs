@@ -21,7 +21,7 @@ use crate::{agent_plugin, deployment, relay, token_secret};
 
 /// The host's state directory, as the task sees it.
 const DATA_DIR: &str = "/host/var/lib/weft";
-/// A file in the state directory that shows that it does not belong to the package.
+/// A file that marks the state directory as created by this installer, not by Weft's package.
 const MARKER: &str = "installed-by-swarm";
 /// Interval between attempts to join, and between checks whether the cluster key has changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -77,7 +77,8 @@ pub async fn remove(node: &mut LocalNode) -> Result<(), Failure> {
         let status = node.agent.status().await?;
         if status.cluster.is_some() {
             node.step("leaving the cluster");
-            // All peers are leaving too, so none may be left to confirm.
+            // Force the leave if this node has no endpoints. All peers are leaving too, so there
+            // may be no peer left to confirm it.
             node.agent.leave(&LeaveRequest { force: status.endpoints == 0 }).await?;
         }
     }
@@ -85,7 +86,7 @@ pub async fn remove(node: &mut LocalNode) -> Result<(), Failure> {
         node.step(format!("removing the plugin `{}`", plugin.name));
         plugin.remove(&node.engine).await?;
     }
-    // A package that is installed later must find a new node.
+    // Delete the node's state, so that a package that is installed later starts as a new node.
     let files = ["weft.redb", MARKER].map(|name| Path::new(DATA_DIR).join(name));
     if leaves && files.iter().all(|file| file.exists()) {
         files.iter().try_for_each(fs::remove_file).map_err(host_error)?;
@@ -93,7 +94,8 @@ pub async fn remove(node: &mut LocalNode) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A package that was upgraded from 0.2.0 may not serve Docker.
+/// Checks that the agent listens on the socket that the relay plugin connects to. A packaged agent
+/// that was upgraded from 0.2.0 may not be configured to do so.
 fn check_relay_socket() -> Result<(), Failure> {
     UnixStream::connect(relay::agent_socket()).map(drop).map_err(|error| {
         Failure::failed(format!("the agent does not serve the plugin's socket: {error}"))
@@ -123,7 +125,8 @@ async fn install_agent(node: &mut LocalNode) -> Result<(), Failure> {
     agent_plugin::install(node, &settings, &Path::new(DATA_DIR).join("failed-plugin")).await
 }
 
-/// Returns whether the node is a member. Without a token, it waits for the task that has one.
+/// Creates or joins the cluster if needed, and returns whether the node is a member. A task without
+/// a join token cannot join. Swarm replaces that task once the service has a token.
 async fn enter_cluster(
     node: &mut LocalNode,
     token: Option<&Token>,

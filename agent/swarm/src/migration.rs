@@ -20,8 +20,8 @@ use crate::{archive, relay, setup, unit};
 
 /// The full plugin's state directory, as it sees it.
 const PLUGIN_STATE: &str = "/var/lib/weft";
-/// A file in the data directory with the id of the plugin whose state was copied. After the agent
-/// has run, a second copy would roll its state back.
+/// A file in the data directory with the id of the plugin whose state was copied. It prevents a
+/// second copy, which would overwrite the agent's newer state.
 const MARKER: &str = "migrated-from";
 
 /// Replaces the full plugin with the relay and the packaged agent.
@@ -94,7 +94,8 @@ async fn move_state(
     source: &Path,
     target: &Path,
 ) -> Result<(), Failure> {
-    // The service keeps trying to start, and must not succeed before the state is complete.
+    // Stop the agent's systemd service. It keeps trying to start, and must not succeed before the
+    // plugin's state has been copied.
     for verb in ["unmask", "enable", "stop"] {
         unit::systemctl(verb).await?;
     }

@@ -18,8 +18,8 @@ use crate::node::LocalNode;
 use crate::plugin::Plugin;
 
 const PROGRAM: &str = "/bin/weft-relay";
-/// The engine creates this directory before it starts a plugin, so the relay can start before the
-/// agent.
+/// The host directory that contains the agent's socket. Docker creates this directory before it
+/// starts a plugin, so the relay can start before the agent.
 const HOST_DIRECTORY: &str = "/run/docker/plugins";
 /// Where the host's files appear in the plugin.
 const HOST_ROOT: &str = "/host";
@@ -65,7 +65,7 @@ pub(crate) fn is_relay(plugin: &Plugin) -> bool {
     plugin.program == PROGRAM
 }
 
-/// Creates and enables the relay, as far as needed.
+/// Creates the relay plugin if it is missing, and enables it if it is disabled.
 pub(crate) async fn install(node: &mut LocalNode) -> Result<(), Failure> {
     let plugin = match find(node).await? {
         Some(plugin) => plugin,

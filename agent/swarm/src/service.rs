@@ -9,14 +9,14 @@ pub(crate) const NAME: &str = "weft";
 /// The label of the service and its secrets.
 pub(crate) const LABEL: &str = "weft.installer";
 
-/// The service as it was read.
+/// The installer's Swarm service, as it was when it was read from the engine.
 #[derive(Debug)]
 pub(crate) struct Service {
     pub(crate) id: String,
     pub(crate) spec: Value,
     /// Whether a failed task has stopped the last update.
     pub(crate) is_paused: bool,
-    /// The engine refuses an update of any other version.
+    /// The service's version number. The engine refuses an update that names an outdated version.
     version: u64,
 }
 

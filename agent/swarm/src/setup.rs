@@ -20,13 +20,13 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(10);
 pub enum Entry {
     /// It creates the cluster.
     Init,
-    /// It joins through the Swarm's managers.
+    /// The node joins the cluster through the Swarm's managers.
     Join(Token),
-    /// It must be a member already.
+    /// The node must already be a member of a cluster.
     Member,
 }
 
-/// Configures the agent, enters the cluster and installs the relay, as far as needed.
+/// Configures the agent, enters the cluster and installs the relay. Skips steps that are done.
 pub async fn run(node: &mut LocalNode, config: &Path, entry: Entry) -> Result<(), Failure> {
     node.require_swarm()?;
     relay::find(node).await?;
@@ -38,7 +38,7 @@ pub async fn run(node: &mut LocalNode, config: &Path, entry: Entry) -> Result<()
             Entry::Join(_) => {}
             Entry::Member => return Err(no_cluster()),
         }
-        // The Swarm's address is known to work between its nodes.
+        // Advertise the node's Swarm address, because the other nodes are known to reach it.
         let address = node.host.swarm.address().filter(|own| *own != status.advertise.ip());
         if let Some(address) = address.filter(|own| !SystemHost::lacks_address(*own))
             && configure(node, config, Layer { advertise: Some(address), ..Layer::default() })?
@@ -81,7 +81,7 @@ pub(crate) async fn start_agent(
     }
     configure(node, config, settings)?;
     let status = unit::restart(node).await?;
-    // The control socket responds a moment earlier.
+    // Wait for the relay's socket, which the agent opens shortly after its control socket.
     if node.await_agent(SOCKET_TIMEOUT, |_| UnixStream::connect(&socket).is_ok()).await.is_none() {
         let error = format!("the agent does not serve `{}`", socket.display());
         return Err(Failure::failed(error).with_hint(format!(

@@ -15,8 +15,9 @@ pub(crate) const FILE: &str = "/run/secrets/weft-token";
 /// A secret cannot be changed, so its name ends with this many digits of the token's digest.
 const DIGEST_LENGTH: usize = 12;
 
-/// Gives the service this token, unless it has one and this manager is not the coordinator. With
-/// one writer, managers in the middle of a key rotation do not undo each other's work.
+/// Stores this join token in a secret of the installer service. Any manager may store the first
+/// token, but only the coordinator may replace it. Otherwise managers could overwrite each other's
+/// tokens during a key rotation.
 pub(crate) async fn publish(node: &mut LocalNode, token: &str) -> Result<(), Failure> {
     let own = node.engine.host().await?.swarm;
     if !own.is_manager {
@@ -42,7 +43,9 @@ pub(crate) async fn publish(node: &mut LocalNode, token: &str) -> Result<(), Fai
     };
     let file = json!({"Name": "weft-token", "UID": "0", "GID": "0", "Mode": 0o400});
     service.container()["Secrets"] = json!([{"SecretID": id, "SecretName": name, "File": file}]);
-    // The first token lets all nodes join at once. A later one must not hurry a paused upgrade.
+    // For the first token, update all tasks at once (parallelism 0), so that all nodes join. For
+    // later tokens, update one at a time, so that a paused upgrade does not reach all nodes at
+    // once.
     service.spec["UpdateConfig"]["Parallelism"] = u8::from(!current.is_empty()).into();
     service.update(&node.engine).await?;
     Ok(remove_except(&node.engine, Some(&id)).await?)

@@ -1,4 +1,4 @@
-//! A fixture: a test host that runs successive overlay tasks.
+//! A test host on which the overlay driver's task can be started and stopped repeatedly.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +26,7 @@ pub(crate) struct Fixture {
 
 impl Drop for Fixture {
     fn drop(&mut self) {
-        // A drop cannot return an error.
+        // The error is ignored, because `drop` cannot return it.
         let _ = release_directory(self.run_dir.path().join("netns"));
     }
 }

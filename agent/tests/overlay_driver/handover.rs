@@ -96,7 +96,7 @@ async fn adopting_a_missing_interface_fails_without_affecting_others() {
     let before = bed.port(1).await;
 
     let second = bed.run().await;
-    // Adopt the missing endpoint first, while no endpoint is joined yet.
+    // Before any endpoint is joined, try to adopt endpoint 2, whose interface does not exist.
     let gone = second.join(2, SANDBOX_KEY, &[HANDOVER, ADOPT]).await.unwrap_err();
     assert_eq!(gone.kind(), Kind::NotFound, "{gone}");
     assert!(gone.to_string().contains(&names::port(eid(2))), "{gone}");

@@ -108,8 +108,8 @@ pub struct KeyResource {
     /// For a pending key, the name of the member that is distributing it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claimant: Option<String>,
-    /// Member names. For a pending key on its claimant, the members that have not accepted the key.
-    /// Otherwise, the members that have not yet confirmed that they encrypt with the primary key.
+    /// The names of the members that have not yet confirmed that they encrypt with the primary key.
+    /// For a pending key that this node is distributing, the members that have not yet accepted it.
     pub missing: Vec<String>,
 }
 
@@ -143,9 +143,10 @@ pub enum ClusterState {
     None,
     /// Waiting to be admitted to a cluster.
     Joining,
-    /// A member that has not yet synced facts with every live member since it started.
+    /// A member that has not yet synced the cluster-wide records, such as network definitions, with
+    /// every live member since it started.
     Syncing,
-    /// A member that may allocate.
+    /// A member that has finished syncing, and may allocate addresses.
     Ready,
     /// Leaving the cluster.
     Leaving,

@@ -107,7 +107,8 @@ pub struct NetworkOverlap {
     pub member: String,
     /// The destination of the member's overlapping route.
     pub route: IpNetwork,
-    /// Whether the destination is directly connected or a name server, rather than routed.
+    /// Whether the destination is a directly connected network or one of the host's DNS servers.
+    /// `false` if it is reached through a gateway.
     pub on_link: bool,
 }
 
@@ -157,8 +158,9 @@ pub struct NetworkResource {
     pub internal: bool,
     /// The node that created the network.
     pub creator: NodeId,
-    /// Whether the network lost a name or pool conflict when a partition healed. A frozen network
-    /// accepts no new endpoints.
+    /// Whether the network is frozen, which means that it accepts no new endpoints. This happens
+    /// when a partition heals and another network with the same name or an overlapping pool takes
+    /// precedence.
     pub frozen: bool,
     /// The network's endpoints on this node.
     pub endpoints: Vec<EndpointResource>,

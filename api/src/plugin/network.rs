@@ -171,7 +171,7 @@ pub struct EndpointOperInfoResponse {
     pub value: Options,
 }
 
-/// `Join`, and `ProgramExternalConnectivity`, which has no sandbox key.
+/// The request of `Join` and of `ProgramExternalConnectivity`. The latter has no sandbox key.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JoinRequest {

@@ -81,7 +81,7 @@ fn failure(status: ExitStatus, stdout: &[u8], stderr: &[u8]) -> Error {
         serde_json::from_value::<PluginError>(fold_keys(members, &["code", "msg", "details"]))
     });
     match decoded {
-        // An object with none of these fields is other output, not an error object.
+        // A JSON object without `code`, `msg` or `details` is not a CNI error object.
         Ok(error) if error == PluginError::default() => Error::Silent(status),
         Ok(error) => Error::Plugin(error),
         Err(cause) => {

@@ -225,7 +225,7 @@ pub fn load_conf_list_with(
     }
     match load_conf(dir, name) {
         Ok(single) => conf_list_from_conf(&single),
-        // The directory has lists, although it has no single configurations.
+        // The directory has `.conflist` files, so report a missing network, not an empty directory.
         Err(Error::NoConfigsFound(NoConfigsFound { dir })) if !files.is_empty() => {
             Err(Error::NotFound(NotFound { dir, name: name.to_owned() }))
         }

@@ -83,7 +83,8 @@ impl CniConfig {
                 })
             });
             let valid: Value = valid.collect();
-            // An earlier specification used the second key, and some plugins still read it.
+            // Send the list under both keys. An earlier specification used `cni.dev/attachments`,
+            // and some plugins still read that key.
             members.push(("cni.dev/valid-attachments", valid.clone()));
             members.push(("cni.dev/attachments", valid));
         }

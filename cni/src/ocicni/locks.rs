@@ -7,7 +7,8 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::pod::PodNetwork;
 
-/// A pod's namespace and name. Its old and new sandboxes therefore share a lock.
+/// A pod's Kubernetes namespace and name. A pod that is recreated with a new container id therefore
+/// uses the same lock.
 type Key = (String, String);
 
 /// A lock, and the number of tasks that hold it or wait for it.

@@ -88,7 +88,8 @@ impl Engine {
         }
         let present = sandbox::raise_loopback(&pod.netns).await?;
         for (attachment, _) in &planned {
-            // Otherwise a rollback would delete an interface that belongs to something else.
+            // Refuse an existing interface, because a rollback would delete it although this call
+            // did not create it.
             if present.iter().any(|seen| seen.name == attachment.if_name) {
                 let if_name = attachment.if_name.clone();
                 return Err(Error::InterfaceExists { if_name, netns: pod.netns.clone() });

@@ -132,7 +132,7 @@ fn entry_by_go_is_read() {
     assert_eq!(serde_json::to_value(cached).unwrap(), result("1.0.0", "10.1.2.3/24"));
     let (config, filled) = bench.cni.get_network_cached_config(&network, &rt).unwrap().unwrap();
     assert_eq!(config, br#"{"type":"noop"}"#);
-    // A copy of the given runtime configuration, with the cached arguments.
+    // `filled` is a copy of `rt`, with the arguments taken from the cache.
     assert_eq!(filled.netns, "/some/netns");
     assert_eq!(filled.args, [("A".into(), "1".into()), ("B".into(), "2".into())]);
     assert_eq!(filled.capability_args["mac"], "c2:11:22:33:44:55");

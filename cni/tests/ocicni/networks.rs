@@ -45,7 +45,7 @@ async fn chosen_default_network_is_not_the_first() {
     assert_eq!(plugin.get_default_network_name().as_deref(), Some("red"));
     plugin.status().await.unwrap();
 
-    // A chosen network that is not configured has no fallback.
+    // If the chosen default network is not configured, no other network is used instead.
     let options = bench.options().watch(Watch::Off).default_network("green");
     let plugin = bench.start_with(options).await;
     assert_eq!(plugin.get_default_network_name().as_deref(), Some("green"));

@@ -1,5 +1,5 @@
-//! Range requests (`Ask`) to other owners. Each target has at most one in progress, shared by all
-//! local requests that wait for that target.
+//! Requests to other owners for address ranges, called asks. At most one ask is in progress for
+//! each `Target`, and all local requests that wait for that target share it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ pub(super) const ACCEPT_DELAYED: u128 = u128::MAX;
 /// The number of attempts per owner before the next owner is tried.
 const TRIES_MAX: u32 = 3;
 
-/// The subject of an ask.
+/// The values that an ask requests, and the space that they belong to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Target {
     pub(super) space: Space,
@@ -83,8 +83,9 @@ impl Ask {
 impl Ipam {
     /// Starts an ask for `target`, unless one is in progress.
     pub(super) fn ask(&mut self, target: Target, urgency: Urgency, now: Instant) {
-        // A waiting request may be granted ranges that a top-up is refused. The ask therefore
-        // restarts under a new id, so that a refusal of the top-up is ignored.
+        // A donor may refuse a top-up (an ask made in advance) but grant the same ranges to a
+        // waiting request. A top-up in progress therefore restarts under a new id, so that a late
+        // refusal of the top-up is ignored.
         match self.asks.get(&target) {
             Some(ask) if urgency == Urgency::Waiting && ask.urgency == Urgency::TopUp => {}
             Some(_) => return,
@@ -139,7 +140,8 @@ impl Ipam {
     fn next_donor(&self, target: &Target, tried: &BTreeSet<NodeId>) -> Next {
         match &target.span {
             Span::Exact(at) => self.holder(target.space, *at, tried),
-            // The request is retried, and this node then writes the hold itself.
+            // The owner is unreachable, so no peer is asked. The replay request is retried, and
+            // this node then records the allocation itself.
             Span::Held { at, .. }
                 if target.is_replay() && self.is_owner_unreachable(target.space, *at) =>
             {
@@ -380,9 +382,10 @@ impl Target {
     }
 }
 
-/// Whether a granted range can be used without a reuse delay. A single address may still be in its
-/// delay if it was requested explicitly or because no owner had a free address; it is then only for
-/// the waiting requests. The same applies to a single address that no request waits for any more.
+/// Whether a granted range can be used without a reuse delay. A grant of a single address may still
+/// be in its delay if the address was requested explicitly, or because no owner had a free address.
+/// Such an address keeps the delay, so only the waiting requests can take it. A single address that
+/// no request waits for any more also keeps the delay.
 fn skips_reuse_delay(
     space: Space,
     target: Option<&Target>,

@@ -63,7 +63,7 @@ impl Ipam {
     }
 
     /// Allocated default pools that no active network uses. After startup, the caller must return
-    /// those without a pending claim.
+    /// each of these pools, unless the creation of its network is still in progress.
     pub fn pending_blocks(&self) -> Vec<Block> {
         let mut pending = Vec::new();
         for pool in self.pools.values() {
@@ -177,8 +177,8 @@ impl Ipam {
     }
 }
 
-/// The low-water mark, below which a node requests more. A donor of a top-up keeps twice this
-/// amount.
+/// The number of free values below which a node requests more in advance (a top-up). A node that
+/// grants a top-up keeps at least twice this number for itself.
 pub(super) fn low_water(space: Space) -> u128 {
     match space {
         Space::Subnet { .. } => ADDRESSES_LOW,

@@ -64,7 +64,7 @@ impl Ipam {
     }
 
     /// Forwards an ask for intervals to the next owner, and returns that owner. The requester is
-    /// notified, and gets its response after half a round trip more instead of a whole one.
+    /// notified. Forwarding saves half a round trip, compared with the requester sending a new ask.
     fn forward_ask(
         &mut self,
         asker: NodeId,
@@ -152,7 +152,8 @@ impl Ipam {
         }
     }
 
-    /// Selects the range for an ask: an ordinary grant, or a reserve if no live peer has one.
+    /// Selects the range to grant for an ask. If no live peer owns enough of the pool to continue
+    /// after this node fails, the grant is enlarged to give the requester such a reserve.
     fn piece_for(
         &mut self,
         space: Space,

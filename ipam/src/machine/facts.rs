@@ -83,8 +83,8 @@ impl Ipam {
                 gained = true;
             }
         }
-        // These ranges were known only to a peer that was unreachable when their owner was
-        // forgotten.
+        // Take over newly reported ranges of a forgotten member whose successor is this node. Only
+        // a peer that was unreachable when the member was forgotten knew of these ranges.
         if changes.iter().any(|change| self.inherited.contains(&change.after.owner)) {
             self.take_over(space, now);
             gained = true;

@@ -21,9 +21,9 @@ use crate::record::allocation_subject;
 use crate::request::Granted;
 use crate::space::Space;
 
-/// The number of generations that a hold skips, because the unreachable owner may have unreplicated
-/// writes. To overtake the hold, the owner would have to allocate one address this many times. Its
-/// writes, including releases, therefore never end a hold.
+/// The number of generations that a node skips when it records an allocation for an unreachable
+/// owner, which may have unreplicated writes. The owner would have to allocate the address this
+/// many times to catch up, so its writes, including releases, never override the allocation.
 const HOLD_LEAP: u64 = 1 << 16;
 
 /// A peer's request to allocate an address.
@@ -41,7 +41,8 @@ enum Decider {
     Here(Result<(), Error>),
     /// The live owner, or an owner that is not known yet.
     Other(Wait),
-    /// No node can decide, because the owner is unreachable. The replay is trusted.
+    /// The owner is unreachable, so no node can decide. The allocation that the Swarm leader
+    /// replays is accepted without the owner's confirmation.
     OwnerUnreachable,
 }
 
@@ -183,8 +184,8 @@ impl Ipam {
         }
     }
 
-    /// Allocates the address if possible. Also succeeds if the requester only lacks a later state,
-    /// which the response then contains.
+    /// Allocates the address for a peer if possible. If this node has a later generation than the
+    /// peer knows, it succeeds without allocating, and the response contains that generation.
     fn answer_hold(&mut self, space: Space, hold: &Hold) -> Result<(), Refusal> {
         let Hold { at, kind, after } = hold;
         let at = *at;

@@ -1,10 +1,11 @@
 //! Takeover of the ranges of forgotten members.
 //!
-//! Only the current owner writes a mark. A forgotten member never writes again, so its successor
-//! writes instead. The successor is the claimant of the `Forget` claim, and knows every range that
-//! the member transferred to an acceptor. If the claim was forced, a node that was not asked may
-//! hold a later mark from the member. The successor's version jumps far enough ahead to be
-//! distinguishable from any version that an owner writes.
+//! Only the current owner of a range writes its mark (owner and version). A member removed with
+//! `weft forget` never writes again, so its successor writes instead. The successor is the node
+//! that proposed the removal, and it knows every range that the member transferred to a node that
+//! accepted the removal. If the removal was forced, a node that was not asked may hold a later mark
+//! from the member. The successor therefore raises the version by far more than any owner does, so
+//! that a takeover can be recognised.
 
 use std::time::Instant;
 
@@ -80,7 +81,7 @@ impl Ipam {
     /// Takes over the ranges of the members whose successor is this node. Only those members knew
     /// which addresses were recently used, so the reuse delay applies to all of them.
     pub(super) fn take_over(&mut self, space: Space, now: Instant) {
-        // Ranges taken over by such a node would be lost.
+        // A node that has left or stopped must not take over ranges, because they would be lost.
         if matches!(self.phase, Phase::Left | Phase::Stopped) {
             return;
         }
@@ -153,8 +154,8 @@ impl Ipam {
     }
 }
 
-/// Whether the change is a successor's takeover from an owner that was unreachable when the member
-/// was forgotten. No ordinary transfer advances the version this far.
+/// Whether the change is a successor's takeover of a forgotten member's range, which is recognised
+/// by a jump in the version. No ordinary transfer advances the version this far.
 pub(super) fn is_taken_over(change: &Change) -> bool {
     let before = change.before.map_or(0, |mark| mark.version);
     change.after.version.saturating_sub(before) > LEAP / 2

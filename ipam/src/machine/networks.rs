@@ -57,8 +57,8 @@ impl Ipam {
                 self.init_network(definition, now);
                 self.top_up(now);
             }
-            // The creation was in progress when the leave began, and no other node would initialise
-            // it.
+            // This node was creating the network when it began to leave. No other node would
+            // initialise the network's ranges, so this node does that and then hands them over.
             Phase::Leaving { .. } => {
                 self.init_network(definition, now);
                 for subnet in &definition.subnets {
@@ -151,7 +151,8 @@ impl Ipam {
         all.filter_map(|(address, kind)| Some((space.offset(address)?, kind))).collect()
     }
 
-    /// Transfers a reserve to two live members, so that the network outlives its creator.
+    /// Transfers part of a new subnet to two live members, so that they can still allocate
+    /// addresses if the network's creator fails.
     fn transfer_initial_ranges(&mut self, space: Space, dynamic: (u128, u128), now: Instant) {
         let stays = |node: &NodeId| !self.leaves(*node);
         let mut members: Vec<_> = self.alive.iter().copied().filter(stays).collect();

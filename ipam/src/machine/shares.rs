@@ -45,8 +45,9 @@ impl Shares {
         }
     }
 
-    /// The `last` field of this node's ask. Donors of every release grant twice this value, which
-    /// doubles the share. It is never zero, for which release 0.2.0 grants a large part of a pool.
+    /// The value for the `last` field of this node's ask. Donors of every Weft version grant twice
+    /// this value, which doubles this node's share. The value is never zero, because version 0.2.0
+    /// responds to zero by granting a large part of the pool.
     pub(super) fn half_of_next_grant(&self) -> u128 {
         self.own.clamp(self.first_grant(), GRANT_MAX).div_ceil(2)
     }
@@ -69,9 +70,9 @@ impl Shares {
         }
     }
 
-    /// The size of the reserve to grant, or zero if a live peer has one. `has_split` is whether
-    /// this node has already split a minority share. If the receiver of that half failed first,
-    /// then this node is the more stable one, and further splits would only lose its share.
+    /// The size of the reserve to grant, or zero if a live peer already has one. A node that owns
+    /// at most half of the pool grants a reserve only once, which `has_split` records. If the
+    /// receiver then failed, this node is the more stable one and should keep its remaining share.
     pub(super) fn missing_reserve(&self, has_split: bool) -> u128 {
         let size = self.reserve().min(self.own / 2);
         match (self.largest_peer >= size / 2, self.is_majority()) {
@@ -81,8 +82,9 @@ impl Shares {
         }
     }
 
-    /// The limit of a top-up. Every new node requests default pools, though few nodes create
-    /// networks, so the owner of most default pools keeps three quarters for waiting requests.
+    /// The most values to grant for a request made in advance (a top-up). Every new node requests
+    /// default pools, but few nodes create networks. A node that owns most of the default pools
+    /// therefore keeps three quarters of all pools for requests that need one immediately.
     pub(super) fn top_up_max(&self) -> u128 {
         match self.space {
             Space::Blocks(_) if self.is_majority() => self.own.saturating_sub(self.total / 4 * 3),

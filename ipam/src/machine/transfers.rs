@@ -61,7 +61,8 @@ impl Ipam {
     }
 
     pub(super) fn hand_over(&mut self, space: Space, now: Instant) {
-        // Choose a departing peer only if there is no other. It then hands the ranges over again.
+        // Choose a departing peer only if there is no other peer. A departing peer passes the
+        // ranges on in its own handover.
         let order = |&node: &NodeId| (!self.leaves(node), self.weight(&space, node), node);
         let stays = |node: &NodeId| !self.has_handed_over(*node);
         let successor = self.alive.iter().copied().filter(stays).max_by_key(order);

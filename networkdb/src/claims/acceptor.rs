@@ -37,15 +37,15 @@ impl Claims {
         view: &dyn View,
         now: Instant,
     ) {
-        // Do not reply. By the next retransmission, the missing data may have arrived, or the claim
-        // may have ended.
+        // Ignore a proposal that is outdated or cannot be evaluated yet. By the next
+        // retransmission, the missing data may have arrived, or the claim may have ended.
         if self.is_overtaken(claim, &body) || rotate::is_early(&body, view, now) {
             return;
         }
         let refusal = if self.has_accepted(claim) {
-            // Check again: a node may have failed since, while attached to the network. The
-            // acceptance remains until the claimant settles the claim, because the claimant may
-            // already have counted it.
+            // Check an accepted claim again, because a node attached to the network may have failed
+            // since. The acceptance remains until the claimant reports the outcome, because the
+            // claimant may already have counted it.
             self.fact_against(&body, view)
         } else {
             self.objection(claim, &body, view)
@@ -61,7 +61,8 @@ impl Claims {
         self.send(claim.node, Message::Accepted { claim, round, subject, members });
     }
 
-    /// Holds the claims that a joining node receives. It accepts them only when they are proposed.
+    /// Stores the pending claims that this node receives when it joins. They block conflicting
+    /// claims, but this node accepts each one only when its claimant proposes it.
     pub(super) fn on_pending(
         &mut self,
         claims: Vec<(ClaimId, ClaimBody)>,
@@ -137,7 +138,7 @@ impl Claims {
     /// Returns the messages that send all open and held claims to a joining node.
     pub(crate) fn pending_for_joiner(&self) -> Vec<Message> {
         let own = self.open_claims().map(|(claim, body)| (claim, body.clone()));
-        // A claim completed in this batch of outputs reaches the joining node as a fact.
+        // Claims that just completed are omitted, because the joining node receives their facts.
         let held = self.held.iter().map(|(claim, held)| (*claim, held.record.body.clone()));
         let mut messages = Vec::new();
         let mut claims = Vec::new();
@@ -195,7 +196,8 @@ impl Claims {
         if view.is_deleted(network) {
             return Some(Refusal::Deleted);
         }
-        // A Swarm removes its networks for all nodes, so the claimant decides whom to wait for.
+        // Attached nodes do not block the deletion of a Docker Swarm network, because Swarm removes
+        // it on all nodes. The claimant decides which nodes to wait for.
         let definition = view.definitions().find(|definition| definition.id == network);
         if definition.is_some_and(|one| one.options.contains_key(crate::SWARM_NETWORK_OPTION)) {
             return None;
@@ -281,7 +283,8 @@ fn replaces(newer: ClaimId, older: ClaimId) -> bool {
 }
 
 fn objection_to_definition(definition: &Definition, view: &dyn View) -> Option<Refusal> {
-    // The claimant may have copied the VNI from a recently deleted network of the same name.
+    // Refuse the VNI of a deleted network. The claimant may have copied it from a recently deleted
+    // network of the same name.
     let is_spent = definition.subnets.iter().any(|subnet| view.was_deleted_with(subnet.vni));
     if view.is_deleted(definition.id) || is_spent {
         return Some(Refusal::Deleted);

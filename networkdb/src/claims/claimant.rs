@@ -86,7 +86,8 @@ impl Proposed {
         }
     }
 
-    /// Returns the acceptors to ask again, because they list a node declared failed locally.
+    /// Returns the acceptors that reported a node as alive which this node has declared failed.
+    /// They must be asked again.
     fn outdated(&self, missing: &BTreeSet<NodeId>, view: &dyn View) -> Vec<NodeId> {
         let failed = |member: &NodeId| {
             missing.contains(member) && view.standing(*member) == Standing::Failed
@@ -541,7 +542,8 @@ fn invalid(definition: &Definition, what: &'static str) -> ClaimError {
     ClaimError::Invalid { name: definition.name.clone(), what }
 }
 
-/// Selects which of two conflicting claims backs off less. Any rule that both agree on works.
+/// Returns whether this node's claim retries sooner than the conflicting claim. Any rule works if
+/// both claimants compute the same order.
 fn outranks((mine, ticket): (&ClaimBody, u64), (other, number): (&ClaimBody, u64)) -> bool {
     match (mine, other) {
         (

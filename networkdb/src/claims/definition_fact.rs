@@ -7,7 +7,7 @@ use weft_api::{Definition, NetworkId, Vni};
 use super::{conflict, record};
 use crate::facts::{FactKind, Join, JoinError, Joined};
 
-/// A tombstone without a payload. A network's tombstone appends its VNIs in ascending order, as
+/// The value that marks a deletion. For a network, its VNIs follow this byte in ascending order, as
 /// four big-endian bytes each. All other data of the network is dropped.
 pub(crate) const TOMBSTONE: [u8; 1] = [1];
 
@@ -102,7 +102,8 @@ pub(crate) enum Change {
     Defined(NetworkId),
     /// The network is now deleted on this node.
     Deleted(NetworkId),
-    /// No change: the fact is of another kind, or malformed, which all nodes detect alike.
+    /// Nothing changed, because the fact is of another kind or is malformed. All nodes ignore the
+    /// same malformed facts.
     None,
 }
 

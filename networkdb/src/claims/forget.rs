@@ -17,8 +17,8 @@ use super::view::{Standing, View};
 use super::{Claims, Output, definition_fact};
 use crate::facts::FactKind;
 
-/// Set in the Lamport time of a definition that was completed because its claimant was forgotten.
-/// It orders the definition after all that were completed normally.
+/// A bit in a network definition's Lamport time. It is set when a peer completes the claim of a
+/// node that was forgotten, so that this definition sorts after all normally completed ones.
 const LATE: u64 = 1 << 63;
 
 /// Returns the Lamport time without the `LATE` bit.

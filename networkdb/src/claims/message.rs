@@ -8,7 +8,8 @@ use weft_api::{Definition, NetworkId, NodeId};
 use crate::keys::Fingerprint;
 use crate::sync::message::WireFact;
 
-/// Identifies one attempt of a claim. It is never reused, because the counter is fsynced with it.
+/// Identifies one attempt of a claim. An id is never reused, because the claimant fsyncs its
+/// attempt counter together with the claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClaimId {
     /// The claimant.
@@ -28,7 +29,8 @@ impl fmt::Display for ClaimId {
 pub enum Origin {
     /// The user specified the pool, so a network with another pool does not match.
     Asked,
-    /// Weft chose it from the default pools, so any other pool also matches.
+    /// Weft chose the subnet from the default pools, so an existing network with any other pool
+    /// also satisfies the request.
     Default,
 }
 
@@ -68,8 +70,8 @@ pub enum ClaimBody {
 /// The nodes that must accept a `Forget` or `Rotate` claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reach {
-    /// All nodes that are neither removed nor targets, including failed nodes. No other node can
-    /// then hold a range that a target transferred, or miss the new key.
+    /// All nodes, including failed ones, except removed nodes and the nodes to forget. No node can
+    /// then miss the new key, or own an unreported address range from a node to forget.
     Everyone,
     /// The nodes that are not declared failed. Ranges that a target transferred to a failed node
     /// are unknown, and a node that misses the new key may have to rejoin with a token.
@@ -92,7 +94,7 @@ impl ClaimBody {
 pub(crate) enum Subject {
     Definition(NetworkId),
     Delete(NetworkId),
-    /// All targets. A claim for a subset of them has a different subject.
+    /// The complete list of nodes to forget. A claim for only some of them is a different subject.
     Forget(Vec<NodeId>),
     /// The new key.
     Rotate(Fingerprint),

@@ -19,8 +19,8 @@ use crate::keys::{Fingerprint, RING_SUBJECT, RingState};
 /// The subject of a rotation, as shown in errors.
 pub(super) const NAME: &str = "the cluster's key";
 
-/// Returns whether a rotation cannot be evaluated yet: this node lacks its base or its new key, or
-/// messages encrypted with the previous key may still be in flight.
+/// Returns whether a key rotation cannot be evaluated yet: this node lacks the old or the new key,
+/// or messages encrypted with the previous key may still be in flight.
 pub(super) fn is_early(body: &ClaimBody, view: &dyn View, now: Instant) -> bool {
     match body {
         ClaimBody::Define { .. } | ClaimBody::Delete(_) | ClaimBody::Forget { .. } => false,

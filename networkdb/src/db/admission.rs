@@ -19,7 +19,8 @@ use crate::output::{JoinRefusal, Output, RolledBackBy, StreamId};
 use crate::wire::Message;
 use crate::wire::streams::Phase;
 
-/// Start of the reason in a refusal after a failed dial-back. It is on the wire.
+/// The start of the error text sent to a joining node whose advertised address is unreachable. The
+/// text is part of the wire protocol.
 const DIAL_BACK_FAILED: &str = "the cluster cannot connect to this node's advertised address";
 
 /// A hello that is not answered yet.
@@ -42,11 +43,12 @@ enum Probe {
 
 #[derive(Debug, Default)]
 pub(super) struct Admission {
-    /// One for each stream in [`Phase::Probing`], so the bound on streams applies.
+    /// The running address probes. Each has a stream in [`Phase::Probing`], so the stream limit
+    /// also limits this map.
     probes: BTreeMap<StreamId, Probe>,
     /// This node's address in its previous boot, if it was different.
     moved_from: Option<SocketAddr>,
-    /// This node may be a clone, and exchanges no hellos.
+    /// Whether this node may still be a clone of another node. While true, it exchanges no hellos.
     unverified: bool,
     dial_back: bool,
 }
@@ -81,8 +83,8 @@ impl NetworkDb {
         self.dial(now);
     }
 
-    /// Stores this node's address. A changed one is stored only after the probe, so that a clone
-    /// that crashes meanwhile probes again.
+    /// Stores this node's address. If the address changed, this first checks that the original node
+    /// is not running at the old one, so that a clone that crashes meanwhile checks again.
     pub(super) fn verify_own_address(&mut self, stored: Option<SocketAddr>, now: Instant) {
         self.admission.moved_from = stored.filter(|addr| *addr != self.config.advertise);
         match self.admission.moved_from {
@@ -190,7 +192,8 @@ impl NetworkDb {
         let node: NodeId = match self.admission.probes.get(&stream) {
             Some(Probe::OwnPreviousAddress) => self.config.node,
             Some(Probe::PreviousAddress(hello)) => hello.identity.node,
-            // The handshake is proof enough, and works with every release.
+            // The completed handshake proves that the address is reachable, so no request is sent.
+            // This works with peers of every release.
             Some(Probe::DialBack(_)) | None => return self.on_probe_reply(stream, &[], now),
         };
         self.put_frame(stream, &Message::Join(JoinMessage::WhoIs(node)));
@@ -210,7 +213,8 @@ impl NetworkDb {
         now: Instant,
     ) {
         let responder = reply.unwrap_or_default().first().map(|record| &record.identity);
-        // A host with two addresses answers at the previous one too, but in the same boot.
+        // Only a reply with the same node id and a different boot reveals a clone. A host with two
+        // addresses also answers at its previous address, but with the same boot.
         let original_of = |newcomer: &Identity| {
             responder.filter(|other| other.node == newcomer.node && other.boot != newcomer.boot)
         };

@@ -1,7 +1,7 @@
-//! The fence that keeps a new key from evicted hosts.
+//! The fence: an allowlist of node ids that keeps a new cluster key from evicted hosts.
 //!
-//! A host with an accepted key can join under a new id and is then sent the key ring. So the fence
-//! is an allowlist of node ids, and stays until that key is retired.
+//! A denylist would not work, because a host with a valid key can join under a new id and then
+//! receives all keys. The allowlist therefore applies until the old key is retired.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -16,14 +16,15 @@ use crate::output::RestoreError;
 use crate::sync::Carrier;
 use crate::wire::{Message, codec};
 
-/// In [`Space::Node`], where earlier releases ignore unknown keys.
+/// The key under which the eviction is stored in [`Space::Node`]. Earlier releases ignore unknown
+/// keys in that space.
 const STORE_KEY: &[u8] = b"eviction";
 
 #[derive(Debug, Default)]
 pub(super) struct Fence {
     /// The last eviction, finished or not.
     eviction: Option<Eviction>,
-    /// The attempt and step that this node coordinates.
+    /// The id and current step of the eviction that this node coordinates.
     round: Option<(u64, EvictionStep)>,
     unacknowledged: BTreeSet<NodeId>,
 }
@@ -109,7 +110,8 @@ impl NetworkDb {
         match step {
             EvictionStep::Prepare => true,
             EvictionStep::Finish => retired,
-            // A delayed message, or a plan based on an outdated key ring.
+            // The old key is already retired, so this message is delayed, or its plan is based on
+            // an outdated key ring.
             EvictionStep::Fence if retired => false,
             EvictionStep::Fence => {
                 if let Some(unfinished) = self.unfinished_eviction() {

@@ -39,7 +39,7 @@ impl NetworkDb {
     /// Returns whether to ignore a message because a pending claim would forget its sender.
     pub(super) fn refuses(&self, from: NodeId, message: &Message) -> bool {
         match message {
-            // These show whether the sender is alive.
+            // Membership messages are never ignored, because they show whether the sender is alive.
             Message::Membership(_) | Message::Join(_) => false,
             Message::Claims(_) => self.claims.is_outside(from),
             Message::Sync(_) | Message::App { .. } | Message::Keys(_) => self.claims.is_named(from),
@@ -68,7 +68,8 @@ impl NetworkDb {
         }
     }
 
-    /// Merges the facts of a `Ceded` message before the claim counts that message.
+    /// Merges the address ownership facts in a peer's `Ceded` message. This must happen before the
+    /// `Forget` claim records the message as received.
     pub(super) fn take_ceded(
         &mut self,
         mut message: claims::Message,
@@ -82,8 +83,8 @@ impl NetworkDb {
         message
     }
 
-    /// Returns the last address of a forgotten node. Most learn their state when a peer refuses
-    /// their hello, but one that knows no current node must be notified.
+    /// Returns the last address of a forgotten node. Such a node usually learns of its removal when
+    /// a peer refuses its hello. If it knows no current member, it must be notified here.
     pub(super) fn address_of_forgotten(&self, node: NodeId) -> Option<SocketAddr> {
         let member = self.membership.roster().get(node)?;
         let known = member.state == MemberState::Forgotten && !member.addr.ip().is_unspecified();
@@ -122,8 +123,8 @@ impl NetworkDb {
     ) {
         if node != self.config.node {
             if self.join != Joining::Idle {
-                // This joining node may be the forgotten one under a new id, so the sender is a
-                // seed.
+                // This node is joining, and may be the forgotten node under a new id. Try to join
+                // through the sender.
                 return self.dialer.want(Target::Seed(by.addr), now);
             }
             let refusal =

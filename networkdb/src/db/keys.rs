@@ -219,8 +219,9 @@ impl NetworkDb {
                 if filled
                     || after != before && peer_ring.is_some_and(|peer_ring| peer_ring != after)
                 {
-                    // The sides of a partition rotated separately, so peers cannot decrypt with the
-                    // merged primary key. Or a missing key arrived, which peers may have requested.
+                    // Send the keys to all peers in two cases. Either the sides of a partition
+                    // rotated separately, so peers lack the merged primary key, or a missing key
+                    // arrived that peers may have requested.
                     self.send_ring_to_peers(usize::MAX, now);
                 } else if let Some(from) = from
                     && self.keyring.has_more_than(&peer_keys)
@@ -295,8 +296,9 @@ impl NetworkDb {
     pub(super) fn on_key_refused(&mut self, stream: StreamId, now: Instant) {
         self.counters.streams_failed += 1;
         match self.streams.phase(stream) {
-            // An agent of this cluster listens there, which is all that a dial-back checks. A
-            // locked-out node refuses the current key until it has been admitted.
+            // The rejection proves that an agent of this cluster listens at the address, which is
+            // all that the probe checks. A node that missed a rotation rejects the current key
+            // until it has been admitted.
             Some(Phase::Probing) => return self.on_probe_reply(stream, &[], now),
             // Another seed may have the key.
             Some(Phase::Opening(Target::Seed(_))) => self.wrong_key = true,

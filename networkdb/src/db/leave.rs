@@ -23,7 +23,7 @@ const LEFT: [u8; 1] = [1];
 pub(super) enum Leave {
     None,
     Notifying {
-        /// When to retransmit. `until` is when to give up.
+        /// When to send `Leaving` again. `until` is when to stop waiting for acknowledgements.
         again: Instant,
         until: Instant,
         waiting: BTreeSet<NodeId>,
@@ -56,8 +56,8 @@ impl NetworkDb {
             return;
         }
         self.claims.leave();
-        // Any subject is valid, so this cannot fail. The fact is pushed only at the end: peers
-        // release the claims of a node that left, and may need to request their outcome first.
+        // Storing this fact cannot fail. It is sent only at the end of the leave, because peers
+        // that receive it drop this node's claims, and may need to request their outcome first.
         let _ = self.sync.keep_fact(FactKind::LEFT, self.config.node.as_bytes(), &LEFT);
         let waiting: BTreeSet<NodeId> = self.membership.alive().map(|member| member.id).collect();
         let until = now + self.config.timing.leave_patience;
@@ -85,9 +85,9 @@ impl NetworkDb {
         }
     }
 
-    /// Handles a peer's `Leaving`, which is authenticated, so no other node can send it. The peer
-    /// may have information that no other node has. This node therefore first requests the outcome
-    /// of its held claims and any unsynchronised facts, and acknowledges a retransmission.
+    /// Handles a peer's `Leaving` message, which is authenticated, so no other node can send it.
+    /// The peer may have data that no other node has, so this node first requests any missing claim
+    /// outcomes and facts. In that case it acknowledges only a later retransmission.
     pub(super) fn on_leaving(&mut self, from: NodeId, now: Instant) {
         // Nothing more is accepted from the target of a `Forget` claim.
         if !self.membership.roster().is_gone(from) && !self.claims.is_named(from) {

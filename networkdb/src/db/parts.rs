@@ -226,7 +226,7 @@ impl NetworkDb {
                 let message = Message::Join(JoinMessage::WhoIs(node));
                 self.post(from, &message, Carrier::Datagram, now);
             }
-            // The readiness check queries this state directly.
+            // Ignore this event, because `check_ready` calls `facts_synced` directly.
             #[expect(deprecated, reason = "direct users of `Sync` may wait for it")]
             sync::Output::FactsSynced(_) => {}
             sync::Output::Alarm(alarm) => self.outputs.push_back(Output::Alarm(alarm)),
@@ -245,7 +245,8 @@ impl NetworkDb {
                 Some(id)
             }
             claims::DefinitionsChange::Deleted(id) => {
-                // The node that deleted the network may not have known all its VNIs.
+                // Add the VNIs that this node knows to the tombstone, because the node that deleted
+                // the network may not have known all of them.
                 let whole = self.definitions.tombstone(id);
                 if whole != value {
                     let _ = self.sync.put_fact(kind, &subject, &whole, now);
@@ -322,7 +323,8 @@ impl NetworkDb {
         }
     }
 
-    /// Does not wait for the targets of a `Forget` claim, because their facts are ignored.
+    /// Emits `Output::Ready` once facts are synchronised with every live peer. It does not wait for
+    /// peers that are being forgotten, because their facts are ignored.
     fn check_ready(&mut self) {
         let is_synced = |node| self.sync.facts_synced(node) || self.claims.is_named(node);
         let waits = self.ready != Readiness::Waiting

@@ -228,8 +228,8 @@ impl NetworkDb {
         !self.asked_to_join && self.membership.roster().is_alone()
     }
 
-    /// Handles a peer that knows this node although its member list is empty. The disk was rolled
-    /// back to before the first peer was admitted.
+    /// Handles a peer that knows this node although this node has no record of any peer. That shows
+    /// that this node's disk was rolled back to before its first peer was admitted.
     fn met_before(&mut self, by: &Identity) -> JoinRefusal {
         self.told_by = Some(by.addr);
         self.roll_back(RolledBackBy::Record);
@@ -302,12 +302,14 @@ impl NetworkDb {
         if self.keyring.lends_retired_key() {
             return self.refuse_retired_key(stream, now);
         }
-        // It may be a clone. It is probed when it dials this node.
+        // A peer at an unexpected address may be a clone, so close the stream. The peer's previous
+        // address is probed when the peer dials this node.
         let unexpected = target != Target::Node(node) && self.join == Joining::Idle;
         if unexpected && self.previous_address(&identity).is_some() {
             return self.drop_stream(stream, "the peer is known at another address", now);
         }
-        // A node that never had peers sends a hello only to a node that contacted it first.
+        // A node that never had peers sends a hello only to a node that contacted it first. That
+        // peer already knew this node, so this node's disk was rolled back.
         if self.never_had_peers() {
             let _ = self.met_before(&identity);
             return self.drop_stream(stream, "this node's disk was rolled back", now);
@@ -344,7 +346,8 @@ impl NetworkDb {
         }
     }
 
-    /// The peer may be an evicted host. It must neither receive the current key nor supply one.
+    /// Closes a stream that may use a retired key. The peer may be an evicted host, so it must
+    /// neither receive the current key nor supply one.
     fn refuse_retired_key(&mut self, stream: StreamId, now: Instant) {
         self.wrong_key = true;
         self.drop_stream(stream, "the join token's key is no longer in use in the cluster", now);
@@ -445,8 +448,8 @@ impl NetworkDb {
         self.dialer.failed(target, Duration::from_millis(jitter), now);
     }
 
-    /// Sends the unresponsive and forgotten nodes. A seed may know its peers only from disk and
-    /// fail before reaching them, so a new node must be able to find them itself.
+    /// Sends `node` the addresses of unresponsive and forgotten nodes. This node may fail before it
+    /// reaches the peers that it knows only from disk, so a new node must be able to find them.
     fn send_silent(&mut self, node: NodeId, now: Instant) {
         let mut silent = self.membership.silent();
         silent.retain(|identity| identity.node != node);

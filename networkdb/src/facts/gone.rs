@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use super::FactKind;
 use crate::claims::TOMBSTONE;
 
-/// Maximum number of removed nodes: 262,144. Further nodes remain failed.
+/// Maximum number of removed nodes: 262,144. Beyond it, nodes cannot be removed and stay listed as
+/// failed.
 pub(crate) const GONE_MAX: usize = 1 << 18;
 
 type Id = [u8; 16];

@@ -27,7 +27,7 @@ const LEAP_MAX: u64 = 1 << 16;
 pub(crate) struct RingState {
     /// Keys from rotations below this number are permanently retired.
     floor: u64,
-    /// Rotation and key, ascending; the last one is the primary. One or two.
+    /// One or two keys with their rotation numbers, in ascending order. The last is the primary.
     keys: Vec<(u64, Fingerprint)>,
 }
 

@@ -242,14 +242,15 @@ impl Keyring {
         self.refresh();
     }
 
-    /// Whether the lent key may be one that this cluster has retired. A peer with a newer ring
-    /// ends the loan before it sends its welcome.
+    /// Returns whether the key that an operator supplied may be one that this cluster has retired.
+    /// If a peer has a newer key ring, that ring clears the supplied key before `Welcome` arrives.
     pub(crate) fn lends_retired_key(&self) -> bool {
         let is_unknown = |key: &Key| !self.state.contains(key.fingerprint());
         self.state.is_retired(0) && self.spare.as_ref().is_some_and(is_unknown)
     }
 
-    /// Whether a peer's ring dates the lent key to a rotation that this cluster has retired.
+    /// Returns whether a peer's key ring shows that the key that an operator supplied belongs to a
+    /// rotation that this cluster has retired.
     pub(crate) fn dates_lent_key_as_retired(&self, message: &KeysMessage) -> bool {
         let (Some(lent), KeysMessage::Ring { state, .. }) = (&self.spare, message) else {
             return false;
@@ -277,7 +278,7 @@ impl Keyring {
         }
     }
 
-    /// Holds exactly the active keys whose bytes are known.
+    /// Updates `held` so that it contains exactly the active keys whose bytes this node has.
     fn take_offers(&mut self) {
         for (_, key) in self.state.keys() {
             if !self.held.contains_key(key)
@@ -305,7 +306,8 @@ impl Keyring {
         };
         slots.for_each(|slot| ring.push(slot));
         if !self.is_fact {
-            // The id is still the one that the caller supplied.
+            // Without a key ring fact, the key id is still the caller's, so keep its `guessed`
+            // flag.
             for slot in &mut ring.slots {
                 let same = last.slots.iter().find(|other| other.key == slot.key);
                 slot.guessed = same.is_some_and(|other| other.guessed && other.id == slot.id);

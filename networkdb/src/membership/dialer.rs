@@ -59,7 +59,7 @@ impl Queue {
 /// The targets not reached yet.
 #[derive(Debug)]
 pub(crate) struct Dialer {
-    /// Seeds this node's own dialling order.
+    /// The random seed that gives each node a different dialling order.
     seed: u64,
     attempts: BTreeMap<Target, Attempt>,
     /// The queue for seeds and peers, and the queue for forgotten nodes.

@@ -20,8 +20,8 @@ pub(crate) struct Identity {
     pub(crate) name: String,
 }
 
-/// Returns whether a boot reported for a node shows that the disk whose latest boot is `own` was
-/// rolled back or cloned.
+/// Returns whether a node's disk was rolled back or cloned. `own` is the latest boot on that disk,
+/// and `reported` is the boot that another node knows.
 pub(crate) fn contradicts(reported: Boot, own: Boot) -> bool {
     reported.counter > own.counter
         || (reported.counter == own.counter && reported.nonce != own.nonce)

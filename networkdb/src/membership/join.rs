@@ -30,8 +30,8 @@ pub(crate) enum JoinMessage {
     /// Member records that the receiver needs: a `Suspect` or `Down` record about itself, a
     /// refutation, or the reply to `WhoIs`.
     Members(Vec<Record>),
-    /// The sender holds records of an owner it does not know as a member. As the first frame of a
-    /// stream it is a probe, which the receiver answers with its own record.
+    /// Requests the member record of a node that the sender has records from but does not know. As
+    /// the first frame of a stream it is an address probe, and the receiver returns its own record.
     WhoIs(NodeId),
     /// The sender is leaving the cluster permanently.
     Leaving,

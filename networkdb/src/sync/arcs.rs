@@ -18,7 +18,7 @@ use super::push::cut;
 use crate::table::record::Record;
 
 impl Sync {
-    /// Queues a record for the members after this one, up to `until`.
+    /// Queues a record for the nodes that follow this node in id order, up to node `until`.
     pub(crate) fn pass_record(
         &mut self,
         network: NetworkId,
@@ -33,7 +33,7 @@ impl Sync {
         }
     }
 
-    /// Queues a fact for the members after this one, up to `until`.
+    /// Queues a fact for the nodes that follow this node in id order, up to node `until`.
     pub(crate) fn pass_fact(&mut self, until: NodeId, fact: WireFact, now: Instant) {
         if self.has_room(fact.wire_len(), now) {
             self.queue.call_at(now + self.timing.coalesce);
@@ -41,8 +41,8 @@ impl Sync {
         }
     }
 
-    /// Returns the end of the arc that this node must forward a push to, unless it is the last
-    /// node.
+    /// Returns the last node that a received push must be forwarded to. Returns `None` if the push
+    /// has no arc, or if this node is the last of the arc.
     pub(crate) fn arc_of(&self, relay: Relay) -> Option<NodeId> {
         match relay {
             Relay::Arc { until } => (until != self.node).then_some(until),

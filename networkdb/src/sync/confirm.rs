@@ -18,7 +18,8 @@ use crate::times::DurationHistogram;
 const PAUSE_MAX: u32 = 2;
 /// Maximum number of consecutive announcements without an acknowledgement.
 const TRIES_MAX: u32 = 32;
-/// Histogram buckets. They start after the delay of the first announcement.
+/// Histogram buckets for the time until all peers acknowledge a write. The first bound is above the
+/// delay before acknowledgements are requested.
 pub(crate) const SPREAD_BOUNDS: &[Duration] = &[
     Duration::from_millis(125),
     Duration::from_millis(250),
@@ -37,7 +38,7 @@ pub(crate) struct AckState {
     pause: Duration,
     /// The head that was announced last.
     announced: u64,
-    /// Number of peers that had not acknowledged it then.
+    /// Number of peers that had not acknowledged the head at the last announcement.
     behind: usize,
     /// Announcements since the last acknowledgement.
     tries: u32,

@@ -29,8 +29,8 @@ pub(crate) struct Awaited {
 }
 
 impl Sync {
-    /// Handles a peer's extents of a network's logs: sends the records that the peer lacks, and
-    /// pulls those that this node lacks.
+    /// Compares a peer's received sequence numbers for a network's logs with this node's. Sends the
+    /// records that the peer lacks, and requests those that this node lacks.
     pub(crate) fn take_heads(
         &mut self,
         from: NodeId,
@@ -77,8 +77,8 @@ impl Sync {
         let mut held = Vec::new();
         for (owner, head) in heads {
             let theirs = Extent { head: head.min(Record::NUMBER_MAX), ..Extent::default() };
-            // Acknowledge networks that this node does not replicate, since no stale entry can
-            // remain.
+            // If this node does not replicate the network, acknowledge at once, because it has no
+            // entries that could be stale.
             if !self.holds(network) {
                 held.push((owner, head));
             } else if self.wants(from, network, owner, &theirs).is_some() {
@@ -160,7 +160,8 @@ impl Sync {
         }
     }
 
-    /// Returns the extent to pull with, if the peer has records of a log that this node lacks.
+    /// If the peer has records of a log that this node lacks, returns the sequence numbers that
+    /// this node has received, for use in a `Pull` request.
     fn wants(
         &mut self,
         from: NodeId,

@@ -101,8 +101,8 @@ impl Sync {
         self.exchanges.get(&network).is_some_and(|(_, until)| *until > now)
     }
 
-    /// Fetches the networks for which this node has no peer's log. At startup, it may have known no
-    /// peer to ask.
+    /// Requests the tables of attached networks for which this node has no records from peers. At
+    /// startup, this node may have known no peer to ask.
     pub(crate) fn fetch_unheard(&mut self, now: Instant) {
         for network in self.attachments(self.node) {
             let own_only = |replica: &Replica| replica.logs().all(|(owner, _)| owner == self.node);
@@ -113,7 +113,7 @@ impl Sync {
         }
     }
 
-    /// Sends a peer this node's extents of a network's logs.
+    /// Sends a peer the sequence numbers that this node has received of each log of a network.
     pub(crate) fn exchange(&mut self, network: NetworkId, peer: NodeId, now: Instant) {
         self.exchanges.insert(network, (peer, now + self.timing.exchange));
         let extents =

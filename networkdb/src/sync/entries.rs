@@ -136,7 +136,7 @@ impl Sync {
         Ok(())
     }
 
-    /// Rule 5: this node deletes its entries that another owner's supersede.
+    /// Deletes this node's entries for the keys where another node's record wins (rule 5).
     pub(crate) fn yield_superseded(
         &mut self,
         network: NetworkId,

@@ -34,7 +34,8 @@ impl Sync {
         }
     }
 
-    /// Hides a failed owner's keys. By rule 5, records with lower stamps do not replace them.
+    /// Hides a failed node's entries from reads. Other nodes' older records for the same keys do
+    /// not become visible instead (rule 5).
     pub(crate) fn hide(&mut self, owner: NodeId) {
         if let Some(peer) = self.peers.get_mut(owner) {
             peer.hidden = true;

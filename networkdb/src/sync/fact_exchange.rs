@@ -173,8 +173,8 @@ impl Sync {
         self.send_facts(from, &give, pull, rest);
     }
 
-    /// Reduces a long list of facts to a random slice, because all peers send to a new node at
-    /// once, and it fetches most facts from one. Returns whether the list is complete.
+    /// Reduces a long list of facts to a random slice, and returns whether the list is complete.
+    /// All peers send facts to a new node at once, and that node fetches most from a single peer.
     fn share(&mut self, give: &mut Vec<u64>) -> bool {
         if give.len() <= UNREQUESTED_MAX {
             return true;
@@ -205,8 +205,9 @@ impl Sync {
         }
     }
 
-    /// After a partial digest, the last reply also has `More`. Neither side then considers itself
-    /// synchronised, and the next round compares the remaining buckets.
+    /// Sends the facts with these key hashes. If only some buckets were compared, the last message
+    /// also has `More`, so that neither node considers itself synchronised. The next round compares
+    /// the remaining buckets.
     fn send_facts(&mut self, to: NodeId, keys: &[u64], pull: Vec<u64>, rest: Rest) {
         let mut facts = self.facts.pick(keys);
         // Send removal facts last, because the receiver accepts nothing more from a removed node.

@@ -43,9 +43,9 @@ pub enum Message {
         /// Hash of each network the two share.
         networks: Vec<(NetworkId, u64)>,
     },
-    /// The sender's extents of all logs of one network. The receiver replies with the records that
-    /// the sender lacks ([`Message::Deltas`]), and a [`Message::Pull`] for those that it lacks
-    /// itself.
+    /// The sequence numbers that the sender has received of each log of one network. The receiver
+    /// replies with the records that the sender lacks ([`Message::Deltas`]), and a
+    /// [`Message::Pull`] for those that it lacks itself.
     Heads {
         /// The network; zero for attachments.
         network: NetworkId,
@@ -72,7 +72,7 @@ pub enum Message {
     Pull {
         /// The network; zero for attachments.
         network: NetworkId,
-        /// The sender's extent of each log.
+        /// For each log, the sequence numbers that the sender has already received.
         extents: Vec<(NodeId, Extent)>,
     },
     /// Parts of logs, each complete for its interval.
@@ -171,10 +171,11 @@ pub struct Delta {
 /// How to interpret records that a delta omits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeltaKind {
-    /// Superseded by a record of the log that is listed or comes later.
+    /// An omitted record was replaced by a newer record, which is in this delta or a later one.
     Since,
-    /// Not live and no tombstone as of the sender's head: the receiver drops it. Such deltas come
-    /// as a series from zero, because the sender has dropped tombstones that the receiver lacks.
+    /// An omitted record no longer exists at the sender, so the receiver drops it. This kind is
+    /// used when the sender has dropped tombstones that the receiver lacks. The whole log is then
+    /// sent as a series of deltas that starts at sequence number zero.
     Map,
 }
 

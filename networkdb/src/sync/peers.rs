@@ -25,12 +25,12 @@ pub(crate) struct Peers {
     known: BTreeMap<NodeId, Peer>,
     /// Failed members that are to be hidden, and when.
     to_hide: BTreeMap<NodeId, Instant>,
-    /// The same, sorted by time, because the next deadline is queried after every input.
+    /// The items of `to_hide`, sorted by time, because the next deadline is read after every input.
     by_time: BTreeSet<(Instant, NodeId)>,
     /// Nodes that left or were forgotten. The set only grows, and converges on all nodes.
     ///
-    /// `crdts::VClock` is not used for coverage, because it can represent neither ranges above a
-    /// head nor an empty log.
+    /// This set comes from the `crdts` crate. Logs do not use its `VClock` to track received
+    /// sequence numbers, because it can represent neither gaps nor an empty log.
     gone: GSet<NodeId>,
     rng: ChaCha8Rng,
 }

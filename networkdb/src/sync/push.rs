@@ -17,7 +17,7 @@ const RELAYS: usize = 2;
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     records: BTreeMap<(NetworkId, NodeId), Vec<Record>>,
-    /// By network, owner and last member of the arc.
+    /// Records to forward in large groups, keyed by network, owner and the last node to reach.
     pub(crate) record_arcs: BTreeMap<(NetworkId, NodeId, NodeId), Vec<Record>>,
     pub(crate) fact_arcs: BTreeMap<NodeId, Vec<WireFact>>,
     own_facts: Vec<WireFact>,
@@ -39,8 +39,8 @@ impl Queue {
         self.due.get_or_insert(at);
     }
 
-    /// Schedules a flush at `then`. Facts use this delay because they can activate a new key, and
-    /// messages encrypted with that key must not overtake it.
+    /// Schedules a flush at `then`. Facts are delayed in this way because a fact can activate a new
+    /// key, and messages encrypted with that key must not arrive before the key does.
     pub(crate) fn call_at(&mut self, then: Instant) {
         self.due.get_or_insert(then);
     }

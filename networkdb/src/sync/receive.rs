@@ -176,7 +176,8 @@ impl Sync {
         !self.holds(network) && self.facts.is_deleted(network)
     }
 
-    /// Detects a rollback from the extent of this node's log that a peer reports.
+    /// Detects a rollback of this node's disk: a peer reports sequence numbers of this node's log
+    /// that this node does not have.
     pub(crate) fn check_own_extent(&mut self, network: NetworkId, theirs: &Extent) {
         if self.is_dropped(network) {
             return;

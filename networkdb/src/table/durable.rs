@@ -1,4 +1,5 @@
-//! The disk format of logs: one row per record, plus a coverage row per log where needed.
+//! The disk format of logs: one row per record. Where needed, a log also has a coverage row, which
+//! holds the metadata that cannot be derived from its records.
 
 use weft_api::{NetworkId, NodeId, Space, Write};
 

@@ -1,8 +1,9 @@
-//! One owner's log in one network: the received extent, and the current record for each key.
+//! The log of the writes that one node (the owner) made in one network. It holds the newest record
+//! for each key, and the set of sequence numbers received so far (the extent).
 //!
-//! Invariant: for every seq at or below `head` (or in `above`) the record is held, or a later one
-//! of the log supersedes it, or it was a tombstone at or below `floor`. So, at or below the head,
-//! absent means deleted.
+//! Invariant: for every received sequence number, the record is stored, or a later record replaced
+//! it, or it was a tombstone that has been dropped (at or below `floor`). A record that is absent
+//! at or below `head` is therefore deleted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +41,7 @@ impl Extent {
         holds(1, other.head) && other.above.iter().all(|(first, last)| holds(first, last))
     }
 
-    /// Returns whether the extent is empty.
+    /// Returns whether no sequence number has been received.
     pub fn is_empty(&self) -> bool {
         self.head == 0 && self.above.is_empty()
     }
@@ -67,7 +68,7 @@ pub(crate) enum Verdict {
     Full(Bound),
 }
 
-/// The progress of a series of map deltas.
+/// The progress of receiving a whole log as a series of `DeltaKind::Map` deltas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Series {
     from: NodeId,
@@ -170,8 +171,8 @@ impl Log {
         self.extent.head = self.extent.above.absorb(self.extent.head);
     }
 
-    /// Returns whether a delta may be applied (rule 3). Map deltas are applied as one series, and
-    /// are ignored if their head is older than the local one.
+    /// Returns whether a delta may be applied (rule 3). `Map` deltas must arrive in order from one
+    /// peer, and are ignored if that peer's copy of the log is older than this one.
     pub(crate) fn admit(&mut self, from: NodeId, delta: &Delta) -> bool {
         match delta.kind {
             DeltaKind::Since => delta.to > self.extent.head,
@@ -189,13 +190,13 @@ impl Log {
         }
     }
 
-    /// Aborts a series that cannot be applied completely. Its later deltas would overstate the
-    /// extent.
+    /// Aborts a series of `Map` deltas that cannot be applied completely. Its later deltas would
+    /// otherwise mark missing records as received.
     pub(crate) fn abort_series(&mut self) {
         self.series = None;
     }
 
-    /// Returns the keys that a map delta deletes.
+    /// Returns the keys that a `Map` delta deletes: live records in its interval that it omits.
     pub(crate) fn doomed(&self, delta: &Delta) -> Vec<EntryKey> {
         let in_span = |seq| delta.from < seq && seq <= delta.to;
         let listed = |seq| delta.records.binary_search_by_key(&seq, |record| record.seq).is_ok();
@@ -217,8 +218,8 @@ impl Log {
         }
     }
 
-    /// Drops tombstones at or below the head, those that are old or too many, by raising the
-    /// floor. Returns their keys.
+    /// Drops tombstones that are too old or exceed `max`, and returns their keys. Only tombstones
+    /// at or below `head` are dropped, and `floor` rises to the last dropped sequence number.
     pub(crate) fn collect(&mut self, keep_since: Option<Instant>, max: usize) -> Vec<EntryKey> {
         let mut dropped = Vec::new();
         while let Some((&seq, (at, deleted_at))) = self.tombstones.first_key_value() {

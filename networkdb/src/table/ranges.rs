@@ -1,4 +1,4 @@
-//! Sets of seqs as ranges.
+//! Sets of sequence numbers (seqs), stored as ranges.
 
 use serde::{Deserialize, Serialize};
 

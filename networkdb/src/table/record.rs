@@ -34,7 +34,8 @@ pub struct Record {
 }
 
 impl Record {
-    /// Seqs and stamps stay far below overflow; a peer that sends more is broken.
+    /// The largest valid sequence number or Lamport time, far below overflow. Only a faulty peer
+    /// sends a larger one.
     pub(crate) const NUMBER_MAX: u64 = 1 << 60;
 
     /// An upper bound of its size on the wire, in bytes.

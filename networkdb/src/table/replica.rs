@@ -168,7 +168,8 @@ impl Replica {
                     applied.conflict = Some(record.seq);
                     continue;
                 }
-                // A delta covers its span as a whole, so it opens one gap at most.
+                // Ignore the gap limit here. The delta's whole interval is marked as received
+                // afterwards, so it opens at most one gap.
                 Verdict::Full(Bound::Gaps) if self.logs[&owner].extent().head >= delta.from => {}
                 Verdict::Full(bound) => {
                     applied.overflow = Some(bound);
@@ -192,7 +193,7 @@ impl Replica {
         applied
     }
 
-    /// Drops a log and its coverage (rule 7).
+    /// Drops one owner's log, including its set of received sequence numbers (rule 7).
     pub(crate) fn drop_log(&mut self, owner: NodeId, cause: Cause) -> Vec<Effect> {
         let Some(log) = self.logs.get(&owner) else { return Vec::new() };
         let keys: Vec<EntryKey> = log.iter().map(|(at, _)| at.clone()).collect();

@@ -17,7 +17,7 @@ pub(crate) enum Phase {
     Greeting(Target),
     /// Accepted; the hello has not arrived.
     Awaiting,
-    /// Accepted; the answer to the hello waits for a probe.
+    /// Accepted; the reply to the peer's hello is delayed until an address probe has finished.
     Held,
     /// Opened only to find out which node is at an address.
     Probing,
@@ -167,7 +167,8 @@ impl Streams {
             Phase::Opening(_) | Phase::Greeting(_) | Phase::Awaiting | Phase::Held => {
                 stream.last + self.open_timeout
             }
-            // Ends before the hello that waits for it times out.
+            // A probe has a shorter timeout, so that it ends before the stream that is waiting for
+            // its result times out.
             Phase::Probing => stream.last + self.open_timeout * 2 / 3,
             Phase::Up(_) => stream.last + self.idle,
         }

@@ -133,7 +133,7 @@ pub enum Refusal {
     Leaving,
     /// The network is deleted, or was never known here.
     NoNetwork(NetworkId),
-    /// The network lost its name or pool to another one.
+    /// The network conflicts with another network, which keeps the name or pool that both have.
     Frozen(NetworkId),
     /// The network has no such subnet.
     NoSubnet(NetworkId, IpNetwork),
@@ -227,7 +227,7 @@ pub(crate) struct Lifecycle {
 pub(crate) struct Transition {
     pub(crate) call: Option<Call>,
     pub(crate) goal: Stage,
-    /// The stage to roll back to if a step fails, unless the endpoint has not reached it.
+    /// The stage to roll back to if a step fails. An endpoint at an earlier stage stays there.
     pub(crate) rollback_to: Stage,
     /// The reason for the rollback.
     pub(crate) refusal: Option<Refusal>,

@@ -31,7 +31,8 @@ pub(crate) enum User {
 pub(crate) struct Usage {
     pub(crate) known: DriverState,
     pub(crate) waiting: Vec<User>,
-    /// After the last container exits, the network is kept until this time for the next one.
+    /// After the last container exits, the network is kept until this time in case another
+    /// container starts.
     pub(crate) kept_until: Option<Instant>,
     /// The responses to send once the network is deleted.
     pub(crate) pending_answers: Vec<(Call, Answer)>,

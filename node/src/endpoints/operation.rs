@@ -28,8 +28,8 @@ pub enum Operation {
     MakeNetwork(Box<Definition>),
     /// Delete a network that is no longer used on this node.
     EndNetwork(NetworkId),
-    /// Stop keeping a network for its next container. It has other users, and is deleted with the
-    /// last.
+    /// Stop keeping a network for a future container. The network still has other users, and is
+    /// deleted when the last user leaves.
     LetGo(NetworkId),
     /// Allocate addresses from a third-party IPAM driver.
     Allocate {

@@ -26,7 +26,8 @@ fn message(index: u32, address: IpNetwork) -> AddressMessage {
     message.attributes.push(AddressAttribute::Local(address.ip()));
     message.attributes.push(AddressAttribute::Address(address.ip()));
     if address.is_ipv6() {
-        // Allocated addresses are unique, and the second that DAD takes would drop early packets.
+        // Skip duplicate address detection: allocated addresses are unique, and packets would be
+        // dropped during the second that it takes.
         message.header.flags = AddressHeaderFlags::Nodad;
         message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
     }

@@ -15,7 +15,7 @@ use super::egress::TABLE;
 use super::error::{NetlinkError, Tolerate};
 use super::route::{self, Entry, MAIN};
 
-/// Ranks after other programs' routes to the same destination.
+/// The metric of the copied routes. It is high, so that other programs' routes take precedence.
 const METRIC: u32 = u32::MAX - 1;
 
 /// Copies the routes of blocked pools into the main table, and removes copies that are no longer

@@ -111,7 +111,7 @@ where
         self.port_id
     }
 
-    /// Drains responses to messages of the last exchange that expected none.
+    /// Drains the responses that the kernel sent for messages that did not request a response.
     pub(crate) fn unexpected_responses(&mut self) -> impl Iterator<Item = NetlinkMessage<T>> {
         std::iter::from_fn(|| Some(self.unsolicited.next().now_or_never()??.0))
     }
@@ -269,9 +269,9 @@ where
     }
 }
 
-/// Waits for a response in two halves of the timeout. The kernel works during the send call, which
-/// can exceed the whole timeout, for example for a device with a thousand peers. The second half
-/// then reads the response that is already queued.
+/// Waits for a response, using two timers of half the timeout each. The kernel processes a request
+/// inside the send call, which can outlast the whole timeout, for example for a device with a
+/// thousand peers. The second timer leaves time to read the response that is then already queued.
 async fn within<T>(time: Duration, answer: impl Future<Output = T>) -> Option<T> {
     let mut answer = pin!(answer);
     match tokio::time::timeout(time / 2, &mut answer).await {

@@ -66,7 +66,7 @@ const NETWORK_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x7765, 0x6674, 2
 /// MAC address of the host end of every egress link.
 pub const HOST_MAC: Mac = Mac::from_bytes([0x02, 0x77, 0x65, 0x66, 0x74, 0x01]);
 const NETWORK_MAC: Mac = Mac::from_bytes([0x02, 0x77, 0x65, 0x66, 0x74, 0x02]);
-/// The next hop that does not exist.
+/// The next hop of the routes in `DISCARD_TABLE`. No interface has it, so packets are dropped.
 const DISCARD_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 237, 252);
 const DISCARD_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x7765, 0x6674, 3);
 const DISCARD_MAC: Mac = Mac::from_bytes([0x02, 0x77, 0x65, 0x66, 0x74, 0x03]);

@@ -61,9 +61,11 @@ pub struct Executor {
     floods: Floods,
     filtering: filtering::Filtering,
     access: access::AccessState,
-    /// Namespaces whose source check is known to have no exception for a multihomed container.
+    /// Namespaces whose source address filter is known to have no exceptions. Only containers that
+    /// are attached to several networks need exceptions.
     single_homed: BTreeSet<String>,
-    /// Set while the host's bridges are guarded even without a local endpoint.
+    /// Set while containers on the host's bridges must be blocked from the VXLAN port even if this
+    /// host has no endpoint.
     standing_guard: Option<bridge_guard::Target>,
     counts: peer_counters::Counts,
     /// Set once the kernel is found to lack nftables support for bridges.
@@ -535,7 +537,8 @@ fn network_settings() -> Vec<(String, &'static str)> {
     [
         ("ipv4/ip_forward", "1"),
         ("ipv6/conf/all/forwarding", "1"),
-        // Allocated addresses are unique, and the second that DAD takes would drop early packets.
+        // Skip duplicate address detection: allocated addresses are unique, and packets would be
+        // dropped during the second that it takes.
         ("ipv6/conf/all/accept_dad", "0"),
         ("ipv6/conf/default/accept_dad", "0"),
         ("ipv6/conf/all/disable_ipv6", "0"),

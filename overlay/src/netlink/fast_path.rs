@@ -350,7 +350,7 @@ impl FastPath {
         self.limited.remove(&(namespace.to_owned(), name.to_owned()));
         let inside = self.segments.values_mut().filter(|s| s.namespace == namespace);
         let found = inside.filter_map(|s| Some((s.number, s.ports.remove(name)?, &s.ports))).next();
-        // A successor may already use the same MAC.
+        // Keep the map entry if another port of the segment already uses the same MAC.
         let found = found.filter(|(_, mac, others)| !others.values().any(|other| other == mac));
         let Some((number, mac, _)) = found else { return Ok(()) };
         self.remove_local((number, mac))

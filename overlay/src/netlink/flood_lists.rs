@@ -13,7 +13,8 @@ use super::peer_hosts::{HostChange, RemoteEndpoints};
 use super::{fdb, link};
 use crate::op::{FdbEntry, Vxlan};
 
-/// Each device has one segment, so the number is constant.
+/// The segment number in the keys of a device's peers. It is constant, because each device carries
+/// only one segment.
 const SEGMENT: u16 = 0;
 
 /// The devices that flood, by namespace and name.

@@ -169,7 +169,7 @@ pub async fn remove_soon(
     let request = (RouteNetlinkMessage::DelLink(message), 0);
     let mut remover = Connection::open(namespace).await?;
     let (runtime, own) = (tokio::runtime::Handle::current(), name.to_owned());
-    // The kernel does the work in the sending thread, which blocks.
+    // Use a blocking thread, because the kernel deletes the link inside the send call.
     let mut removal = tokio::task::spawn_blocking(move || {
         let removed = runtime.block_on(remover.change(|| format!("remove link `{own}`"), request));
         removed.tolerate(&[Errno::ENODEV])

@@ -90,7 +90,7 @@ const OUTPUT_HOOK: u32 = 3;
 const POSTROUTING_HOOK: u32 = 4;
 /// After conntrack, before DNAT.
 const MANGLE: i32 = -150;
-/// After DNAT and the usual filter chains.
+/// A chain priority that runs after DNAT and after the usual filter chains.
 const BEFORE_ROUTING: i32 = 200;
 /// The name prefix of egress links on the host (`names::host_link`).
 const LINK_PREFIX: &str = "weft-";

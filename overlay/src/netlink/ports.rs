@@ -17,7 +17,8 @@ use super::error::NetlinkError;
 use super::namespace::{Namespace, run_in};
 use crate::publish::{HostPort, PortRequest, Protocol, PublishedPort};
 
-/// The kernel picks a port that is free on the first address, but it may be taken on the others.
+/// How many ephemeral ports are tried. The kernel picks a port that is free on the first address,
+/// but the port may be taken on the other addresses.
 const ATTEMPTS_MAX: usize = 64;
 
 /// A socket bound to a port. SCTP sockets need a kernel module, so SCTP ports are neither reserved
@@ -107,7 +108,7 @@ fn at_all(request: &PortRequest, host_port: u16) -> impl Iterator<Item = Publish
     })
 }
 
-/// Runs in the host's namespace.
+/// Chooses and reserves a host port for one request. Call it in the host's namespace.
 fn choose(request: &PortRequest) -> Result<BTreeMap<PublishedPort, Holder>, NetlinkError> {
     let mut refused = None;
     let mut attempt = |port: u16| match hold_at_all(request, port) {

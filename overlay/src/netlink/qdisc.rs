@@ -191,7 +191,7 @@ pub(crate) async fn list(network: &mut Connection) -> Result<Qdiscs, NetlinkErro
         }
     }
     if found.rates.is_empty() {
-        // Without a shaper, reading the filters of every port would find nothing.
+        // No link is rate-limited, so skip reading each port's filters for redirects.
         return Ok(found);
     }
     for (index, targets) in &mut found.redirects {

@@ -47,14 +47,15 @@ const fn ingress(priority: u16, handle: u16) -> Slot {
     Slot { priority, handle, parent: FILTERS }
 }
 
-/// Where release 0.2.0 has [`LIMIT`].
+/// The slot that release 0.2.0 used for the [`LIMIT`] filter.
 pub(super) const OLD_LIMIT: Slot = ingress(1, 0);
 pub(super) const PORT_FILTER: Slot = ingress(7900, 1);
 pub(super) const RETURN_PATH: Slot = ingress(7910, 1);
 pub(super) const RETURN_PATH_OUT: Slot = Slot { parent: EGRESS_FILTERS, ..RETURN_PATH };
 /// The redirect to a port's shaper. Redirected packets skip all later filters.
 pub(super) const LIMIT: Slot = ingress(7940, 0);
-/// The fast path on Weft's own links. On the uplink, the program that enables [`UPLINK`].
+/// The slot of the fast path's program on Weft's own links. On the uplink, this slot holds the
+/// program that enables the one in [`UPLINK`].
 pub(super) const FAST_PATH: Slot = ingress(7950, 1);
 /// The fast path on the uplink: last, so that the host's mirrors and policers see tunnel packets.
 pub(super) const UPLINK: Slot = ingress(65_500, 7950);

@@ -99,8 +99,9 @@ async fn finish(network: &mut Connection, wanted: &Vxlan, bridge: u32) -> Result
     link::set_up(network, &wanted.name).await
 }
 
-/// The id of the WireGuard namespace in a network's namespace. Devices that send from there report
-/// this id. The kernel assigns it when it first reports such a device.
+/// Returns the id (nsid) by which a network's namespace refers to the WireGuard namespace. VXLAN
+/// devices that send through WireGuard report this id. The kernel assigns the id when it first
+/// reports such a device.
 pub(crate) async fn origin_number(
     network: &mut Connection,
     wireguard: Option<&Namespace>,

@@ -96,7 +96,7 @@ pub(super) async fn ensure(
     up.map_err(|error| port_taken(error, encryption.port))?;
     route::replace(&mut place.connection, &default_route(index, *vtep)).await?;
     if is_new {
-        // Peers still have session keys from the previous device.
+        // Trigger new handshakes, because peers still use the previous device's session keys.
         probe(&place.namespace, encryption.peers.values().map(|peer| peer.vtep))?;
     }
     Ok(())

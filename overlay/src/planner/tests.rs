@@ -184,7 +184,8 @@ fn announce(endpoints: &[u8], address: &str, mac: Mac) -> KernelOp {
     }
 }
 
-/// Both networks, and endpoint 1 joined to the open one at 10.1.0.11; operations drained.
+/// A planner with both test networks and no pending operations. Endpoint 1 is joined to
+/// `open_network` at 10.1.0.11.
 fn joined() -> Planner {
     let mut planner = Planner::new(host());
     planner.create_network(&open_network()).unwrap();

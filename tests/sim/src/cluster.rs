@@ -33,7 +33,8 @@ enum Event {
         from: SocketAddr,
         bytes: Vec<u8>,
     },
-    /// Delivered only to the process of this generation, not to a restarted one.
+    /// Stream input for one run (`generation`) of a host's process. It is dropped if the process
+    /// has restarted since.
     Stream {
         to: usize,
         generation: u64,
@@ -57,7 +58,8 @@ pub struct Cluster {
     connections: Connections,
     /// Number of handshakes refused because of their key.
     pub refused: u64,
-    /// When the first packet crossed a link that the last heal restored. Clear it before the heal.
+    /// The time at which the first packet crossed a link that was restored when the last partition
+    /// ended. Set this to `None` before ending a partition.
     pub contact: Option<Instant>,
     /// The timeout reasons that have woken a database so far.
     pub woken: BTreeSet<Reason>,

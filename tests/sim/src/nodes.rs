@@ -101,7 +101,8 @@ pub struct Nodes {
     pub odd_engines: bool,
     /// Whether containers exit while the agent is down.
     pub vanishing: bool,
-    /// Whether the caller catches and reports violations.
+    /// Whether the caller catches invariant violations and reports them itself. Otherwise, a
+    /// violation panics with the full report.
     is_watched: bool,
 }
 

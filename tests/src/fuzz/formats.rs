@@ -31,14 +31,15 @@ pub fn token(bytes: &[u8]) {
     }
 }
 
-/// Two values of a range or allocation fact. Joining them must be commutative and idempotent.
+/// Splits the input into two values of a replicated IPAM record (address ranges or allocations).
+/// Merging the two values must be commutative and idempotent.
 pub fn facts(bytes: &[u8]) {
     let _space = Space::from_subject(bytes);
     let Some((cut, bytes)) = bytes.split_first() else { return };
     let (one, other) = bytes.split_at(usize::from(*cut).min(bytes.len()));
     for join in [join_ranges, join_allocations] {
         let joined = |first: &[u8], second: &[u8]| {
-            // A stored value is always the result of a join, so normalise the first value.
+            // A stored value is always the result of a merge, so normalise the first value.
             let first = join(None, first).ok().flatten()?;
             let changed = join(Some(&first), second).ok()?;
             Some(changed.unwrap_or(first))

@@ -15,7 +15,8 @@ const NET: NetworkId = NetworkId::from_bytes([1; 16]);
 const STREAM: StreamId = StreamId::accepted(1);
 /// The most outputs that one frame may cause.
 const OUTPUTS_MAX: usize = 20_000;
-/// Timeouts to fire after each frame that has the `PASSES` flag, and at the end.
+/// How many of the node's timers to fire after each frame that has the `PASSES` flag, and at the
+/// end of the input.
 const WAKES: usize = 40;
 
 fn addr(of: u8) -> SocketAddr {

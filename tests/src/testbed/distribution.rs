@@ -9,7 +9,7 @@ use super::world::Entrance;
 const UNDER_TEST: &str = "WEFT_TEST_ENGINE";
 /// The engines that `scripts/engines` installs, oldest first.
 const MADE: [&str; 2] = ["26", "28"];
-/// The directory in which it installs them.
+/// The directory in which `scripts/engines` installs the engines.
 const ROOTS: &str = "/var/cache/weft/engines";
 const INSTALL: &str = include_str!("distribution/install.sh");
 

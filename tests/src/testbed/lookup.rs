@@ -34,8 +34,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client in a namespace. With the resolver's `mark`, queries bypass the resolver and
-    /// reach the server behind it.
+    /// Creates a client in a namespace. If `mark` is the packet mark of Weft's resolver, queries
+    /// are not redirected to that resolver, and reach the original DNS server.
     ///
     /// # Errors
     /// The namespace cannot be entered.

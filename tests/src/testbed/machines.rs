@@ -16,12 +16,12 @@ const IMAGE: &str = "mkdir -p /image/{bin,etc,tmp,usr} && cd /image && cp /usr/b
     chroot . /bin/busybox --install -s /bin && ln -s usr/lib usr/lib64 . && \
     tar -c . | docker import - busybox";
 
-/// Machines on one LAN, which also has a client that is not a machine.
+/// Debian machines on one LAN. The LAN also has a client, which is only a network namespace.
 #[derive(Debug)]
 pub struct Machines {
     /// `None` while a machine is off.
     systems: Vec<Option<Systemd>>,
-    /// The machines' hosts, followed by the client's.
+    /// The testbed, with one host for each machine and a last host for the client.
     pub testbed: Testbed,
 }
 
@@ -45,7 +45,7 @@ impl Machines {
         machines
     }
 
-    /// The directory of `scripts/dist`, which every machine can read.
+    /// The directory of the packages that `scripts/dist` built. Every machine can read it.
     pub fn packages() -> PathBuf {
         built("dist", "WEFT_PROFILE=dev scripts/dist deb")
     }

@@ -73,7 +73,8 @@ impl Systemd {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(log)
-            // Ctrl-C stops the test, which then stops this process.
+            // Use a separate process group, so that Ctrl-C stops only the test, which then stops
+            // this process.
             .process_group(0);
         let spawned = run_in(&host.namespace, || command.spawn()).expect("the namespace");
         let mut keeper = spawned.expect("bash starts");

@@ -40,7 +40,8 @@ impl HostNamespaces {
             .args([&cgroup(directory), INSIDE])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            // Ctrl-C stops the test, which then stops this process.
+            // Use a separate process group, so that Ctrl-C stops only the test, which then stops
+            // this process.
             .process_group(0);
         let spawned = run_in(namespace, || command.spawn()).expect("the namespace");
         let mut keeper = spawned.expect("bash starts");

@@ -209,7 +209,7 @@ async fn names_and_services_work_in_another_user_namespace() {
     let path = format!("/proc/{}/ns/net", child.id());
     testbed.hosts[0].weft(&["attach", "blue", "--netns", &path, "--name", "app"]).done();
     let namespace = Namespace::open(&path).unwrap();
-    // One socket throughout, as in nginx.
+    // Use one socket for all queries, as nginx does.
     let open = async || Client::inside(&namespace, SERVER, None).ok();
     let client = eventually("the loopback interface is up", open).await;
     wait_on(&client, "db", &addresses(&db)).await;
@@ -293,7 +293,7 @@ async fn with_resolv_conf(text: &str) -> Testbed {
 async fn getent(resolv_conf: &str, name: &str) -> IpAddr {
     let netns = format!("weft-dns-{}-{name}", std::process::id());
     let ip = |arguments: &[&str]| Command::new("ip").args(arguments).output().expect("ip runs");
-    // Before the agent's mount namespace is created, so that the agent sees it.
+    // Create the network namespace before the agent's mount namespace, so that the agent sees it.
     ip(&["netns", "add", &netns]);
     let testbed = with_resolv_conf(resolv_conf).await;
     let (host, path) = (&testbed.hosts[0], format!("/run/netns/{netns}"));

@@ -56,7 +56,8 @@ async fn a_repeated_call_gets_the_same_response() {
     let (testbed, mut callers) = plugins(1, LOCAL).await;
     for call in &read("standalone-a.jsonl") {
         let first = callers[0].replay(call);
-        // Repeated requests for any free address are recognised only by their MAC address.
+        // If a request asks for any free address, the plugin can recognise a repeat of that request
+        // only by its MAC address.
         let repeated = callers[0].replay(call);
         assert_eq!(first, repeated, "{}", call.path);
     }

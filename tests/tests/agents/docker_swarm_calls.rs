@@ -177,7 +177,7 @@ async fn a_nodes_failed_creation_leaves_the_swarms_network_alone() {
         wait_for_gc(&testbed, host, caller).await;
         is_known(&testbed, &network).await;
     }
-    // Another engine of the Swarm still has it.
+    // The network still exists, so another engine of the Swarm can use it.
     let pool_id = create_on_node(&callers[1], &network);
     let address = task(&callers[0], &network, "");
     started(&callers[1], &network, &pool_id, "e1", &address, MACS[0]);
@@ -390,7 +390,7 @@ async fn a_late_release_keeps_the_newest_reservation() {
     for mac in &MACS[..2] {
         node.address(&pool_id, &address, mac);
     }
-    // The release from the first, aborted attempt.
+    // The first, aborted attempt releases the address only now.
     release(node, &pool_id, &address);
     let prefix = network.subnet.split('/').nth(1).expect("a prefix length");
     let body = endpoint(ONE, "e2", &address, prefix, MACS[1]);

@@ -1,4 +1,5 @@
-//! The fast path follows the uplink, and `weft doctor` gives the true reason where it cannot.
+//! The eBPF fast path adapts to changes of the host's uplink. Where it cannot, `weft doctor`
+//! reports the correct reason.
 
 use std::process::Command;
 

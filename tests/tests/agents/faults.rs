@@ -493,7 +493,8 @@ async fn deleted_entries_and_links_are_repaired_and_reported() {
     host.finds("repairs", "egress wrong").await;
     all_reach_all(&containers).await;
     containers[1].sandbox.reaches(&testbed.hosts[0].addresses()).await;
-    // One kind at a time: the repair of a bridge also recreates a port that is deleted meanwhile.
+    // Delete one kind of link at a time, because the repair of a bridge would also recreate a port
+    // that is deleted meanwhile.
     for link in there.bridges.keys() {
         by_hand(&network, &format!("ip link del {link}"));
     }
@@ -519,7 +520,8 @@ async fn deleted_namespaces_are_recreated_or_reported() {
     let (going, stale) = testbed.attach(1, "blue", "going").await;
     containers[0].sandbox.reaches(&addresses(&stale)).await;
     let host = &testbed.hosts[1];
-    // A container's namespace: the endpoint remains until it is detached, but is no longer a peer.
+    // Delete a container's namespace. The endpoint remains until it is detached, but other hosts
+    // remove their entries for it.
     going.vanish();
     host.finds("endpoint going", "the container no longer exists").await;
     let found = host.client.endpoint(None, "going").await.expect("endpoint");
@@ -533,7 +535,7 @@ async fn deleted_namespaces_are_recreated_or_reported() {
     .await;
     host.detach("going").await;
     host.finds_well("endpoint going").await;
-    // The network's namespace, with all its devices.
+    // Delete the network's namespace, with all its devices.
     let before = host.kernel().await;
     let [name] = &before.pins[..] else { panic!("one network: {before:?}") };
     unpin(host.run_dir().join("netns").join(name)).expect("a pin to remove");

@@ -19,7 +19,7 @@ async fn sysctls_that_egress_needs_are_repaired() {
     sandbox.reaches(&outside).await;
     let host = &testbed.hosts[0];
     host.finds_well("repairs").await;
-    // As `sysctl --system` might set them. Strict reverse path filtering is harmless.
+    // Change these settings as `sysctl --system` might. Strict reverse path filtering is harmless.
     for setting in [
         "net.ipv4.conf.all.rp_filter=1",
         "net.ipv4.conf.default.rp_filter=1",
@@ -73,7 +73,7 @@ async fn doctor_reports_firewalld_rejecting_egress_and_gives_the_fix() {
     let check = report.checks.iter().find(|check| check.check == "firewall firewalld");
     let hint = check.and_then(|check| check.hint.clone()).expect("a hint");
     assert!(hint.contains("firewall-cmd --permanent --zone=trusted --add-source=10."), "{hint}");
-    // The effect of the hinted command.
+    // Create the chain that the `firewall-cmd` command in the hint would create.
     host.run("nft", &["add chain inet firewalld filter_FWDI_trusted"]);
     host.finds_well("firewall firewalld").await;
     testbed.ends_clean().await;
@@ -107,7 +107,8 @@ async fn doctor_reports_an_address_added_inside_a_container() {
     let link = sandbox.link("eth0").await.index;
     let added: IpNetwork = "10.66.0.100/24".parse().expect("an address");
     let elsewhere = "10.9.9.9/24".parse().expect("an address");
-    // As keepalived does. An address outside the network's subnets is not reported.
+    // Add addresses inside the container, as keepalived does. `weft doctor` does not report an
+    // address outside the network's subnets.
     for address in [added, elsewhere] {
         address::add(&mut inside, link, address).await.expect("an address more");
     }

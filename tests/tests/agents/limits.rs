@@ -59,7 +59,8 @@ async fn a_dead_nodes_container_is_marked_and_the_hint_frees_its_name() {
     eventually("its host is marked", async || lists(host, "h2 (unreachable)")).await;
     let attach = || host.weft(&["attach", "blue", "--name", "db", "--netns", sandbox.text()]);
     let refused = attach();
-    // The third host must also have declared the owner failed.
+    // Retry, because `weft forget` succeeds only once the third host has also declared the owner of
+    // the addresses failed.
     let forget = async || (host.weft(&hinted_command(&refused)).code == 0).then_some(());
     eventually("the owner is forgotten", forget).await;
     attach().done();

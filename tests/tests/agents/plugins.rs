@@ -276,7 +276,7 @@ async fn an_address_allocated_by_plugins_on_two_hosts_is_refused() {
         let refused = testbed.hosts[1].weft(&["endpoint", "create", "blue", "--name", "two"]);
         let said = format!("allocated address `{}`", addresses(&one)[0]);
         if refused.code == 0 {
-            // The first endpoint's entry has not arrived yet.
+            // This host has not received the first endpoint's address yet. Detach and retry.
             testbed.hosts[1].detach("two").await;
         }
         refused.stderr.contains(&said).then_some(())

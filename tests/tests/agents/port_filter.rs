@@ -9,7 +9,7 @@ use weft_tests::testbed::{Sandbox, Testbed, addresses, knows, released_binary, w
 
 /// An address that a container uses although it is not allocated to that container.
 const FLOATING: &str = "10.71.0.200";
-/// Behind the router, outside the network's subnet.
+/// An address behind the router, outside the network's subnet.
 const ROUTED: &str = "192.0.2.50";
 
 fn sh(sandbox: &Sandbox, script: &str) {
@@ -27,7 +27,8 @@ pub(super) fn launcher_without_bpf(testbed: &Testbed) -> PathBuf {
     launcher
 }
 
-/// A client on the first host, and a router that also has a floating address on the second.
+/// A client container on the first host, and a router container on the second host. The router also
+/// has a floating address.
 struct Fixture {
     client: Sandbox,
     targets: [IpAddr; 3],

@@ -286,14 +286,16 @@ async fn one_of_two_cloned_nodes_rejoins_with_a_new_id() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_agent_keeps_the_path_to_containers_of_a_stopped_peer() {
-    // The third node has no container, so it cannot supply the records.
+    // The third node has no container, so it cannot send the restarted agent the records of the
+    // stopped peer's endpoints.
     let mut testbed = Testbed::cluster(3).await;
     testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.unwrap();
     let (here, _) = testbed.attach(0, "blue", "one").await;
     let (_there, two) = testbed.attach(1, "blue", "two").await;
     here.reaches(&addresses(&two)).await;
     testbed.hosts[..2].iter_mut().for_each(Host::kill);
-    // The removal of this orphan shows that the agent no longer waits for records.
+    // Add an orphaned kernel entry. Its removal shows that the restarted agent has stopped waiting
+    // for endpoint records from other nodes.
     let pins = std::fs::read_dir(testbed.hosts[0].run_dir().join("netns")).unwrap();
     let network = format!("--net={}", pins.flatten().next().unwrap().path().display());
     let in_network = |script: &str| {

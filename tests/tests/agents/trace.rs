@@ -344,7 +344,8 @@ async fn a_host_without_an_agent_traces_its_local_hops() {
     reports("packets");
     testbed.cut(&[Cut::Both(0)]);
     reports("underlay");
-    // No agent repairs these faults, so each must be closer to the container than the previous one.
+    // No agent repairs these faults, so they accumulate. Each fault must therefore be closer to the
+    // container than the previous one.
     for (hop, namespace, line) in [
         ("tunnel fdb", &networks[1], format!("bridge fdb del {near_mac} dev {tunnel} self")),
         ("tunnel neighbour", &networks[1], format!("ip neigh flush dev {tunnel} nud permanent")),

@@ -243,7 +243,8 @@ async fn hosts_and_other_networks_are_traced_too() {
         ("h2", "listener"),
         "0.0.0.0:8080",
     );
-    // The application cannot resolve a node's name, and other traffic hides a drop on a host.
+    // Both traces are inconclusive: an application cannot resolve a node's name, and on a host,
+    // other traffic hides whether a packet was dropped.
     let _silent = Server::udp(&testbed.hosts[1].namespace, "0.0.0.0:514", false);
     for (from, to) in [("app", "h2:8080"), ("h3", "h2:514/udp")] {
         let trace = host.trace(from, to);

@@ -52,7 +52,7 @@ async fn programs_observe_the_same_as_on_bridge_networks() {
         return;
     }
     assert!(traces > 0, "no flow was traced");
-    // A broken probe would fail in both deployments alike.
+    // Require some successes, because a broken probe would fail equally in both deployments.
     for resolver in [Resolver::Glibc, Resolver::Musl, Resolver::Busybox] {
         let resolved = |check: &Check| matches!(check, Check::Resolve(_, by, _) if *by == resolver);
         assert!(successes.iter().any(resolved), "{resolver:?} resolved no name");

@@ -42,7 +42,8 @@ async fn published_and_egress_connections_survive_upgrade_and_rollback() {
     let sandbox = container.sandbox();
     let inside = listen(sandbox.namespace());
     let outside = listen(&docker.testbed.hosts[1].namespace);
-    // The end outside the host comes first: its packets depend on the mark.
+    // Each pair lists the end outside the host first, because the packets from that end depend on
+    // the firewall mark.
     let mut open = Vec::new();
     for weft in [&today, &before, &today] {
         let [host, lan] = &mut docker.testbed.hosts[..] else { panic!("two hosts") };
@@ -60,7 +61,8 @@ async fn published_and_egress_connections_survive_upgrade_and_rollback() {
             transfer(inner, outer);
         }
     }
-    // A routing rule of the other release would leave the network open after a flush.
+    // No routing rule of the other release may remain, because it would leave the network open
+    // after a flush of the firewall rules.
     docker.testbed.hosts[0].run("sh", &["-c", "! ip -d rule | grep -v 'proto kernel'"]);
     container.remove();
 }

@@ -190,7 +190,7 @@ async fn a_fixed_address_is_exclusive_in_the_swarm_until_released() {
     // attachment.
     docker.engines[0].docker(&["restart", "--time", "0", &holder.id]).done();
     assert_eq!(holder.addresses(NETWORK), [address]);
-    // The leader does not allocate the address, and the engine times out.
+    // The address is in use, so the leader does not allocate it again, and the engine times out.
     for engine in [1, 0] {
         let run = ["run", "--pull", "never", "--detach"];
         let refused = docker.engines[engine].docker(&[&run[..], &fixed, &[IMAGE]].concat());

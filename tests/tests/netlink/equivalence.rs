@@ -132,7 +132,8 @@ impl Fixture {
                 break;
             }
         }
-        // Two paths that both deliver nothing would be equal too.
+        // Also check the bridge path's counts, because two paths that both deliver nothing would
+        // compare as equal.
         if self.bed.hosts[0].executor.shortcut().is_none() {
             for Receiver { case, received, expected, .. } in &receivers {
                 assert_eq!(received, expected, "bridge path: {case}");

@@ -199,7 +199,8 @@ async fn no_packet_is_lost_while_the_last_release_removes_the_fast_path() {
     let (bed, endpoints) = two_hosts(Underlay::V4).await;
     let (host, a, b) = (&bed.hosts[0], &endpoints[0], &endpoints[1]);
     assert!(pings(&a.sandbox, b.v4));
-    // The steps of release 0.2.0, up to the moment when the kernel has begun to delete the veth.
+    // Repeat the steps with which release 0.2.0 removes the fast path, up to the moment when the
+    // kernel has begun to delete the veth.
     sh(&host.namespace, "tc filter del dev uplink ingress prio 7950");
     sh(&host.network(), "tc filter del dev p10 ingress prio 7950");
     sh(&host.namespace, "ip link set ws7777 down");
@@ -226,7 +227,7 @@ async fn external_damage_is_repaired() {
         sh(&at, command);
         host.executor.observe().await.unwrap();
         if command.ends_with("vx0") {
-            // The planner would rebuild the device like this.
+            // Rebuild the deleted VXLAN device and its entries, as the agent would.
             host.build().await;
             host.learn(b).await;
         }
@@ -354,8 +355,8 @@ async fn endpoints_of_an_earlier_release_stay_on_the_bridge_path() {
         });
         assert_eq!((taken.to_hosts, taken.from_hosts), (packets, 0));
     }
-    // Traffic on the uplink is never interrupted while containers exist, so its programs are
-    // attached only after the last one is gone.
+    // Weft never interrupts traffic on the uplink while containers exist, so it attaches the
+    // uplink's eBPF programs only after the last container is gone.
     let host = &mut bed.hosts[0];
     host.apply(vec![KernelOp::RemoveNamespace { name: NETWORK.to_owned() }]).await;
     host.executor.observe().await.unwrap();

@@ -1,4 +1,5 @@
-//! Handed-over endpoints: the veth's container end stays on the host until an engine moves it.
+//! Endpoints that Weft hands over to a Docker engine. The container's end of the veth pair stays on
+//! the host until the engine moves it into the container.
 
 use weft_overlay::netlink::namespace::{make_anonymous, make_pinned};
 use weft_overlay::netlink::sandbox::{self, Interface};

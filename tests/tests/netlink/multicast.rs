@@ -123,7 +123,7 @@ async fn allocated_address_cannot_be_stolen() {
             sh(&thief.sandbox, &format!("{{ {claim}; }} >/dev/null"));
         }
         let cut = "ip link set eth0 down";
-        // With the thief's link down, a stolen address would be unreachable.
+        // Take the spoofing endpoint's link down, so that any address it stole becomes unreachable.
         sh(&thief.sandbox, cut);
         for ip in wanted {
             assert!(pings(&from.sandbox, *ip), "{ip} was taken");

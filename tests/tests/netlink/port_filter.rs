@@ -24,7 +24,8 @@ fn identity(host: u8, number: u8) -> Identity {
     (mac(host, number), v4(host, number), v6(host, number))
 }
 
-/// One frame for each place where a source address can appear.
+/// Builds frames that claim the given source addresses: one frame for each field in which a source
+/// address can appear.
 fn claims(from: &Endpoint, to: &Endpoint, (mac, v4, v6): Identity) -> Vec<(&'static str, Vec<u8>)> {
     let frame = |packet: Vec<u8>| ethernet(from.mac, to.mac, &packet);
     let datagram = |source, destination| ip(source, destination, UDP, &udp(9, &[]));
@@ -52,7 +53,7 @@ fn claims(from: &Endpoint, to: &Endpoint, (mac, v4, v6): Identity) -> Vec<(&'sta
     ]
 }
 
-/// Sends all claims and checks that all of them arrive, or none.
+/// Sends the frames from `claims`, and checks that all arrive if `allowed`, and none otherwise.
 #[track_caller]
 fn check(from: &Endpoint, to: &Endpoint, claimed: Identity, allowed: bool) {
     let all_protocols = Protocol::from(i32::from(3_u16.to_be()));

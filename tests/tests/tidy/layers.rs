@@ -18,7 +18,8 @@ const LAYERS: [&[&str]; 7] = [
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
 fn layer(package: &str) -> Option<usize> {
-    // The simulator must not wait for the agent to compile.
+    // Put the simulator in the layer of `agent-client`, so that its build does not wait for the
+    // agent.
     let name = package.strip_prefix("weft-")?.replace("sim", "agent-client");
     LAYERS.iter().position(|layer| layer.contains(&name.as_str()))
 }

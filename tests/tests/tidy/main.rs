@@ -1,5 +1,4 @@
-//! House rules and documents, checked: style that is not checked is not style, and a page that is
-//! not checked is not true for long.
+//! Checks the project's style rules and documentation, so that neither drifts from the code.
 
 #![expect(clippy::unwrap_used, reason = "what cannot be read here is a failure of the test")]
 
@@ -14,13 +13,13 @@ use std::process::Command;
 
 use serde_json::Value;
 
-/// Lines of a source file, tests included.
+/// The maximum number of lines in a source file, including its tests.
 const LINES_MAX: usize = 600;
-/// Columns of a line of source.
+/// The maximum number of columns in a source line.
 const COLUMNS_MAX: usize = 100;
-/// Names that say nothing about what is in a file.
+/// Forbidden file names, which say nothing about a file's contents.
 const DRAWERS: [&str; 4] = ["utils", "common", "helpers", "manager"];
-/// Crates without I/O, and the folder in them that is not pure.
+/// Crates that must do no I/O, each with an optional directory that is exempt from this rule.
 const PURE: [(&str, Option<&str>); 6] = [
     ("api", None),
     ("networkdb", None),
@@ -29,7 +28,7 @@ const PURE: [(&str, Option<&str>); 6] = [
     ("node", None),
     ("names", None),
 ];
-/// What a pure crate may not name.
+/// Identifiers that must not appear in the crates listed in `PURE`.
 const IMPURE: [&str; 14] = [
     "std::fs",
     "std::process",
@@ -52,8 +51,8 @@ fn root() -> PathBuf {
     tests.parent().expect("the tests stand in the workspace").to_owned()
 }
 
-/// Returns the files of the project, by their path in it: what git tracks or would, and all there
-/// is where there is no git.
+/// Returns the relative paths of the project's files: those that git tracks or does not ignore.
+/// Without git, it returns all files.
 fn files() -> Vec<String> {
     let git = Command::new("git")
         .args(["-c", "safe.directory=*", "ls-files", "-z", "--cached", "--others"])
@@ -95,7 +94,7 @@ fn read(path: &str) -> String {
     String::from_utf8_lossy(&std::fs::read(root().join(path)).unwrap()).into_owned()
 }
 
-/// Returns path and text of the files with one of these endings.
+/// Returns the path and text of each file whose name has one of these suffixes.
 fn texts(endings: &[&str]) -> Vec<(String, String)> {
     files()
         .into_iter()
@@ -143,7 +142,7 @@ fn a_file_is_a_noun_and_no_drawer() {
 
 #[test]
 fn nothing_is_skipped_or_left_to_do() {
-    // Written in two parts, or this file would be found.
+    // Each marker is split in two, so that the search does not match this file.
     let marks = [
         concat!("#[", "ignore"),
         concat!("to", "do!("),
@@ -210,7 +209,7 @@ fn bytes_are_made_in_one_file_of_a_crate() {
 }
 
 fn metadata() -> Value {
-    // One platform: the crates of others need not be on this machine.
+    // Query only one platform, because crates for other platforms may not have been downloaded.
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version", "1", "--offline", "--locked"])
         .args(["--filter-platform", "x86_64-unknown-linux-gnu"])
@@ -236,7 +235,7 @@ fn every_crate_takes_the_lints_of_the_workspace() {
     }
 }
 
-/// Tells whether an SPDX expression can be met with the licences allowed.
+/// Returns whether the allowed licences satisfy an SPDX expression.
 fn is_met(expression: &str, allowed: &BTreeSet<String>) -> bool {
     let spaced = expression.replace('(', " ( ").replace(')', " ) ").replace('/', " OR ");
     let words: Vec<&str> = spaced.split_whitespace().collect();

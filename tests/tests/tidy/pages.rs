@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 
 use super::{files, none, read, root, texts};
 
-/// Lines of the README: a front page leads on.
+/// The maximum number of lines in the README, which should link to other pages for details.
 const README_LINES_MAX: usize = 130;
 
-/// Returns what stands between single backticks.
+/// Returns each piece of text that is enclosed in single backticks.
 fn quoted(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
 
-/// Returns the names of all functions there are.
+/// Returns the names of all functions in the project.
 fn functions() -> BTreeSet<String> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
     texts(&[".rs"])
@@ -23,7 +23,7 @@ fn functions() -> BTreeSet<String> {
         .collect()
 }
 
-/// Returns the names of all tests there are.
+/// Returns the names of all tests in the project.
 fn tests() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for (_, text) in texts(&[".rs"]) {
@@ -125,7 +125,7 @@ fn every_relative_link_leads_somewhere() {
     none("links that lead nowhere", &found);
 }
 
-/// Lists the commands that do something: those without commands below them.
+/// Collects the commands that have no subcommands.
 fn leaves(command: &clap::Command, name: &str, found: &mut BTreeSet<String>) {
     let below: Vec<_> = command.get_subcommands().filter(|c| c.get_name() != "help").collect();
     if below.is_empty() {
@@ -169,7 +169,8 @@ fn cells<'a>(page: &'a str, heading: &str) -> Vec<&'a str> {
     cells
 }
 
-/// Returns the names of the doctor's checks as its code has them; what is filled in is `...`.
+/// Returns the names of the `weft doctor` checks in the source code. A variable part of a name is
+/// replaced by `...`.
 fn checks() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for (path, text) in texts(&[".rs"]) {
@@ -218,7 +219,8 @@ fn the_reference_lists_every_check_of_the_doctor_and_no_other() {
     none("checks that the doctor does not have", &gone);
 }
 
-/// Returns the names of the counters of `weft status`; what is filled in is `*`.
+/// Returns the names of the counters of `weft status`. A variable part of a name is replaced by
+/// `*`.
 fn counters() -> BTreeSet<String> {
     let is_name = |name: &&str| {
         name.contains('_') && name.bytes().all(|b| b.is_ascii_lowercase() || b"_{}".contains(&b))
@@ -246,7 +248,8 @@ fn counters() -> BTreeSet<String> {
     found
 }
 
-/// Tells whether a name on the page stands for a counter of the code.
+/// Returns whether a name in the documentation matches a counter in the code. Either may contain
+/// the wildcard `*`.
 fn stands_for(listed: &str, counter: &str) -> bool {
     match (counter.strip_suffix('*'), listed.split_once('*')) {
         (Some(stem), _) => listed.starts_with(stem),
@@ -260,7 +263,7 @@ fn the_reference_lists_every_counter_and_no_other() {
     let page = read("docs/reference/diagnostics.md");
     let mut listed: Vec<String> = Vec::new();
     for name in cells(&page, "Counters").into_iter().flat_map(quoted) {
-        // `gossip_frames_in`, `_out`: the end of the name before is another one.
+        // Expand abbreviations: `_out` after `gossip_frames_in` means `gossip_frames_out`.
         let stem = listed.last().and_then(|last| last.rsplit_once('_')).map(|(stem, _)| stem);
         let stem = stem.filter(|_| name.starts_with('_')).unwrap_or_default();
         listed.push(format!("{stem}{name}"));

@@ -9,11 +9,12 @@ pub enum Detail {
     Verbose,
 }
 
-/// How to handle the deletion of a network that this host's Docker Engine still holds.
+/// How to handle the deletion of a network that still exists in this host's Docker Engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldByEngine {
     /// Refuse the deletion. The engine must delete its network first.
     Refuse,
-    /// Release the engine's hold on the network, because the engine has lost track of it.
+    /// Drop Weft's record that the engine uses the network, because the engine has lost track of
+    /// the network.
     Forget,
 }

@@ -9,7 +9,7 @@ use crate::Answer;
 
 use super::{LABELS, is_false, is_true};
 
-/// Refuses such an option, unless its value describes what Weft does anyway.
+/// Refuses an unsupported bridge option, unless its value describes what Weft does anyway.
 pub fn check(key: &str, value: &str) -> Answer<()> {
     let name = key.strip_prefix(LABELS).unwrap_or(key);
     let is_address = value.trim().parse().is_ok_and(|address: IpAddr| !address.is_unspecified());

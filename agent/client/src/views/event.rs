@@ -26,7 +26,7 @@ impl Severity {
     }
 }
 
-/// The category of an event. [`EventKind`] documents the released ones.
+/// The category of an event. [`EventKind`] documents the categories that release 0.2.0 also has.
 #[expect(missing_docs, reason = "documented on the released type")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -74,7 +74,7 @@ pub struct Event {
     pub severity: Severity,
 }
 
-/// Release 0.2.0 stores and sends no severity.
+/// An event as it is deserialised. The severity is optional, because release 0.2.0 omits it.
 #[derive(Deserialize)]
 struct Stored {
     at_ms: u64,
@@ -98,7 +98,7 @@ impl From<Stored> for Event {
 }
 
 impl Event {
-    /// Whether the query selects this event. Some categories concern every network.
+    /// Whether the query selects this event. Repair, conflict and tunnel events match any network.
     pub fn matches(&self, query: &EventQuery) -> bool {
         let is_of_all = matches!(self.kind, Topic::Repair | Topic::Conflict | Topic::Tunnel);
         (query.since_ms..=query.until_ms.unwrap_or(u64::MAX)).contains(&self.at_ms)

@@ -13,7 +13,7 @@ pub struct Listing<T> {
     pub unknown: Vec<UnknownNetwork>,
 }
 
-/// A network none of whose nodes responded.
+/// A network whose containers are unknown, because none of its nodes responded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnknownNetwork {
     /// The network's name.
@@ -35,7 +35,7 @@ pub struct ContainerView {
 /// A service and the health of its backends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceView {
-    /// The released fields. `containers` has the healthy backends.
+    /// The fields that older releases also return. `containers` lists the healthy backends.
     #[serde(flatten)]
     pub service: ServiceResource,
     /// The backends that receive no connections. `None` if the backends are unknown.

@@ -155,13 +155,13 @@ impl Outcome {
 pub struct Backend {
     /// The name of the container, service or node, or the address.
     pub name: String,
-    /// The node that has the address, if it is one node.
+    /// The node that has the address. `None` if the address does not belong to a single node.
     pub host: Option<String>,
     /// The address that was tried.
     pub address: IpAddr,
     /// What the client observed.
     pub outcome: Outcome,
-    /// Whether that is a fault.
+    /// Whether the outcome counts as a fault.
     pub state: HopState,
     /// The explanation.
     pub detail: String,
@@ -170,7 +170,8 @@ pub struct Backend {
 /// The response of `POST /cluster/trace`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trace {
-    /// The released fields. With several backends, `hops` leads to the first one that has a fault.
+    /// The fields that older releases also return. If there are several backends, `hops` is the
+    /// path to the first backend that has a fault.
     #[serde(flatten)]
     pub report: TraceReport,
     /// The overall result.

@@ -33,7 +33,7 @@ pub(super) struct Container {
 struct Interface {
     interface_name: String,
     aliases: Option<Vec<String>>,
-    /// `podman network reload` repeats an address that was also given with `--ip`.
+    /// This is a set because `podman network reload` repeats an address that was given with `--ip`.
     static_ips: Option<BTreeSet<IpAddr>>,
     static_mac: Option<Mac>,
 }
@@ -87,7 +87,8 @@ impl Container {
     fn reference(&self) -> AttachmentRef {
         AttachmentRef {
             network: self.network.cluster_name().to_owned(),
-            // No CNI configuration has a colon in its name, so CNI's GC never matches this one.
+            // A CNI configuration's name cannot contain a colon, so CNI garbage collection never
+            // deletes an attachment with this configuration name.
             configuration: format!("podman:{}", self.network.name),
             key: AttachmentKey {
                 container_id: self.container_id.clone(),

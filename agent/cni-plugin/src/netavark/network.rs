@@ -62,7 +62,8 @@ pub(super) fn create(mut definition: Value) -> Result<Value, ControlError> {
     network.ranges()?;
     network.has_dns()?;
     let found = network.agent()?.ensure_network(&network.request()?).map_err(call_error)?;
-    // podman would otherwise fill in the first address, which need not be the network's gateway.
+    // Set each subnet's gateway. podman would otherwise assume the subnet's first address, which
+    // may be wrong.
     for (index, own) in network.subnets.iter().flatten().enumerate() {
         let subnet = found.subnets.iter().find(|subnet| subnet.pool == own.subnet);
         definition["subnets"][index]["gateway"] = json!(subnet.and_then(|subnet| subnet.gateway));
@@ -157,7 +158,8 @@ impl Network {
 }
 
 impl LeaseRange {
-    /// Converts the range to a CIDR block. podman starts a block's range at its second address.
+    /// Converts the range to a CIDR block. The range may start at the block's second address,
+    /// because podman omits the first.
     fn block(&self, subnet: IpNetwork) -> Result<IpNetwork, ControlError> {
         let start = self.start_ip.unwrap_or_else(|| subnet.network());
         let end = self.end_ip.unwrap_or_else(|| subnet.broadcast());

@@ -156,7 +156,8 @@ impl LabelPublisher {
         self.sightings.retain(|key, _| presences.contains_key(key));
         for (key, presence) in presences {
             let sighting = self.sightings.entry(key.clone()).or_default();
-            // After a restart, this node does not know the containers on unreachable peers.
+            // Keep the record if its container may be on an unreachable peer. After a restart, this
+            // node does not know the containers of such peers.
             if !sighting.was_present && misses_peers && presence != Presence::Present {
                 continue;
             }
@@ -248,7 +249,7 @@ fn has(node: &Node, network: NetworkId, endpoint: EndpointId) -> bool {
         || node.db().walk_counting(network, HOSTNAMES_TABLE).iter().any(|entry| *entry.key == key)
 }
 
-/// The state of each record that labels requested.
+/// Returns, for each service that a label published, whether its container still exists.
 fn presences(node: &Node) -> BTreeMap<ServiceKey, Presence> {
     let labelled = access::published(node).into_iter().filter_map(|((network, name), record)| {
         if has(node, network, record.labels_of?) {

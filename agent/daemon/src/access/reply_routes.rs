@@ -10,9 +10,10 @@ use weft_node::endpoints::{Endpoint, PlacedBy};
 use weft_overlay::access::Access;
 use weft_overlay::netlink::reply_routes::{self, ReplyRoutes};
 
-/// The first delay while the engine is still setting up an interface. It doubles.
+/// The first retry delay while the engine is still setting up an interface. It doubles on each
+/// retry.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// A container loses the routes if it sets its interface down.
+/// How often the routes are rewritten. A container loses them if it sets its interface down.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// An endpoint's interface and its routes.

@@ -67,7 +67,7 @@ impl AccessSync {
     pub(crate) async fn run(&self) {
         let mut changed = self.controller.access_changes().subscribe();
         let mut router = ReplyRouter::default();
-        // The address changes only with a restart.
+        // Update this host's address only once, because it cannot change while the agent runs.
         let address = self.address_behind_nat();
         let update = move |node: &mut _, now| access::set_local_address(node, address, now);
         if let Ok(Err(error)) = self.controller.node(update).await {

@@ -220,8 +220,8 @@ impl Controller {
     ) -> Answer<AttachmentsGone> {
         let unused = self.endpoints(move |all| {
             let valid: BTreeSet<&AttachmentKey> = request.valid.iter().collect();
-            // A named configuration may have used another network earlier. An unnamed one is
-            // identified by its network alone.
+            // If the CNI configuration has a name, search all networks, because it may have used
+            // another network earlier. Otherwise, search only the requested network.
             let named = !request.configuration.is_empty();
             let own = all.of_containers().filter(|(endpoint, container)| {
                 container.configuration == request.configuration

@@ -6,11 +6,13 @@ use weft_api::Definition;
 
 use super::Controller;
 
-/// Notifications are dropped when the dispatcher falls behind.
+/// How often to check the networks without a notification. Notifications are dropped when the event
+/// dispatcher falls behind.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Controller {
-    /// Runs until the agent stops, which leaves the guard as it is.
+    /// Opens or closes the VXLAN port to the host's bridges as networks change. Stopping the agent
+    /// leaves the port as it is.
     pub(crate) async fn maintain_bridge_guard(&self) {
         let mut is_guarded = None;
         loop {

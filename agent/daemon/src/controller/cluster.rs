@@ -409,8 +409,8 @@ fn membership_error(error: MembershipError) -> ControlError {
 }
 
 impl Controller {
-    /// Waits until a node that started at a new address knows whether it is a clone. The probe's
-    /// timeout bounds the wait.
+    /// If this node started at a new address, waits until a probe of its previous address shows
+    /// whether the node moved or was cloned. The probe's timeout bounds the wait.
     pub(crate) async fn move_verified(&self) {
         while self.node(|node, _| node.db().is_verifying_move()).await.unwrap_or(false) {
             tokio::time::sleep(MOVE_POLL_INTERVAL).await;

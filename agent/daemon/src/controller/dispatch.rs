@@ -90,8 +90,9 @@ impl Registrations {
     }
 }
 
-/// After an address change, such a record names the previous address until its endpoint has been
-/// restored. The overlay driver would take it for a remote endpoint and send local traffic there.
+/// Returns whether a peer table entry describes a local endpoint. After this host's address
+/// changes, the entry has the old address until the endpoint is restored. The overlay driver would
+/// treat the endpoint as remote and send local traffic to the old address.
 fn is_local_peer_record(node: &Node, entry: &Entry) -> bool {
     &*entry.table == PEER_TABLE
         && entry.key.parse().is_ok_and(|id| node.endpoints().get(id).is_some())
@@ -218,8 +219,8 @@ impl Dispatcher {
                 self.member(event);
             }
             CoreEvent::Ready => {
-                // Publish first: waiters may attach containers at once, and peers then send to
-                // them.
+                // Publish this host's tunnel ports and key before waking the waiting requests. They
+                // may attach containers at once, and peers must be able to reach those.
                 self.controller.publish_tunnel_end().await;
                 self.controller.defined.notify_waiters();
                 self.controller.became_ready().await;

@@ -134,8 +134,8 @@ impl Controller {
         }
     }
 
-    /// Returns each peer that shares an encrypted network, with its name and, if it has no session,
-    /// the check that says so. Sends no packet.
+    /// Returns the id and name of each peer that shares an encrypted network with this node. A peer
+    /// without a WireGuard session also gets a check that reports this. Sends no packet.
     pub(crate) async fn session_checks(&self) -> Vec<(NodeId, String, Option<Check>)> {
         let peers =
             self.node(|node, _| peers_in_encrypted_networks(node)).await.unwrap_or_default();

@@ -78,7 +78,8 @@ pub(crate) fn only_named<'a>(
     found.next().filter(|_| found.next().is_none())
 }
 
-/// Finds a peer. One that is gone is selected only by its id, or if no other has the name.
+/// Finds a member by name or id. Members that left or were forgotten are searched only if no
+/// current member matches.
 pub(super) fn find_member(text: &str, members: &[MemberResource]) -> Answer<NodeId> {
     let gone = |member: &&MemberResource| {
         matches!(member.state, MemberState::Left | MemberState::Forgotten)

@@ -16,7 +16,8 @@ impl Controller {
     }
 
     pub(crate) async fn rotate_key(&self, request: RotateRequest) -> Answer<Vec<KeyResource>> {
-        // Check for a cluster first, because a dropped claim would be reported as a stopping agent.
+        // Fail early if this node is not in a cluster. The rotation request would be dropped, and
+        // the error would wrongly say that the agent is stopping.
         self.list_keys().await?;
         let key = random()?;
         let reach = reach(request.force);

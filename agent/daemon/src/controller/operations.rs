@@ -202,7 +202,8 @@ impl Controller {
         };
         if let Err(error) = self.publish_attachment(endpoint, &sandbox).await {
             if taken == SetupMode::First {
-                // The node does not undo a join that failed.
+                // Undo the join here, because the node's state machine assumes that a failed
+                // operation leaves nothing behind.
                 if let Err(error) = self.overlay.exit(endpoint.network, endpoint.id).await {
                     tracing::warn!(endpoint = %endpoint.id, %error, "cannot undo the join");
                 }

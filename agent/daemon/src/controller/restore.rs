@@ -15,8 +15,8 @@ use super::sandboxes::{is_among, is_host};
 use crate::boot::is_of_earlier_boot;
 use crate::control::Answer;
 
-/// Time for the networks' tables to sync after the facts. Entries that are still unaccounted for
-/// after that are orphans.
+/// How long the networks' tables get to sync after the cluster-wide state has synced. Entries that
+/// belong to no known endpoint after that are orphans.
 const TABLE_SYNC_DELAY: Duration = Duration::from_secs(10);
 /// Interval between checks whether the DNS records are complete earlier than that.
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -98,7 +98,8 @@ impl Controller {
         self.tasks.spawn(async move {
             let early = tokio::time::timeout(TABLE_SYNC_DELAY, controller.await_dns_records());
             let _ = tokio::join!(tokio::time::sleep(TABLE_SYNC_DELAY), early);
-            // A node that has since left or changed its identity does not know its peers yet.
+            // Stop if this node has left the cluster or changed its identity during the wait,
+            // because it then does not know its peers yet.
             let is_still = || async {
                 let now = core.call(|core, _| core.identity().map(|identity| identity.node)).await;
                 now.is_ok_and(|now| now.is_some() && now == ready)
@@ -109,8 +110,9 @@ impl Controller {
             controller.report_unreachable().await;
             controller.overlay.set_synced(true).await;
             controller.dns.synced.send_replace(true);
-            // An isolated node cannot have received the data that its disk lacks. The restore must
-            // also finish first, because it needs some of the previous run's state.
+            // Do not delete orphans while this node is isolated, because its disk may lack data
+            // that only peers have. Also wait for the restore, which needs some of the previous
+            // run's state.
             let waits = |node: &mut weft_node::Node, _| {
                 node.is_cut_off() || node.endpoints().is_from_before()
             };
@@ -138,8 +140,8 @@ impl Controller {
         self.overlay.set_members(unreachable, alive).await;
     }
 
-    /// Marks the DNS records as synced once they are complete. A resolver without a predecessor
-    /// does not update load balancing rules before that.
+    /// Marks the DNS records as synced once they are complete. Until then, a resolver process that
+    /// did not take over from an earlier one leaves the load balancing rules unchanged.
     async fn await_dns_records(&self) -> Answer<()> {
         while !self.node(|node, now| weft_node::dns_updates::is_complete(node, now)).await? {
             tokio::time::sleep(SYNC_POLL_INTERVAL).await;

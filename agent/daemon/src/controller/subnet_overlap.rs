@@ -74,7 +74,8 @@ impl Controller {
         Ok(overlaps(definition.subnets.iter().map(|subnet| subnet.pool), &routes))
     }
 
-    /// There are none outside a cluster. Fails while the agent stops, so that the routes stay.
+    /// Returns the routing exceptions that this host needs, or none outside a cluster. Fails while
+    /// the agent stops, so that the caller does not remove the installed routes.
     async fn routing_exceptions(&self) -> Answer<Exceptions> {
         let read = self.core(|core, _| {
             let node = &*core.node_mut()?;
@@ -163,7 +164,8 @@ async fn bypass_blocking_routes() {
 
 /// Builds the hint for creating the network despite the overlap.
 fn force_hint(subnet: IpNetwork, name: &str) -> String {
-    // An engine-generated name changes with each attempt.
+    // Show a placeholder instead of a name derived from Docker's network id, which changes with
+    // each attempt.
     let (name, then) = if is_engine_local(name) {
         ("NAME", ", then repeat this command with `-o network=NAME`")
     } else {

@@ -118,7 +118,8 @@ impl Core {
         now: Instant,
     ) {
         let Some(node) = &mut self.node else { return };
-        // The outcome is emitted by a later drain, so it cannot precede this insertion.
+        // It is safe to register `answer` after submitting the claim, because the core reads the
+        // claim's outcome only after this call returns.
         let id = make(node, now);
         self.claims.insert(id, answer);
     }

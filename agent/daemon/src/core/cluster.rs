@@ -394,7 +394,7 @@ impl Core {
         self.secrets.foreign_hosts()
     }
 
-    /// Returns whether a join and whether a leave is in progress.
+    /// Returns two flags: whether a join is in progress, and whether a leave is in progress.
     pub const fn in_transit(&self) -> (bool, bool) {
         (self.joining.is_some(), self.leaving.is_some())
     }

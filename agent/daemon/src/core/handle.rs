@@ -43,7 +43,7 @@ impl CoreHandle {
         let (sender, receiver) = oneshot::channel();
         let call: Job = Box::new(move |core, now| {
             let result = work(core, now);
-            // The result is discarded if the caller is gone.
+            // If the caller has stopped waiting, the send fails and the result is discarded.
             core.deferred.push(Box::new(move || drop(sender.send(result))));
         });
         self.calls.send(call).await.map_err(|_| Stopped)?;

@@ -94,7 +94,8 @@ impl Diagnostics {
         let eviction =
             self.controller.node(|node, _| node.db().unfinished_eviction().cloned()).await?;
         checks.extend(eviction.map(|plan| membership::unfinished_eviction(plan.evicted())));
-        // Without the address every probe fails, and the hint would blame the firewall.
+        // Skip the tunnel checks if this host has lost its underlay address. Every probe would
+        // fail, and the hint would wrongly blame the firewall.
         if !SystemHost::lacks_address(self.controller.settings().local_address) {
             checks.extend(self.tunnel_checks(&members, &networks, depth).await?);
         }

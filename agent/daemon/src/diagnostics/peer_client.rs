@@ -15,14 +15,16 @@ use weft_api::control::ControlError;
 use super::{Diagnostics, locked};
 use crate::control::{Answer, ErrorKind};
 
-/// Capacity of each request's reply queue: a window, which a peer may send twice.
+/// Capacity of each request's reply queue. A peer sends up to `WINDOW` response chunks at a time,
+/// and may send each chunk twice.
 const REPLIES_QUEUED_MAX: usize = 2 * WINDOW;
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a requester waits.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Timeouts {
-    /// For any sign that the peer has the request. Older releases ignore newer requests.
+    /// The time to wait for any sign that the peer has received the request. A peer of an older
+    /// release ignores request types that it does not know.
     pub(super) ack: Duration,
     /// For the whole response.
     pub(super) response: Duration,

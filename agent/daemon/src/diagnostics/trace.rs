@@ -33,7 +33,7 @@ const DIRECTORY_TIMEOUT: Duration = Duration::from_millis(400);
 const CONNECT_TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 15_000);
 
 impl Diagnostics {
-    /// Traces, and returns the released fields.
+    /// Runs a trace, and returns only the `TraceReport` that the released API defines.
     pub(crate) async fn trace(&self, request: TraceRequest) -> Answer<TraceReport> {
         self.trace_any(request).await.map(|trace| trace.report)
     }
@@ -60,7 +60,8 @@ impl Diagnostics {
         let error = match self.call(node, CONNECT_TIMEOUTS, call).await {
             Err(error) if endpoint.is_some() && error.kind != ErrorKind::InvalidParameter => error,
             Ok(trace) if lacks_a_host(&trace) => {
-                // This node may reach both hosts, although they do not reach each other.
+                // An agent on the path did not respond to the source's node. Trace the path from
+                // this node, which may reach both hosts even if they cannot reach each other.
                 let is_source = self.controller.node(move |own, _| own.id() == node).await?;
                 let path = match from.ok().filter(|_| !is_source) {
                     Some(from) => self.trace_paths(&directory, &request, from).await.ok(),

@@ -121,7 +121,7 @@ impl Diagnostics {
             checks.insert(1, Check::fail("tunnels", detail, hint));
         }
         if depth == DoctorDepth::Quick && checks[0].status != CheckStatus::Ok {
-            // The summary would repeat each tunnel's check.
+            // Remove the summary check, which would only repeat the checks of the single tunnels.
             checks.remove(0);
         }
         checks.extend(unprobed.iter().filter_map(|peer| known.remove(&peer.id)));

@@ -154,7 +154,9 @@ impl DnsSync {
                 }
                 () = self.controller.dns().moved.notified() => {
                     let changes = self.changes(served).await;
-                    // A view releases held queries, which may ask for the container's own name.
+                    // Send the records before the sandbox changes. Once the resolver has a
+                    // sandbox's DNS view, it answers the waiting queries, which may ask for the
+                    // container's own name.
                     resolver.send(&self.with_identities(queued(more)).await).await?;
                     resolver.send(&changes).await?;
                 }

@@ -94,7 +94,8 @@ impl HealthChecker {
             };
             let mut ours: Vec<Candidate> = candidates.into_iter().filter(is_ours).collect();
             for one in &mut ours {
-                // The port check cannot see this: the kernel accepts for a paused process.
+                // Exclude containers that the engine reports as paused or unhealthy. The port check
+                // would miss a paused one, because the kernel still accepts its connections.
                 if one.engine_endpoint.as_ref().is_some_and(|id| containers.is_unhealthy(id)) {
                     one.services.clear();
                 }

@@ -56,7 +56,8 @@ impl Plugin {
             }
         }
         self.endpoint_called(&engine_endpoint).await;
-        // With Weft's IPAM driver, the address request has already done this.
+        // Delete orphaned endpoints that still have these addresses. With Weft's IPAM driver, this
+        // already happened when the engine requested the addresses.
         if has_swarm_ipam(&definition)
             && self.controller.engine_endpoint(&engine_endpoint).await?.is_none()
         {

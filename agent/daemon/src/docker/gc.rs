@@ -23,7 +23,8 @@ const ORPHAN_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY: Duration = Duration::from_millis(250);
 /// Maximum delay between attempts.
 const RETRY_MAX: Duration = Duration::from_secs(30);
-/// Attempts to delete a network that other nodes may still use. After that, they delete it.
+/// The number of attempts to delete a network that other nodes may still use. After that, the last
+/// node that uses the network deletes it.
 const BRIEF_ATTEMPTS: u32 = 6;
 
 /// Maximum number of concurrent network deletions.
@@ -60,7 +61,7 @@ enum FoundAt {
     Startup,
     /// Found while the agent was running.
     Runtime,
-    /// Named in a call of the engine, so another call is expected.
+    /// The engine has just made a call for the endpoint, so a further call is expected.
     EngineCall,
 }
 

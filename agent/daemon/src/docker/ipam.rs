@@ -326,7 +326,8 @@ impl Plugin {
         self.controller.allocate_held(definition.id, pool, want, None, held).await
     }
 
-    /// Releases the address only if no engine uses the network, since its owner is not recorded.
+    /// Releases an auxiliary address, but only if no engine uses the network. Weft does not record
+    /// which engines reserved the address.
     async fn release_auxiliary(
         &self,
         definition: &Definition,

@@ -31,7 +31,8 @@ impl Plugin {
         }
     }
 
-    /// A call to the Swarm's driver shows that the engine has the relay.
+    /// Records that the engine has the managed plugin `weft:latest`, if this call came through that
+    /// plugin.
     pub(super) fn note_call(&self) {
         if self.scope != Scope::Local {
             self.state.has_relay.store(true, Ordering::Relaxed);

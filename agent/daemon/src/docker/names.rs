@@ -26,8 +26,8 @@ use crate::engine_api::{Change, EngineApi};
 const MAX_CONCURRENT: usize = 16;
 /// Delay before a failed inspection is retried.
 const INSPECT_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The first pause between checks whether the engine runs; doubles. It lets an engine exit that
-/// has just closed the event stream.
+/// The first delay between checks whether the engine runs. It doubles each time. The delay gives a
+/// stopping engine time to exit after it has closed the event stream.
 const RETRY: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// How long a container whose inspection hangs may delay the DNS views of all others.
@@ -160,7 +160,8 @@ impl Plugin {
                     received += 1;
                     if received == RESYNC_AFTER_EVENTS {
                         received = 0;
-                        // Events still queued are older than the list, and must not undo it.
+                        // Subscribe again to discard the queued events. They are older than the
+                        // container list that is read next, and must not overwrite it.
                         events = engine.events().await?;
                         self.resync(engine, &mut queue).await?;
                     }

@@ -104,7 +104,8 @@ impl NetworkSpec {
             Some(SubnetRequest {
                 pool: data.pool?,
                 gateway,
-                // Release 0.2.0 ignores the option. This range leaves it no address to assign.
+                // If the Swarm allocates the addresses, Weft must assign none. Release 0.2.0
+                // ignores the option for that, so limit the range to the gateway's address.
                 range: gateway.filter(|_| has_swarm_ipam).map(Into::into),
                 auxiliary,
             })

@@ -107,7 +107,8 @@ impl Plugin {
             return Ok(definition.clone());
         }
         let pools: Vec<IpNetwork> = spec.data.iter().filter_map(|data| data.pool).collect();
-        // Weft's IPAM driver has reserved every pool that it returned.
+        // Weft's IPAM driver reserves every pool that it returns. If no pool has a reservation, the
+        // network therefore uses the Swarm's own IPAM driver.
         let origins = pools
             .iter()
             .filter_map(|pool| self.records().reservation(*pool).map(|known| known.origin.clone()));

@@ -37,7 +37,8 @@ impl Plugin {
         let of_swarm =
             definitions.into_iter().find(|definition| swarm_network_id(definition) == Some(id));
         let Some(definition) = of_swarm else { return Ok(()) };
-        // The Swarm has removed the network already, so an exposure must not keep it.
+        // Stop exposing the network and publishing its services. That would block the deletion, and
+        // the Swarm has already removed the network.
         let network = definition.id;
         let withdrawn = self.controller.node(move |node, now| withdraw_all(node, network, now));
         withdrawn.await?.map_err(|error| ControlError::internal(error.to_string()))?;
@@ -58,7 +59,8 @@ impl Plugin {
         self.await_users(name, pool, nodes).await
     }
 
-    /// As `await_deletion`, but waits for these `nodes`, or without them, for all live members.
+    /// Like `await_deletion`, but waits only for the members that are ready Swarm nodes in `nodes`.
+    /// If `nodes` is `None`, waits for all live members.
     pub(super) async fn await_users(
         &self,
         name: Option<&str>,

@@ -18,8 +18,9 @@ use weft_node::endpoints::{Endpoint, Sandbox};
 use super::Plugin;
 use super::vips::{Service, healthy_tasks};
 
-/// Poll interval while a task is not healthy yet, and how long it applies after a change. It is
-/// limited because the engine forwards the query upstream while no task is healthy.
+/// The poll interval while a task is not healthy yet, and how long fast polling lasts after a
+/// change. The duration is limited because the engine forwards each DNS query upstream while no
+/// task is healthy.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FAST_POLL_DURATION: Duration = Duration::from_secs(3);
 /// Minimum and maximum interval between reads of a service's VIP.

@@ -92,7 +92,8 @@ impl Plugin {
             Some((found, if may_be_alias { services(node, network) } else { BTreeMap::new() }))
         });
         let (mut vips, others) = vips.await.ok()??;
-        // Another service may have this name as an alias. Its own name has only its own VIP.
+        // If another service has this name as an alias, the answer includes that service's VIP.
+        // Resolve each other service by its own name, and remove its VIP from the result.
         for other in others.keys().filter(|other| **other != service.name) {
             let theirs = resolve(sandbox, &format!("{other}.{}", service.network_name)).await;
             if let Ok([theirs]) = theirs.as_deref() {
@@ -161,7 +162,8 @@ impl Plugin {
             let write = move |node: &mut Node, now| write(node, network, &services, &known, now);
             self.controller.node(write).await?;
         }
-        // Entries keep a node attached, so delete them with the network's last container.
+        // Delete this node's VIP entries once the network has no local container. The entries would
+        // otherwise keep this node attached to the network.
         let used: BTreeSet<NetworkId> = sources.keys().copied().collect();
         let withdraw = self.controller.node(move |node, now| {
             for network in node.db().own_attachments() {

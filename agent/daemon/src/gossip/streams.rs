@@ -75,7 +75,8 @@ impl SharedSecrets {
     }
 }
 
-/// Without secrets the node has left the cluster, and its streams close anyway.
+/// Returns whether `key` was removed from the key ring. Returns `false` if there are no secrets,
+/// because the node has then left the cluster and its streams close anyway.
 fn is_retired(secrets: Option<&Secrets>, key: Fingerprint) -> bool {
     secrets.is_some_and(|secrets| {
         secrets.keys.to_call_with().all(|(_, known)| known.fingerprint() != key)

@@ -256,7 +256,8 @@ impl OverlayTask {
         let failures = self.apply(operations).await;
         let endpoints_changed = joined_before != Some(self.joined.len())
             || planned.iter().any(|done| matches!(done.then, Completion::Join { .. }));
-        // During a restore, the exceptions of the previous run have to stay.
+        // Do not update the exceptions for multihomed containers during a restore. Those of the
+        // previous run must stay until all endpoints are known again.
         if endpoints_changed && matches!(self.restore_state, RestoreState::Restored) {
             self.allow_multihoming().await;
         }
@@ -348,8 +349,9 @@ impl OverlayTask {
         }
     }
 
-    /// Returns whether the port of an adoption is missing. Such a join is rejected before it
-    /// creates anything that would need a rollback.
+    /// Returns whether the join reuses an interface that the engine already took, but the
+    /// endpoint's bridge port no longer exists. Such a join is rejected before it creates anything
+    /// that would need a rollback.
     async fn lacks_port(
         &mut self,
         network: NetworkId,

@@ -16,7 +16,8 @@ struct ComposeName<'a> {
 }
 
 impl<'a> ComposeName<'a> {
-    /// Both parts may contain the separator, but the service is also one of the aliases.
+    /// Splits a container's name. The project and the service may both contain `-` or `_`, so the
+    /// service is identified by matching the container's aliases.
     fn of(container: &'a ContainerResource) -> Option<Self> {
         let (stem, number) = container.name.rsplit_once(['-', '_'])?;
         let number = number.parse().ok()?;

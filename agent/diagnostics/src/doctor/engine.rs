@@ -77,7 +77,7 @@ pub fn names(engine: &Path, result: Result<(), String>) -> Check {
     }
 }
 
-/// Stands for [`names`] while the engine is stopped.
+/// Returns the warning that replaces the [`names`] check while Docker Engine is stopped.
 pub fn stopped() -> Check {
     Check::warn("docker names", "the engine is stopped", "run `systemctl start docker`")
 }

@@ -38,7 +38,7 @@ pub fn open_forwarding() -> Check {
 pub fn neighbour_tables(low: &[LowThreshold]) -> Option<Check> {
     let first = low.first()?;
     let settings = low.iter().map(|low| {
-        // These keys contain no dots, which sysctl would need as slashes.
+        // Replacing `/` with `.` is safe, because no component of these keys contains a dot.
         format!(" net.{}={}", low.key.replace('/', "."), low.wanted)
     });
     Some(Check::warn(

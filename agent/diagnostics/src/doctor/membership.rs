@@ -59,8 +59,8 @@ pub(super) fn failed_peer(
     Check::fail(check, format!("{address} is unreachable"), super::reach_hint(address))
 }
 
-/// Names other clusters that dial this node. Clusters also dial hosts that they have forgotten, so
-/// this is a warning only on a node without peers.
+/// Reports other clusters that connect to this node. A cluster also keeps contacting hosts that it
+/// has removed, so this is a warning only if this node has no peers.
 pub fn other_clusters(foreign: &[ForeignHost], members: &[MemberResource]) -> Vec<Check> {
     let mut clusters: BTreeMap<ClusterId, Vec<String>> = BTreeMap::new();
     for host in foreign {

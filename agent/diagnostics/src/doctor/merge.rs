@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_agent_client::views::{Finding, Findings};
 use weft_api::control::{Check, CheckStatus};
 
-/// Stands for the checks of a node that sent none.
+/// Returns the warning that is shown for a node that did not send its checks.
 pub fn missing(node: &str, reason: &str) -> Check {
     let hint = format!("run `weft doctor` on `{node}`");
     Check::warn("agent", format!("the checks of `{node}` are missing: {reason}"), hint)

@@ -23,12 +23,13 @@ pub struct PoolUsage {
     pub size: u128,
     /// The addresses of containers and services, and reserved addresses.
     pub used: u128,
-    /// The free addresses in the shares of unreachable nodes, by node name.
+    /// The free addresses in each unreachable node's part of the subnet, by node name.
     pub stranded: Vec<(String, u128)>,
 }
 
 impl PoolUsage {
-    /// Counts the usage. `failed_shares` has the name and the share's size of each failed node.
+    /// Counts the usage. `failed_shares` gives each failed node's name, and the number of addresses
+    /// in the part of the subnet that the node allocates from.
     pub fn of(
         network: &str,
         subnet: &Subnet,
@@ -46,7 +47,8 @@ impl PoolUsage {
         };
         let used = containers.iter().flat_map(addresses).chain(reserved).chain(subnet.gateway);
         let used = used.filter(|ip| pool.contains(*ip)).collect::<BTreeSet<_>>().len() as u128;
-        // A share is part of the whole subnet, so its overlap with a range is unknown.
+        // Nodes divide the whole subnet among themselves. If allocation is limited to a range, it
+        // is unknown how much of a failed node's part lies in that range, so none is counted.
         let shares = failed_shares.into_iter().filter(|_| subnet.range.is_none());
         let stranded = shares.map(|(node, (name, share))| {
             let own = containers.iter().filter(|one| one.container.node == node);

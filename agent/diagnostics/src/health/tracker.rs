@@ -11,10 +11,11 @@ use weft_api::control::ContainerResource;
 use super::pools::PoolUsage;
 use super::services::swarm_service;
 
-/// How long a problem must last: after a healthy time, and from the start.
+/// How long a problem must last before it is reported. The first value applies to an object that
+/// has been healthy before, and the second to an object that has never been healthy.
 const GRACE: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(30)];
-/// A Swarm takes a task out of its service up to twelve seconds before the task exits, and waits
-/// for the first health check before it adds one.
+/// Replaces `GRACE` for Swarm services, which need longer. Swarm removes a task from its service up
+/// to twelve seconds before the task exits, and adds a task only after its first health check.
 const SWARM_GRACE: [Duration; 2] = [Duration::from_secs(15), Duration::from_secs(120)];
 
 /// An object whose health is tracked.

@@ -38,7 +38,8 @@ pub enum Call {
 pub enum DoctorDepth {
     /// All of them.
     Full,
-    /// Those that all nodes can afford at once. Passed checks have no detail.
+    /// Only the checks that are cheap enough to run on all nodes at once. Checks that pass are
+    /// returned without their detail text.
     Quick,
 }
 

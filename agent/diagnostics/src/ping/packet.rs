@@ -10,7 +10,7 @@ use etherparse::{
 
 /// The payload prefix that distinguishes Weft's pings from others.
 const MAGIC: [u8; 8] = *b"weft lab";
-/// MAGIC, probe index, time sent.
+/// The minimum payload size in bytes: `MAGIC`, the probe's index and the send time.
 const PAYLOAD_MIN: usize = 8 + 4 + 8;
 const TTL: u8 = 64;
 

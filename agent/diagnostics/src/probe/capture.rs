@@ -137,7 +137,7 @@ fn filter(ports: &[u16]) -> Vec<SockFilter> {
     // source port that an ICMP or ICMPv6 error quotes.
     let offsets = [0, 50, 70].map(|tunnel| [20, 22, 40, 42, 48, 88].map(|at| tunnel + at));
     let mut offsets = offsets.concat();
-    // A load past the packet's end rejects the packet.
+    // Test the lowest offsets first, because BPF rejects a packet as soon as it reads past the end.
     offsets.sort_unstable();
     let ports = &ports[..ports.len().min(FLOWS_MAX)];
     let mut program = Vec::new();

@@ -103,8 +103,9 @@ pub fn failure(error: &io::Error) -> SocketResult {
     }
 }
 
-/// Closes the sending direction at once. A server's process reacts to that, which the kernel alone
-/// does not, and it also ends the wait of a listener with `TCP_DEFER_ACCEPT`.
+/// Connects, and immediately shuts down the sending direction. Only the server's process reacts to
+/// the shutdown, so a reaction shows that the process is responding. The shutdown also wakes a
+/// listener that uses `TCP_DEFER_ACCEPT`.
 async fn connect(
     socket: Socket,
     to: SocketAddr,

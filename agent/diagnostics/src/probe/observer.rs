@@ -38,7 +38,7 @@ impl Listener {
     }
 }
 
-/// The server's side of a connection, or the fate of a datagram.
+/// How far the server got with a connection or a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Progress {
@@ -132,7 +132,7 @@ impl Observer {
 
 fn connection(entry: &Entry, flows: &Flows) -> Option<(u16, Progress)> {
     let progress = match (entry.state, entry.inode) {
-        // The client has closed its direction, so a socket that received everything is past these.
+        // The client has sent its FIN, so a socket in one of these states has missed a packet.
         (SYN_RECEIVED | ESTABLISHED, _) => Progress::Incomplete,
         (CLOSE_WAIT, 0) => Progress::Queued,
         (CLOSE_WAIT, _) => Progress::Taken,

@@ -260,7 +260,8 @@ impl Evidence {
         (Outcome::NotAccepted, self.at_server().fault(LISTENER, detail, hint))
     }
 
-    /// A capture shows only whether any packet of a connection passed, so this is not located.
+    /// Explains packets that were lost later in a connection. The place of the loss is unknown,
+    /// because a capture shows only whether any packet of the connection passed.
     fn lost_later(&self, what: &str) -> TraceHop {
         let hint = "look for firewall rules that match established connections, in both \
              containers and on both hosts";

@@ -22,7 +22,8 @@ pub struct Expected {
 }
 
 impl Expected {
-    /// Whether a result may only be a record that has not arrived yet.
+    /// Whether Weft's DNS server returned none of the expected addresses, which may only mean that
+    /// it has not received the record yet.
     pub fn may_be_pending(&self, found: &Resolution) -> bool {
         found.server == Some(WEFT_SERVER.into())
             && !self.addresses.is_empty()

@@ -118,7 +118,8 @@ pub fn report(
             hop.hint =
                 Some(format!("no agent runs on this host, so run `weft trace` on `{there}`"));
         }
-        // Packet loss between the hosts replaces the result of their probes.
+        // If the last hop reports packet loss between the hosts, drop the earlier result for that
+        // hop.
         hops.retain(|hop| last.as_ref().is_none_or(|last| last.hop != hop.hop));
         hops.extend(last);
         round_trip_us = side.pings.iter().filter_map(|ping| ping.time_us).min();
@@ -194,8 +195,8 @@ pub fn apart(from: TraceEnd, to: TraceEnd) -> TraceReport {
     TraceReport { from, to, hops, passes: None, round_trip_us: None, fault, verdict }
 }
 
-/// A reply proves both directions. The far end's pings count only if the near end sent none,
-/// because a firewall may admit only replies.
+/// Returns whether all pings got a reply, which proves that both directions work. The far end's
+/// pings count only if the near end sent none, because a firewall may admit only replies.
 fn passes(near: &HostResult, far: &HostResult) -> Option<bool> {
     let mut sides = [near, far].into_iter().filter_map(HostResult::side);
     let sender = sides.find(|side| !side.pings.is_empty())?;

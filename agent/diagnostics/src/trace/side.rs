@@ -252,7 +252,7 @@ impl HostObservation {
         if !up {
             let hint = format!("run `ip link set {link} up` in the container");
             judged.push(hops.fault("interface", format!("`{link}` of `{name}` is down"), hint));
-            // Its missing addresses and routes are only a consequence.
+            // Skip the address and route checks, which would fail only because the link is down.
             return judged;
         }
         let is_answered = self.to.iter().any(|ip| self.is_answered(*ip));
@@ -269,7 +269,7 @@ impl HostObservation {
             let detail = format!("`{link}` of `{name}` lacks the address {}", listed(missing));
             let hint = "restart the container, and find out what removed the address";
             judged.push(hops.fault("address", detail, hint));
-            // The missing route is only a consequence.
+            // Skip the route check, which would fail only because of the address.
             return judged;
         }
         judged.push(hops.ok("address", format!("`{link}` has {}", listed(&self.addresses))));
@@ -459,7 +459,8 @@ impl HostObservation {
             | ContainerState::Bare => true,
         };
         let mut judged = Vec::new();
-        // A floating address is in no table either, but replies from inside the network.
+        // An address that a container added itself (a floating IP) also looks external, but it
+        // replies from inside the network. So the fault needs a ping without a reply.
         if self.is_internal_only() || leaves_here && outside.is_internal && !is_answered {
             let hint = "also attach the container to a network that is not internal";
             let detail = "the network is internal, so it has no egress";

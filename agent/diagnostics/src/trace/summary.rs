@@ -9,7 +9,7 @@ use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
 use super::Hops;
 use super::locate::{Evidence, SERVICE};
 
-/// What an address stands for. The addresses of one owner are alternatives.
+/// The owner of a tested address. A client may use any of one owner's addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Owner {
     /// The service. `is_balanced` says that the request was sent to one of its backends.
@@ -146,7 +146,8 @@ impl Parts {
         let is_unbalanced = |one: &&Tested| one.owner == Owner::Service { is_balanced: false };
         let virtual_attempts: Vec<_> = counted.iter().filter(|one| one.is_service()).collect();
         let direct: Vec<&Tested> = counted.iter().copied().filter(|of| !of.is_service()).collect();
-        // A fault of the service's address counts first, unless it is only that of a backend.
+        // Report a fault of the service's virtual address first, unless the request reached a
+        // backend and failed there.
         let broken_service = counted.iter().copied().find(is_unbalanced);
         let ranked = || broken_service.into_iter().chain(direct.iter().chain(&counted).copied());
         let worst = |state| ranked().find(|one| one.finding.state == state);

@@ -29,7 +29,8 @@ const ETHERNET: usize = Ethernet2Header::LEN;
 pub(super) const SIZE_MIN: usize = 32;
 const MAGIC: &[u8; 4] = b"weft";
 const VERSION: u8 = 1;
-/// Locally administered and unassigned, because the kernel drops frames from its own MAC.
+/// The MAC address in probe frames. It is locally administered and no device has it, because the
+/// kernel drops a frame whose source is the receiving device's own MAC.
 const MAC: [u8; 6] = [0x02, b'w', b'e', b'f', b't', 0];
 
 /// Whether a packet that exceeds a link's MTU may be fragmented.

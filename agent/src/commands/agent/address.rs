@@ -1,7 +1,7 @@
 //! Follows a change of the host's address by restarting the agent in the same process.
 //!
 //! The address is part of the node's identity, its VXLAN devices, its peer records and the eBPF
-//! fast path. A start already reconciles all of them and keeps the endpoints.
+//! fast path. The agent updates all of these at startup anyway, and a restart keeps the endpoints.
 
 use std::io;
 use std::net::IpAddr;
@@ -24,8 +24,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of queued notifications to discard at once.
 const DRAIN_MAX: usize = 1024;
 
-/// Waits until the host has lost `current` and `reload` selects another address of the same
-/// interface. An outage of the uplink must not move the agent to a backup link for good.
+/// Waits until the host has lost the address `current` and `reload` selects another address on the
+/// same interface. Other interfaces are ignored, so that an outage of the uplink does not move the
+/// agent to a backup link permanently.
 pub(super) async fn changed(current: IpAddr, reload: impl Fn() -> Option<Config>) -> IpAddr {
     let notifications = subscribe()
         .inspect_err(|error| tracing::warn!(%error, "no address notifications; polling instead"));
@@ -79,7 +80,8 @@ async fn notified(socket: &UdpSocket) {
 
 /// Executes the program again with the same arguments. Returns only if that fails.
 pub(super) fn restart() -> Failure {
-    // A resolver inherited through an earlier restart has no task that waits for it.
+    // Reap child processes that have exited. Nothing else waits for a DNS resolver process that was
+    // started before an earlier restart.
     while waitpid(None, Some(WaitPidFlag::WNOHANG)).is_ok_and(|is| is != WaitStatus::StillAlive) {}
     // Executing the real path keeps the process name. `/proc/self/exe` works if the file is gone.
     let path = std::env::current_exe().ok().filter(|path| path.exists());

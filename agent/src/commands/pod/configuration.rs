@@ -103,7 +103,7 @@ pub(super) fn name(
 /// Returns the cached configuration of an attachment.
 pub(super) fn from_cache(attachment: &NetworkAttachment) -> Result<NetworkConfigList, cni::Error> {
     let mut list = decode(&attachment.config)?;
-    // The text has no name if another runtime named the network after its file.
+    // The cached JSON has no name if another runtime named the network after its file.
     list.name.clone_from(&attachment.network);
     Ok(list)
 }
@@ -132,7 +132,7 @@ fn load(file: &Path) -> Result<NetworkConfigList, String> {
         Form::Marked => "begins with a byte order mark",
         Form::Utf16 => "is in UTF-16",
     };
-    // The file works here, so its failure in other runtimes would be confusing.
+    // Weft accepts this encoding, so warn the user that other runtimes do not.
     output::say(&format!(
         "`{}` {form}, which other runtimes do not read: save it as plain UTF-8",
         file.display()

@@ -22,14 +22,16 @@ use tokio::time::{Instant, sleep};
 use weft_agent_client::client::exchange;
 use weft_api::plugin::MEDIA_TYPE;
 
-/// How long calls wait after the agent was first found absent. A failed call of a new leader stalls
-/// the Swarm's allocation for minutes, but a waiting one also delays Docker's own networks.
+/// How long calls wait for the agent, counted from when it first became unreachable. If a call from
+/// a new Swarm leader fails, the Swarm's network allocation stalls for minutes. But a waiting call
+/// also delays Docker's own networks, so the wait is limited.
 const ABSENCE_MAX: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a request or response.
 const BODY_BYTES_MAX: usize = 16 << 20;
-/// Further connections wait in the socket's backlog. Each needs up to two file descriptors.
+/// Maximum number of open connections, each of which needs up to two file descriptors. Further
+/// connections wait in the socket's backlog.
 const CONNECTIONS_MAX: usize = 256;
 /// The call that an engine makes when it starts.
 const CAPABILITIES: &str = "/NetworkDriver.GetCapabilities";
@@ -89,7 +91,7 @@ impl Proxy {
         };
         let deadline = Instant::now() + ABSENCE_MAX;
         loop {
-            // Calls are idempotent, so one that the agent did not finish is sent again too.
+            // Calls are idempotent, so it is safe to resend a call that the agent did not finish.
             if let Some(response) = self.forward(&path, body.clone()).await {
                 return response;
             }
@@ -122,7 +124,8 @@ impl Proxy {
         since
     }
 
-    /// Detects the agent's return, with the call from which it learns that an engine runs.
+    /// Polls an unreachable agent until it responds. The poll is a `GetCapabilities` call, which
+    /// also notifies the agent that a Docker Engine is running.
     async fn watch_agent(&self) {
         let mut absence = self.absent_since.subscribe();
         while absence.wait_for(Option::is_some).await.is_ok() {
@@ -136,8 +139,8 @@ impl Proxy {
     }
 }
 
-/// Answers the calls that an engine makes while it starts. If they failed, it would lack the driver
-/// until its next restart.
+/// Returns a built-in response to a call that Docker makes at startup, for use while the agent is
+/// down. If such a call failed, Docker would lack the driver until its next restart.
 fn fixed_response(path: &str) -> Option<Value> {
     Some(match path {
         "/Plugin.Activate" => json!({"Implements": ["NetworkDriver", "IpamDriver"]}),

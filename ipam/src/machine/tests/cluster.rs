@@ -170,7 +170,7 @@ impl Cluster {
         let node = &mut self.nodes[i];
         let facts = node.disk.facts.iter().map(|((k, s), b)| (*k, s.clone(), b.clone()));
         let mut config = Config::new(id(i), [7; 32]);
-        // No multiple of the other times, so that each deadline stands alone.
+        // This timeout is not a multiple of the other timeouts, so their deadlines do not coincide.
         config.leave_timeout = Duration::from_millis(9700);
         let ipam = Ipam::new(config, facts, node.disk.records.clone(), self.now).unwrap();
         (node.ipam, node.crash) = (Some(ipam), None);

@@ -86,7 +86,7 @@ fn restarted_peer_receives_the_leave_again() {
 fn departing_node_gets_grants_only_after_a_restart() {
     let (mut cluster, space) = cluster(2);
     cluster.isolated = Some([1].into());
-    // The partition keeps the node's own messages from arriving.
+    // Node 1 is isolated, so its real `Leave` messages are lost. The test delivers its own.
     cluster.act(1, |ipam, now| ipam.leave(now));
     let leave = |boot| Message::Leave { id: TransferId { boot, serial: 90 }, last: false };
     let ask = |boot| Message::Ask {

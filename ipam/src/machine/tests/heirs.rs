@@ -1,4 +1,4 @@
-//! The claimant that forgets members takes over their ranges.
+//! The node that runs `weft forget` takes over the ranges of the forgotten members.
 
 use std::time::Duration;
 

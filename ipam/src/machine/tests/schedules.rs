@@ -350,7 +350,7 @@ fn release_reaches_the_owner_despite_crashes() {
     cluster.run(SECOND * 5);
     let open = cluster.nodes[1].disk.records.keys().filter(|key| key[0] == 6).count();
     assert_eq!(open, 0);
-    // The second generation survives a delayed duplicate of the first generation's release.
+    // Allocate the address again. A delayed duplicate of the first release must not free it.
     cluster.ask(0, gateway(Want::Exact(first))).unwrap();
     let at = space.offset(first).unwrap();
     let late = Message::Release { subject: space.subject(), at, generation: 1 };

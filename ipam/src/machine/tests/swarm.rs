@@ -119,7 +119,7 @@ fn owner_confirms_a_replay_before_the_fact_arrives() {
     let before = cluster.now;
     assert_eq!(address(&replay(&mut cluster, 1, space, taken)), taken);
     assert!(cluster.now - before < SECOND / 10);
-    // Both wrote the same bytes.
+    // Both nodes have stored identical facts.
     let facts = |i: usize| cluster.nodes[i].disk.facts.clone();
     assert_eq!(facts(0), facts(1));
 }

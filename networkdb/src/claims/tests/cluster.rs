@@ -191,7 +191,8 @@ impl Cluster {
         let claims = Claims::new(id(n), [n ^ node.boots; 32], Timing::default(), restored, now);
         node.claims = Some(claims.expect("the disk holds what was written"));
         node.view.kept.clear();
-        // Their callers are gone, and the number of a claim that was never sent may be reused.
+        // Discard the outcomes from before the restart. No caller waits for them, and the number of
+        // a claim that was never sent may be reused.
         node.decided.clear();
         self.drain(id(n));
     }
@@ -300,7 +301,8 @@ impl Cluster {
         self.cut.clear();
     }
 
-    /// Attaches like the database, which refuses networks that are barred, deleted or unknown.
+    /// Attaches node `n` to a network. Like the real database, it returns false if the network is
+    /// unknown, deleted or being deleted.
     pub(super) fn attach(&mut self, n: u8, network: NetworkId) -> bool {
         let node = self.nodes.get_mut(&id(n)).expect("the test made the node");
         let Some(claims) = &node.claims else { return false };
@@ -516,7 +518,7 @@ impl Cluster {
                 let earlier = state.decided.insert(id, outcome);
                 assert_eq!(earlier, None, "claim {id} was decided twice");
             }
-            // Two parts, so that one may be lost.
+            // Send the reply in two parts, so that tests can lose one of them.
             Output::Cede { to, claim, answer } => {
                 for part in 0..2 {
                     let facts = Vec::new();

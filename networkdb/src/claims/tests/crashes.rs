@@ -11,7 +11,8 @@ fn an_acceptor_that_crashes_between_fsync_and_send_keeps_its_promise() {
     assert!(!cluster.is_up(3));
     cluster.start(3);
     assert!(cluster.node(3).disk.keys().any(|key| key[0] == b'h'));
-    // The acceptance on node 3's disk blocks a rival, and the retransmission gets a reply.
+    // Node 3 stored its acceptance before it crashed. It therefore blocks a conflicting claim, and
+    // replies when node 1 retransmits the first claim.
     let rival = cluster.submit(3, by_name(2, "blue"));
     cluster.run_for(SECOND);
     assert_eq!(got(&cluster, 1, claim), network(1));

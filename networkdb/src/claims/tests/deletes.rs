@@ -14,7 +14,7 @@ fn a_delete_frees_name_and_pool_for_all_and_the_id_never_returns() {
     let claim = cluster.submit(2, ClaimBody::Delete(blue));
     cluster.run_for(2 * MS);
     assert_eq!(outcome(&cluster, 2, claim), &Outcome::Deleted(blue));
-    // Immediately, before all nodes know of the deletion.
+    // Define the network again immediately, before all nodes know of the deletion.
     let again = cluster.submit(2, asked(2, "blue", "10.1.0.0/16"));
     cluster.run_for(SECOND);
     assert_eq!(got(&cluster, 2, again), network(2));

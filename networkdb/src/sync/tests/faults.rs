@@ -269,7 +269,7 @@ fn rule_3_a_map_in_pieces_counts_only_as_one_series() {
     cluster.deliver(1, 0, map(id(1), 9, 7, (0, 5), vec![record(4, "a", Some(""))]));
     cluster.deliver(2, 0, map(id(1), 9, 7, (5, 9), tail.clone()));
     assert_eq!(extent(&cluster, 0, 1).head, 5, "nor is another node's tail");
-    // Between two pieces, deliver delayed records that the map marks as deleted.
+    // Between the two `Map` deltas, deliver delayed records that those deltas imply are deleted.
     cluster.deliver(1, 0, push(id(1), vec![record(3, "dead", Some("late"))]));
     cluster.deliver(1, 0, push(id(1), vec![record(7, "dead too", Some("late"))]));
     cluster.deliver(1, 0, map(id(1), 9, 7, (5, 9), tail));

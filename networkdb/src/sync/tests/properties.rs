@@ -269,8 +269,8 @@ proptest! {
         }
         cluster.drop_in_flight();
         cluster.check(0, 1);
-        // Attachments, then their logs, then the deletes of superseded entries converge in a
-        // second.
+        // The nodes converge in about a second: first on the attachments, then on the networks'
+        // logs, and last on the deletion of superseded entries.
         cluster.run(1_400);
         cluster.assert_equal();
     }

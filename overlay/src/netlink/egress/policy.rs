@@ -21,7 +21,8 @@ use crate::netlink::rule::{self, Lookup, Policy};
 
 pub(super) const MARK_PRIORITY: u32 = RULE_PRIORITY - 2;
 const OWN_ROUTES_PRIORITY: u32 = RULE_PRIORITY - 1;
-/// After the rules of earlier releases, which therefore work again after a rollback.
+/// The priority of the rule for `DISCARD_TABLE`. It comes after the rules that earlier releases
+/// create, so that those releases still work after a rollback.
 pub(super) const DISCARD_PRIORITY: u32 = RULE_PRIORITY + 1;
 
 /// The rule `from all lookup TABLE` in a pool's address family.
@@ -37,7 +38,8 @@ pub(super) fn own_routes_first(pool: IpNetwork, priority: u32) -> Policy {
     Policy { suppress_group: Some(GROUP), ..rule }
 }
 
-/// The rules that a pool needs. All but the second are shared by its address family.
+/// The four rules that a pool needs. Only `own_routes_first` is specific to the pool. The others
+/// are shared by all pools of its address family.
 fn rules(pool: IpNetwork) -> [Policy; 4] {
     let mut marked = lookup(pool, TABLE, MARK_PRIORITY);
     marked.lookup.mark = Some(MARK);
@@ -82,8 +84,9 @@ pub(super) async fn remove_outdated(
     host: &mut Connection,
     pools: &[IpNetwork],
 ) -> Result<(), NetlinkError> {
-    // The kernel deletes the first rule that has at least the given attributes. After a rollback
-    // that is the current rule; added again, it comes last, and the second pass succeeds.
+    // The kernel deletes the first rule that has at least the given attributes. After a rollback,
+    // this can hit the current rule instead of the outdated one. The current rule is then added
+    // again behind the outdated one, so a second pass deletes the right rule.
     for _ in 0..2 {
         let mut outdated = rule::policies(host).await?;
         outdated.retain(|rule| pools.iter().any(|pool| is_outdated(rule, *pool)));

@@ -13,8 +13,8 @@ use crate::netlink::namespace::Namespace;
 /// While a container starts, the engine moves its interface and then renames it.
 const ATTEMPTS: usize = 3;
 
-/// The MTU for a container's interface. One that differs from its port's MTU was chosen in the
-/// container, and is kept if it fits.
+/// Returns the MTU for a container's interface. If its MTU differs from that of its bridge port,
+/// the container chose the value, which is kept unless it exceeds the network's MTU.
 pub(super) fn for_interface(port: &Link, interface: &Link, network_mtu: u32) -> u32 {
     if interface.mtu == port.mtu { network_mtu } else { network_mtu.min(interface.mtu) }
 }

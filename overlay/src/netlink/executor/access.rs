@@ -28,7 +28,8 @@ pub struct AccessStatus {
     pub busy_ports: BTreeSet<PortMapping>,
     /// TCP connections that were found to have lost their entry in the flow table.
     pub evicted_flows: u64,
-    /// SYNs that were dropped, because their client port was in use through another host.
+    /// SYNs that were dropped because a connection with the same client address and port had
+    /// already arrived through another host.
     pub port_conflicts: u64,
 }
 
@@ -199,7 +200,7 @@ impl Executor {
         let networks = forwarding.filter_map(|(network, access)| {
             let way = network.way.as_ref()?;
             let mut access = access.clone();
-            // The rules do not depend on the other hosts.
+            // Clear the fields about other hosts, because the NAT rules do not depend on them.
             (access.hosts, access.kubernetes_nodes) = Default::default();
             Some((way.host_link.clone(), (way.pools.clone(), access)))
         });

@@ -28,7 +28,7 @@ impl Executor {
         self.report_unguarded(namespace, guarded);
     }
 
-    /// Mirrors neighbour operations, except those that `failed`.
+    /// Applies neighbour operations to the anti-spoofing rules, except those that `failed`.
     pub(super) async fn guard_by_entries(&mut self, ops: &[KernelOp], failed: &BTreeSet<usize>) {
         for (namespace, holders) in self.moved_holders(ops, failed) {
             let followed = match self.connections.network(&namespace).await {

@@ -180,7 +180,7 @@ impl Connections {
         self.networks.remove(name);
     }
 
-    /// Closes all sockets. After lost responses, their next message is unpredictable.
+    /// Closes all sockets. Call it after lost responses, when late ones may still be queued.
     pub(super) fn reset(&mut self) {
         self.to_host = None;
         self.firewall = None;

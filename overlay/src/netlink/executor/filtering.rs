@@ -18,7 +18,7 @@ pub(super) struct Filtering {
     load_attempted: bool,
     /// Addresses for the next batch's `EnsureHanded` operations, by namespace and port.
     handed: BTreeMap<(String, String), Vec<IpAddr>>,
-    /// Every scan retries, and a repeated error is logged once.
+    /// The last error. Each reconciliation retries, so this keeps an error from being logged again.
     last_error: Option<String>,
 }
 
@@ -43,7 +43,8 @@ impl Executor {
         self.filtering.handed = handed.collect();
     }
 
-    /// After a rollback, 0.2.0 without its fast path cannot limit a port that has `clsact`.
+    /// Chooses the qdisc for new ports. Only the fast path needs `clsact`. It is avoided otherwise,
+    /// because after a rollback, release 0.2.0 without its fast path cannot rate-limit such a port.
     pub(super) fn port_qdisc(&self) -> Qdisc {
         if self.fast_path.is_some() { Qdisc::Clsact } else { Qdisc::Ingress }
     }

@@ -83,7 +83,7 @@ impl Executor {
     }
 }
 
-/// Only logs the error: packets also pass with conntrack.
+/// Logs the error without failing, because VXLAN traffic also works without the exemption.
 fn report(outcome: Result<(), NetlinkError>) {
     if let Err(error) = outcome {
         tracing::warn!(%error, "cannot update the conntrack exemption for VXLAN");

@@ -28,9 +28,9 @@ impl Executor {
         poll_fn(move |cx| self.connections.poll_notification(cx)).await
     }
 
-    /// Restores the host's rules and routes for a whole repair at once, and returns the
-    /// operations that are left for [`Self::apply`]. Each of them would otherwise read all rules
-    /// again while the remaining networks wait.
+    /// Restores the host's rules and routes for all networks in one step, and returns the
+    /// operations that are left for [`Self::apply`]. Otherwise each network's operation would read
+    /// all rules again, which would delay the remaining networks.
     pub async fn restore_rules(
         &mut self,
         observed: &Observed,

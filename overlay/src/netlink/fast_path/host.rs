@@ -71,7 +71,8 @@ pub(super) const fn used(obstacle: Option<Obstacle>) -> Use {
 
 pub(super) async fn look(host: &mut Side<'_>, own: IpAddr) -> Result<HostState, NetlinkError> {
     let link = uplink::find(host.connection, own).await?;
-    // An address on a dummy or loopback link is reached through whichever link the routes select.
+    // A dummy or loopback link cannot be the uplink: its address's packets leave through other
+    // links.
     let leads_out = |kind: &str, name: &str| kind != "dummy" && name != "lo";
     let uplink = link.filter(|link| link.mac.is_some() && leads_out(&link.kind, &link.name));
     let mut bridged = uplink.as_ref().is_some_and(|link| link.kind == "bridge");

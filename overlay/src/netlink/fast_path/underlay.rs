@@ -69,7 +69,8 @@ impl FastPath {
         if !self.attached || !SLOTS.into_iter().all(is_present) {
             // A filter that was deleted is restored at once.
             self.repairs += u64::from(self.attached);
-            // A new uplink has just interrupted the traffic, so its qdisc may do so too.
+            // Adding a qdisc pauses the link briefly. That is acceptable after a change of uplink,
+            // which has just interrupted the traffic anyway.
             let may_stall = self.attached || std::mem::take(&mut self.uplink_changed);
             let link = (uplink.index, if may_stall { LinkUsage::Nothing } else { usage });
             let receive =

@@ -34,7 +34,7 @@ use crate::publish::Protocol;
 pub(super) const TABLE: &str = "weft-access";
 const PUBLISHED: &str = "published";
 const SERVICES: &str = "services";
-/// Before the NAT rules of Docker, CNI plugins and kube-proxy.
+/// A chain priority that runs before the NAT rules of Docker, CNI plugins and kube-proxy.
 const DNAT_PRIORITY: i32 = -110;
 const SNAT_PRIORITY: i32 = 90;
 /// The mark bits with which kube-proxy and CNI's `portmap` request masquerading.
@@ -186,7 +186,9 @@ impl Table {
             let to_loopback = new().own_address(Side::Destination, Is::Equal, loopback);
             self.add("output", "weft v6 loopback", to_loopback.verdict(Verdict::Accept));
         } else {
-            // A neighbour can route 127.0.0.1 here, and the kernel drops it only after DNAT.
+            // Skip DNAT for packets to 127.0.0.0/8. Another machine on the link can send them to
+            // this host, and the kernel's own check would run only after DNAT has changed the
+            // address.
             let to_loopback = new().own_address(Side::Destination, Is::Equal, ipv4_loopback());
             self.add("prerouting", "weft loopback", to_loopback.verdict(Verdict::Accept));
         }

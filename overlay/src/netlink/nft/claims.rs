@@ -125,7 +125,8 @@ impl Claims {
         changes: BTreeMap<IpAddr, Option<Mac>>,
     ) -> Result<(), NetlinkError> {
         let left = self.generation;
-        // If another program changed the ruleset, the next scan must still notice.
+        // Check first whether another program changed the ruleset, so that this update does not
+        // hide that change from the next reconciliation.
         let is_unchanged = left.is_some() && left == self.current().await?;
         let (mut gone, mut new) = (BTreeMap::new(), BTreeMap::new());
         for (ip, mac) in changes {

@@ -237,7 +237,7 @@ async fn local_addresses(host: &mut Connection) -> Result<BTreeSet<IpAddr>, Netl
     Ok(address::list(host).await?.into_iter().map(|(_, address)| address.ip()).collect())
 }
 
-/// New flows work either way, so no operation fails for this.
+/// Logs the error without failing, because stale entries do not affect new flows.
 fn report(outcome: Result<(), NetlinkError>) {
     if let Err(error) = outcome {
         tracing::warn!(%error, "stale conntrack entries were not deleted");

@@ -44,11 +44,12 @@ const TABLE: &str = "weft-names-";
 const ALIVE: &str = "alive";
 /// The timeout of that element.
 const ALIVE_FOR: Duration = Duration::from_secs(3);
-/// Before conntrack and before the engine's own rules.
+/// The hook that rewrites queries. It runs before conntrack and before the engine's own rules.
 const REWRITE_QUERIES: Hook = Hook { kind: "filter", number: OUTPUT_HOOK, priority: -350 };
-/// After the sandbox's output filters and source NAT.
+/// The hook that rewrites responses. It runs after the sandbox's output filters and source NAT.
 const REWRITE_ANSWERS: Hook = Hook { kind: "filter", number: POSTROUTING_HOOK, priority: 350 };
-/// Before the engine's DNAT, at -100.
+/// The hook that applies DNAT to queries. It runs before the engine's DNAT, which has priority
+/// -100.
 const DNAT_QUERIES: Hook = Hook { kind: "nat", number: OUTPUT_HOOK, priority: -120 };
 /// The DNS port (RFC 1035).
 const DNS: u16 = 53;

@@ -101,8 +101,8 @@ impl Firewall {
         self.ensure_guard(vec![Chain { name: "vxlan", hook: Some(FORWARD_HOOK), rules }]).await
     }
 
-    /// On the host, which has these `links`: containers on engines' bridges reach the VXLAN port
-    /// only of each other.
+    /// On the host: blocks packets from containers on engines' bridges to the VXLAN port, unless
+    /// they are for another such container. `links` are the names of the host's interfaces.
     pub(crate) async fn guard_engine_bridges(
         &mut self,
         port: u16,

@@ -18,10 +18,10 @@ const OBJECT_TYPE: u32 = 7;
 /// CTA_TIMEOUT_TCP_FIN_WAIT and CTA_TIMEOUT_TCP_CLOSE_WAIT.
 const FIN_WAIT: u16 = 4;
 const CLOSE_WAIT: u16 = 5;
-/// For a FIN that is not acknowledged yet.
+/// The conntrack timeout while a FIN has not been acknowledged.
 const FIN_WAIT_SECONDS: u32 = 300;
-/// Longer than TCP's default keepalive time. Bounded, because clients that vanish without a FIN
-/// leave entries in the host's conntrack table.
+/// The conntrack timeout of a half-closed connection. It exceeds TCP's default keepalive time, but
+/// is finite because clients that vanish without a FIN leave their entries in the host's table.
 const CLOSE_WAIT_SECONDS: u32 = 7500;
 
 impl Firewall {
@@ -31,7 +31,8 @@ impl Firewall {
         let timeouts = Attributes::default()
             .number(FIN_WAIT, FIN_WAIT_SECONDS)
             .number(CLOSE_WAIT, CLOSE_WAIT_SECONDS);
-        // The kernel applies it to both families, and `nft` cannot load a saved `l3proto inet`.
+        // Declare the policy as IPv4, because `nft` cannot load a saved ruleset with `l3proto
+        // inet`. The kernel applies the policy to both address families anyway.
         let policy = Attributes::default()
             .bytes(1, &(Family::Ip as u16).to_be_bytes())
             .bytes(2, &[Protocol::Tcp as u8])

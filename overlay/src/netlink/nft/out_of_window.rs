@@ -16,8 +16,8 @@ use crate::publish::{Protocol, PublishedPort};
 const PORTS: SetDefinition = SetDefinition { set: "published-tcp", kind: 13, length: 2 };
 const DESTINATION_PORT: Field = Field::transport(2, 2);
 
-/// The changes that protect exactly these ports, whatever is there. Without a TCP port, the chain
-/// and the set are removed.
+/// Returns the changes that protect exactly these ports, regardless of the current ruleset. Without
+/// a TCP port, the chain and the set are removed.
 pub(super) fn protect(ports: impl Iterator<Item = PublishedPort>) -> Vec<Change> {
     let tcp = ports.filter(|port| port.protocol == Protocol::Tcp);
     let ports: BTreeSet<u16> = tcp.map(|port| port.host_port).collect();

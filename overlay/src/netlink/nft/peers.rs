@@ -29,7 +29,8 @@ const UDP: u8 = 17;
 const VNI: Field = Field::transport(12, 3);
 /// The length of the inner Ethernet header, which is part of the tunnel overhead.
 const ETHERNET: u32 = 14;
-/// Before and after the filter chains, and between DNAT and SNAT.
+/// The priorities of the two counting chains: one runs before the filter chains and one after them.
+/// Both run after DNAT and before SNAT.
 const PRIORITIES: [i32; 2] = [-99, 99];
 
 /// A direction, and the names of its sets and chains before and after the firewall.
@@ -80,7 +81,7 @@ impl Firewall {
 
     /// `nft delete table inet weft-peers`, if the table exists.
     pub(crate) async fn count_no_peers(&mut self) -> Result<(), NetlinkError> {
-        // A failed transaction takes far longer than this check.
+        // Check that the table exists first, because a failed deletion takes far longer.
         if self.chains().await?.iter().all(|chain| chain.id.table != TABLE) {
             return Ok(());
         }
@@ -98,7 +99,8 @@ impl Firewall {
     }
 
     async fn passed(&mut self, of: &Direction) -> Result<BTreeMap<IpAddr, Flow>, NetlinkError> {
-        // Read in this order, so that a packet in between is not counted as dropped.
+        // Read the counter before the firewall first, so that a packet that passes between the two
+        // reads is not counted as dropped.
         let before = self.counters(of.names[0]).await?;
         let mut behind = self.counters(of.names[1]).await?;
         for (host, flow) in &mut behind {

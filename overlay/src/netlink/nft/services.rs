@@ -39,7 +39,7 @@ const OUTPUT: &str = "output";
 const FORWARDED: &str = "forwarded";
 /// Holds a rule that keeps conntrack enabled.
 const CONNTRACK: &str = "conntrack";
-/// Before the engines' rules for their embedded DNS server.
+/// A chain priority that runs before the engines' rules for their embedded DNS server.
 const BEFORE_ENGINES: i32 = -110;
 /// The maximum number of backends per virtual address. Further backends get no connections.
 pub const BEHIND_MAX: usize = 4096;
@@ -113,7 +113,8 @@ impl Services {
             return Ok(());
         }
         if self.written.is_none() {
-            // Services work without it. `renew_connections` tries again and reports a failure.
+            // Ignore a failure, because services also work with the default conntrack timeouts.
+            // `renew_connections` tries again and reports the error.
             let _ = timeouts::configure(&self.namespace);
         }
         for family in [Family::Ip, Family::Ip6] {
@@ -135,7 +136,8 @@ impl Services {
                 // A process in the container may have deleted the table.
                 self.firewall.transact(doing, replace(family, &of)).await?;
             }
-            // The backends of an earlier process are unknown.
+            // If an earlier process wrote the rules, its backends are unknown, so every virtual
+            // address counts as changed.
             let before = before.unwrap_or_default();
             let addresses: BTreeSet<IpAddr> = before.keys().chain(of.keys()).copied().collect();
             let is_moved = |address: &IpAddr| match (before.get(address), of.get(address)) {

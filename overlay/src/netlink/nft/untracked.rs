@@ -66,7 +66,7 @@ impl Firewall {
         for (name, number) in [("incoming", PREROUTING_HOOK), ("outgoing", OUTPUT_HOOK)] {
             let chain = chain(name);
             let all = Expressions::default();
-            // Forwarded packets may need NAT.
+            // On input, exempt only packets for this host, because forwarded packets may need NAT.
             let own = if number == PREROUTING_HOOK { all.local_destination() } else { all };
             let untracked = own.destination_port(UDP, port).untracked();
             changes.push(rule::add_chain(&chain, Hook { kind: "filter", number, priority: RAW }));
@@ -96,8 +96,8 @@ impl Firewall {
 
     /// Whether the host's firewall has a rule for outgoing packets to this VXLAN port.
     pub(crate) async fn watches_tunnels(&mut self, port: u16) -> Result<bool, NetlinkError> {
-        // Engines apply DNAT for published ports in regular chains. A rule that redirects a peer's
-        // traffic to its public address is directly in the base chain.
+        // Count NAT rules only if they are directly in the output base chain, where a rule that
+        // redirects a peer's traffic would be. Engines keep their DNAT rules in regular chains.
         let predicate = |chain: &Chain, rule: &[u8]| {
             mentions_port(rule, port)
                 || chain.hook == Some(OUTPUT_HOOK) && TRANSLATIONS.iter().any(|one| has(rule, one))

@@ -12,9 +12,10 @@ use crate::netlink::error::NetlinkError;
 
 static OBJECT: &[u8] = aya::include_bytes_aligned!("port_filter.o");
 
-/// A network's number, a port's index or [`ALLOCATED`], and an address.
+/// A key of the eBPF map: the network's number, a port's index or [`ALLOCATED`], and an address.
 pub(super) type Key = (u16, u32, Source);
-/// Marks an address that only ports with an entry of their own may use.
+/// Used in a key instead of a port index, to mark the address as allocated. Only a port that has
+/// its own entry for that address may then send from it.
 pub(super) const ALLOCATED: u32 = 0;
 
 #[derive(Debug)]

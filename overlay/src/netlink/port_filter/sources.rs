@@ -37,7 +37,8 @@ impl Sources {
         owner: &Owner,
         source: Source,
     ) -> Result<(), NetlinkError> {
-        // The permission comes first, so that the owner never loses a packet.
+        // Allow the owner's port before marking the address as allocated, so that the filter never
+        // drops the owner's packets.
         if let Owner::Port(port) = owner {
             program.insert((self.network, *port, source))?;
         }

@@ -22,7 +22,8 @@ const LINK_GROUPS: u32 = 1 | 1 << 23 | 1 << 24;
 const NFTABLES_GROUP: u32 = 1 << 6;
 /// XFRMGRP_POLICY.
 const IPSEC_POLICY_GROUP: u32 = 8;
-/// In bytes. An overflow costs one scan.
+/// The size of the socket's receive buffer in bytes. An overflow only causes one extra full check
+/// of the kernel state.
 const RECEIVE_BUFFER: usize = 1 << 20;
 /// Length of struct nlmsghdr.
 const HEADER_LEN: usize = 16;
@@ -125,7 +126,7 @@ impl Monitor {
             (Scope::Host, libc::RTM_NEWNETCONF) => {
                 value(4, NETCONFA_IFINDEX)? == ALL_INTERFACES && value(4, NETCONFA_FORWARDING)? == 0
             }
-            // A default route, by its prefix length.
+            // Only default routes matter. Byte 1 is the prefix length.
             (Scope::Network, libc::RTM_DELROUTE) => *body.get(1)? == 0,
             // IPv6 addresses are also removed when a link goes down, which is reported separately.
             (Scope::Network, libc::RTM_DELADDR) => i32::from(*body.first()?) == libc::AF_INET,
@@ -141,7 +142,8 @@ impl Debug for Monitor {
     }
 }
 
-/// Reads a struct ifinfomsg. A new link is down too, but reports all flags as changed.
+/// Whether a `struct ifinfomsg` reports that an existing link was set down. A new link is down too,
+/// but can be told apart because it reports all flags as changed.
 fn was_set_down(link: &[u8]) -> Option<bool> {
     const UP: u32 = 1;
     let (flags, changed) = (number(link, 8)?, number(link, 12)?);

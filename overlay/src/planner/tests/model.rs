@@ -22,7 +22,7 @@ enum Action {
     DeletePeer { network: u8, endpoint: u8 },
 }
 
-/// The valid addresses, with the VNI of their segment, and some that are not.
+/// IPv4 addresses for the tests, each with the VNI of its segment. Some are deliberately invalid.
 const V4: [(&str, u32); 8] = [
     ("10.1.0.11/24", 1001),
     ("10.1.0.12/24", 1001),

@@ -38,7 +38,7 @@ impl Nodes {
         process.writes.push(super::host::Host::joined_mark());
         process.node.found_cluster(&Self::pools(), now);
         self.drain(host);
-        // The operator has received the response.
+        // The operator has received the response, so a crash can no longer undo these commits.
         self.hosts[host].unannounced.clear();
     }
 
@@ -48,7 +48,8 @@ impl Nodes {
         if self.is_split() {
             self.ledger.tally.joins_in_splits += 1;
         }
-        // The other nodes never learn which nodes and ranges a forgotten seed admits or transfers.
+        // Joining through a forgotten node relaxes the invariants, because the other members never
+        // learn which nodes it admits or which ranges it transfers.
         let mut ids = seeds.iter().filter_map(|seed| self.hosts[*seed].id());
         let any_forgotten = ids.any(|id| self.ledger.forgotten.contains(&id));
         self.ledger.allowance.forced |= any_forgotten;

@@ -28,7 +28,8 @@ pub(super) enum PendingCall {
     Create(NetworkId, String),
     /// `weft network rm`, which first detaches this node from the network.
     Delete(NetworkId),
-    /// The last call of an attach.
+    /// The call that connects an endpoint to its container. For an engine, this is the join that
+    /// follows the endpoint's creation. Other clients create and connect it in this one call.
     Attach(EndpointRequest),
     /// An engine's address request.
     ReservationRequest(EndpointRequest),
@@ -72,8 +73,8 @@ impl EndpointRequest {
         Mac::from_bytes([2, id[2], id[3], id[4], id[5], id[6]])
     }
 
-    /// The successive sets of virtual IPs for which the endpoint is a backend. There are two
-    /// services with one IP each, and some endpoints stop serving.
+    /// The virtual IPs for which the endpoint is a backend, as one list per update. Each endpoint
+    /// serves one of two virtual IPs, and one endpoint in four then stops serving.
     fn serves(&self) -> Vec<Vec<IpAddr>> {
         let id = self.id.as_bytes();
         let first = vec![IpAddr::from([10, 255, 255, id[7] % 2])];
@@ -192,7 +193,8 @@ impl Nodes {
         let id = NetworkId::from_bytes(id);
         let mut request = weft_api::control::NetworkCreate::named(name);
         request.subnets.extend(pool.map(weft_api::control::SubnetRequest::of));
-        // The driver depends only on the name, so concurrent creates of one name agree.
+        // The network's name determines whether it is encrypted, so concurrent creates of one name
+        // choose the same driver.
         if name.bytes().map(u32::from).sum::<u32>() % 2 == 0 {
             Definition::ENCRYPTED_OVERLAY.clone_into(&mut request.driver);
         }
@@ -287,7 +289,9 @@ impl Nodes {
                 let is_taken = |node: &weft_node::Node| {
                     named.is_some_and(|one| node.endpoints().has_address(request.network, one))
                 };
-                // The endpoint with the address may not be on disk yet, or no longer.
+                // Check the refusal against the disks only if no running agent has the address in
+                // memory. An endpoint can hold an address before its record is written or after its
+                // record is deleted.
                 let mut running = self.hosts.iter().filter_map(|host| host.process.as_ref());
                 if !running.any(|process| is_taken(&process.node)) {
                     self.is_refused(request);

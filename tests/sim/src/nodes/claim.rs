@@ -1,4 +1,5 @@
-//! Checks that a successful claim is on the disk of every node that had to accept it.
+//! Checks that a successful claim (a change that peers must accept, such as creating a network) is
+//! on the disk of every node that had to accept it.
 
 use std::collections::BTreeSet;
 
@@ -36,14 +37,15 @@ impl Nodes {
         }
     }
 
-    /// Discounts a forgotten node's endpoints. Other nodes may reuse their addresses even if they
-    /// still run.
+    /// Excludes a forgotten node's endpoints from the checks. Other nodes may reuse the addresses
+    /// of those endpoints, even if the endpoints still run.
     pub(super) fn forgotten(&mut self, node: NodeId) {
         let victims = self.hosts.iter().filter(|host| host.id() == Some(node));
         let bound: Vec<Bound> = victims.flat_map(|host| host.bound()).collect();
         self.ledger.forget(&bound);
         if self.ledger.allowance.partitioned {
-            // No other node knows the networks that it created alone on its side of a partition.
+            // Networks that the forgotten node created alone on its side of a partition are lost,
+            // because no other node knows them.
             let known: BTreeSet<NetworkId> =
                 self.members().flat_map(|host| self.networks_on_disk(host)).collect();
             let theirs = |made: &Definition| made.stamp.node == node && !known.contains(&made.id);
@@ -73,8 +75,8 @@ impl Nodes {
             },
             Outcome::Joined(_) | Outcome::Rotated(_) | Outcome::Refused(_) => return,
         };
-        // An earlier claim for this subject succeeded, and only the members of that time accepted
-        // it.
+        // Skip the check if an earlier claim for the same subject succeeded. Only the nodes that
+        // were members at that time had to accept the claim.
         if !self.ledger.in_force.insert(subject) {
             return;
         }

@@ -19,7 +19,7 @@ use super::{Event, Nodes};
 pub enum Crash {
     /// Between two inputs.
     Now,
-    /// Between two inputs. Commits since its last packet or response are lost.
+    /// Between two inputs. The commits made since the agent's last packet or response are lost.
     LosingUntold,
     /// Before a commit. Nothing is written or sent.
     BeforeCommit,
@@ -31,7 +31,7 @@ pub enum Crash {
     AfterSome(usize),
 }
 
-/// The point in a drain at which an agent crashes.
+/// The point at which an agent crashes while it commits its writes and sends its outputs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CrashPoint {
     BeforeCommit,
@@ -111,7 +111,8 @@ impl Nodes {
         }
     }
 
-    /// Starts a node under an identity, at its next boot.
+    /// Starts a host's agent from its disk, with the node id in `identity` and a boot counter that
+    /// is one higher than in `identity`.
     pub(super) fn start(&mut self, host: usize, identity: Identity) {
         let identity = Identity { boots: identity.boots + 1, ..identity };
         let mut seed = [0; 32];

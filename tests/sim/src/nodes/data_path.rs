@@ -38,8 +38,9 @@ impl Nodes {
         }
     }
 
-    /// Passes an entry's change to the planner. A failed owner's data path stays programmed, so
-    /// hidden and returned entries are ignored.
+    /// Passes a change of a table entry to the planner. Entries are hidden when their owner fails
+    /// and return when it recovers. Both changes are ignored, so the kernel keeps forwarding to
+    /// that node.
     pub(super) fn table_event(&mut self, host: usize, event: &TableEvent) {
         match event.cause {
             Cause::Hidden | Cause::Returned => return,

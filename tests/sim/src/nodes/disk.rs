@@ -65,7 +65,7 @@ impl Nodes {
     fn mistrust(&mut self, host: usize) {
         self.ledger.allowance.disks_lost = true;
         self.ledger.allowance.ranges_left = true;
-        // State that existed only on this disk is lost.
+        // State that existed only on this disk is lost, so relax the checks as for a partition.
         self.partitioned();
         let bound = self.hosts[host].bound();
         self.ledger.discount(host, &bound);

@@ -22,7 +22,8 @@ impl Nodes {
     /// Starts a driver operation.
     pub(super) fn start_operation(&mut self, host: usize, id: OperationId, work: Operation) {
         if let Operation::MakeNetwork(definition) = &work {
-            // The node attaches again, and may first sync with a peer that has missed a delete.
+            // Deleted entries may reappear when the node attaches to the network again, because it
+            // may first sync with a peer that has missed the deletion.
             let network = definition.id;
             self.process_mut(host).deleted_keys.retain(|(of, _)| *of != network);
         }
@@ -193,7 +194,8 @@ impl Nodes {
         };
         self.note_on(host, format!("the sandbox of {} vanishes", id.short()));
         self.ledger.tally.vanished += 1;
-        // The driver detects the missing sandbox, and leaves it without a request.
+        // The driver detects that the sandbox is missing, and detaches the endpoint from it without
+        // being asked.
         if self.process_mut(host).planner.leave(network, id).is_ok() {
             self.process_mut(host).vanished.insert(id);
             self.program(host);

@@ -11,7 +11,8 @@ use super::{Event, Nodes};
 const FLAP_MS: std::ops::Range<u64> = 100..2500;
 
 impl Nodes {
-    /// Records that members may declare each other failed, and proceed independently.
+    /// Relaxes the invariants for a partition, in which members may declare each other failed and
+    /// then act independently.
     pub(super) fn partitioned(&mut self) {
         if !self.planted.is(super::Mutation::UnseenSplit) {
             self.ledger.allowance.partitioned = true;

@@ -35,7 +35,7 @@ pub(super) struct Host {
     pub(super) addr: SocketAddr,
     pub(super) identity: Option<Identity>,
     pub(super) disk: Disk,
-    /// The writes that undo all commits since this host's last packet or response.
+    /// The writes that would undo all commits made since this host last sent a packet or response.
     pub(super) unannounced: Vec<Write>,
     pub(super) kernel: FakeKernel,
     pub(super) process: Option<Process>,

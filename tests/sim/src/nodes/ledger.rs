@@ -38,7 +38,8 @@ pub(super) struct Ledger {
     pub(super) in_force: BTreeSet<(FactKind, [u8; 16])>,
     /// Networks that any disk records as deleted.
     deleted: BTreeSet<NetworkId>,
-    /// Networks that became active on any node, with the lowest stamp seen.
+    /// Networks that became active on any node, each with the earliest creation stamp (Lamport time
+    /// and creator) that was seen.
     pub(super) defined: BTreeMap<NetworkId, Definition>,
     /// Networks whose creation was acknowledged to the client.
     pub(super) acknowledged: BTreeMap<NetworkId, Definition>,

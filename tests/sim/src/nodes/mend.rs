@@ -50,8 +50,8 @@ impl Nodes {
         }
     }
 
-    /// Maps each failed node that no longer exists on any host to a member that considers it
-    /// failed, preferably one that may forget it.
+    /// Maps each failed node that no longer exists on any host to a member that considers the node
+    /// failed. Members that are able to run `weft forget` are preferred.
     pub(super) fn lost(&self) -> BTreeMap<NodeId, usize> {
         let here: BTreeSet<NodeId> = self.hosts.iter().filter_map(|host| host.id()).collect();
         let mut hosts: Vec<usize> = self.members().collect();
@@ -79,11 +79,11 @@ impl Nodes {
         })
     }
 
-    /// Runs `weft forget` on one member for all lost nodes that it knows. Later rounds cover the
-    /// rest. All remaining members are reachable and are asked, so forcing is harmless.
+    /// Runs `weft forget` in rounds. In each round, one member forgets all lost nodes that it
+    /// knows. Forcing is harmless here, because all remaining members are reachable and are asked.
     fn forget_lost(&mut self) {
         for _ in 0..ROUNDS {
-            // An unrefuted suspicion ends in a failure.
+            // If a lost node is only suspected so far, wait until it is declared failed.
             if self.is_in_doubt() {
                 self.run(Duration::from_secs(10));
             }

@@ -193,7 +193,8 @@ fn hostnames(id: &str, names: &[String]) -> String {
     format!("hostnames of {id}: {}", names.join(" "))
 }
 
-/// A network is frozen if its name or pool conflicts with a network that has a lower stamp.
+/// Returns whether a network must be frozen (accept no new endpoints), because its name or pool
+/// conflicts with a network that was created earlier in Lamport time.
 fn is_frozen(one: &Definition, all: &[&Definition]) -> bool {
     let lower = |other: &&&Definition| (other.stamp, other.id) < (one.stamp, one.id);
     all.iter().filter(lower).any(|other| clash(one, other))

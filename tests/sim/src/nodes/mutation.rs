@@ -1,4 +1,4 @@
-//! Bugs planted at the simulator's own boundary. Each invariant must catch at least one.
+//! Deliberate bugs that test the simulator's checks. Each invariant must catch at least one.
 //!
 //! The production code has no hooks for them. Instead, the simulated disk, kernel, controller or
 //! network misbehaves.
@@ -46,7 +46,8 @@ pub enum Mutation {
     WritesOldFact,
     /// The dispatcher replays a record to the driver after its deletion.
     ReplaysRecord,
-    /// A partition is hidden from the observer, as if claims did not wait for any member.
+    /// The invariants are not relaxed for a partition, so it looks as if networks were created
+    /// without the agreement of the other members.
     UnseenSplit,
     /// A network is reported with the VNI of another network.
     TellsVniTwice,
@@ -198,7 +199,8 @@ impl Planted {
                 write.value.is_some().then_some(write)
             }
             Some(Mutation::HandsOutTwice) if Endpoint::is_key(&write.key) => {
-                // Reusing a deleted endpoint's address would violate the reuse delay instead.
+                // Do not copy the address of a deleted endpoint. That would violate the reuse
+                // delay, and not the invariant that this mutation tests.
                 self.granted.retain(|_, (key, _)| *key != write.key || write.value.is_some());
                 let value = write.value.map(|value| self.double(&write.key, &value));
                 Some(Write { value, ..write })

@@ -17,7 +17,8 @@ use super::ledger::{Bound, Commit, WriteCause};
 use super::mutation::Mutation;
 use super::{Event, Nodes};
 
-/// The time for tables to sync after the facts, before orphans are deleted. As in the controller.
+/// How long a ready node waits for its tables to sync before it deletes orphans. The agent's
+/// controller uses the same delay.
 const TABLES_SETTLE: Duration = Duration::from_secs(10);
 /// Maximum rounds in one drain. A response can cause a call, which causes another response.
 const ROUNDS_MAX: usize = 1000;
@@ -336,7 +337,8 @@ impl Nodes {
                 self.end_membership(host);
             }
             Effect::Ready => {
-                // A node restored from a disk that lists no peers becomes ready without asking any.
+                // A node whose disk lists no peers becomes ready without contacting any, so its
+                // disk may still be an undetected old copy.
                 let knows_others = self.node(host).db().members().count() > 1;
                 self.hosts[host].is_stale &= !knows_others;
                 self.publish_routes(host);

@@ -90,7 +90,7 @@ tally! {
     commits_untold,
     /// Agents crashed after a commit and some of its outputs.
     commits_half_told,
-    /// Unannounced writes lost in a crash.
+    /// Writes that a crash undid before any later packet or response was sent.
     commits_lost,
     /// Restarts of all hosts at once.
     full_restarts,

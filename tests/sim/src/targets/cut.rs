@@ -36,7 +36,8 @@ pub(super) fn has_all(cluster: &Cluster, entries: usize) -> bool {
     cluster.running().all(|host| cluster.db(host).walk(NET, TABLE).count() == entries)
 }
 
-/// Heals the network. Returns the time until the first packet, and from then until convergence.
+/// Ends the partition. Returns the time until the first packet crosses a restored link, and the
+/// time from that packet until convergence.
 pub(super) fn heal_and_wait(
     cluster: &mut Cluster,
     converged: impl Fn(&Cluster) -> bool,

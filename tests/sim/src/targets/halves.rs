@@ -1,7 +1,7 @@
 //! Both sides of a partition define networks with the same name or overlapping pools, then merge.
 //!
-//! On all members, the network with the lower stamp keeps the name and pool. The other is frozen,
-//! and remains accessible by its id.
+//! On all members, the network that was created earlier in Lamport time keeps the name and pool.
+//! The other network is frozen (it accepts no new endpoints), and remains accessible by its id.
 
 use std::collections::BTreeMap;
 

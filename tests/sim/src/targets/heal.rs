@@ -26,7 +26,8 @@ pub(super) fn run(seed: u64) -> Tally {
     tally
 }
 
-/// Two groups, three groups, one node alone, or some directed pairs.
+/// Creates a random partition: two groups, three groups, one isolated node, or one-way cuts between
+/// some pairs of nodes.
 fn partition(cluster: &mut Cluster, rng: &mut ChaCha8Rng, nodes: usize) {
     match rng.random_range(0..4) {
         0 => {

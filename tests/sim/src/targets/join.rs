@@ -9,7 +9,8 @@ use super::world::{
 };
 
 const JOINS: usize = 5;
-/// Exceeds both an owner's push fanout and the number of peers that may greet a new node.
+/// A cluster size that exceeds both the number of peers to which a node pushes its writes, and the
+/// number of peers that may send a hello to a new node.
 const MANY: usize = 48;
 
 pub(super) fn run(seed: u64) -> Tally {

@@ -1,7 +1,7 @@
 //! Counts false failure detections while one node repeatedly stalls for 1 to 10 s.
 //!
-//! As in the Lifeguard paper, a detection is false if its subject is healthy. The stalling node is
-//! not healthy, so its detections are reported separately.
+//! As in the Lifeguard paper, a detection is false if the node declared failed is healthy. The
+//! stalling node is not healthy, so the times that it is declared failed are reported separately.
 
 use std::time::Duration;
 
@@ -39,7 +39,8 @@ fn stalled(seed: u64, span: Duration) -> Tally {
     tally
 }
 
-/// The next stall, and how long the node runs after it, often too briefly to send anything.
+/// Returns the kind and length of the next stall, and how long the node runs afterwards. That time
+/// is often too short for the node to send anything.
 pub(super) fn next(rng: &mut ChaCha8Rng) -> (StallKind, Duration, Duration) {
     let kind = if rng.random() { StallKind::Process } else { StallKind::Links };
     let stall = between(rng, seconds(1), seconds(10));

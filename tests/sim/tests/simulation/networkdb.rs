@@ -139,7 +139,8 @@ fn a_one_way_cut_ends_without_an_operator() {
     cluster.until(seconds(15), "all hold all alive", everyone_alive);
 }
 
-/// The node refutes its failure with a new renewal, and must keep contacting its peers.
+/// A node that was declared failed announces that it is alive by raising its `renewal` counter. It
+/// must keep contacting its peers after that.
 #[test]
 fn node_declared_failed_recovers_automatically() {
     for seed in 0..20 {
@@ -238,7 +239,8 @@ fn joiner_is_known_to_all_before_it_contacts_them() {
             everyone_alive(c) && c.running().all(|host| c.db(host).is_ready())
         });
         cluster.run(seconds(5));
-        // Each peer that did not know the joiner would have sent a hello with its member list.
+        // If peers had not learned of the new node in time, each would have sent it a hello with a
+        // member list, which would exceed this number of frames.
         let frames = cluster.db(joiner).counters().frames_in;
         assert!(frames <= 6, "{frames} frames (seed {seed})");
     }
@@ -293,7 +295,8 @@ fn sides_that_forget_each_other_stay_separate_until_one_rejoins() {
         (0..4).all(|host| state(c, host, (host + 2) % 4) == MemberState::Failed)
             && (0..4).all(|host| state(c, host, 3 - host) == MemberState::Failed)
     });
-    // The other side never learns of the new node, so it does not forget it.
+    // The other side of the partition never learns of the new node, so the new node is not among
+    // the nodes that the other side forgets.
     let newcomer = cluster.add();
     cluster.join(newcomer, &[0]);
     cluster.until(seconds(20), "a new one is in one half", |c| c.db(newcomer).is_ready());
@@ -414,7 +417,8 @@ fn a_cloned_disk_is_detected() {
         let host = cluster.host_mut(clone);
         host.impersonate(node);
         host.disk = disk;
-        // The image predates this boot, so the clone repeats the same boot counter.
+        // The disk was copied before the original's current boot, so the clone starts with the same
+        // boot counter as the original.
         host.boots = boots - 1;
     }
     cluster.start(clone);

@@ -33,7 +33,7 @@ fn with(knobs: &[(&str, &str)]) -> Knobs {
 type Row = (&'static [(&'static str, &'static str)], &'static str, fn(&Tally) -> u64);
 
 const CRASHES: (&str, &str) = ("crashes", "always");
-/// Short schedules rarely forget a node.
+/// A setting for longer schedules, because short schedules rarely run `weft forget`.
 const LONG: (&str, &str) = ("actions", "150");
 
 #[test]

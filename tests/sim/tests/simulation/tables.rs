@@ -201,7 +201,7 @@ fn a_disk_that_lost_records_of_its_own_is_detected() {
     create(&mut cluster, 2, "a");
     cluster.until(seconds(2), "spread", |c| everywhere(c, "a"));
     cluster.crash(2);
-    // The image predates the write, but the boot counter is current.
+    // Restore a disk copy from before the write, but keep the current boot counter.
     cluster.host_mut(2).disk = old;
     cluster.start(2);
     cluster.until(seconds(5), "it stops", |c| {
@@ -293,7 +293,8 @@ fn network_outlives_its_creator_despite_lost_announcements() {
             let claim = define(&mut cluster, host, network(byte, &format!("of-{host}"), &pool));
             (host, claim)
         });
-        // The proposals are in flight. All replies to the acceptances are lost.
+        // The proposals have already been sent. Cut the links so that hosts 0 and 1 accept them but
+        // never receive the outcome.
         for (host, _) in claims {
             cluster.network.cut(host, 0);
             cluster.network.cut(host, 1);
@@ -389,11 +390,12 @@ fn duplicate_name_from_a_partition_is_frozen_after_the_merge() {
 #[test]
 fn every_timeout_reason_occurs_and_is_handled() {
     let mut cluster = Cluster::formed(30, 3);
-    // A stream that goes idle.
+    // Open a stream and leave it idle, to trigger the idle timeout.
     let to = cluster.node(1);
     cluster.act(0, |db, now| db.send(to, 9, vec![0; 5000], now));
     cluster.run(seconds(70));
-    // An unanswered claim and leave, and hellos to unreachable members.
+    // Trigger the timeouts of an unanswered claim, an unanswered leave, and hellos to unreachable
+    // members.
     cluster.network.split(&[0], &[1, 2]);
     define(&mut cluster, 0, network(1, "red", "10.1.0.0/24"));
     cluster.run(seconds(2));

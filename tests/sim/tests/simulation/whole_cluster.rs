@@ -199,7 +199,8 @@ fn losing_an_unannounced_commit_is_not_a_rollback() {
     let (mut nodes, _) = with_endpoints(8, 3);
     let (endpoint, _) = nodes.endpoints(2)[0];
     nodes.vanish(2, endpoint);
-    // No client awaits this change, and it is pushed 2 ms later, so no peer knows it yet.
+    // No peer knows of this change at the crash, because the node pushes a change that no client
+    // awaits only after 2 ms.
     nodes.crash(2, Crash::LosingUntold);
     assert!(nodes.tally().commits_lost > 0, "the knob shows effect");
     nodes.restart(2);
@@ -391,7 +392,8 @@ fn rolled_back_node_detects_it_and_allocates_nothing() {
     let (mut nodes, network) = with_endpoints(21, 4);
     let before = nodes.snapshot(3);
     let old = nodes.node(3).id();
-    // After a restart or one more record, the peers have state that the older disk lacks.
+    // Attach an endpoint, so that the peers know of a record that the snapshot lacks. They need
+    // such a record, or a restart, to detect the rollback.
     nodes.attach(3, network);
     nodes.run(seconds(5));
     nodes.roll_back(3, &before);

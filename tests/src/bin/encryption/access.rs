@@ -1,4 +1,4 @@
-//! An exposed host and a published port of an encrypted network.
+//! Access to an encrypted network from a host that ran `weft expose`, and through a published port.
 
 use std::net::SocketAddr;
 

@@ -171,7 +171,7 @@ async fn a_thousand_peers_are_set() -> Duration {
         let preshared = Secret::from_bytes([5; 32]);
         (PublicKey::from_bytes(key), Peer { vtep, endpoint, preshared })
     };
-    // Already clamped, as the kernel stores it.
+    // This key is already clamped for Curve25519, so the kernel stores it unchanged.
     let private = Secret::from_bytes([0x40; 32]);
     let encryption = Encryption { private, port: 51820, peers: (0..1000).map(peer).collect() };
     let vtep = IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, 1]);
@@ -267,7 +267,7 @@ async fn nothing_leaks_without_the_device(testbed: &mut Testbed, secret: &Pair, 
     let host = &mut testbed.hosts[0];
     for fault in ["down", "gone", "without its namespace"] {
         let capture = Capture::on(host);
-        // Otherwise the agent could repair the fault at any moment.
+        // Freeze the agent, because it could otherwise repair the fault at any moment.
         host.freeze();
         {
             let place = place(host);

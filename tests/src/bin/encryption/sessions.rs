@@ -22,8 +22,9 @@ use super::{Pair, SECRET, place};
 const IDLE: Duration = Duration::from_secs(12);
 const LAST_KEY: u8 = 100;
 
-/// A gap would last microseconds, so this sends without pause through many rotations. The kernel
-/// returns `ENOKEY` for a packet whose destination belongs to no peer.
+/// Checks that a peer stays routable while keys rotate. An outage would last only microseconds, so
+/// the check sends without pause through many rotations. The kernel returns `ENOKEY` for a packet
+/// whose destination belongs to no peer.
 pub(crate) async fn peer_stays_routable_during_key_rotation() {
     let directory = tempfile::tempdir().expect("a directory");
     let host = namespace::make_anonymous().expect("a namespace");

@@ -15,7 +15,7 @@ use weft_tests::testbed::{Cut, Sandbox, SteadyPing, Testbed, addresses, eventual
 const STEADY: &str = "steady";
 /// Pause between two changes.
 const PAUSE: Duration = Duration::from_millis(150);
-/// Timeout for one change. A claim waits for a frozen member.
+/// Timeout for one change. A change that other nodes must agree to may wait for a frozen agent.
 const TIMEOUT: Duration = Duration::from_secs(15);
 const NETWORKS_MAX: usize = 4;
 const SANDBOXES_MAX: usize = 16;

@@ -18,7 +18,7 @@ const WARM_UP: usize = 10;
 #[derive(Debug)]
 struct Series {
     name: String,
-    /// The maximum or median of the first third after the warm-up.
+    /// The maximum or median of the first third of the samples after the warm-up.
     first: u64,
     /// The same statistic for the last third.
     last: u64,
@@ -36,14 +36,14 @@ pub(crate) struct Report {
     time: Duration,
 }
 
-/// The statistic by which two thirds are compared.
+/// The statistic that is used to compare the first third of the samples with the last third.
 #[derive(Debug, Clone, Copy)]
 enum Statistic {
     Max,
     Median,
 }
 
-/// The allowed growth from the first third to the last.
+/// The allowed growth from the first third of the samples to the last third.
 #[derive(Debug, Clone, Copy)]
 struct Tolerance {
     of: Statistic,
@@ -52,15 +52,17 @@ struct Tolerance {
     more: u64,
 }
 
-/// For counts of objects that are created and deleted again.
+/// Allows no growth. It applies to counts of objects that are created and deleted again.
 const EXACT: Tolerance = Tolerance { of: Statistic::Max, percent: 0, more: 0 };
-/// The numbers of streams between agents and of threads blocked on disk I/O fluctuate.
+/// Allows slight growth, for counts that fluctuate: the streams between agents, and the threads
+/// that are blocked on disk I/O.
 const FLUCTUATING: Tolerance = Tolerance { of: Statistic::Max, percent: 0, more: 8 };
-/// The allocator retains freed memory, and the store's cache and ten minutes of tombstones fill up.
+/// The allowed memory growth. Memory grows a little even without a leak: the allocator keeps freed
+/// memory, the store's cache fills, and records of deleted entries are kept for ten minutes.
 const MEMORY_KIB: Tolerance = Tolerance { of: Statistic::Median, percent: 5, more: 1536 };
 /// The most memory that an agent retains for each network ever created; see ADR 18.
 const NETWORK_KIB: u64 = 2;
-/// The state file grows in steps, and retains freed space for reuse.
+/// The allowed growth of the state file, which grows in steps and keeps freed space for reuse.
 const FILE_KIB: Tolerance = Tolerance { of: Statistic::Max, percent: 10, more: 1024 };
 
 /// Reads one metric of a process.

@@ -88,7 +88,7 @@ async fn a_container_replies_through_the_network_that_the_request_came_from() {
     let fixture = Fixture::new().await;
     weft(&fixture.nodes()[1], "network create green --subnet 10.92.0.0/24 --subnet fd92::/64")
         .done();
-    // The first network has the default routes.
+    // The container gets its default routes from `green`, because it is attached there first.
     let (both, _) = fixture.testbed.attach(1, "green", "both").await;
     let endpoint = fixture.nodes()[1].attach("blue", "both", &both).await;
     let _server = Reporter::start(both.namespace(), "both", PORT);

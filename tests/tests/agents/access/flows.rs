@@ -102,7 +102,8 @@ async fn one_client_port_through_two_nodes_does_not_end_the_first_connection() {
 async fn a_full_flow_table_is_reported_and_a_client_restores_its_connection() {
     let fixture = Fixture::new().await;
     let (client, server) = idle_connection(&fixture).await;
-    // Without resets from the backend, each acknowledgement looks like an open connection.
+    // Drop packets in the backend, so that it sends no resets. The flow table then treats each ACK
+    // packet as an open connection.
     let silence = "nft 'add table ip t { chain i { type filter hook input priority 0; \
                    tcp dport 83-84 drop; }; }'";
     fixture.create_service("-p 8082:82 -p 8083:83 -p 8084:84");

@@ -176,7 +176,7 @@ async fn a_node_that_joins_later_opens_the_port_and_repairs_its_rules() {
                  tc filter del dev $link ingress prio 7910; done";
     let pinned = std::fs::read_dir(pins).unwrap().next().unwrap().unwrap().path();
     sh(&Namespace::open(pinned).unwrap(), strip);
-    // The kernel reports this change, which brings the next scan forward.
+    // The kernel notifies the agent of this flush, so the agent runs its next repair scan early.
     sh(&fixture.nodes()[1].namespace, "nft flush chain ip weft-access published");
     reporter::reaches(outside, entrance).await;
 }
@@ -189,7 +189,8 @@ async fn a_restarted_agent_keeps_backends_whose_own_agent_is_down() {
     fixture.testbed.hosts[0].start(&[]);
     fixture.testbed.hosts[0].answers().await;
     let (first, outside) = (&fixture.nodes()[0], &fixture.outside().namespace);
-    // Only the new agent can restore the rules.
+    // Delete the rules, so that the next connection works only if the restarted agent restores
+    // them.
     sh(&first.namespace, "nft delete table ip weft-access");
     reporter::reaches(outside, (first.address(), PUBLISHED).into()).await;
 }

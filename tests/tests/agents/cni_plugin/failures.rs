@@ -249,7 +249,8 @@ fn churn(
             runtime.check(list, &container).expect("it is as it was made");
         }
         runtime.del(list, &container);
-        // The reuse delay of a released address is longer than this step.
+        // Marking the address as free only after DEL is safe: the agent waits longer than this step
+        // takes before it reuses a released address.
         in_use.lock().expect("a lock").remove(&ip);
         sandbox.vanish();
     }

@@ -130,7 +130,8 @@ async fn a_failed_creation_does_not_block_the_next_one_of_a_network_in_use() {
     let body = json!({"AddressSpace": "weft-local", "Pool": subnet, "SubPool": "",
                       "Options": {"network": "blue"}, "V6": false});
     let pool = callers[1].call(REQUEST, body);
-    // A proposal to delete the network would now stay undecided, and block new users meanwhile.
+    // With this node frozen, a proposal to delete the network would stay undecided, and would block
+    // any new use of the network.
     testbed.hosts[0].freeze();
     callers[1].call("IpamDriver.ReleasePool", json!({"PoolID": pool["PoolID"]}));
     tokio::time::sleep(Duration::from_millis(300)).await;

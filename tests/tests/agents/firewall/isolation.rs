@@ -95,7 +95,8 @@ async fn containers_cannot_send_into_another_network_by_vxlan() {
         never_arrives(&sender, &green, &in_green).await;
         never_arrives(&sender, &lan, &other_host).await;
     }
-    // A machine behind the operator's own bridge may be a node.
+    // VXLAN packets from the operator's own bridge are accepted, because a machine behind that
+    // bridge may be a cluster node.
     let machine = on_bridge(&fixture, "br-lan", 9);
     tunnel_to_green(&fixture, machine.namespace()).await;
     let control = udp(fixture.green.sandbox.namespace(), "::", PORT + 1);

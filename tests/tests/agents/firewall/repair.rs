@@ -25,7 +25,8 @@ async fn a_flow_that_starts_during_a_firewall_reload_is_masqueraded_after_the_re
 async fn egress_survives_the_removal_of_all_that_networkd_considers_foreign() {
     let mut fixture = Fixture::new().await;
     fixture.testbed.hosts[0].stop();
-    // ManageForeignRoutingPolicyRules and ManageForeignRoutes spare only protocol `kernel`.
+    // Imitate systemd-networkd, whose `ManageForeignRoutingPolicyRules` and `ManageForeignRoutes`
+    // settings keep only the rules and routes of protocol `kernel`.
     let cleanup = "for family in -4 -6; do
           ip $family -d rule | grep -v 'proto kernel' | cut -d: -f1 |
             xargs -rn1 ip $family rule del priority

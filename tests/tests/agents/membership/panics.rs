@@ -9,7 +9,8 @@ use weft_tests::testbed::{Testbed, Underlay};
 /// The agent's arguments, one per line. Set only in the child process.
 const ARGUMENTS: &str = "PANICKING_AGENT_ARGUMENTS";
 
-/// No input is known to cause a panic, so the test executes itself as an agent with one more task.
+/// No known input causes a panic, so the test runs its own executable as an agent, with an extra
+/// task that panics.
 #[test]
 fn a_task_that_panics_ends_the_agent_with_an_error() {
     if let Ok(arguments) = std::env::var(ARGUMENTS) {

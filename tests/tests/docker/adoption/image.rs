@@ -32,7 +32,7 @@ async fn one_command_installs_upgrades_and_removes_weft_on_all_nodes() {
     stack::runs(&docker, NETWORK, 1).await;
     let client = Client::on(&docker, 0, NETWORK);
 
-    // A later node needs the token of the new key.
+    // After a key rotation, a node that joins later needs a token that contains the new key.
     let secrets = |docker: &Docker| docker.engines[0].docker(&["secret", "ls", "--quiet"]).stdout;
     let (first, manager) = (secrets(&docker), &docker.testbed.hosts[0]);
     let old_key = manager.client.keys().await.expect("keys")[0].id.clone();

@@ -38,7 +38,8 @@ async fn set_up(docker: &mut Docker) {
     docker.agents_know(docker.engines.len()).await;
 }
 
-/// Runs a `weft swarm` command that restarts the agent, and takes the part of systemd.
+/// Runs a `weft swarm` command that needs an agent restart, and restarts the agent as systemd
+/// would.
 fn with_restart(docker: &mut Docker, host: usize, arguments: &[&str]) {
     let mut command = docker.swarm_command(host, arguments);
     let mut command = command.stderr(Stdio::piped()).spawn().expect("weft starts");
@@ -255,7 +256,8 @@ async fn the_full_plugin_of_the_last_release_migrates_without_losing_a_request()
     let settings = std::fs::read_to_string(docker.testbed.path("h1/weft.defaults.toml"));
     assert!(settings.expect("a file").contains("rest_seconds = 7"));
     assert_eq!(docker.weft_swarm(0, &["migrate", "--json"]).json::<Value>(), json!({"steps": []}));
-    // The resolver stopped with the full plugin, so its successor had no records to take over.
+    // The old DNS resolver stopped with the managed plugin that ran the agent, so the new resolver
+    // had no records to take over.
     let calls = client.keep_calling().await;
     docker.engines[0].docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
     stack::runs(&docker, NETWORK, 2).await;
@@ -279,7 +281,7 @@ async fn a_service_stays_reachable_after_a_leader_without_the_plugin_changed_its
     eventually("the leader fails to restore the service", has_failed).await;
     leader.docker(&["plugin", "enable", "weft"]).done();
     docker.agents_know(2).await;
-    // Removing a network makes the leader try again.
+    // Removing any network makes the leader retry restoring the service.
     leader.docker(&["network", "create", "--driver=overlay", "spare"]).done();
     leader.docker(&["network", "rm", "spare"]).done();
     let new = eventually_within(FAILOVER, "the Swarm assigns another VIP", async || {

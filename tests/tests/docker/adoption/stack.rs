@@ -87,7 +87,7 @@ impl Client {
         self.reaches_at(self.resolve().await, tasks).await;
     }
 
-    /// Sends requests until they are checked.
+    /// Sends requests in the background until the caller stops them through the returned `Calls`.
     pub(super) async fn keep_calling(&self) -> Calls {
         Caller::inside(self.0.sandbox().namespace()).goes_on(self.resolve().await)
     }

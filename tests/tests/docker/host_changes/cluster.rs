@@ -13,11 +13,12 @@ use super::endpoints::Endpoint;
 use super::traffic::{Party, Traffic};
 
 pub(super) const HOSTS: usize = 3;
-/// Only one host runs an engine, which is the most expensive part of a seed.
+/// The only host that runs a Docker engine, because an engine is the most expensive part of a run.
 pub(super) const ENGINE_HOST: usize = 0;
 pub(super) const DEFAULT_MTU: u32 = 1500;
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Not the engine's host, so that seeds also reinstall the founder.
+/// The host that creates the cluster. It differs from `ENGINE_HOST`, which is never reinstalled, so
+/// that some runs reinstall the cluster's creator.
 const FOUNDER: usize = 1;
 const LAN_MACHINE: usize = HOSTS;
 
@@ -26,7 +27,7 @@ pub(super) struct Node {
     pub(super) machine: usize,
     pub(super) id: Option<NodeId>,
     pub(super) local: IpAddr,
-    /// Differs from `local` behind NAT.
+    /// The address that the agent advertises. It differs from `local` if the host is behind NAT.
     pub(super) advertised: IpAddr,
 }
 
@@ -118,7 +119,7 @@ impl Cluster {
         &mut self.docker.testbed.hosts[self.nodes[host].machine]
     }
 
-    /// For endpoint names and the last octet of addresses.
+    /// Returns a new number, for use in an endpoint name or as the last octet of an address.
     pub(super) fn unique_number(&mut self) -> u8 {
         self.last_number += 1;
         self.last_number

@@ -108,7 +108,8 @@ impl Cluster {
         }
     }
 
-    /// Makes the LAN's forbidden datagrams arrive at the host that has their destination.
+    /// Adds routes on the LAN machine to a host's endpoints, so that the datagrams which this host
+    /// must drop do reach it.
     pub(super) fn route_lan_to_endpoints(&self, host: usize) {
         let gateways = [self.nodes[host].local, self.host(host).addresses()[1]];
         let local = self.endpoints.iter().filter(|endpoint| endpoint.party.host() == Some(host));

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::cluster::{ENGINE_HOST, HOSTS};
 use super::traffic::{Flow, Probe};
 
-/// Seeds 0..3, 3..6 and so on each cover every kind of step.
+/// The number of consecutive seeds that together cover every kind of step: 0..3, 3..6 and so on.
 pub(super) const SEEDS_PER_ROUND: u64 = 3;
 
 /// A change. Hosts are numbered from 0.
@@ -49,7 +49,8 @@ impl Step {
     }
 }
 
-/// Returns the seed's share of its round, and one more step that may repeat a kind.
+/// Returns the steps for a seed. Each group of `SEEDS_PER_ROUND` seeds divides one step of every
+/// kind among its seeds. Each seed also gets one extra step, which may repeat a kind.
 pub(super) fn generate(seed: u64) -> Vec<Step> {
     let round = one_of_each(seed / SEEDS_PER_ROUND).into_iter().zip(0..);
     let share = round.filter(|(_, index)| index % SEEDS_PER_ROUND == seed % SEEDS_PER_ROUND);

@@ -92,7 +92,7 @@ struct Sockets {
     receiver: UdpSocket,
 }
 
-/// Carries one byte per round.
+/// A TCP connection that carries one byte in each round of traffic.
 struct Connection {
     client: TcpStream,
     server: TcpStream,

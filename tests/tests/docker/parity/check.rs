@@ -36,7 +36,7 @@ pub(super) struct Flow {
 pub(super) enum Check {
     /// Which endpoints a container gets for a name.
     Resolve(usize, Resolver, String),
-    /// The same for the first alias, at the container's first instruction.
+    /// Which endpoints a container gets for the first alias, if it queries as soon as it starts.
     ResolveAtStartup(usize),
     /// Which server replies to a new flow, and which source address it sees.
     Open(Flow),
@@ -53,7 +53,7 @@ impl Check {
     }
 }
 
-/// The name of the client's probe.
+/// Formats the name of the probe program that runs the client's checks.
 impl fmt::Display for Client {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

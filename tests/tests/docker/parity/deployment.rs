@@ -56,7 +56,8 @@ impl Deployment {
         let lan = docker.testbed.add_host().await;
         let (hosts, lan) = (&docker.testbed.hosts, &docker.testbed.hosts[lan]);
         for (engine, host) in docker.engines.iter().zip(hosts) {
-            // An engine sets this policy only where forwarding was off, which namespaces inherit.
+            // Set Docker's usual policy manually. An engine sets it only if IP forwarding was off,
+            // and a new namespace inherits the machine's forwarding setting.
             host.run("iptables", &["-P", "FORWARD", "DROP"]);
             run(engine, &format!("import {} {IMAGE}", layer.display()));
         }

@@ -26,7 +26,8 @@ impl Mismatch<'_> {
 
 type Rule = fn(&Mismatch<'_>) -> bool;
 
-/// The first cell of each row, and the mismatches that the row describes.
+/// For each row of the guide's table: its first cell, and a rule that selects the mismatches that
+/// the row describes.
 pub(super) const ROWS: &[(&str, Rule)] = &[
     ("Address after a restart", address_after_restart),
     ("Host to container address", host_to_container),
@@ -73,7 +74,7 @@ fn lan_to_container(one: &Mismatch<'_>) -> bool {
     let (Client::Lan, Target::Endpoint(to, network)) = (flow.client, flow.target) else {
         return false;
     };
-    // The engine opens a bridge endpoint that has the default route.
+    // The engine lets the LAN reach a bridge endpoint that has the container's default route.
     let is_bridge = one.scenario.networks[network] == NetworkKind::LocalBridge;
     one.scenario.containers[to].published_port.is_some() && (one.weft == NO_REPLY || is_bridge)
 }

@@ -29,7 +29,7 @@ pub(super) fn build(directory: &Path) {
     std::os::unix::fs::symlink("busybox", directory.join("sh")).expect("a link");
 }
 
-/// A probe outside of any container.
+/// A probe program that runs outside any container.
 pub(super) struct HostProbe(Child);
 
 impl HostProbe {

@@ -77,7 +77,8 @@ impl Scenario {
             pick(rng, &[EngineGateway, WeftGateway, Internal]),
             pick(rng, &[WeftGateway, Internal, LocalBridge]),
         ];
-        // The order of the names decides which network answers first.
+        // Vary the order of the network names, which decides which network answers a DNS query
+        // first.
         networks.rotate_left(rng.random_range(0..REPLICA_NETWORK));
         if rng.random_ratio(1, 4) {
             networks.push(Internal);

@@ -129,7 +129,8 @@ async fn publish_expose_and_remove(gateway: Option<&str>) {
         host.weft(&["unexpose", NETWORK]).done();
     }
 
-    // The first container created the record, and the port outlives that container.
+    // The first container caused the port to be published. The port must stay published after that
+    // container is removed.
     let (engine, directory, .., servers) = backends.remove(0);
     drop(servers);
     down(&docker, engine, &directory);

@@ -118,7 +118,8 @@ async fn faults_in_the_network_are_located() {
         docker.engines[0].run_program(&["--name=other", "--network=blue"], &["sh", "-c", SERVER]);
     fixture.inside(&other, &format!("ip address add {}/32 dev eth0", fixture.address()));
     other.exec(&["arping", "-U", "-c", "3", "-I", "eth0", &fixture.address().to_string()]);
-    // The port filter drops that announcement, so plant its effect.
+    // Weft's anti-spoofing port filter drops that gratuitous ARP, so add the wrong neighbour entry
+    // manually.
     fixture.works("srv:80").await;
     let mac = other.exec(&["cat", "/sys/class/net/eth0/address"]);
     let entry = format!("{} dev eth0 lladdr {}", fixture.address(), mac.trim());

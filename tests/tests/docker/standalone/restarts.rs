@@ -275,7 +275,8 @@ async fn a_container_with_a_fixed_address_comes_back_after_a_pause_and_on_anothe
     let db = docker.engines[0].run(&fixed);
     far.sandbox().reaches(&db.addresses("fixed")).await;
     docker.engines[0].docker(&["stop", "--time", "0", &db.id]).done();
-    // Longer than an address is held for a restarting container, and shorter than the reuse delay.
+    // Wait longer than an address is held for a restarting container, but less than the delay
+    // before a released address is reused.
     tokio::time::sleep(std::time::Duration::from_secs(32)).await;
     docker.engines[0].docker(&["start", &db.id]).done();
     far.sandbox().reaches(&db.addresses("fixed")).await;

@@ -22,7 +22,7 @@ const MACS: [&str; 2] = ["02:42:00:00:00:01", "02:42:00:00:00:02"];
 /// The state that the recorded agents reported before they were stopped.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Snapshot {
-    /// The same on every host.
+    /// The cluster's networks, which are the same on every host.
     networks: Value,
     /// One list per host.
     endpoints: Vec<Value>,

@@ -115,7 +115,8 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
         testbed.hosts[host].install(weft);
         testbed.hosts[host].start(&[]);
         settled(testbed).await;
-        // Later releases recreate the fast path under the same link names, and lose nothing.
+        // Only release 0.1.0 loses pings here. Later releases recreate the fast path under the same
+        // link names.
         let is_back_after_kill =
             host == KILLED && testbed.hosts[host].weft(&["--version"]).line().contains(" 0.1.0");
         if is_back_after_kill {
@@ -223,7 +224,7 @@ async fn a_release_that_cannot_encrypt_never_builds_an_encrypted_network() {
     testbed.hosts[0].weft(&["network", "create", "plain", "--encrypted"]).fails(1, "plain");
     let network = ask(&testbed.hosts[0], &["network", "inspect", "plain"]);
     assert_eq!(network["type"], "overlay");
-    // Control: the count above does see an unencrypted tunnel of that release.
+    // As a control, check that `unencrypted_tunnels` detects an unencrypted tunnel of that release.
     let control = testbed.sandbox("db");
     testbed.hosts[old].weft(&["attach", "plain", "--netns", control.text(), "--name", "db"]).done();
     assert_eq!(unencrypted_tunnels(&testbed.hosts[old]).await, 1);
@@ -243,7 +244,8 @@ async fn a_release_that_cannot_encrypt_never_builds_an_encrypted_network() {
 async fn a_node_too_old_for_access_from_hosts_is_named() {
     let mut testbed = Testbed::cluster(HOSTS).await;
     testbed.hosts[0].weft(&["network", "create", "blue"]).done();
-    // The earlier release must start with the remains of these records in its state file.
+    // Expose and unexpose the network, which leaves traces in the state file. The earlier release
+    // must still start with that file.
     knows(&testbed.hosts[2], "blue").await;
     for command in ["expose", "unexpose"] {
         testbed.hosts[2].weft(&[command, "blue"]).done();

@@ -1,4 +1,5 @@
-//! Holds keep this node attached to a network that the engine uses, even without endpoints.
+//! Manages holds. A hold is a record that keeps this node attached to a network that the Docker
+//! Engine uses, even while the network has no local endpoints.
 
 use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId, NodeId, Space, Write};

@@ -95,7 +95,8 @@ impl Controller {
         if self.endpoints(move |all| all.in_use(network)).await? {
             return Ok(false);
         }
-        // A proposal that a peer will refuse still bars new users of the network until then.
+        // Do not propose the deletion while a peer is attached. The peer would refuse it, and until
+        // then nothing new could attach to the network.
         let has_peers = move |node: &mut Node, _| {
             let db = node.db();
             let is_swarms = db.definition(network).and_then(swarm_network_id).is_some();

@@ -14,7 +14,8 @@ use weft_node::endpoints::Endpoints;
 use crate::control::Answer;
 use crate::diagnostics::Diagnostics;
 
-/// A starting engine does not respond, nor does a manager without a quorum.
+/// Timeout for the engine's API. An engine does not respond while it starts, or while it is a Swarm
+/// manager without a quorum.
 pub(super) const ENGINE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
 impl Diagnostics {

@@ -85,7 +85,8 @@ fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
     for network in db.definitions() {
         let attached = db.attached(network.id);
         let reporter = attached.iter().copied().find(|id| is_live(node, *id));
-        // A network without attached nodes has no containers, which every node knows.
+        // If no node is attached to the network, the first live node reports on it. The network
+        // then has no containers, so that node does not need the network's tables.
         if reporter.or(first_live.filter(|_| attached.is_empty())) != Some(node.id()) {
             continue;
         }

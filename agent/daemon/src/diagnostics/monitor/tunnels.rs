@@ -20,12 +20,14 @@ use crate::diagnostics::{Diagnostics, locked};
 /// The minimum time between two probes, and between two probes of the same peer.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const ROUND_MIN: Duration = Duration::from_secs(5);
-/// The size of most probes. Full-size ones are so rare that they add no more bytes than these.
+/// The size of most probes. Full-size probes are sent so rarely that they use no more bandwidth
+/// than the small ones.
 const SMALL_BYTES: u32 = 128;
 /// Time limit for finding out why a probe failed.
 const EXPLORE_TIMEOUT: Duration = Duration::from_secs(4);
 const STATUS_TIMEOUTS: Timeouts = Timeouts::from_millis(800, 800);
-/// Longer than the interval at which the controller starts a handshake with each peer.
+/// The interval between checks of the WireGuard sessions. It is longer than the interval at which
+/// the controller starts a handshake with each peer.
 const SESSION_INTERVAL: Duration = Duration::from_secs(25);
 
 /// The kinds of tunnel.
@@ -48,7 +50,8 @@ impl Kind {
 #[derive(Debug, Default)]
 pub(super) struct Status {
     pub(super) problem: Option<Check>,
-    /// Small packets pass despite the problem, so only a full-size probe can clear it.
+    /// The tunnel drops only large packets, so only a full-size probe can show that it has
+    /// recovered.
     is_narrow: bool,
     /// In the last round, the peer's agent responded neither to the probe nor to a request.
     was_silent: bool,
@@ -174,7 +177,8 @@ impl Diagnostics {
         }
     }
 
-    /// Forgets the tunnels of other peers. A failed node has its own event.
+    /// Drops the status of this kind of tunnel for all nodes except `peers`. No event is recorded,
+    /// because a node's failure is already reported as a membership event.
     fn keep_tunnels(&self, kind: Kind, peers: &BTreeSet<NodeId>) {
         locked(&self.monitor.tunnels).retain(|key, _| key.1 != kind || peers.contains(&key.0));
     }
@@ -182,7 +186,8 @@ impl Diagnostics {
     fn set_tunnel(&self, key: (NodeId, Kind), peer: &str, status: Status) {
         let (problem, is_narrow) = (status.problem.clone(), status.is_narrow);
         let before = locked(&self.monitor.tunnels).insert(key, status);
-        // A change between a narrow and a blocked path is a new problem.
+        // Report a new problem if the tunnel changes between dropping only large packets and
+        // dropping all packets.
         let before = before.filter(|before| problem.is_none() || before.is_narrow == is_narrow);
         let (severity, text) = match (before.and_then(|before| before.problem), problem) {
             (None, Some(check)) if check.status == CheckStatus::Fail => {

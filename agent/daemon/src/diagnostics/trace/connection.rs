@@ -30,7 +30,8 @@ use crate::diagnostics::Diagnostics;
 use crate::diagnostics::directory::Directory;
 use crate::diagnostics::peer_client::Timeouts;
 
-/// The connections start without a node that does not acknowledge in this time.
+/// Timeouts for asking a node to capture packets. If the node does not acknowledge in time, the
+/// test connections start without its capture.
 const WATCH_TIMEOUTS: Timeouts = Timeouts::from_millis(600, 3000);
 const COLLECT_TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 3000);
 /// Keeps the repeated connections to a service from filling a server's accept queue.
@@ -245,7 +246,8 @@ impl Diagnostics {
         if let Some(host) = host.filter(|_| found.addresses.is_empty()) {
             return Ok((vec![host.address], Some((name::of_node(client.host(), text), true))));
         }
-        // A service without containers has no DNS record, which is only a consequence.
+        // Do not report a DNS failure for a service without containers. The missing containers are
+        // the cause of the missing DNS record.
         let services = targets::services(directory, &client.endpoints, text);
         let is_empty = services.first().is_some_and(|one| targets::backends(one).next().is_none());
         if is_empty && found.addresses.is_empty() {

@@ -48,7 +48,8 @@ pub(super) enum Paired {
 }
 
 impl Pair {
-    /// Pairs two ends in the address families that they share with `only`, unless that is empty.
+    /// Pairs two ends, using the address families that both have. If `only` is not empty, only the
+    /// families of its addresses are used.
     pub(super) fn new(from: End, to: End, only: &BTreeSet<IpAddr>) -> Self {
         let (from_addresses, to_addresses) = common(&from, &to, only);
         Self { from, to, from_addresses, to_addresses }

@@ -23,7 +23,8 @@ use crate::diagnostics::Diagnostics;
 use crate::diagnostics::directory::Directory;
 use crate::diagnostics::peer_client::{RequestError, Timeouts};
 
-/// For a peer that is alive, and for one that is not. The peer waits for its own probes.
+/// Request timeouts for a live peer (`TIMEOUTS`) and for any other (`TIMEOUTS_FAILED`). The
+/// response timeout is long because the peer first waits for its own probes.
 const TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 8000);
 const TIMEOUTS_FAILED: Timeouts = Timeouts::from_millis(900, 8000);
 const RESOLVE_TIMEOUTS: Timeouts = Timeouts::from_millis(900, 8000);
@@ -32,7 +33,7 @@ const PROBE_SIZE: usize = 128;
 
 /// The result of resolving the destination's name in the source.
 enum NameCheck {
-    /// The hop, and whether the name leads to the destination.
+    /// The DNS step of the trace report, and whether the name resolves to the destination.
     Done(TraceHop, bool),
     /// The source's agent did not respond. Release 0.2.0 resolves names only in a path request.
     Unanswered(String),

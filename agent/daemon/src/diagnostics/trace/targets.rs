@@ -122,7 +122,8 @@ pub(super) fn expected(
     Expected { name: text.to_owned(), addresses }
 }
 
-/// Returns what has each address. The backends of a service follow the other targets.
+/// Returns a target for each address, which identifies the address's owner. For a service's
+/// address, the backends are added as further targets at the end of the list.
 pub(super) fn at<'a>(
     addresses: &[IpAddr],
     directory: &'a Directory,

@@ -20,7 +20,8 @@ const WATCHES_MAX: usize = 16;
 /// A watch that is not collected ends after this time.
 const LIFETIME: Duration = Duration::from_secs(10);
 
-/// The observers of one trace, by endpoint. That of the host has none.
+/// The observers of one trace, each with its endpoint's id. The id is `None` for the observer in
+/// the host's namespace.
 type Observers = Vec<(Option<EndpointId>, Observer)>;
 
 /// The running watches, by id.

@@ -52,7 +52,8 @@ impl Joined {
             network.is_encrypted = definition.is_encrypted();
             network.subnets = definition.subnets.iter().map(|subnet| subnet.pool).collect();
         }
-        // The engine's networks keep rank 0, before any that were attached by hand.
+        // Networks attached by hand are searched in the order of attachment. The engine's networks
+        // keep rank 0, so they are searched first.
         if behind == Upstream::Host {
             network.rank = sandbox.since_s.unwrap_or(1);
         }
@@ -69,7 +70,8 @@ impl Joined {
         })
     }
 
-    /// Attachment order. For an engine, the best guess at its order before the inspection.
+    /// Returns the sort key for the DNS search order, which is the order of attachment. For an
+    /// engine's container that has not been inspected yet, it estimates the engine's order.
     fn order(&self) -> impl Ord + use<> {
         let by_engine = self.behind != Upstream::Host;
         let guess = by_engine.then(|| (self.is_internal, self.network.names.clone()));

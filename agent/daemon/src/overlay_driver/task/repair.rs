@@ -15,9 +15,11 @@ use crate::overlay_driver::status::kind_names;
 
 /// Minimum interval between journal events for repairs of one kind.
 const REPAIRS_NOTED_EVERY: Duration = Duration::from_secs(600);
-/// Lets the notifications of one change of rules or routes arrive.
+/// The delay before a scan after a rule or route changed, so that all notifications of that change
+/// arrive first.
 const RULE_DELAY: Duration = Duration::from_millis(20);
-/// Links are changed in several steps: down, change, up.
+/// The delay before a scan after a link changed. It is longer because programs change a link in
+/// several steps: they set it down, modify it, and set it up.
 const LINK_DELAY: Duration = Duration::from_millis(300);
 /// The prefixes of `names::port` and `names::shaper`.
 const ENDPOINT_LINKS: [&str; 2] = ["wp", "wi"];

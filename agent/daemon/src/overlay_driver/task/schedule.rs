@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// Periodic scans take at most one part in this many of the task's time, within `PERIOD_MAX`.
+/// Periodic scans use at most `1 / SCAN_SHARE` of the task's time, unless that would need a pause
+/// longer than `PERIOD_MAX`.
 const SCAN_SHARE: u32 = 100;
 /// The longest pause between two scans, unless a longer period was requested.
 const PERIOD_MAX: Duration = Duration::from_secs(30);
@@ -22,7 +23,8 @@ pub(super) struct Schedule {
     period: Duration,
     due: Instant,
     earliest: Instant,
-    /// Doubles while repairs fail: undoing a failed operation causes notifications itself.
+    /// The minimum pause between scans. It doubles while repairs fail, because undoing a failed
+    /// operation causes notifications, which would trigger the next scan.
     pause: Duration,
 }
 
@@ -51,7 +53,7 @@ impl Schedule {
     }
 }
 
-/// Schedules work on request, for at most a tenth of the task's time.
+/// Delays requested work so that it uses at most a tenth of the task's time.
 #[derive(Debug)]
 pub(super) struct Throttle {
     due: Option<Instant>,

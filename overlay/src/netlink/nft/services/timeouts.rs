@@ -26,16 +26,16 @@ const TIMEOUT: u16 = 7;
 const ESTABLISHED: u8 = 3;
 const CLOSE_WAIT: u8 = 5;
 
-/// Outlasts two of TCP's longest retransmission intervals, of 120 s each.
+/// A conntrack timeout that outlasts two of TCP's longest retransmission intervals (120 s each).
 const RETRANSMITTING_SECONDS: u32 = 300;
-/// Left to a half-closed entry with neither socket nor backend. It spans more than one pass,
-/// because /proc can omit a socket while others are being closed.
+/// The timeout for a half-closed entry whose socket and backend are both gone. It lasts for several
+/// calls of `renew`, because /proc can omit a live socket while other sockets are being closed.
 const ORPHAN_SECONDS: u32 = 15;
-/// Between passes, while connections to a removed backend remain.
+/// The interval between calls of `renew` while connections to a removed backend remain.
 const DRAINING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps conntrack from giving up before TCP does, and returns the timeout of idle connections in
-/// seconds. No timeout is lowered.
+/// Raises conntrack's timeouts so that an entry does not expire while TCP is still retrying.
+/// Returns the timeout of idle connections in seconds. No timeout is lowered.
 pub(super) fn configure(namespace: &Namespace) -> Result<u32, NetlinkError> {
     let key = |state: &str| format!("netfilter/nf_conntrack_tcp_timeout_{state}");
     let read = |state: &str| -> Result<u32, NetlinkError> {
@@ -57,14 +57,16 @@ pub(super) fn configure(namespace: &Namespace) -> Result<u32, NetlinkError> {
     Ok(idle)
 }
 
-/// Renews the entries that have a socket and expires orphans. Returns when the next pass is due.
+/// Extends the conntrack entries that still have a socket, and shortens half-closed ones whose
+/// socket and backend are gone. Returns the time until the next call is due.
 pub(super) async fn renew(
     firewall: &mut Firewall,
     namespace: &Namespace,
     backends: &ServiceBackends,
     idle_seconds: u32,
 ) -> Result<Duration, NetlinkError> {
-    // While a receive window is zero, the kernel applies its timeout for retransmissions.
+    // Renew well within the retransmission timeout too, because conntrack applies that timeout
+    // while a receive window is zero.
     let mut interval = Duration::from_secs((idle_seconds.min(RETRANSMITTING_SECONDS) / 3).into());
     let list = NftMessage::of_connections(Tracked::Get, Family::Any, Attributes::default());
     let listed = firewall.0.dump(|| "list conntrack entries".to_owned(), list).await?;
@@ -81,7 +83,7 @@ pub(super) async fn renew(
             interval = DRAINING_INTERVAL;
         }
         let seconds = if sockets.contains(&(entry.client, entry.service)) {
-            // A short lease, in case the socket goes away without a packet.
+            // Extend the entry only briefly, because the socket may close without sending a packet.
             entry.seconds_left.max(RETRANSMITTING_SECONDS)
         } else if is_draining && entry.state != ESTABLISHED {
             entry.seconds_left.min(ORPHAN_SECONDS)
@@ -145,8 +147,8 @@ fn address(octets: &[u8]) -> Option<IpAddr> {
     <[u8; 4]>::try_from(octets).ok().map(IpAddr::from).or_else(v6)
 }
 
-/// The local and remote address of each TCP socket in this thread's namespace. One that is still
-/// connecting is left out: it may have inherited an orphan.
+/// The local and remote address of each TCP socket in this thread's namespace. Sockets that are
+/// still connecting are omitted, because they may match the stale entry of an earlier connection.
 fn sockets() -> io::Result<BTreeSet<(SocketAddr, SocketAddr)>> {
     const SYN_SENT: &str = "02";
     let mut sockets = BTreeSet::new();

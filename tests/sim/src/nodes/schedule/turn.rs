@@ -227,7 +227,8 @@ impl Scheduler<'_> {
         }
     }
 
-    /// Forgets all crashed and lost nodes. The claim is refused for half of the hosts at once.
+    /// Runs `weft forget` for all crashed and lost nodes. Unless forced, it is refused if it covers
+    /// half of the nodes or more.
     fn forget(&mut self) {
         if !self.has(self.knobs.forgets) {
             return;
@@ -255,7 +256,8 @@ impl Scheduler<'_> {
         }
     }
 
-    /// Wipes a disk, but never the only one with the range ownership, which would end the cluster.
+    /// Wipes a member's disk, but only if another member knows who owns the address ranges. The
+    /// cluster could not recover from losing the last copy of that information.
     fn lose_disk(&mut self) {
         if self.has(self.knobs.lost_disks)
             && self.nodes.members().count() > 2

@@ -48,7 +48,7 @@ pub(crate) fn draw(groups: &[Group]) -> String {
             y += STEP;
         }
         svg.line("bare", (x(1.0), begin - 4.0), (x(1.0), y - 2.0));
-        // Weft is the last one.
+        // Draw the target line only across the last bar, which is Weft's.
         let target = x(group.target);
         svg.line("target", (target, y - STEP - 3.0), (target, y - 3.0));
     }
