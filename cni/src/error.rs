@@ -248,7 +248,7 @@ pub enum Error {
         if_name: String,
     },
     /// A name would escape the cache directory.
-    #[error("cache file path cannot hold {0:?}")]
+    #[error("the name {0:?} contains characters that are not allowed in a cache file name")]
     CacheKeyCharacters(String),
     /// The cache could not be written or listed.
     #[error("cache {path}: {cause}")]
@@ -348,7 +348,7 @@ pub enum Error {
         cause: Box<Error>,
     },
 
-    /// The pod layer has no default network: the network provider has not yet written a usable
+    /// `Ocicni` has no default network: the network provider has not yet written a usable
     /// configuration.
     #[error(
         "no CNI configuration file in {dir}. Has your network provider started?{}",
@@ -430,8 +430,8 @@ pub enum Error {
     /// The directories cannot be watched.
     #[error("cannot watch for configurations: {0}")]
     Watch(io::Error),
-    /// The pod layer was shut down.
-    #[error("the pod layer is shut down")]
+    /// The `Ocicni` instance was used after its shutdown.
+    #[error("the pod network manager (ocicni) has been shut down")]
     ShutDown,
 }
 

@@ -36,10 +36,11 @@ pub fn checks(status: &AccessStatus, is_used: bool) -> Vec<Check> {
     }
     if checks.is_empty() && is_used {
         let detail = match status.port_conflicts {
-            0 => "the return path and all published ports are set up".to_owned(),
+            0 => "all exposed networks and all published ports are set up".to_owned(),
             count => format!(
-                "the return path and all published ports are set up; {count} SYNs were dropped \
-                 because their client port was in use by a connection through another node"
+                "all exposed networks and all published ports are set up; {count} TCP connection \
+                 attempts were dropped because the same client address and port already had a \
+                 connection to the backend through another node"
             ),
         };
         checks.push(Check::ok(ID, detail));
