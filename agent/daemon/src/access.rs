@@ -1,7 +1,7 @@
 //! Exposed networks and published services: validates requests and writes the replicated records.
 //!
-//! [`AccessSync`] applies the records to this host, and [`LabelPublisher`] writes them for Docker
-//! containers' labels.
+//! [`AccessSync`] applies the records to this host. [`LabelPublisher`] writes the records that the
+//! labels of Docker containers request.
 
 mod labels;
 mod reply_routes;

@@ -398,7 +398,8 @@ impl<C: Components> ControlApi for C {
         network: NetworkRef,
         query: WatchQuery,
     ) -> Answer<mpsc::Receiver<WatchLine>> {
-        // Detached, so that a client that disconnects during setup does not leak a watch.
+        // Run on a separate task, so that a client that disconnects during setup does not leak a
+        // watch.
         self.run(|c| async move { c.watch_network(&network, query).await }).await
     }
 }

@@ -48,11 +48,11 @@ const INCOMING_QUEUED_MAX: usize = 64;
 const RECEIVE_BUFFER: usize = 4 << 20;
 /// Maximum number of queued notifications about vanished sandboxes.
 const VANISHED_QUEUED_MAX: usize = 256;
-/// Interval for reconciling the kernel state with the plan.
+/// Interval at which the kernel state is compared with the desired state and repaired.
 const RECONCILE_EVERY: Duration = Duration::from_secs(5);
 /// Initial delay between join attempts at start-up. It doubles up to one minute.
 const JOIN_RETRY: Duration = Duration::from_secs(1);
-/// How often a node with unreachable peers dials its configured seeds.
+/// How often a node with unreachable peers connects to its seeds, the configured join addresses.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// An agent whose sockets are bound but whose tasks have not started.
@@ -220,7 +220,8 @@ impl App {
             Handlers { controller: controller.clone(), diagnostics: diagnostics.clone(), access };
         tasks.servers.spawn(|stop| self.server.run(Arc::new(api), starting, stop));
         if let Err(error) = restore(&controller).await {
-            // The reconciler would delete the data paths of endpoints that it does not know.
+            // Abort the start. Otherwise the reconciler would treat the endpoints that were not
+            // restored as orphans, and delete their devices.
             tasks.abort().await;
             anyhow::bail!("cannot restore endpoints: {error}");
         }
@@ -255,7 +256,8 @@ impl App {
 
 /// Restores the endpoints of the previous run.
 async fn restore(controller: &Arc<Controller>) -> crate::control::Answer<()> {
-    // A clone must not bring up the original's endpoints or use its WireGuard key.
+    // If this host's address has changed, first find out whether the host moved or is a clone of
+    // another host. A clone must not bring up the original's endpoints or use its WireGuard key.
     controller.move_verified().await;
     // Fails outside a cluster, where there are no peers to encrypt for.
     drop(controller.renew_encryption().await);
@@ -359,7 +361,8 @@ impl Bootstrap {
     }
 }
 
-/// Dials the seeds while peers are unreachable: after renumbering, no stored address is valid.
+/// Connects to the configured join addresses (seeds) while any peer is unreachable. If all hosts
+/// have changed their addresses, none of the stored peer addresses works.
 async fn redial_seeds(controller: Arc<Controller>, found: Bootstrap) {
     let StartUp::Join { seeds, .. } = &found.configured else { return };
     loop {

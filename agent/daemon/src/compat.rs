@@ -26,8 +26,8 @@ impl Components for Api {
         &self.0
     }
 
-    /// Creates new diagnostics for each call. Without the background tasks of an `App`, they have
-    /// no state to keep between calls.
+    /// Creates a new `Diagnostics` for each call. That loses nothing, because only the background
+    /// tasks of an `App` give `Diagnostics` state to keep between calls.
     fn diagnostics(&self) -> Arc<Diagnostics> {
         Arc::new(Diagnostics::new(self.0.clone(), None))
     }
@@ -101,8 +101,10 @@ impl Journal {
     }
 }
 
-/// Converts events on a thread, because the released methods work outside a runtime. The thread
-/// exits with the journal, or at the first event after the receiver is dropped.
+/// Converts a stream of journal events to the public type `EventResource`.
+///
+/// The conversion runs on a thread, because callers may have no Tokio runtime. The thread exits
+/// when the journal is dropped, or at the first event after the receiver is dropped.
 fn released_events(mut events: broadcast::Receiver<Event>) -> broadcast::Receiver<EventResource> {
     let (sender, receiver) = broadcast::channel(crate::journal::LAG_MAX);
     std::thread::spawn(move || {

@@ -50,13 +50,15 @@ pub type Answer<T> = Result<T, ControlError>;
 /// implementation completes or rolls back the operation on a separate task.
 #[async_trait]
 pub trait ControlApi: Send + Sync + 'static {
-    /// Returns the views of the whole cluster, which only Weft's own agent has.
+    /// Returns the operations that gather data from all nodes. Only Weft's own agent has them;
+    /// other implementations return `None`.
     #[doc(hidden)]
     fn views(&self) -> Option<Arc<dyn ClusterViews>> {
         None
     }
 
-    /// Returns the operations on exposed networks, which only Weft's own agent has.
+    /// Returns the operations on exposed networks. Only Weft's own agent has them; other
+    /// implementations return `None`.
     #[doc(hidden)]
     fn access(&self) -> Option<Arc<dyn AccessApi>> {
         None
@@ -66,11 +68,12 @@ pub trait ControlApi: Send + Sync + 'static {
     async fn init(&self, request: InitRequest) -> Answer<ClusterResource>;
     /// Joins a cluster, and returns once this node is a member.
     async fn join(&self, request: JoinRequest) -> Answer<ClusterResource>;
-    /// Leaves the cluster permanently, and returns once the addresses are handed over.
+    /// Leaves the cluster permanently. Returns once this node has handed over its address ranges.
     async fn leave(&self, request: LeaveRequest) -> Answer<()>;
     /// Removes permanently stopped members and returns them. This node takes over their addresses.
     async fn forget(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>>;
-    /// Evicts nodes and replaces the key. Returns the evicted and the locked-out nodes.
+    /// Evicts nodes and replaces the cluster key. Returns the evicted nodes, and the unreachable
+    /// nodes that are locked out because they did not receive the new key.
     async fn evict(&self, _request: ForgetRequest) -> Answer<Vec<MemberResource>> {
         Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot evict nodes"))
     }
@@ -197,7 +200,8 @@ pub trait ControlApi: Send + Sync + 'static {
     ) -> Answer<AttachmentResource> {
         Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot publish ports"))
     }
-    /// Finds or creates a network as `add_attachment` does: omitted settings match any value.
+    /// Finds or creates a network as `add_attachment` does. A setting that the request omits
+    /// matches any value in an existing network.
     async fn ensure_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
         self.create_network(request).await
     }

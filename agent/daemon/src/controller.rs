@@ -247,7 +247,8 @@ impl Controller {
         .cloned()
     }
 
-    /// Submits a claim and waits for its outcome.
+    /// Submits a claim, a proposed cluster-wide change that peers must accept, and waits for its
+    /// outcome.
     async fn claim(
         &self,
         make: impl FnOnce(&mut Node, Instant) -> ClaimId + Send + 'static,

@@ -44,7 +44,8 @@ pub use operations::Task;
 const CALLS_QUEUED_MAX: usize = 1024;
 /// Maximum number of queued stream inputs. Streams stop reading when the queue is full.
 const STREAM_INPUTS_QUEUED_MAX: usize = 256;
-/// Maximum number of inputs of each kind per drain, so that no kind starves another.
+/// Maximum number of inputs of one kind (datagrams, stream inputs or calls) that the core processes
+/// per loop iteration, so that no kind starves another.
 const INPUTS_PER_ROUND: usize = 64;
 /// Maximum number of event batches queued for the controller. After an overflow it must resync.
 const EVENT_BATCHES_QUEUED_MAX: usize = 16_384;
@@ -68,7 +69,7 @@ pub enum CoreEvent {
     Deleted(NetworkId),
     /// A member changed.
     Member(MemberEvent),
-    /// Facts are synced with all live members.
+    /// The cluster-wide records, such as network definitions, are synced with all live members.
     Ready,
     /// The peers of encrypted tunnels may have changed.
     TunnelEnds,
@@ -110,7 +111,8 @@ pub struct Core {
     deferred: Vec<Deferred>,
     pending_events: Vec<CoreEvent>,
     event_sender: mpsc::Sender<Vec<CoreEvent>>,
-    /// `Some` if events were dropped since the last delivery, and `true` if `Ended` was among them.
+    /// `Some` if events were dropped because the receiver's queue was full. The value is `true` if
+    /// `CoreEvent::Ended` was among the dropped events.
     events_missed: Option<bool>,
     next_ticket: u64,
     tickets: BTreeMap<u64, oneshot::Sender<Result<weft_ipam::Granted, weft_ipam::Error>>>,
@@ -118,8 +120,8 @@ pub struct Core {
     /// Callers that wait for the node's reply to an endpoint request.
     answers: BTreeMap<Call, oneshot::Sender<Answer>>,
     operations: OperationQueue,
-    /// Incremented when a membership ends, so that late results of its driver operations are
-    /// ignored.
+    /// Identifies the node's current cluster membership. Incremented when a membership ends, so
+    /// that late results of that membership's driver operations are ignored.
     membership: u64,
     watches: BTreeMap<WatchId, mpsc::Sender<TableEvent>>,
     /// Sends container updates to the task that feeds the resolver.
@@ -127,7 +129,8 @@ pub struct Core {
     /// Forwards messages from peer agents to their subscriber.
     peer_message_sender: Option<mpsc::Sender<(NodeId, Vec<u8>)>>,
     joining: Option<oneshot::Sender<Result<(), cluster::MembershipError>>>,
-    /// Fallback seeds for a forgotten node, if the peer that notified it does not respond.
+    /// Fallback join addresses for a node that must rejoin because the cluster has removed it. They
+    /// are used if the peer that reported the removal does not respond.
     other_seeds: Vec<SocketAddr>,
     leaving: Option<oneshot::Sender<Result<(), cluster::MembershipError>>>,
     counters: BTreeMap<String, u64>,
@@ -142,7 +145,7 @@ pub(crate) struct Channels {
     pub(crate) operations: mpsc::UnboundedReceiver<Task>,
 }
 
-/// The core's own inputs.
+/// The receiving ends of the channels that bring calls and streams to the core task.
 pub struct Inputs {
     calls: mpsc::Receiver<Job>,
     streams: mpsc::Receiver<(Generation, StreamInput)>,
@@ -313,14 +316,16 @@ impl Core {
         node.handle_stream(StreamInput::Accepted { stream, from }, now);
     }
 
-    /// Drains the node, commits its writes, then applies the effects that depend on the commit.
+    /// Collects the node's outputs, commits its writes, then applies the effects that depend on the
+    /// commit.
     fn drain(&mut self) -> Result<(), StoreError> {
-        // Effects can cause further effects. For example, a completed handover starts the leave.
+        // Repeat, because effects can cause further effects. For example, once a leaving node has
+        // handed over its address ranges, it starts to leave the cluster.
         while self.drain_once()? {}
         Ok(())
     }
 
-    /// Returns whether there were any effects.
+    /// Commits and applies one batch of the node's outputs. Returns whether there were any effects.
     fn drain_once(&mut self) -> Result<bool, StoreError> {
         let mut effects = Vec::new();
         while let Some(output) = self.node.as_mut().and_then(Node::poll_effect) {
@@ -334,13 +339,15 @@ impl Core {
         self.keep_keys(&effects);
         self.commit()?;
         let any = !effects.is_empty();
-        // Apply effects that end the membership last. The other effects belong to the old node, and
-        // a stream opened afterwards would be attributed to the new one.
+        // Apply effects that end the cluster membership last, because they may replace the `Node`.
+        // The other effects belong to the old `Node`, and a stream that they opened after the
+        // replacement would be attributed to the new `Node`.
         let (ends, rest): (Vec<_>, Vec<_>) = effects.into_iter().partition(ends_membership);
         for effect in rest.into_iter().chain(ends) {
             self.apply_effect(effect);
         }
-        // If the membership ended, commit the removal of its records before reporting it.
+        // If the cluster membership ended, commit the removal of its records before callers and
+        // subscribers are notified.
         self.commit()?;
         for answer in std::mem::take(&mut self.deferred) {
             answer();

@@ -10,7 +10,8 @@ use weft_agent_dns::Report;
 
 use crate::engine_api::Containers;
 
-/// How long an attachment waits for the DNS server. It succeeds without DNS after that.
+/// How long attaching a container waits for the DNS server. After this time, the attachment
+/// succeeds without DNS.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Replaces `READY_TIMEOUT` while the DNS server keeps failing, so that attachments stay quick.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(1);

@@ -70,7 +70,7 @@ pub struct Plugin {
     /// The engine's API socket.
     engine: PathBuf,
     /// How long a pool or address may stay reserved without a network or endpoint, in seconds. An
-    /// engine needs far less, so an older reservation belongs to an aborted call.
+    /// engine needs far less time to use a reservation, so an older one belongs to an aborted call.
     unused_s_max: u64,
     state: Arc<State>,
 }
@@ -86,7 +86,8 @@ struct State {
     local_gc: Notify,
     /// Wakes the garbage collection that involves other members.
     cluster_gc: Notify,
-    /// Signals a call that only a starting or running engine makes.
+    /// Signals that the Docker Engine is running. Sent on plugin calls that a stopping engine never
+    /// makes.
     engine_runs: watch::Sender<()>,
     /// The agent is reading the engine's event stream.
     follows_engine: std::sync::atomic::AtomicBool,
@@ -96,7 +97,8 @@ struct State {
     refusals: Refusals,
     /// The connection for periodic reads from the engine's API.
     polled_engine: watch::Sender<Option<Engine>>,
-    /// Whether the engine has the managed plugin beside the local driver.
+    /// Whether the engine has the managed plugin `weft:latest` in addition to the local driver
+    /// `weft`.
     has_relay: AtomicBool,
 }
 
@@ -140,12 +142,13 @@ impl Plugin {
         self.state.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Locks the pool retry counters, under the same rule as `records`.
+    /// Locks the pool retry counters. Hold the guard briefly, and never across an await.
     fn pool_retries(&self) -> MutexGuard<'_, PoolRetries> {
         self.state.pool_retries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Locks the Swarm leader's addresses, under the same rule as `records`.
+    /// Locks the addresses granted to the Swarm leader. Hold the guard briefly, and never across an
+    /// await.
     fn granted(&self) -> MutexGuard<'_, LeaderAddresses> {
         self.state.granted.lock().unwrap_or_else(PoisonError::into_inner)
     }

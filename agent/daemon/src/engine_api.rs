@@ -107,12 +107,12 @@ struct EndpointSettings {
     ipv4: String,
     #[serde(rename = "GlobalIPv6Address", default)]
     ipv6: String,
-    /// `CONTAINER:ALIAS`.
+    /// The container's `--link` entries, each as `CONTAINER:ALIAS`.
     #[serde(default)]
     links: Option<Vec<String>>,
     #[serde(default)]
     aliases: Option<Vec<String>>,
-    /// All names, from engine 25 on.
+    /// All DNS names of the container in this network. Engines report them from version 25 on.
     #[serde(rename = "DNSNames", default)]
     dns_names: Option<Vec<String>>,
 }
@@ -160,7 +160,8 @@ impl EngineApi {
             read => places_of(read?),
         };
         for place in places.iter_mut().filter(|place| place.service.is_none()) {
-            // A socket proxy may allow only containers and events. Names must work there too.
+            // Tolerate a failure to inspect the network. A proxy in front of the Docker socket may
+            // allow only requests for containers and events, and DNS names must still work.
             place.is_internal = self.is_internal(&place.network).await.unwrap_or_else(|error| {
                 tracing::debug!(network = place.network, %error, "cannot inspect the network");
                 false

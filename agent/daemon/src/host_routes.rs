@@ -9,7 +9,8 @@ pub use weft_node::host_routes::*;
 
 use weft_agent_dns::name_servers;
 
-/// Reads this host's routes and DNS servers, in the order used in its gossiped fact.
+/// Reads this host's routes and DNS servers, in the order in which they are published to peers:
+/// on-link subnets and DNS servers first.
 pub async fn read() -> Vec<IpNetwork> {
     let reach = async {
         let mut connection = Connection::open(&Namespace::current()?).await?;

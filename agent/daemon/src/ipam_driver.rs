@@ -1,7 +1,9 @@
-//! The built-in IPAM driver, which implements the `Ipam` contract on the cluster-wide allocator.
+//! The built-in IPAM driver, which implements libnetwork's `Ipam` interface on the cluster-wide
+//! allocator.
 //!
-//! A pool id includes its network, because a release carries nothing else:
-//! `weft-global/NETWORK/POOL`. A pool that has no network yet is `weft-global//POOL`.
+//! A pool id has the form `weft-global/NETWORK/POOL`. It includes the network, because a release
+//! call has no other field that identifies the network. A pool that has no network yet is
+//! `weft-global//POOL`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -160,8 +162,10 @@ impl Ipam for WeftIpam {
         Ok((address, BTreeMap::new()))
     }
 
-    /// Releases the address only if it is bound to a local endpoint. The contract passes no
-    /// purpose, and allocations of a Swarm leader or another node must outlive the endpoint.
+    /// Releases the address only if it was allocated for a local endpoint.
+    ///
+    /// The call does not state what the address was allocated for. An address that a Swarm leader
+    /// or another node allocated must stay allocated after the endpoint is deleted.
     async fn release_address(&self, pool_id: &str, address: IpAddr) -> Result<(), IpamError> {
         let space = pool_id.parse::<PoolId>()?.space_of(address)?;
         self.core

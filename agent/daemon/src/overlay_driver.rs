@@ -1,9 +1,10 @@
-//! The built-in overlay driver: a typed interface to the planner and the executor. `contract.rs`
-//! implements libnetwork's `Driver` contract on top of it.
+//! The built-in overlay driver: a typed interface to the planner, which computes the kernel
+//! operations, and the executor, which applies them. `contract.rs` implements libnetwork's `Driver`
+//! contract on top of this interface.
 //!
-//! One task owns both. It plans all queued requests and applies the plan as one batch, so peers
-//! that appear together are programmed together. A call returns when its operations are applied. A
-//! join that fails partway is rolled back.
+//! One task owns the planner and the executor. The task plans all queued requests and applies the
+//! plan as one batch, so peers that appear together are programmed together. A call returns when
+//! its operations are applied. A join that fails partway is rolled back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -49,7 +50,8 @@ enum Request {
         far: ContainerEnd,
         answer: Answer<Vec<u8>>,
     },
-    /// Whether the cluster has an unencrypted network.
+    /// Sets whether the VXLAN port must be closed to the host's bridges, which is the case while
+    /// the cluster has an unencrypted network.
     GuardBridges(bool),
     CheckAccess {
         ports: Vec<weft_api::access::PortMapping>,
@@ -69,7 +71,8 @@ enum Request {
     },
 }
 
-/// A closure over the task's state. Its result is completed after the planned operations.
+/// A closure that plans a change on the overlay task's state. Any `Completion` that it returns runs
+/// after the planned kernel operations are applied.
 type Plan = Box<dyn FnOnce(&mut OverlayTask) -> Option<Completion> + Send>;
 
 type Answer<T> = oneshot::Sender<Result<T, DriverError>>;
@@ -115,7 +118,9 @@ impl OverlayDriver {
         self.submit(move |task| task.knowledge = knowledge).await;
     }
 
-    /// Sets the members' addresses. Unknown kernel entries that lead to unreachable members stay.
+    /// Sets the addresses of the unreachable and the live members. Reconciliation keeps unknown
+    /// kernel entries that point to an unreachable member, because this node may lack that member's
+    /// records.
     pub(crate) async fn set_members(&self, unreachable: BTreeSet<IpAddr>, alive: BTreeSet<IpAddr>) {
         self.submit(move |task| task.unreachable.set(unreachable, &alive)).await;
     }

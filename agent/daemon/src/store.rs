@@ -1,7 +1,8 @@
-//! Durable state: one redb file, one table, one fsynced transaction per drain.
+//! Durable state: one redb file with one table. Each batch of the core's writes is one fsynced
+//! transaction.
 //!
-//! Each key is the owner's key prefixed with its [`Space`]. The file has mode 0600, because it
-//! holds the cluster's keys.
+//! Each key is prefixed with the [`Space`] of the component that owns it. The file has mode 0600,
+//! because it holds the cluster's keys.
 
 mod integrity;
 
@@ -20,7 +21,7 @@ pub const FORMAT: u32 = 1;
 const CACHE_BYTES: usize = 2 << 20;
 
 const STATE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("state");
-/// Space 0 is reserved for the store.
+/// The key of the file's format version. It is in key space 0, which is reserved for the store.
 const FORMAT_KEY: &[u8] = b"\0format";
 
 /// An error from the state file. Nothing was changed on disk.
@@ -124,7 +125,8 @@ impl Store {
         Ok(store)
     }
 
-    /// Opens an in-memory copy. The file is neither locked nor changed, so an agent can start.
+    /// Opens an in-memory copy of the state file. The file is neither locked nor changed, so an
+    /// agent can start while the copy is in use.
     pub(crate) fn copy_of(path: &Path) -> Result<Self, StoreError> {
         let io = |source| StoreError::Io { path: path.to_owned(), source };
         let damaged = |reason| StoreError::Damaged { path: path.to_owned(), reason };

@@ -95,8 +95,8 @@ pub(crate) struct Supervisor {
     pub(crate) servers: TaskGroup,
     /// The tasks that may be aborted at any point.
     pub(crate) background: TaskGroup,
-    /// The data path's tasks. They must finish their kernel operations, because the next agent may
-    /// be another release.
+    /// The data path's tasks. They must finish their kernel operations before the agent exits,
+    /// because the next agent may be another release, which may not handle a partial change.
     pub(crate) data_path: TaskGroup,
     /// Records the events of all other tasks, so it stops last.
     pub(crate) journal: TaskGroup,

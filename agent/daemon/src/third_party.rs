@@ -32,7 +32,7 @@ mod sandbox;
 use ledger::{HeldAddress, Key, Ledger, Record};
 pub(crate) use pools::{AllocationError, CHOICE};
 
-/// A task takes locks in the order of these variants.
+/// A resource that can be locked. A task must take locks in the order of these variants.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LockKey {
     /// One resource of a plugin.

@@ -25,14 +25,17 @@ use crate::controller::engine::now_s;
 use crate::discovery::Services;
 use crate::engine_api::{ContainerNetwork, PUBLISH_LABEL};
 
-/// The interval between rounds while there are labelled containers or records.
+/// The interval between checks of the labels, while a container has the label `weft.publish` or a
+/// service was published by that label.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const BATCH_DELAY: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// How long ports stay open after the last container of their service has exited.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// Replaces `GRACE_PERIOD` if this node may not have received the network's container list yet, or
-/// if the service has other containers, which may have the label too.
+/// The longer grace period for a service that may still have a labelled container.
+///
+/// It replaces `GRACE_PERIOD` if this node may not have received the network's container list yet,
+/// or if the service has other containers, which may have the label `weft.publish` too.
 const UNCERTAIN_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 type ServiceKey = (NetworkId, String);
@@ -46,21 +49,22 @@ struct Attempt {
     failure: Option<(String, Instant)>,
 }
 
-/// Whether this node has seen the container that a record refers to, and since when it is missing.
+/// Tracks the container whose labels published a service: whether this node has ever seen the
+/// container, and since when the container has been missing.
 #[derive(Debug, Default)]
 struct Sighting {
     was_present: bool,
     missing_since: Option<Instant>,
 }
 
-/// Keeps the records in line with the labels.
+/// Writes and deletes the records of published services to match the containers' labels.
 #[derive(Debug)]
 pub(crate) struct LabelPublisher {
     access: Arc<HostAccess>,
     attempts: BTreeMap<(ServiceKey, Labels), Attempt>,
     sightings: BTreeMap<ServiceKey, Sighting>,
-    /// The publisher's start time, in seconds since 1970. The labels of older containers count as
-    /// already applied.
+    /// The publisher's start time, in seconds since 1970. The labels of containers that were
+    /// attached before this time count as already applied.
     started_s: u64,
 }
 
@@ -156,8 +160,9 @@ impl LabelPublisher {
         self.sightings.retain(|key, _| presences.contains_key(key));
         for (key, presence) in presences {
             let sighting = self.sightings.entry(key.clone()).or_default();
-            // Keep the record if its container may be on an unreachable peer. After a restart, this
-            // node does not know the containers of such peers.
+            // Keep the service's record if this node has never seen the labelled container and a
+            // peer is unreachable. The container may run on that peer: after a restart, this node
+            // does not know the containers of unreachable peers.
             if !sighting.was_present && misses_peers && presence != Presence::Present {
                 continue;
             }
@@ -176,10 +181,10 @@ impl LabelPublisher {
     }
 }
 
-/// The replicated state at the start of a round.
+/// The cluster's services and their published ports, read at the start of each check of the labels.
 struct Records {
     services: BTreeSet<ServiceKey>,
-    /// Each publication, and whether the container that requested it is gone.
+    /// Each service's published ports, and whether the container that requested them is gone.
     published: BTreeMap<ServiceKey, (Publication, bool)>,
 }
 
@@ -203,9 +208,12 @@ struct Request<'a> {
 }
 
 impl Request<'_> {
-    /// Writes the service's record from the labels. Labels that were applied before never overwrite
-    /// the record of a running container, so that the old and new containers of a rolling update do
-    /// not overwrite each other. Returns `false` if there is no service yet.
+    /// Publishes the service's ports as the container's labels request. Returns `false` if the
+    /// service does not exist yet.
+    ///
+    /// If these labels were applied before (`was_applied`), they never overwrite a record that
+    /// refers to a running container. Otherwise the old and new containers of a rolling update
+    /// would keep overwriting each other's record.
     async fn apply(
         &self,
         access: &HostAccess,
@@ -236,7 +244,8 @@ impl Request<'_> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Presence {
-    /// The record's container exists, or the service has one on an unreachable node.
+    /// The container whose labels published the service exists, or the service has a container on
+    /// an unreachable node.
     Present,
     OtherContainers,
     NoContainers,

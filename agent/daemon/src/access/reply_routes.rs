@@ -34,8 +34,10 @@ struct Entry {
 #[derive(Debug, Default)]
 pub(super) struct ReplyRouter(BTreeMap<EndpointId, Entry>);
 
-/// The local endpoints that need reply routes: those in networks that hosts can access, except
-/// endpoints through which Weft has set the container's default route.
+/// Returns the local endpoints that need policy routes for replies to clients outside the network.
+///
+/// These are the endpoints in networks that hosts can access. An endpoint is omitted if Weft has
+/// already set the container's default route through that endpoint.
 pub(super) fn wanted(node: &Node, access: &Access) -> BTreeMap<EndpointId, Interface> {
     if access.networks.is_empty() {
         return BTreeMap::new();
@@ -57,8 +59,9 @@ pub(super) fn wanted(node: &Node, access: &Access) -> BTreeMap<EndpointId, Inter
         let services = network.published.iter().filter(|(name, _)| names.contains(*name));
         let ports = services.flat_map(|(_, service)| &service.publication.ports);
         routes.udp_ports = ports.filter(|port| port.is_udp).map(|port| port.target).collect();
-        // Omit the per-host rules if the container's default route uses another network that hosts
-        // access: the rules would divert that network's replies too.
+        // Omit the rules that route UDP replies by the receiving host's address if the container's
+        // default route uses another network that hosts access. Those rules would divert the other
+        // network's replies too.
         let has_other = node.endpoints().in_sandbox(&sandbox.key).any(|(other, its)| {
             its.placed_by == PlacedBy::Driver
                 && its.default_route

@@ -17,21 +17,23 @@ use super::reply_routes::{self, ReplyRouter};
 use crate::control::Answer;
 use crate::controller::Controller;
 
-/// The file in the run directory that passes the peers' backends to the next agent.
+/// The file in the run directory that stores the service backends on other nodes, so that the agent
+/// knows them right after a restart.
 const BACKENDS_FILE: &str = "backends.json";
-/// The interval of retries, and of updates without a notification.
+/// The interval at which the records are applied even without a change notification. It is also the
+/// longest delay before a retry.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Changes are batched for this long.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// How long the driver may take to create the networks that this host forwards into.
 const DRIVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Keeps the data path in line with the records.
+/// Applies the records of exposed networks and published services to this host's data path.
 #[derive(Debug)]
 pub(crate) struct AccessSync {
     controller: Arc<Controller>,
     backends_file: PathBuf,
-    /// The lock keeps updates in order.
+    /// The state of the last update. The lock is held during an update, so updates run in order.
     state: Mutex<State>,
 }
 
@@ -57,7 +59,8 @@ impl AccessSync {
         &self.controller
     }
 
-    /// This host's own address, if peers reach the host at another one.
+    /// Returns this host's local address if the host is behind NAT, so that peers use another
+    /// address.
     pub(super) fn address_behind_nat(&self) -> Option<IpAddr> {
         let settings = self.controller.settings();
         Some(settings.local_address).filter(|local| *local != settings.advertise.ip())
@@ -74,7 +77,8 @@ impl AccessSync {
             tracing::warn!(%error, "cannot update this host's address in its exposed networks");
         }
         loop {
-            // Failures are in the data path's status, and its periodic scan retries them.
+            // Ignore the error: the data path reports failures in its status, and retries them in
+            // its periodic scan.
             drop(self.apply().await);
             let access = self.state.lock().await.applied.clone().unwrap_or_default();
             let wanted = self.controller.node(move |node, _| reply_routes::wanted(node, &access));
@@ -87,8 +91,8 @@ impl AccessSync {
         }
     }
 
-    /// Applies the records, and waits until this host has the devices of all networks that it
-    /// forwards into. At start-up this must precede the removal of orphaned devices.
+    /// Applies the access records, and waits until this host has the devices of all networks that
+    /// it forwards traffic into. At start-up, call this before orphaned devices are removed.
     pub(crate) async fn apply_and_wait(&self) -> Answer<()> {
         self.apply().await?;
         let created = async {

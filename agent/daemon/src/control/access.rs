@@ -13,8 +13,8 @@ use tokio::net::UnixListener;
 use tokio::net::unix::UCred;
 use weft_agent_client::failure::Failure;
 
-/// How long a killed agent's socket may stay open. A child that it had just forked holds copies of
-/// all its sockets until `exec`.
+/// How long to wait for a killed agent's socket to close. A child process that the agent had just
+/// forked keeps copies of all the agent's sockets until the child calls `exec`.
 const STALE_SOCKET_GRACE: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Mode of the control socket.
@@ -81,9 +81,11 @@ pub(crate) fn is_authorized(peer: &Peer, owner: Owner) -> bool {
 }
 
 impl Peer {
-    /// Uses the credentials that the kernel recorded at connect time. They lack supplementary
-    /// groups, which are read from `/proc` and so require a live process. That read is skipped for
-    /// root, which needs no groups and makes most calls.
+    /// Builds the client's identity from the credentials that the kernel recorded at connect time.
+    ///
+    /// Those credentials lack the supplementary groups, which are read from `/proc`, so the client
+    /// process must still exist. That read is skipped for root, which needs no groups and makes
+    /// most calls.
     pub(crate) fn of(credentials: &UCred) -> Self {
         let groups = credentials
             .pid()

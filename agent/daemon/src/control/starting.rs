@@ -11,15 +11,18 @@ use weft_api::control::ControlError;
 
 use super::respond::Refusal;
 
-/// Whether the agent has started. Dropping the sender ends the wait.
+/// Whether the agent has finished starting. If the sender is dropped first, the waiting requests
+/// are rejected.
 pub(crate) type Started = watch::Receiver<bool>;
 
-/// How long a CNI request waits. The CNI plugin waits as long for an unreachable agent.
+/// How long a CNI request waits for the agent to finish starting. The CNI plugin waits equally long
+/// for an agent that it cannot reach.
 const CNI_STARTUP_TIMEOUT: Duration = Duration::from_millis(900);
 
-/// Holds a request until the agent has started. CLI requests wait indefinitely, CNI requests
-/// briefly, and CNI status requests not at all, because the plugin handles an agent that is not
-/// ready.
+/// Delays a request until the agent has started, and rejects the request if the wait times out.
+///
+/// CLI requests wait indefinitely. CNI requests wait briefly, and CNI status requests not at all,
+/// because the CNI plugin handles an agent that is not ready.
 pub(crate) async fn gate(
     State(mut started): State<Started>,
     request: Request,

@@ -1,4 +1,4 @@
-//! The operations that gather a view of the whole cluster.
+//! The control API's operations that gather data from all nodes of the cluster.
 
 use std::sync::Arc;
 

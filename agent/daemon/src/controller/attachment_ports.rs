@@ -1,7 +1,7 @@
-//! Published ports of attachments.
+//! Published ports of CNI attachments.
 //!
-//! The ports are stored in the endpoint's options and published at every join, which includes the
-//! join after an agent restart.
+//! The ports are stored in the endpoint's options. They are published each time the endpoint joins
+//! its sandbox, including the rejoin after an agent restart.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -30,7 +30,8 @@ impl Controller {
         let Some(stored) = stored else { return Ok(()) };
         let ports: Vec<PortMapping> = serde_json::from_str(stored)
             .map_err(|error| ControlError::internal(format!("option `{PORTS}`: {error}")))?;
-        // Replies follow the default route, so only the endpoint that provides it publishes.
+        // Publish ports only in the address families for which this endpoint provides the
+        // container's default route, because replies to clients follow the default route.
         let gateways = sandbox.gateway.iter().chain(&sandbox.gateway_ipv6);
         let bindings = gateways.flat_map(|gateway| bindings(&ports, *gateway)).collect();
         self.overlay.publish(endpoint.network, endpoint.id, bindings).await.map_err(driver_error)
@@ -58,7 +59,7 @@ pub(super) fn options(
         )));
     }
     for PortMapping { host_port, container_port, count, .. } in ports {
-        // The kernel would choose another host port for 0 after each agent restart.
+        // Reject port 0: the kernel would choose a different host port after each agent restart.
         let fits = |first: &u16| *first > 0 && *count > 0 && first.checked_add(count - 1).is_some();
         if !fits(host_port) || !fits(container_port) {
             return Err(ControlError::invalid(format!(

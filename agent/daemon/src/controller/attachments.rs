@@ -52,7 +52,7 @@ impl Controller {
         self.add_attachment_locked(request, names, &ports).await
     }
 
-    /// The caller holds the attachment's lock.
+    /// Creates the attachment for a CNI ADD. The caller holds the attachment's lock.
     async fn add_attachment_locked(
         &self,
         request: AttachmentAdd,
@@ -112,7 +112,7 @@ impl Controller {
             return Ok(known);
         }
         let _lock = self.locks.lock(LockKey::Network(request.name.clone())).await;
-        // The previous holder of the lock may have created it.
+        // Look again: the previous holder of the lock may have created the network.
         if let Some(known) = self.known_network(&request).await? {
             return Ok(known);
         }
@@ -173,7 +173,7 @@ impl Controller {
         self.end_attachment_locked(of).await
     }
 
-    /// The caller holds the attachment's lock.
+    /// Deletes an attachment if it exists. The caller holds the attachment's lock.
     pub(crate) async fn end_attachment_locked(&self, of: &AttachmentRef) -> Answer<()> {
         for there in self.attached(of).await? {
             self.end_attached(there.id).await?;
@@ -288,7 +288,8 @@ async fn is_present_in(endpoint: &Endpoint, namespace: &Namespace) -> Answer<boo
     Ok(same && interfaces(namespace).await?.contains(&sandbox.ifname))
 }
 
-/// Reports a missing object that the request names as an invalid parameter.
+/// Changes the kind of a `NotFound` error to `InvalidParameter`. Used when a request refers to an
+/// object that does not exist, such as a namespace.
 fn as_invalid_request(error: ControlError) -> ControlError {
     if error.kind == ErrorKind::NotFound {
         return ControlError { kind: ErrorKind::InvalidParameter, ..error };

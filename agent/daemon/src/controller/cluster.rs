@@ -25,7 +25,8 @@ use crate::overlay_driver::DataPathStatus;
 const FIRST_KEY: u8 = 1;
 /// How long to wait for the initial sync after a join or a start.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often a starting agent checks whether the probe of its previous address has ended.
+/// How often an agent that starts at a new address checks whether its probe of the previous address
+/// has finished. The probe shows whether the node moved or was cloned.
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Member names by node id.
@@ -76,8 +77,9 @@ impl Controller {
         self.core(|core, _| cluster_resource(core)).await?.ok_or_else(super::no_cluster)
     }
 
-    /// Waits until this node has synced the cluster's facts. The wait is bounded, because a dead
-    /// peer blocks the sync until it is declared failed.
+    /// Waits until this node has received the cluster-wide records, such as network definitions,
+    /// from its peers. The wait is bounded, because a dead peer blocks the sync until it is
+    /// declared failed.
     pub(super) async fn wait_for_sync(&self) -> Answer<()> {
         let deadline = tokio::time::Instant::now() + SYNC_TIMEOUT;
         loop {
@@ -421,7 +423,7 @@ impl Controller {
         self.node(|node, _| misses_peers(node)).await.unwrap_or(false)
     }
 
-    /// Dials the seeds at which no peer is known.
+    /// Connects to those join addresses (seeds) that are not the address of a known member.
     pub(crate) async fn dial_seeds(&self, mut seeds: Vec<SocketAddr>) {
         let dialled = self.node(move |node, now| {
             seeds.retain(|seed| is_unknown_address(node, *seed));

@@ -46,7 +46,7 @@ async fn name(
     for endpoint in &mut endpoints {
         let id = unknown(endpoint).and_then(|inode| found.get(&inode).cloned().flatten());
         if let Some(container_id) = id {
-            // The engine chooses the interface name inside the container.
+            // Leave the interface name empty: the engine chooses it inside the container.
             endpoint.container = Some(AttachmentKey { container_id, ifname: String::new() });
         }
     }

@@ -1,7 +1,8 @@
 //! Chooses the default routes that an endpoint provides to its sandbox.
 //!
-//! The first endpoint provides one for each of its address families. A later endpoint fills the
-//! gaps, which an internal or a single-stack first network leaves.
+//! A sandbox's first endpoint provides a default route for each of its address families. A later
+//! endpoint provides the default routes that are still missing, which happens if the first network
+//! is internal or has only one address family.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -15,7 +16,8 @@ use weft_overlay::op::Route;
 use super::sandboxes::open;
 use crate::control::Answer;
 
-/// Records the gateways in a sandbox that the endpoint is about to join.
+/// Chooses the gateways for the default routes that the endpoint will provide, and stores them in
+/// `sandbox`. Called before the endpoint joins the sandbox.
 pub(super) async fn choose(
     definition: &Definition,
     endpoint: &Endpoint,

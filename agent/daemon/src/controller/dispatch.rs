@@ -66,8 +66,8 @@ impl Registrations {
         self.with(|all| all.keys().cloned().collect())
     }
 
-    /// Records an event for a driver and returns that driver, or `None` if the table is not
-    /// registered.
+    /// Updates the set of keys that a table's driver has received. Returns the driver, or `None` if
+    /// no driver has subscribed to the table.
     fn note(
         &self,
         network: NetworkId,
@@ -112,8 +112,11 @@ impl Controller {
         self.replay(network, table).await
     }
 
-    /// Sends a driver all current entries, and a deletion for each entry that no longer exists.
-    /// Queued events may repeat some of these afterwards, but in order, so the newest value wins.
+    /// Sends a table's driver all current entries, and a deletion for each entry that no longer
+    /// exists.
+    ///
+    /// Events that are still queued may deliver older values afterwards. Those events arrive in
+    /// order, so the driver ends up with the newest value.
     async fn replay(&self, network: NetworkId, table: &str) -> Answer<()> {
         let _delivery = self.registrations.delivery.lock().await;
         let name = table.to_owned();
@@ -150,7 +153,8 @@ impl Controller {
         self.deliver(event, network, table, key, value).await;
     }
 
-    /// The caller holds the `delivery` lock.
+    /// Sends one table change to the driver that subscribed to the table. The caller holds the
+    /// `delivery` lock.
     async fn deliver(
         &self,
         event: EventType,
@@ -219,14 +223,15 @@ impl Dispatcher {
                 self.member(event);
             }
             CoreEvent::Ready => {
-                // Publish this host's tunnel ports and key before waking the waiting requests. They
-                // may attach containers at once, and peers must be able to reach those.
+                // Publish this host's tunnel ports and key before waking the waiting requests. A
+                // request may attach a container at once, and peers must be able to reach it.
                 self.controller.publish_tunnel_end().await;
                 self.controller.defined.notify_waiters();
                 self.controller.became_ready().await;
             }
             CoreEvent::TunnelEnds => self.controller.tunnel_ends.notify_one(),
-            // Driver state is cleared separately, through the operation queue.
+            // The node's cluster membership has ended. The drivers' state is not cleared here, but
+            // by `Task::Clear` in the operation queue.
             CoreEvent::Ended => {
                 self.controller.third_party.wake();
                 self.controller.defined.notify_waiters();
@@ -235,8 +240,11 @@ impl Dispatcher {
         }
     }
 
-    /// Ignores changes that only hide or reveal a failed node's entries. The data path to that node
-    /// stays, because its containers keep running while its agent is down.
+    /// Passes a table change to the driver that subscribed to the table.
+    ///
+    /// Changes that only hide a failed node's entries, or reveal them when the node returns, are
+    /// ignored. The data path to a failed node must stay, because its containers keep running while
+    /// its agent is down.
     async fn table(&self, event: TableEvent) {
         match event.cause {
             Cause::Hidden | Cause::Returned => return,

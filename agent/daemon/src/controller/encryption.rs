@@ -90,7 +90,8 @@ impl Controller {
         }
         match requested {
             Some(true) => {}
-            // Older releases stored the option in the network definition.
+            // Remove the option that disables encryption, unless the existing network has it too.
+            // Older releases stored that option in the network definition.
             Some(false) => request.options.retain(|key, value| {
                 let is_kept = existing.as_ref().is_some_and(|n| n.options.contains_key(key));
                 is_kept
@@ -124,8 +125,11 @@ impl Controller {
         }
     }
 
+    /// Triggers a WireGuard handshake with each peer that shares an encrypted network with this
+    /// node.
+    ///
     /// WireGuard ignores handshakes from a peer whose wall clock went back. Such a peer only gets a
-    /// session if this host initiates one, even when its containers have nothing to send.
+    /// session if this host initiates one, even when this host's containers have nothing to send.
     async fn probe_encrypted_peers(&self) {
         let peers =
             self.node(|node, _| peers_in_encrypted_networks(node)).await.unwrap_or_default();
@@ -221,7 +225,8 @@ impl Controller {
     }
 
     async fn try_encryption(&self) -> Result<(), String> {
-        // While our WireGuard device exists, it occupies the configured port.
+        // If Weft's WireGuard device exists, it occupies the configured port. In that case, test
+        // with port 0, which selects any free port.
         let stands = namespace::is_pinned(self.settings.run_dir.join("netns").join(PLACE));
         let port = if stands { 0 } else { self.settings.wireguard_port };
         let tried = async { wireguard::try_out(&Namespace::current()?, port).await };

@@ -1,7 +1,8 @@
-//! Operations for a Docker Engine on this host: holds on networks, address reservations, and
-//! endpoints whose interface the engine moves into the container.
+//! Operations for a Docker Engine on this host: network holds, address reservations, and endpoints
+//! whose interface the engine moves into the container.
 //!
-//! Engines repeat calls, so each operation is idempotent, and durable before it returns.
+//! A hold keeps this node attached to a network that the engine uses. Engines repeat calls, so each
+//! operation is idempotent, and durable before it returns.
 
 mod endpoints;
 mod holds;

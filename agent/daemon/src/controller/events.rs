@@ -12,8 +12,10 @@ impl Controller {
         self.settings.journal.record(class, network, &endpoint.called(), text);
     }
 
-    /// Whether the engine has yet to report the name of an endpoint's container. Users would not
-    /// recognise the endpoint's own name, so its join is recorded when the name arrives.
+    /// Returns whether the Docker Engine has yet to report the name of an endpoint's container.
+    ///
+    /// The endpoint's join event is recorded only when that name arrives, because users would not
+    /// recognise the endpoint's own name.
     pub(super) fn awaits_name(&self, endpoint: &Endpoint) -> bool {
         endpoint.engine.is_some()
             && endpoint.hostnames().is_empty()

@@ -1,6 +1,7 @@
-//! Eviction: fence the nodes off, forget them, rotate the key, and retire the old key.
+//! Evicts nodes: makes the remaining nodes reject their traffic (the fence), removes them from the
+//! member list, rotates the cluster key, and retires the old key.
 //!
-//! The fence is durable and every step can be repeated, so a second attempt starts from the top.
+//! The fence survives restarts and every step can be repeated, so a retry starts at the first step.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -19,7 +20,7 @@ use crate::control::{Answer, ErrorKind};
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for all remaining nodes to acknowledge one step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for all remaining nodes to declare a fenced node failed.
+/// Time for all remaining nodes to declare an evicted node failed, once they reject its traffic.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Controller {
@@ -89,7 +90,8 @@ impl Controller {
         self.eviction_step(plan, EvictionStep::Finish).await
     }
 
-    /// Retries while any node still considers one of the fenced nodes alive.
+    /// Permanently removes the evicted nodes from the cluster. Retries for up to `FAILURE_TIMEOUT`
+    /// while any node still considers one of them alive.
     async fn forget_once_failed(&self, nodes: &BTreeSet<NodeId>, force: bool) -> Answer<()> {
         let deadline = Instant::now() + FAILURE_TIMEOUT;
         loop {

@@ -1,4 +1,5 @@
-//! `weft forget`: resolves the named members, submits the claim and explains refusals.
+//! `weft forget`: resolves the named members, proposes their removal to the cluster, and explains
+//! refusals.
 
 use std::collections::BTreeSet;
 
@@ -55,7 +56,8 @@ impl Controller {
     }
 }
 
-/// Finds the nodes to forget. Among nodes with one name, the name selects the only failed one.
+/// Finds the nodes to forget. If several nodes share a name and exactly one of them has failed, the
+/// name selects the failed node.
 fn named(wanted: &[String], members: &[MemberResource]) -> Answer<BTreeSet<NodeId>> {
     if wanted.is_empty() {
         return Err(ControlError::invalid("no member was specified").with_hint("name at least one"));

@@ -1,7 +1,7 @@
 //! The keys of the controller's locks.
 //!
-//! The node's state machine handles one request at a time and needs no locks. These protect what it
-//! cannot see: files beside the control socket, and namespaces.
+//! The node's state machine handles one request at a time and needs no locks. These locks protect
+//! resources outside the state machine: the files of spooled CNI DELs, and network namespaces.
 
 use weft_api::control::AttachmentKey;
 
@@ -13,8 +13,10 @@ pub(super) type LockGuard = crate::locks::LockGuard<LockKey>;
 pub(super) enum LockKey {
     /// A CNI attachment. Runtimes repeat and abort calls, and a spooled DEL must run first.
     Attachment(AttachmentKey),
-    /// A network that a CNI configuration names. Its first container creates it.
+    /// A network that a CNI configuration names. Locked while the network's first container creates
+    /// the network.
     Network(String),
-    /// A namespace, from reading its interfaces until the endpoint has joined it.
+    /// A network namespace. Locked from when its interfaces are read until the endpoint has joined
+    /// it.
     Namespace(String),
 }

@@ -1,4 +1,5 @@
-//! Creates and deletes networks through claims, and lists them from the replicated facts.
+//! Creates and deletes networks through proposals that peers must accept (claims), and lists
+//! networks from the replicated definitions.
 
 use std::collections::BTreeMap;
 
@@ -85,7 +86,8 @@ impl Controller {
         for _ in 0..CONFLICT_RETRIES {
             let defined = self.define_with_pools(request.clone(), &ipam, scope).await;
             match defined {
-                // A peer created the network concurrently. Retry to adopt its pools.
+                // A peer created the network concurrently. Retry, to use the pools that the peer
+                // got from the IPAM plugin.
                 Err(error) if error.kind == ErrorKind::Conflict && !ipam.driver.is_built_in() => {}
                 settled => return settled,
             }
@@ -156,7 +158,8 @@ impl Controller {
     pub(crate) async fn undefine_network(&self, network: &NetworkRef) -> Answer<()> {
         let definition = self.definition(network).await?;
         self.check_not_accessed(&definition).await?;
-        // Peers do not object to the deletion of a Swarm network.
+        // Check here whether peers still use a Swarm network. Unlike for other networks, those
+        // peers would not refuse the proposed deletion.
         if swarm_network_id(&definition).is_some() {
             let (network, own) = (definition.id, self.node_id().await?);
             let mut nodes = self.attached_members(network).await?;

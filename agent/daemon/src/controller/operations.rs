@@ -1,5 +1,6 @@
 //! Runs the driver operations that the node requests, and returns their results. The overlay driver
-//! is called directly, and other drivers through libnetwork's contract ([`crate::third_party`]).
+//! is called directly, and other drivers through libnetwork's driver interface
+//! ([`crate::third_party`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,12 +28,12 @@ use crate::third_party::AllocationError;
 
 /// Number of attempts to rejoin an existing sandbox at start-up.
 const JOIN_ATTEMPTS: u32 = 5;
-/// Initial delay between those attempts. It doubles each time.
+/// Initial delay between attempts to rejoin a sandbox at start-up. It doubles each time.
 const JOIN_RETRY: Duration = Duration::from_millis(200);
 
 impl Controller {
-    /// Runs operations concurrently until `stop`. The state of an ended membership is cleared
-    /// before any operation of the next one starts.
+    /// Runs driver operations concurrently until `stop`. When the node's cluster membership ends,
+    /// the drivers' state is cleared before any operation of a new membership starts.
     pub(crate) async fn work(
         self: Arc<Self>,
         mut tasks: mpsc::UnboundedReceiver<Task>,
@@ -106,7 +107,8 @@ impl Controller {
                 if !self.third_party.drives(endpoint)
                     && let Err(error) = self.overlay.end_endpoint(network, endpoint).await
                 {
-                    // The driver does not know an endpoint that was not restored after a restart.
+                    // Expected for an endpoint that was not restored after a restart, because the
+                    // driver does not know such an endpoint.
                     tracing::debug!(%endpoint, %error, "cannot delete endpoint");
                 }
                 self.third_party.delete_endpoint(endpoint).await;

@@ -18,8 +18,10 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Controller {
-    /// Refuses a new network whose containers answer ARP themselves while a member runs 0.1.0. That
-    /// release drops such replies, so its containers would be unreachable.
+    /// Refuses a new multicast or floating-address network while any member runs release 0.1.0.
+    ///
+    /// In such a network, containers answer ARP requests themselves. Release 0.1.0 drops those
+    /// replies, so the containers on that member would be unreachable.
     pub(super) async fn check_releases(&self, request: &NetworkCreate) -> Answer<()> {
         let mut options = [Definition::MULTICAST, Definition::FLOATING].into_iter();
         let Some(option) = options.find(|option| network_options::wants(&request.options, option))
@@ -43,7 +45,8 @@ impl Controller {
     }
 }
 
-/// Returns the name of a live peer that has never published its tunnel endpoint.
+/// Returns the name of a live peer that appears to run release 0.1.0, because the peer has never
+/// published its tunnel endpoint.
 fn of_first_release(node: &Node) -> Option<String> {
     let ports = ends::ports(node);
     let mut others = node.db().members().filter(|member| member.id != node.id());

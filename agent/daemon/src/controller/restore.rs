@@ -15,10 +15,10 @@ use super::sandboxes::{is_among, is_host};
 use crate::boot::is_of_earlier_boot;
 use crate::control::Answer;
 
-/// How long the networks' tables get to sync after the cluster-wide state has synced. Entries that
-/// belong to no known endpoint after that are orphans.
+/// How long to wait for the networks' tables to sync, after the cluster-wide state has synced.
+/// After this delay, entries that belong to no known endpoint count as orphans.
 const TABLE_SYNC_DELAY: Duration = Duration::from_secs(10);
-/// Interval between checks whether the DNS records are complete earlier than that.
+/// How often to check, during `TABLE_SYNC_DELAY`, whether the DNS records are already complete.
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of a restore.
@@ -56,14 +56,16 @@ impl Controller {
         self.overlay.set_restored().await;
     }
 
-    /// Finds the endpoints whose sandbox is gone or was replaced. This runs before any join,
-    /// because a failed join would tear down its network, and other endpoints' interfaces with it.
+    /// Finds the endpoints whose sandbox is gone or was replaced.
+    ///
+    /// This runs before any endpoint rejoins its sandbox. A failed join would tear down the
+    /// endpoint's network on this host, including the interfaces of other endpoints.
     async fn lost_sandboxes(&self, endpoints: &[Endpoint]) -> BTreeSet<EndpointId> {
         let surviving = self.surviving_networks();
         let mut lost = BTreeSet::new();
         for endpoint in endpoints {
-            // A plugin's endpoints are checked on rejoin, because the plugin must be notified of a
-            // leave.
+            // Skip the endpoints of third-party plugins. They are checked when they rejoin their
+            // sandbox, because the plugin must be notified if the sandbox is gone.
             if let Some(sandbox) = &endpoint.sandbox
                 && !self.third_party.drives(endpoint.id)
                 && is_lost(endpoint, sandbox, &surviving).await
@@ -85,8 +87,8 @@ impl Controller {
         }
     }
 
-    /// Runs once the facts are synced: publishes this host's routes and schedules the removal of
-    /// orphans.
+    /// Runs once the cluster-wide records are synced: publishes this host's routes, and schedules
+    /// the removal of orphaned table entries and kernel state.
     pub(super) async fn became_ready(self: &Arc<Self>) {
         self.publish_host_routes().await;
         self.publish_tunnel_end().await;
@@ -110,9 +112,9 @@ impl Controller {
             controller.report_unreachable().await;
             controller.overlay.set_synced(true).await;
             controller.dns.synced.send_replace(true);
-            // Do not delete orphans while this node is isolated, because its disk may lack data
-            // that only peers have. Also wait for the restore, which needs some of the previous
-            // run's state.
+            // Do not delete orphans while this node can reach no peer, because its disk may lack
+            // data that only peers have. Also wait until the endpoints are restored, because the
+            // restore needs some of the previous run's state.
             let waits = |node: &mut weft_node::Node, _| {
                 node.is_cut_off() || node.endpoints().is_from_before()
             };
@@ -140,8 +142,10 @@ impl Controller {
         self.overlay.set_members(unreachable, alive).await;
     }
 
-    /// Marks the DNS records as synced once they are complete. Until then, a resolver process that
-    /// did not take over from an earlier one leaves the load balancing rules unchanged.
+    /// Waits until this node has all DNS records, then marks them as synced.
+    ///
+    /// Until they are marked, a resolver process that did not inherit the records from an earlier
+    /// resolver process leaves the load balancing rules unchanged.
     async fn await_dns_records(&self) -> Answer<()> {
         while !self.node(|node, now| weft_node::dns_updates::is_complete(node, now)).await? {
             tokio::time::sleep(SYNC_POLL_INTERVAL).await;
@@ -161,16 +165,19 @@ impl Controller {
     }
 }
 
-/// Returns whether an endpoint's sandbox is gone or was replaced. Paths, especially those with a
-/// PID, and inode numbers are reused quickly, so the interface is checked instead. While the
-/// network's namespace exists, the interface disappears only together with the sandbox.
+/// Returns whether an endpoint's sandbox is gone or was replaced.
+///
+/// Namespace paths, especially those with a PID, and inode numbers are reused quickly, so neither
+/// identifies a sandbox. This function looks for the endpoint's interface instead. As long as
+/// Weft's namespace for the network exists, the interface disappears only together with the
+/// sandbox.
 async fn is_lost(endpoint: &Endpoint, sandbox: &Sandbox, surviving: &BTreeSet<String>) -> bool {
     if is_of_earlier_boot(sandbox) {
         return true;
     }
     if sandbox.placed_by == PlacedBy::Engine {
-        // The engine manages the path. The join checks the interface's port in the network's
-        // namespace instead.
+        // The engine manages the sandbox's path, so do not open it. The later rejoin checks that
+        // the endpoint's bridge port still exists in the network's namespace.
         return !surviving.contains(&weft_overlay::names::namespace(endpoint.network));
     }
     let Ok(namespace) = Namespace::open(&sandbox.key) else { return true };

@@ -59,8 +59,10 @@ impl Controller {
         paths.await.unwrap_or_default()
     }
 
-    /// The time to record for a new attachment. It increases strictly within a sandbox, whatever
-    /// the clock does, because it is also the stored DNS search order.
+    /// Returns the timestamp to store for a new attachment to a sandbox.
+    ///
+    /// The timestamps also determine the sandbox's DNS search order. Each is therefore later than
+    /// the sandbox's earlier ones, even if the clock was set back.
     pub(super) async fn attachment_time(&self, sandbox: &str, now_s: u64) -> u64 {
         let key = sandbox.to_owned();
         let last = self.endpoints(move |all| {
@@ -69,9 +71,11 @@ impl Controller {
         last.await.ok().flatten().map_or(now_s, |last| now_s.max(last.saturating_add(1)))
     }
 
-    /// Removes an endpoint from the sandbox if it has the requested interface name but its
-    /// interface is gone. Either the namespace was recreated at the same path, or its owner deleted
-    /// the interface.
+    /// Frees the requested interface name if an earlier endpoint has that name in the sandbox but
+    /// its interface is gone. The earlier endpoint then leaves the sandbox.
+    ///
+    /// This happens if the namespace was recreated at the same path, or its owner deleted the
+    /// interface.
     async fn leave_vanished(&self, request: &EndpointJoin) -> Answer<()> {
         let Some(ifname) = request.ifname.clone() else { return Ok(()) };
         let netns = request.netns.clone();

@@ -31,7 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The exceptions to install in the host's routing.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Exceptions {
-    /// Addresses of members and name servers within a subnet that Weft routes here.
+    /// The addresses of members and name servers that lie within a subnet that Weft routes on this
+    /// host. Traffic to these addresses must bypass Weft's routes.
     exempt: BTreeSet<IpAddr>,
     /// Subnets of all encrypted networks, in use here or not.
     encrypted: BTreeSet<IpNetwork>,

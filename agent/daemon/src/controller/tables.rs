@@ -98,7 +98,8 @@ impl Controller {
                 db.create_entry(id, table, &key, value, now)
             });
             if created.is_err() {
-                // Undo the attachment made for this entry, unless something else needs it.
+                // Writing the entry attached this node to the network. Detach again, unless
+                // something else uses the network.
                 node.spare_network(id, now);
             }
             created.map_err(table_error)?;
@@ -139,8 +140,8 @@ impl Controller {
         self.write(network, table, write).await.map(drop)
     }
 
-    /// Resolves the network, writes to its table and reads the result in one call to the core. Each
-    /// caller thus waits for only one commit, which concurrent callers share.
+    /// Resolves the network, writes to its table and reads the result, all in one call to the core
+    /// task. Each caller thus waits for only one disk commit, which concurrent callers share.
     async fn write<T: Send + 'static>(
         self: &Arc<Self>,
         network: &NetworkRef,
@@ -224,7 +225,8 @@ impl Controller {
         Ok(receiver)
     }
 
-    /// Finds a network whose tables this node holds.
+    /// Finds a network. Fails unless this node is attached to the network, because only attached
+    /// nodes have its tables.
     pub(super) async fn attached_definition(&self, network: &NetworkRef) -> Answer<Definition> {
         let definition = self.definition(network).await?;
         let id = definition.id;
@@ -329,7 +331,8 @@ impl Controller {
         {
             return BTreeMap::new();
         }
-        // Plugins have no tables, so only registered drivers are consulted.
+        // Do not search for a plugin to decode the entry. Plugins have no tables, so only a driver
+        // that is already registered can decode it.
         self.registry
             .registered_network(&definition.driver)
             .map(|driver| driver.driver.decode_table_entry(table, key, value).1)

@@ -19,7 +19,7 @@ use crate::tunnel_keys::TunnelKeys;
 /// The result of an IPAM request.
 pub type Grant = Result<Granted, weft_ipam::Error>;
 
-/// The result of a claim.
+/// The result of a claim: a proposed cluster-wide change that peers must accept.
 #[derive(Debug)]
 pub struct Decision {
     /// The claim's outcome.
@@ -49,7 +49,7 @@ impl Core {
         &self.settings
     }
 
-    /// Reads the records of a space.
+    /// Reads the records in one key space of the state file.
     ///
     /// # Errors
     /// The store failed.
@@ -102,7 +102,8 @@ impl Core {
         ask(node, call, now);
     }
 
-    /// Passes a driver operation's result to the node, unless its membership has ended since.
+    /// Passes a driver operation's result to the node. Discards the result if the cluster
+    /// membership that requested the operation has ended.
     pub fn worked(&mut self, membership: u64, id: OperationId, outcome: Outcome, now: Instant) {
         self.operations.finish();
         if let Some(node) = self.node.as_mut().filter(|_| membership == self.membership) {
@@ -110,7 +111,7 @@ impl Core {
         }
     }
 
-    /// Submits a claim. Outside a cluster, `answer` is dropped.
+    /// Submits a claim, a proposed cluster-wide change. Outside a cluster, `answer` is dropped.
     pub fn claim(
         &mut self,
         make: impl FnOnce(&mut Node, Instant) -> ClaimId,

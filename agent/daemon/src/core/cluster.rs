@@ -17,7 +17,7 @@ use crate::identity::{self, Identity};
 use crate::store::Store;
 use crate::tunnel_keys::TunnelKeys;
 
-/// The store's spaces that are wiped when a membership ends.
+/// The key spaces of the state file that are wiped when the node's cluster membership ends.
 const CLUSTER_SPACES: [Space; 8] = [
     Space::Node,
     Space::Controller,
@@ -63,7 +63,8 @@ pub(crate) fn misses_peers(node: &Node) -> bool {
         .any(|member| matches!(member.state, MemberState::Suspect | MemberState::Failed))
 }
 
-/// Returns whether the node does not dial this address by itself.
+/// Returns whether no current member has this address, so that the node would not connect to the
+/// address by itself.
 pub(crate) fn is_unknown_address(node: &Node, address: SocketAddr) -> bool {
     node.db().members().all(|member| member.addr != address || member.state == MemberState::Left)
 }
@@ -117,7 +118,8 @@ impl Core {
         let mut node = restore_node(&self.store, &identity, &self.settings, now)?;
         node.with_db(now, NetworkDb::require_dial_back);
         self.tunnel_keys = match identity.boot.counter {
-            // On the first boot, any stored keys may belong to a previous identity.
+            // On a node identity's first start, generate new WireGuard keys. Any stored keys may
+            // belong to a previous identity of this host.
             1 => None,
             _ => TunnelKeys::load(&self.store)?,
         };
@@ -178,8 +180,9 @@ impl Core {
         }
     }
 
-    /// Returns whether this node is already in the cluster, and the seeds may reach peers that it
-    /// cannot.
+    /// Returns whether a join request should reconnect this node to the cluster that it is already
+    /// in. That is useful if some peer is unreachable, or if no seed is the address of a known
+    /// member.
     fn can_rejoin(&self, cluster: weft_api::ClusterId, seeds: &[SocketAddr]) -> bool {
         let joined = self.identity.as_ref().is_some_and(|identity| identity.joined);
         let own = self.identity.as_ref().is_some_and(|identity| identity.cluster == cluster);
@@ -206,7 +209,8 @@ impl Core {
         });
     }
 
-    /// Stores a new primary key in the same commit as the change that made it primary.
+    /// If the effects change the key ring, stores the ring's primary key in the node's identity.
+    /// The write is part of the same commit as the change of the ring.
     pub(super) fn keep_keys(&mut self, effects: &[Effect]) {
         let last = effects
             .iter()
@@ -235,7 +239,8 @@ impl Core {
         }
     }
 
-    /// Hands over this node's ranges and leaves. `answer` is completed once the peers are notified.
+    /// Hands over this node's address ranges and leaves the cluster. `answer` is completed once the
+    /// peers are notified.
     pub fn leave(&mut self, answer: oneshot::Sender<Result<(), MembershipError>>, now: Instant) {
         if self.joining.is_some() || self.leaving.is_some() {
             drop(answer.send(Err(MembershipError::Busy)));
@@ -247,7 +252,8 @@ impl Core {
         }
     }
 
-    /// Stores the `joined` flag in the same commit as the facts received with the join.
+    /// If the effects complete a join, stores the identity's `joined` flag. The write is part of
+    /// the same commit as the cluster-wide records that the join received.
     pub(super) fn mark_joined(&mut self, effects: &[Effect]) {
         if effects.contains(&Effect::Joined)
             && let Some(identity) = &mut self.identity
@@ -260,7 +266,8 @@ impl Core {
     pub(super) fn answer_join(&mut self) {
         tracing::info!("joined the cluster");
         if let Some(node) = &mut self.node {
-            // The token's key may be a retired one, which must not stay in use.
+            // End the join, so that the node stops using the join token's key. The cluster may have
+            // retired that key.
             let now = Instant::now();
             node.with_db(now, |db| db.end_join(now));
         }
@@ -277,7 +284,8 @@ impl Core {
             let now = Instant::now();
             return node.with_db(now, |db| db.join(&others, now));
         }
-        // If no caller requested the join, as after a rollback, networkdb keeps retrying.
+        // Give up only if a caller requested the join. An automatic rejoin, as after this node's
+        // state was rolled back, has no caller, and `networkdb` keeps retrying it.
         if let Some(answer) = self.joining.take() {
             let goes_on = self.identity.as_ref().is_some_and(|identity| identity.joined)
                 && !matches!(refusal, JoinRefusal::Left(_) | JoinRefusal::Forgotten(_));
@@ -314,13 +322,16 @@ impl Core {
         }
     }
 
-    /// Rejoins with a new identity after this node was rolled back, cloned or forgotten. The old id
-    /// must no longer write, allocate or donate ranges.
+    /// Rejoins with a new identity after this node's state was rolled back to an older copy, the
+    /// node was cloned, or the cluster removed it (`weft forget`).
+    ///
+    /// The old node id must no longer write records, allocate addresses or give address ranges to
+    /// peers.
     pub(super) fn rolled_back(&mut self, reason: RolledBackBy) {
         let Some(identity) = self.identity.clone() else { return };
         let others = self.live_members();
-        // Prefer the peer that notified this node. Others may have been forgotten too, without
-        // knowing it.
+        // Prefer to rejoin through the peer that reported the problem to this node. The cluster may
+        // have removed the other known peers too, without their knowledge.
         let told_by = self.node.as_ref().and_then(|node| node.db().told_by());
         let seeds = told_by.map_or_else(|| others.clone(), |seed| vec![seed]);
         self.end_membership();
@@ -328,7 +339,8 @@ impl Core {
         let became = rollback_explanation(&self.settings.name, identity.node, reason);
         let removals = std::mem::take(&mut self.writes);
         if let Err(error) = self.store.commit(&removals) {
-            // The next start loads the old identity, and the cluster rejects it again.
+            // Giving up is safe: the next start loads the old identity, and the cluster rejects
+            // that identity again.
             tracing::error!(%error, "cannot remove the rolled-back node's records");
             return;
         }

@@ -8,19 +8,19 @@ use weft_node::endpoints::{Operation, OperationId};
 pub enum Task {
     /// Runs an operation, and passes its result to [`Core::worked`](super::Core::worked).
     Work {
-        /// The membership that requested the operation.
+        /// Identifies the cluster membership during which the node requested the operation.
         membership: u64,
         /// Matches the result to the operation.
         id: OperationId,
         /// The operation.
         work: Box<Operation>,
     },
-    /// The membership ended: removes the data path of all its endpoints.
+    /// Removes the data path of all endpoints, because the node's cluster membership has ended.
     Clear,
 }
 
-/// Limits the operations that are queued or running. The channel has no capacity of its own,
-/// because its receiver starts each operation at once.
+/// Limits the number of driver operations that are queued or running. A bounded channel would not
+/// limit them, because the receiver takes and starts each operation at once.
 #[derive(Debug)]
 pub(super) struct OperationQueue {
     sender: mpsc::UnboundedSender<Task>,
@@ -35,9 +35,10 @@ impl OperationQueue {
         (Self { sender, pending: 0, pending_max }, receiver)
     }
 
-    /// Queues an operation. Returns `false` if the queue is full. Teardown is never refused,
-    /// because the node treats it as done and would reuse the address of an interface that still
-    /// exists.
+    /// Queues an operation. Returns `false` if the queue is full.
+    ///
+    /// A teardown operation is always queued. The node would treat a refused teardown as done, and
+    /// would reuse the address of an interface that still exists.
     #[must_use]
     pub(super) fn push(&mut self, membership: u64, id: OperationId, work: Box<Operation>) -> bool {
         let is_teardown = matches!(

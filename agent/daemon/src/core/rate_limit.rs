@@ -40,8 +40,10 @@ impl RateLimit {
     }
 }
 
-/// Returns the number of datagrams rejected since the node started. All kinds cost about the same,
-/// because decryption is cheap compared with reading.
+/// Returns the number of datagrams rejected since the node started, for any reason.
+///
+/// All reasons count equally towards the rate limit, because each rejection costs about the same
+/// CPU time: decrypting a datagram is cheap compared with reading it from the socket.
 pub(super) const fn refused(counters: &Counters) -> u64 {
     counters.foreign_cluster
         + counters.bad_auth

@@ -11,13 +11,14 @@ use super::Diagnostics;
 use super::peer_client::Timeouts;
 use crate::control::Answer;
 
-/// The timeouts allow for each node loading its eBPF programs during the check.
+/// Timeouts for asking a node to check its support for host access. They leave time for the node to
+/// load its eBPF programs during the check.
 const TIMEOUTS: Timeouts = Timeouts::from_millis(3000, 14_000);
 const CONCURRENT_CALLS: usize = 64;
 const NODES_LISTED_MAX: usize = 5;
 
 impl Diagnostics {
-    /// The doctor's checks of this node.
+    /// Returns the `weft doctor` checks of this node's exposed networks and published ports.
     pub(super) async fn access_checks(&self) -> Answer<Vec<Check>> {
         let mut status = self.controller.overlay().access_status().await.unwrap_or_default();
         let state = self.controller.node(|node, _| {

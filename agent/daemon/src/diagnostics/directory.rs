@@ -19,8 +19,9 @@ use crate::control::{Answer, NetworkRef};
 use crate::controller::{container_views, containers, with_reachability};
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(1000, 10_000);
-/// The number of a network's nodes that are tried, and the delay before each further one.
+/// Maximum number of attached nodes that are asked for one network's containers.
 const SOURCES_MAX: usize = 4;
+/// How long to wait for a response before the next attached node is asked too.
 const NEXT_SOURCE_DELAY: Duration = Duration::from_millis(250);
 const CONCURRENT_REQUESTS_MAX: usize = 8;
 

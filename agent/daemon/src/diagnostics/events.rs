@@ -144,7 +144,8 @@ impl Diagnostics {
                         Ok(event) if is_node_failure(&event) => {
                             let missing = gap(event.at_ms, event.subject.clone(), NOT_FOLLOWED);
                             if event.matches(&query) && !read.contains(&event) {
-                                // The next send notices a closed channel.
+                                // Ignore a closed channel here. The send of the gap event below
+                                // detects it.
                                 drop(sender.send(WatchLine::Event(event.into())).await);
                             }
                             WatchLine::Event(missing.into())
@@ -174,7 +175,7 @@ fn is_node_failure(event: &Event) -> bool {
     (event.kind, event.severity) == (Topic::Member, Severity::Error)
 }
 
-/// Marks that events of a node are missing.
+/// Builds a gap event, which shows the user that some of a node's events are missing.
 fn gap(at_ms: u64, node: String, text: &str) -> Event {
     let (host, text) = (node.clone(), text.to_owned());
     Event {
@@ -188,8 +189,10 @@ fn gap(at_ms: u64, node: String, text: &str) -> Event {
     }
 }
 
-/// Sorts events by time. A membership change appears once, from the first node that saw it. A
-/// second report from that same node is a new event.
+/// Sorts events by time, and removes duplicates.
+///
+/// Several nodes report the same membership change, so only the first node's report is kept. If
+/// that same node reports the change again, the report counts as a new event.
 fn in_order(mut events: Vec<Event>) -> Vec<Event> {
     events.sort();
     events.dedup();

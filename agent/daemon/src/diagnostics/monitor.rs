@@ -37,7 +37,8 @@ impl Monitor {
         vxlan.filter_map(|((peer, _), status)| Some((*peer, status.problem.clone()?))).collect()
     }
 
-    /// `peers` has the label of each peer.
+    /// Adds the background checks' metrics to `page`. `peers` maps each peer to the value of its
+    /// `peer` label.
     pub(super) fn write_metrics(&self, page: &mut Page, peers: &BTreeMap<NodeId, String>) {
         let tunnels = locked(&self.tunnels);
         let up = tunnels.iter().filter_map(|((peer, kind), status)| {

@@ -26,7 +26,7 @@ pub(super) struct Timeouts {
     /// The time to wait for any sign that the peer has received the request. A peer of an older
     /// release ignores request types that it does not know.
     pub(super) ack: Duration,
-    /// For the whole response.
+    /// The time to wait for the whole response.
     pub(super) response: Duration,
 }
 

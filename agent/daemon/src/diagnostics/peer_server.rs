@@ -25,13 +25,17 @@ use crate::control::Answer;
 const CONCURRENT_REQUESTS_MAX: usize = 64;
 /// Time limit for handling a request.
 const HANDLING_TIMEOUT: Duration = Duration::from_secs(15);
-/// Limits of the response cache. The oldest response is dropped first.
+/// How long a response stays cached, to answer retransmissions of its request.
 const CACHED_FOR: Duration = Duration::from_secs(10);
+/// Maximum number of cached response chunks. The oldest response is dropped first.
 const CACHED_CHUNKS_MAX: usize = 2 * CHUNKS_MAX;
-/// Release 0.2.0 stops retransmitting after an acknowledgement, so short responses are sent twice.
+/// A response with at most this many chunks is sent twice. A requester that runs release 0.2.0
+/// stops retransmitting once its request is acknowledged, so it cannot recover a lost chunk.
 const SENT_TWICE_MAX: usize = 8;
-/// Above this count, all membership events are omitted from a response. The requester has seen them
-/// too, and they would displace the events that only this node has.
+/// If a response would have more membership events than this, all of them are omitted.
+///
+/// The requester has recorded the same membership changes itself, and they would displace the
+/// events that only this node has.
 const MEMBER_EVENTS_MAX: usize = 64;
 /// Lifetime of an event subscription that is not renewed.
 const SUBSCRIPTION_TTL: Duration = Duration::from_secs(15);
@@ -161,9 +165,11 @@ impl Diagnostics {
         })
     }
 
-    /// Returns whether a request is new, and may start. Answers a retransmission.
+    /// Returns whether a request is new, and may start. For a retransmitted request, sends an
+    /// acknowledgement or the cached response instead.
     async fn accept(&self, key: RequestKey) -> bool {
-        // A response is cached before its request leaves this set, so check the set first.
+        // Check `in_progress` before the response cache. A response is cached before its request
+        // leaves `in_progress`, so this order cannot miss a request that is just finishing.
         if locked(&self.incoming.in_progress).contains(&key) {
             self.say(key.0, PeerMessage::Ack { request_id: key.1 }).await;
             return false;
@@ -197,7 +203,7 @@ impl Diagnostics {
         });
     }
 
-    /// Caches a response, and sends its first window.
+    /// Caches a response, and sends its first `WINDOW` chunks.
     pub(super) async fn respond(&self, key: RequestKey, messages: Vec<PeerMessage>) {
         let (count, copies) = (messages.len(), 1 + usize::from(messages.len() <= SENT_TWICE_MAX));
         locked(&self.incoming.responses).push_back((key, Instant::now(), messages));
@@ -231,7 +237,8 @@ impl Diagnostics {
         let Some(mut events) = self.controller.settings().journal.subscribe_own() else { return };
         while let Some(event) = stop.run_until_cancelled(events.recv()).await {
             match event {
-                // Every node detects membership changes itself.
+                // Do not send membership events, because every node detects membership changes
+                // itself.
                 Ok(event) if event.kind == Topic::Member => {}
                 Ok(event) => {
                     for subscriber in self.incoming.subscribers() {

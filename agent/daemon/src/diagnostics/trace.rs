@@ -1,5 +1,7 @@
-//! `weft trace`: finds the source, and selects the kind of trace. With a port, the source's node
-//! makes real [connections](connection). Without one, both hosts inspect the [path] and ping.
+//! `weft trace`: finds the source, and selects the kind of trace.
+//!
+//! If the destination has a port, the source's node makes real [connections](connection). Without a
+//! port, the hosts of both ends inspect the [path] and send pings.
 //! [`weft_agent_diagnostics::trace`] evaluates the observations.
 
 mod access;
@@ -28,7 +30,8 @@ use super::directory::Directory;
 use super::peer_client::Timeouts;
 use crate::control::{Answer, ErrorKind};
 
-/// How long a trace from a known container waits for the containers of other networks.
+/// How long a trace waits for peers to list the containers of other networks, if this node already
+/// knows the source container.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_millis(400);
 const CONNECT_TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 15_000);
 
@@ -61,7 +64,8 @@ impl Diagnostics {
             Err(error) if endpoint.is_some() && error.kind != ErrorKind::InvalidParameter => error,
             Ok(trace) if lacks_a_host(&trace) => {
                 // An agent on the path did not respond to the source's node. Trace the path from
-                // this node, which may reach both hosts even if they cannot reach each other.
+                // this node instead, which may reach the hosts of both ends even if those hosts
+                // cannot reach each other.
                 let is_source = self.controller.node(move |own, _| own.id() == node).await?;
                 let path = match from.ok().filter(|_| !is_source) {
                     Some(from) => self.trace_paths(&directory, &request, from).await.ok(),
@@ -78,7 +82,7 @@ impl Diagnostics {
             }
             result => return result,
         };
-        // The path shows why the source could not connect.
+        // The source could not attempt the connection. Trace the path, which may show why.
         let Ok(mut trace) = self.trace_paths(&directory, &request, from?).await else {
             return Err(error);
         };
@@ -91,8 +95,10 @@ impl Diagnostics {
         Ok(trace)
     }
 
-    /// Lists the cluster's containers. An unresponsive node does not delay a trace for long if this
-    /// node knows enough for it.
+    /// Lists the cluster's containers for a trace.
+    ///
+    /// If this node already knows the containers that the trace needs, it waits at most
+    /// `DIRECTORY_TIMEOUT` for other nodes, and then uses only its own data.
     async fn directory_for(&self, request: &TraceRequest, has_port: bool) -> Answer<Directory> {
         let local = self.controller.node(|node, _| Directory::local(node)).await?;
         let knows =
@@ -103,7 +109,8 @@ impl Diagnostics {
         tokio::time::timeout(DIRECTORY_TIMEOUT, self.directory(None)).await.unwrap_or(Ok(local))
     }
 
-    /// Returns the node that connects, and the endpoint unless the node's host is the source.
+    /// Returns the source's node, which makes the connections, and the source's endpoint. The
+    /// endpoint is `None` if the source is the host itself.
     async fn find_source(
         &self,
         directory: &Directory,
@@ -113,7 +120,8 @@ impl Diagnostics {
         let TraceRequest { from: text, to } = request;
         match found {
             Ok(Resolved::Containers(all)) => {
-                // Containers in different networks may have the same name.
+                // Containers in different networks may have the same name. Prefer a source that
+                // shares a network with the destination.
                 let mut near = all.clone();
                 near.retain(|one| {
                     let own = std::slice::from_ref(one);

@@ -79,7 +79,7 @@ impl Diagnostics {
         let passed_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX).max(1);
         let mut rates: BTreeMap<NodeId, u64> = BTreeMap::new();
         for ((from, kind), bytes) in after {
-            // A new counter has no baseline.
+            // Skip a counter that appeared during the measurement, because it has no start value.
             let Some(before) = before.get(&(from, kind)) else { continue };
             let more = bytes.saturating_sub(*before).saturating_mul(1000) / passed_ms;
             *rates.entry(from).or_default() += more;
@@ -93,7 +93,8 @@ impl Diagnostics {
         Some(received)
     }
 
-    /// Sends one measurement to all peers that request it while it runs.
+    /// Measures this host's receive rates once, and sends the result to every peer whose request
+    /// arrived before the measurement ended.
     pub(super) async fn answer_traffic(self: Arc<Self>) {
         let received = self.measure_received().await;
         let waiters = std::mem::take(&mut *locked(&self.incoming.traffic_waiters));

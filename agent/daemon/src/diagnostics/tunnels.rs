@@ -25,8 +25,8 @@ use crate::diagnostics::Diagnostics;
 
 /// Maximum number of peers probed concurrently: about 100 kB in flight with full-size packets.
 const CONCURRENT_PROBES_MAX: usize = 64;
-/// The number of peers that each node probes for `weft doctor --cluster`. For the others, it
-/// reports the results of the background checks.
+/// The number of peers that each node probes for `weft doctor --cluster`. For its remaining peers,
+/// a node reports the results of its background checks.
 const QUICK_PROBES_MAX: usize = 12;
 /// Maximum probe size in bytes. It leaves room for the encapsulation.
 const SIZE_MAX: u32 = 65_000;
@@ -50,8 +50,9 @@ impl Diagnostics {
         addresses.await.unwrap_or_default()
     }
 
-    /// Returns the largest MTU among these networks. Encryption overhead brings the packets of an
-    /// encrypted network to the same size.
+    /// Returns the size of a full-size probe: the largest MTU among these networks. An encrypted
+    /// network has a smaller MTU, but the encryption overhead makes its packets equally large on
+    /// the wire.
     pub(super) fn full_size(&self, networks: &[NetworkResource]) -> u32 {
         let largest = self.controller.largest_mtu(Definition::OVERLAY);
         let sizes = networks.iter().map(|network| network.mtu.unwrap_or(largest).min(largest));
@@ -82,7 +83,8 @@ impl Diagnostics {
         let mut known = self.monitor.failing_tunnels();
         let mut unprobed = Vec::new();
         if depth == DoctorDepth::Quick {
-            // Each node starts after its own id, so that the probes are spread over all nodes.
+            // Probe failing tunnels first. Then begin with the peer whose id follows this node's
+            // id, so that the probes of all nodes are spread over all peers.
             alive.sort_by_key(|peer| (!known.contains_key(&peer.id), peer.id < asker, peer.id));
             unprobed = alive.split_off(alive.len().min(QUICK_PROBES_MAX));
         }
@@ -106,7 +108,8 @@ impl Diagnostics {
             tried.retain(is_there);
         }
         if !networks.is_empty() && networks.iter().all(encryption::is_encrypted) {
-            // No network uses the VXLAN port, so it may be closed.
+            // All networks are encrypted and none uses the VXLAN port, so do not report that the
+            // port is blocked.
             tried.retain(|tried| !matches!(tried.outcome, Outcome::Path(Path::Blocked(_))));
             if tried.is_empty() {
                 return Ok(vec![tunnels::unneeded(way.port)]);
@@ -151,7 +154,8 @@ impl Diagnostics {
         let present = members
             .iter()
             .filter(|m| !matches!(m.state, MemberState::Left | MemberState::Forgotten));
-        // A reinstalled host shares its name with its failed predecessor.
+        // Prefer a live member, because a reinstalled host has the same name as its failed former
+        // node.
         let live = crate::controller::only_named(member, &members, MemberState::is_live);
         let member = live.map_or_else(|| member.to_owned(), |live| live.id.to_string());
         resolve("member", &member, present.cloned(), describe).map_err(|error| {

@@ -24,7 +24,8 @@ use super::resolver_process::Resolver;
 use crate::control::Answer;
 use crate::controller::Controller;
 
-/// The resolver's socket in the run directory, through which its successor finds it.
+/// The resolver's socket in the run directory. A new resolver process connects to the socket to
+/// take over from the running one.
 const SOCKET: &str = "dns.sock";
 /// The domain suffix of network names for programs on the host. The host's resolver can forward
 /// this domain to Weft.
@@ -93,17 +94,19 @@ impl DnsSync {
         tokio::time::timeout(POLL_INTERVAL, last_reports).await.unwrap_or(lost)
     }
 
-    /// Waits until a resolver is needed: there is a sandbox, or the previous run's resolver still
-    /// needs updates about its sandboxes.
+    /// Waits until a resolver process is needed. That is the case once a sandbox exists, or at once
+    /// if the previous run's resolver is still running and needs updates about its sandboxes.
     async fn needs_resolver(&self, socket: &Path) {
-        // An engine's first container sends DNS queries as soon as it starts.
+        // Start the resolver in advance for a Docker Engine, whose first container sends DNS
+        // queries as soon as it starts, and if the resolver listens on the host.
         let settings = self.controller.settings();
         let is_asked = settings.docker.as_ref().is_some_and(|docker| docker.scope == Scope::Local)
             || settings.names.listen.is_some();
         if is_asked || UnixStream::connect(socket).await.is_ok() {
             return;
         }
-        // After a reboot, only the previous resolver's files remain.
+        // No earlier resolver is running. Remove the files that one may have left, as after a
+        // reboot.
         weft_agent_dns::sweep(socket);
         while self.sandboxes().await.sandboxes.is_empty() {
             self.controller.dns().moved.notified().await;
@@ -124,7 +127,8 @@ impl DnsSync {
                 // Outside a cluster there are no containers.
                 resolver.send(&changes).await?;
                 resolver.send(&[Update::SyncEnd]).await?;
-                // The first attachment after `weft init` or `weft join` must not wait for a poll.
+                // Also wake when an endpoint joins, so that the first container after `weft init`
+                // or `weft join` gets DNS without waiting for the poll interval.
                 let _ = tokio::time::timeout(POLL_INTERVAL, self.controller.dns().moved.notified())
                     .await;
                 continue;
@@ -169,7 +173,7 @@ impl DnsSync {
         }
     }
 
-    /// Prepends the container id of each DNS record.
+    /// Returns the DNS records, preceded by updates that give the container id for each record.
     async fn with_identities(&self, records: Vec<Update>) -> Vec<Update> {
         if records.is_empty() {
             return Vec::new();
@@ -263,7 +267,8 @@ fn queued(records: &mut mpsc::Receiver<Update>) -> Vec<Update> {
 }
 
 fn identities(node: &Node, records: &[Update]) -> Vec<Update> {
-    // Entries of unreachable nodes are only found by listing the table.
+    // A lookup by key does not find the entries of unreachable nodes, but listing the table does.
+    // Cache each network's listing.
     let mut listed = BTreeMap::new();
     let ids = records.iter().filter_map(|record| {
         let &Update::Container { network, endpoint, .. } = record else { return None };
@@ -299,7 +304,8 @@ async fn becomes_true(flag: &mut watch::Receiver<bool>) {
 /// The state last sent to the resolver, apart from container records.
 #[derive(Debug, Default)]
 struct Served {
-    /// `None` means not sent yet, rather than empty: an earlier resolver may still have such data.
+    /// The DNS settings for programs on the host. `None` means that they were not sent yet. Even
+    /// empty settings must be sent once, because the resolver may have inherited older ones.
     host: Option<Host>,
     services: Option<Vec<weft_names::ServiceRecord>>,
     sandboxes: BTreeMap<String, (Sandbox, View)>,

@@ -129,7 +129,8 @@ impl Services {
             let addresses: Result<Vec<IpAddr>, _> = addresses.map(str::parse).collect();
             let mut addresses = addresses
                 .map_err(|_| ControlError::invalid("`weft.service.ip` is not an IP address"))?;
-            // The label applies to all of the container's networks.
+            // The address label applies to all of the container's networks, so drop the addresses
+            // that belong to other networks.
             let network = endpoint.network;
             let elsewhere = self.controller.definitions().await?;
             let elsewhere = elsewhere.iter().filter(|one| one.id != network);

@@ -107,8 +107,8 @@ impl Plugin {
         let handed = self.controller.hand_over(id, &definition, key, hold.way_out).await?;
         self.endpoint_joined(endpoint.id);
         self.state.engine_runs.send_replace(());
-        // The container may send a DNS query as soon as it starts. Engines before 28 create the
-        // namespace only after this call.
+        // Wait for DNS, because the container may send a query as soon as it starts. Skip the wait
+        // if the namespace does not exist yet: engines before version 28 create it after this call.
         if weft_agent_dns::namespace(key).is_some() {
             self.controller.dns().serves(key).await;
         }
@@ -150,7 +150,8 @@ impl Plugin {
         }
     }
 
-    /// Returns the engine's hold on a network, and the cluster's definition of that network.
+    /// Returns this node's record that the engine uses a network (the hold), and the cluster's
+    /// definition of that network.
     async fn held(&self, network_id: &str) -> Answer<(Hold, Definition)> {
         let id = checked_id("NetworkID", network_id)?;
         let hold = self.controller.hold_of(id).await?.ok_or_else(|| {

@@ -23,15 +23,15 @@ const ORPHAN_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY: Duration = Duration::from_millis(250);
 /// Maximum delay between attempts.
 const RETRY_MAX: Duration = Duration::from_secs(30);
-/// The number of attempts to delete a network that other nodes may still use. After that, the last
-/// node that uses the network deletes it.
+/// The number of attempts to delete a network that other nodes may still use. This node then gives
+/// up, and the last node that uses the network deletes it later.
 const BRIEF_ATTEMPTS: u32 = 6;
 
 /// Maximum number of concurrent network deletions.
 const MAX_CONCURRENT_DELETIONS: usize = 16;
 
-/// How long an endpoint without a sandbox is still expected to join one, if its address is
-/// requested again. An engine needs a few milliseconds.
+/// How long an endpoint may take to join a sandbox; an engine needs a few milliseconds. After this
+/// time, an endpoint without a sandbox is deleted if the engine requests its address again.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Networks pending deletion, each with its attempt count and next attempt time.
@@ -57,9 +57,9 @@ struct Unjoined {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FoundAt {
-    /// Restored at agent startup.
+    /// The endpoint had no sandbox when the agent restored it at startup.
     Startup,
-    /// Found while the agent was running.
+    /// The endpoint was found without a sandbox while the agent was running.
     Runtime,
     /// The engine has just made a call for the endpoint, so a further call is expected.
     EngineCall,
@@ -200,10 +200,12 @@ impl Plugin {
         self.state.activity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Deletes endpoints without a sandbox that a running engine has not deleted. The engine
-    /// deletes known leftovers at startup, and otherwise an endpoint lacks a sandbox only for
-    /// milliseconds. It forgets endpoints whose deletion call failed, such as while the agent was
-    /// down.
+    /// Deletes endpoints that have stayed without a sandbox although the engine is running. Returns
+    /// the time of the next check.
+    ///
+    /// Normally an endpoint lacks a sandbox only for milliseconds, and a restarted engine deletes
+    /// the leftover endpoints that it knows. But the engine forgets an endpoint whose deletion call
+    /// failed, for example because the agent was down.
     async fn delete_orphans(&self) -> Option<Instant> {
         let endpoints = self.controller.unjoined_engine_endpoints().await.unwrap_or_default();
         self.activity().update(&endpoints, FoundAt::Runtime);
@@ -223,8 +225,9 @@ impl Plugin {
         next
     }
 
-    /// Deletes the endpoint that holds `address` if it is orphaned. The engine requesting that
-    /// address for another endpoint is the evidence.
+    /// Deletes the endpoint that has `address` if that endpoint is orphaned. Called when the engine
+    /// requests the address for another endpoint, which shows that the engine has forgotten the old
+    /// one.
     pub(super) async fn delete_orphan_at(&self, network: NetworkId, address: IpAddr) -> Answer<()> {
         let unjoined = self.controller.unjoined_engine_endpoints().await?;
         let is_it = |endpoint: &&Endpoint| endpoint.network == network && endpoint.has(address);

@@ -28,7 +28,8 @@ use crate::control::{Answer, ErrorKind};
 use crate::controller::engine::{RequestedAddress, first_host};
 use crate::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
 
-/// How many addresses from the end of a pool are tried as gateway if the first one is in use.
+/// How many addresses at the end of a pool are tried as the gateway if the pool's first address is
+/// in use.
 const SPARE_GATEWAYS: usize = 16;
 
 impl Plugin {
@@ -113,8 +114,8 @@ impl Plugin {
         })
     }
 
-    /// Returns whether a Swarm is requesting a pool that it already has. Every new leader does
-    /// that, and so does every node for its first task.
+    /// Returns whether a Swarm is requesting a pool that an existing network already has. Every new
+    /// Swarm leader makes such a request, and so does every node for its first task in the network.
     async fn is_swarm_pool(&self, pool: Option<IpNetwork>) -> Answer<bool> {
         let (Scope::Global, Some(pool)) = (self.scope, pool) else { return Ok(false) };
         Ok(self.controller.definition_with(pool).await?.is_some())
@@ -156,7 +157,8 @@ impl Plugin {
                 if let Some(address) = address {
                     self.delete_orphan_at(definition.id, address).await?;
                 }
-                // Only a Swarm leader allocates for other nodes, so it chose this address.
+                // In a Swarm, a request for a specific address repeats an allocation by the leader,
+                // because only the leader allocates addresses for other nodes.
                 let by = match (self.scope, address) {
                     (Scope::Global, Some(_)) => AllocatedBy::SwarmLeader,
                     (Scope::Global, None) | (Scope::Local, _) => AllocatedBy::ThisNode,
@@ -218,8 +220,8 @@ impl Plugin {
             None => return self.spare_gateway(&definition, id.pool, asked).await,
         };
         match asked {
-            // The network was just created for this engine only. Recreate it with the requested
-            // gateway.
+            // The requested gateway differs, but this engine's pool request has just created the
+            // network and nothing uses it yet. Recreate the network with that gateway.
             Some(asked)
                 if asked != theirs && self.is_new_and_unused(&definition, id.pool).await? =>
             {
@@ -253,7 +255,8 @@ impl Plugin {
             return take(Want::Exact(asked)).await;
         }
         let mut taken = take(Want::Exact(first_host(pool))).await;
-        // If an endpoint has that address, all engines try the others in the same order.
+        // If an endpoint has the pool's first address, try the pool's last addresses. All engines
+        // try them in the same order, so all get the same gateway.
         for address in last_hosts(pool).take(SPARE_GATEWAYS) {
             match &taken {
                 Err(error) if error.kind == ErrorKind::Forbidden => {
@@ -293,13 +296,14 @@ impl Plugin {
         with_prefix(gateway, id.pool)
     }
 
-    /// Reserves an auxiliary address. The address is its own key, so all engines share the
-    /// reservation.
+    /// Reserves an auxiliary address (`--aux-address`). The reservation is named after the address,
+    /// so all engines that request the address share one reservation.
     async fn auxiliary(&self, id: &PoolId, address: Option<IpAddr>) -> Answer<IpNetwork> {
         let address =
             address.ok_or_else(|| ControlError::invalid("`Address` is missing in the request"))?;
         let Some(definition) = self.controller.definition_with(id.pool).await? else {
-            // The address becomes part of the network when the network is created.
+            // The network does not exist yet, so only check that its pool is reserved. The address
+            // is reserved when the network is created.
             if self.records().reservation(id.pool).is_none() {
                 return Err(unknown_pool(id));
             }
@@ -382,7 +386,8 @@ impl Plugin {
     }
 }
 
-/// A Swarm leader requests no IPv6 subnet by default, and each node would pick a different one.
+/// Builds the error for a Swarm network with `--ipv6` but no IPv6 subnet. The Swarm leader does not
+/// request a subnet in that case, so each node would pick a different one.
 fn missing_ipv6_subnet() -> ControlError {
     ControlError::invalid(
         "the network was created with --ipv6 but no IPv6 subnet, and Swarm does not allocate one",

@@ -1,13 +1,14 @@
 //! Tracks the addresses granted to the Swarm leader, so that none is granted twice.
 //!
-//! A new leader explicitly requests every address of its predecessor, so an allocated address must
-//! be granted again. The same leader only repeats a request if two containers want one address. The
-//! set of addresses granted since the leader registered its networks distinguishes the two cases,
-//! and survives an agent restart.
+//! A request for an address that is already allocated has two possible causes. A new leader
+//! requests every address of its predecessor, which must succeed. An unchanged leader repeats a
+//! request only if two containers want the same address, which must fail. To distinguish the two
+//! cases, each pool has the set of addresses granted since the current leader registered its
+//! networks. The set survives an agent restart.
 //!
-//! Several Swarm networks can share one cluster network. A leader registers all its networks before
-//! it requests an address, so a pool's set is reset only by the first network that is registered
-//! again.
+//! A new leader registers every network again, before it requests any address. Several Swarm
+//! networks can share one cluster network and its pools, so only the first repeated registration
+//! resets a pool's set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -100,7 +101,8 @@ impl LeaderAddresses {
         for pool in pools.iter().copied() {
             let known = self.0.entry(pool).or_default();
             if registration == Registration::Again && known.networks.contains(network) {
-                // The leader has changed, so reset the pool.
+                // Only a new leader registers a known network again. That leader will request all
+                // addresses again, so clear the pool's granted addresses and networks.
                 let addresses = std::mem::take(&mut known.addresses);
                 writes.extend(addresses.into_iter().map(|a| removal(address_key(pool, a))));
                 known.networks.clear();

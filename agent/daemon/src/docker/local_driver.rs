@@ -1,8 +1,10 @@
 //! Keeps the driver `weft` usable beside the managed plugin `weft:latest`.
 //!
-//! An engine loads a plugin from its socket when the name is first used. But it expands `weft` to
-//! `weft:latest`, finds the managed plugin, and so never loads the socket. Listing volumes makes it
-//! load every socket. That is possible only after it has tried to restart its containers (ADR 37).
+//! An engine normally loads a plugin from its socket when the plugin's name is first used. But if
+//! the managed plugin is installed, the engine expands `weft` to `weft:latest`, and so never loads
+//! the socket of `weft`. The agent therefore lists the engine's volumes, which makes the engine
+//! load every plugin socket. The engine serves that request only after it has tried to restart its
+//! containers (ADR 37).
 
 use std::sync::atomic::Ordering;
 
@@ -39,8 +41,9 @@ impl Plugin {
         }
     }
 
-    /// Refuses a Swarm leader's request to the local driver. Once loaded, that driver is available
-    /// to the leader too, but the other nodes would not accept its addresses.
+    /// Refuses a Swarm leader's request to the local driver `weft`. Once the engine has loaded the
+    /// local driver, the leader can call it too, but the other nodes would not accept its
+    /// addresses.
     pub(super) fn check_serves_swarm(&self) -> Answer<()> {
         if self.scope == Scope::Local && self.state.has_relay.load(Ordering::Relaxed) {
             let error = format!("IPAM driver `{}` serves only local networks", self.name);
@@ -58,7 +61,7 @@ impl Plugin {
         engine.get("/volumes").await?;
         let filter = segment(r#"{"status":["exited"]}"#);
         let exited: Vec<Value> = engine.read(&format!("/containers/json?filters={filter}")).await?;
-        // The Swarm replaces its own tasks.
+        // Skip Swarm tasks, because the Swarm replaces its failed tasks itself.
         for container in exited.iter().filter(|one| one["Labels"][TASK_LABEL].is_null()) {
             let path = format!("/containers/{}", segment(&text(&container["Id"])));
             let Some(container) = engine.find(&format!("{path}/json")).await? else { continue };

@@ -1,8 +1,9 @@
 //! Reads container names from the engine's API, because plugin calls do not include them. Engine
 //! events trigger the reads, on a task that no plugin call waits for.
 //!
-//! With socket activation, any request starts an engine that is stopped or stopping. So the agent
-//! connects only after a sign that the engine runs, and does not inspect containers that exit.
+//! With systemd's socket activation, any API request starts an engine that is stopped or stopping.
+//! The agent therefore connects only when it has evidence that the engine is running, and does not
+//! inspect containers that exit.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
@@ -30,10 +31,14 @@ const INSPECT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// stopping engine time to exit after it has closed the event stream.
 const RETRY: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_secs(5);
-/// How long a container whose inspection hangs may delay the DNS views of all others.
+/// How long to wait for the initial inspection of all containers. This limits how long one
+/// inspection that hangs can delay DNS for all other containers.
 const LOADING_MAX: Duration = Duration::from_secs(10);
-/// The engine drops events only while 1,024 are queued for a reader, so listing all containers
-/// after fewer events than that repairs every loss.
+/// The number of engine events after which all containers are listed again.
+///
+/// The engine drops events only while 1,024 are queued for a reader. After a loss, the agent
+/// therefore still receives at least this many events, which triggers a listing that repairs the
+/// loss.
 const RESYNC_AFTER_EVENTS: u64 = 1000;
 
 /// Changes to apply, in order for each container.
@@ -47,7 +52,8 @@ struct ChangeQueue {
 
 impl ChangeQueue {
     fn add(&mut self, id: String, change: Change) {
-        // An exit or an inspection replaces all that is known about the container.
+        // An exit or an inspection replaces all data about the container, so it supersedes the
+        // container's queued changes. A disconnect supersedes only an identical change.
         let is_partial = matches!(change, Change::Disconnected(_));
         self.waiting.retain(|(other, queued)| *other != id || (is_partial && *queued != change));
         self.waiting.push_back((id, change));
@@ -102,8 +108,9 @@ impl Plugin {
         }
     }
 
-    /// Whether a request might start a stopped engine: the system's engine has its socket, but no
-    /// PID file.
+    /// Returns whether the system's Docker Engine is stopped, so that an API request might start it
+    /// through systemd's socket activation. In that state, its socket exists but its PID file does
+    /// not.
     pub(crate) fn engine_is_stopped(&self) -> bool {
         !self.state.follows_engine.load(Ordering::Relaxed)
             && self.engine.canonicalize().is_ok_and(|path| path == Path::new("/run/docker.sock"))
@@ -111,7 +118,8 @@ impl Plugin {
             && !Path::new("/run/docker.pid").exists()
     }
 
-    /// Detects a running engine that makes no calls, as after a broken event stream.
+    /// Returns whether the engine's DNS server listens in one of its containers. This detects a
+    /// running engine that makes no plugin calls, for example after the event stream broke.
     async fn engine_serves_dns(&self) -> bool {
         let sandboxes = self.controller.engine_sandboxes().await.into_iter().take(MAX_CONCURRENT);
         let probes: FuturesUnordered<_> = sandboxes.map(weft_agent_dns::engine_listens).collect();
@@ -199,7 +207,7 @@ impl Plugin {
         Ok(running)
     }
 
-    /// Returns false if the container has to be inspected again.
+    /// Applies one container's change. Returns false if the container has to be inspected again.
     async fn apply_change(&self, engine: &EngineApi, id: &str, change: Change) -> bool {
         let names = self.controller.dns();
         let mut places = names.containers().places(id).to_vec();

@@ -104,8 +104,9 @@ impl NetworkSpec {
             Some(SubnetRequest {
                 pool: data.pool?,
                 gateway,
-                // If the Swarm allocates the addresses, Weft must assign none. Release 0.2.0
-                // ignores the option for that, so limit the range to the gateway's address.
+                // If the Swarm's own IPAM driver allocates the addresses, Weft must assign none.
+                // Nodes of release 0.2.0 ignore the network option that says so. Therefore also
+                // limit the allocation range to the gateway's address, which is never free.
                 range: gateway.filter(|_| has_swarm_ipam).map(Into::into),
                 auxiliary,
             })

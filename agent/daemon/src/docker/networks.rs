@@ -39,7 +39,8 @@ enum PoolsFrom {
 }
 
 impl Plugin {
-    /// An engine calls this at startup, and occasionally afterwards.
+    /// Returns the network driver's capabilities. An engine requests them at startup, and
+    /// occasionally afterwards.
     pub(super) fn network_capabilities(&self) -> Capabilities {
         self.engine_started();
         Capabilities {
@@ -123,8 +124,12 @@ impl Plugin {
         self.controller.renew_hold(Hold { options, ..hold }).await
     }
 
-    /// Reserves the engine's auxiliary addresses again. They were requested before the engine held
-    /// the network, and are lost if the last other engine released the network in between.
+    /// Reserves the network's auxiliary addresses again, after recording that this engine uses the
+    /// network.
+    ///
+    /// All engines share these reservations, which are released when no engine uses the network.
+    /// This engine requested the addresses before `CreateNetwork`. If the only other engine removed
+    /// the network between that request and `CreateNetwork`, the reservations were released.
     async fn reserve_auxiliaries_again(
         &self,
         definition: &Definition,
@@ -139,7 +144,8 @@ impl Plugin {
         Ok(())
     }
 
-    /// Rejects a scope mismatch with a clearer error than the engine would report.
+    /// Rejects a Swarm network if the plugin's scope is local, and a local network if the scope is
+    /// global. The error is clearer than the one that the engine would report.
     fn check_mode(&self, id: &str) -> Answer<()> {
         match (self.scope, is_swarm_network(id)) {
             (Scope::Local, false) | (Scope::Global, true) => Ok(()),
@@ -227,7 +233,8 @@ impl Plugin {
         Ok(names.into_iter().next().or(asked).unwrap_or(own))
     }
 
-    /// Checks `-o network=NAME`, which arrives after the pool is chosen and so must match the pool.
+    /// Fails if `-o network=NAME` names an existing network, given that no network has `pool`. The
+    /// engine sends the option only after the pool is chosen, so the option cannot select the pool.
     async fn check_network_option(&self, name: &str, pool: ipnetwork::IpNetwork) -> Answer<()> {
         let Some(definition) = self.controller.definition_named(name).await? else { return Ok(()) };
         let pools: Vec<_> = definition.subnets.iter().map(|s| s.pool.to_string()).collect();
@@ -243,9 +250,11 @@ impl Plugin {
         )))
     }
 
-    /// Returns the network of this name if it matches, or creates it. An unused network that was
-    /// created for an engine with different settings is recreated. `more` has the options that mark
-    /// a Swarm network; the network of a different Swarm id is neither reused nor recreated.
+    /// Returns the network of this name if it matches `spec`, or creates the network.
+    ///
+    /// An unused network that was created for an engine with different settings is recreated.
+    /// `more` has additional options, which mark a Swarm network and give its id. A network that
+    /// belongs to a Swarm network with another id is neither reused nor recreated.
     pub(super) async fn find_or_create(
         &self,
         name: &str,
@@ -301,8 +310,8 @@ impl Plugin {
     }
 }
 
-/// Returns the name of an unshared network, from Docker's short id. A Swarm network uses its full
-/// id on all nodes.
+/// Derives a cluster network's name from its Docker id. A network that is local to one engine is
+/// named after the short id. A Swarm network is named after its full id, on all nodes.
 pub(crate) fn own_name(id: &str) -> String {
     if is_swarm_network(id) {
         id.to_owned()
@@ -319,8 +328,8 @@ fn require_match(definition: Definition, spec: &NetworkSpec) -> Answer<Definitio
     Err(mismatch_error(&definition, &contradictions))
 }
 
-/// Fails if the network belongs to a different Swarm network, which may still hold the name only
-/// because its last tasks are stopping.
+/// Fails if the cluster network belongs to a Swarm network other than `swarm`. That other Swarm
+/// network may already be removed, and keep the name only until its last tasks have stopped.
 pub(super) fn check_swarm_owner(definition: &Definition, swarm: Option<&str>) -> Answer<()> {
     match (swarm, swarm_network_id(definition)) {
         (Some(id), Some(theirs)) if id != theirs => Err(ControlError::unavailable(format!(
@@ -366,8 +375,10 @@ fn pools_from(spec: &NetworkSpec, plugin: &str, scope: Scope) -> Answer<PoolsFro
     Ok(from.unwrap_or(PoolsFrom::Weft))
 }
 
-/// The engine's built-in IPAM driver allocates addresses without regard to other engines, and a
-/// Swarm's without regard to Weft's own allocations.
+/// Builds the error for a network that uses Docker's built-in IPAM driver.
+///
+/// In a standalone engine, that driver is unaware of other engines' addresses. In a Swarm, it is
+/// unaware of the addresses that Weft allocates.
 fn builtin_ipam_error(
     spec: &NetworkSpec,
     data: &IpamData,

@@ -1,4 +1,5 @@
-//! Pool ids of the plugin protocol. Release calls carry no other context.
+//! Pool ids of the IPAM plugin protocol. An id encodes the pool's context, because the engine's
+//! release calls identify a pool only by its id.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,7 +15,7 @@ use crate::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
 pub(super) enum AddressSpace {
     /// Requests of one engine for its own node.
     Local,
-    /// Cluster-wide.
+    /// Requests of the Swarm leader for the whole cluster.
     Global,
 }
 

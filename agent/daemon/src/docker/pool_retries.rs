@@ -10,8 +10,8 @@ use weft_api::control::ControlError;
 use super::pool_id::PoolId;
 use crate::control::Answer;
 
-/// Consecutive pool requests for one network that indicate a loop. An engine that accepts a pool
-/// requests an address next.
+/// More consecutive pool requests than this for one network indicate that the engine is in a retry
+/// loop. An engine that accepts a pool requests an address next, which resets the count.
 const CONSECUTIVE_MAX: u32 = 32;
 /// A looping engine retries within milliseconds. A longer gap resets the count.
 const CONSECUTIVE_GAP_MAX: Duration = Duration::from_secs(1);

@@ -48,9 +48,10 @@ pub(super) struct Reservation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum RetryPolicy {
-    /// Until it is clear that other nodes use it. The last of them deletes it.
+    /// Retry a few times, then assume that other nodes use the network. The last of those nodes
+    /// deletes the network.
     Briefly,
-    /// Until it is deleted, because the engine has removed it for all nodes.
+    /// Retry until the network is deleted, because the Swarm has removed it for all nodes.
     Always,
 }
 

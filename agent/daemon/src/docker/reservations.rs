@@ -146,8 +146,9 @@ impl Plugin {
             .with_hint("try again in a moment"))
     }
 
-    /// Fails if the pool overlaps a host route, since the engine would reject it and retry forever.
-    /// The engine accepts a pool that the user specified.
+    /// Returns `pool`, or fails if the pool overlaps a host route, because the engine would reject
+    /// the pool and retry forever. A pool that the user specified is not checked: the engine
+    /// accepts it.
     async fn offered(
         &self,
         pool: IpNetwork,
@@ -180,7 +181,8 @@ impl Plugin {
                 let pool = self.default_pool(true).await?;
                 request.subnets.push(SubnetRequest::of(pool));
             }
-            // Creation allocates a block itself, or reuses a network of the same name.
+            // No subnet is needed. Creating the network allocates an IPv4 subnet, or reuses an
+            // existing network of the same name.
             None => {}
         }
         Ok(request)
@@ -194,7 +196,8 @@ impl Plugin {
     ) -> Answer<NetworkCreate> {
         let mut request = request_of(definition);
         if definition.subnets.iter().any(|s| s.pool.is_ipv6() == wanted.v6) {
-            // One command may specify several subnets. Drop those of earlier commands.
+            // One `docker network create` may request several subnets. Keep those, and drop the
+            // subnets that earlier commands requested.
             request.subnets.retain(|subnet| self.is_from_current_command(subnet.pool));
             let first = definition.subnets.first().map(|subnet| subnet.pool);
             let is_ours = match first {
@@ -222,8 +225,10 @@ impl Plugin {
     }
 
     /// Deletes an unused network that was created for Docker, so that it can be recreated with
-    /// different settings. Returns `false` if it is in use or was not created for Docker. Nodes
-    /// join and leave a Swarm network over time, so it is only replaced if its id is `swarm`.
+    /// different settings. Returns `false` if the network is in use or was not created for Docker.
+    ///
+    /// A Swarm network may be unused only temporarily, because nodes join and leave it over time.
+    /// It is therefore deleted only if its Swarm id equals `swarm`.
     pub(super) async fn replace(
         &self,
         definition: &Definition,

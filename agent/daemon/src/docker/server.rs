@@ -34,8 +34,8 @@ use crate::control::{Answer, BindError, Bounds, Listening, Owner, Peer, drive, i
 const BODY_BYTES_MAX: usize = 16 << 20;
 /// Timeout for reading a request body.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// Idle timeout of a connection. It exceeds the engine's 30 s, because an engine that writes to a
-/// closing connection retries the call without its body.
+/// Idle timeout of a connection. It exceeds the engine's timeout of 30 s, so that the engine closes
+/// first. An engine that writes to a closing connection retries the call without its body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Docker's equivalent of `weft network create --mtu`.
 const DOCKER_MTU_OPTION: &str = "-o com.docker.network.driver.mtu";
@@ -250,7 +250,8 @@ async fn dispatch_ipam(plugin: &Arc<Plugin>, call: &str, path: &str, body: &[u8]
     }
 }
 
-/// Treats an empty body, which a retried call can have, as a request with missing fields.
+/// Decodes a request body. An empty body, which the engine may send when it retries a call, is
+/// decoded as `{}`.
 fn decode<T: DeserializeOwned>(path: &str, body: &[u8]) -> Answer<T> {
     let body = if body.iter().all(u8::is_ascii_whitespace) { b"{}" } else { body };
     serde_json::from_slice(body).map_err(|error| {

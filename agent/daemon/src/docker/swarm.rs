@@ -35,12 +35,14 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 const SUFFIX_LENGTH: usize = 5;
 /// The only discovery type that engines send to remote drivers: a node joined or left.
 const NODE: i64 = 1;
-/// The first and the longest delay between two reads of the Swarm's managers.
+/// The initial delay between two reads of the Swarm's managers.
 const MANAGERS_POLL_MIN: Duration = Duration::from_secs(1);
+/// The longest delay between two reads of the Swarm's managers.
 const MANAGERS_POLL_MAX: Duration = Duration::from_secs(30);
 
 impl Plugin {
-    /// The leader calls this once per network, and every new leader calls it again.
+    /// Handles `AllocateNetwork`. The Swarm leader calls it once per network, and every new leader
+    /// calls it again.
     pub(super) async fn allocate_network(
         &self,
         request: AllocateNetworkRequest,
@@ -129,7 +131,8 @@ impl Plugin {
             (None, Some(existing)) => existing.name,
             (None, None) => self.default_name(id).await?,
         };
-        // The options returned to the last leader contain the old VNI, and VNIs are never reused.
+        // If the network is being recreated, drop its old VNIs, because VNIs are never reused. The
+        // leader sends them as part of the options that this driver returned earlier.
         let mut spec = spec.clone();
         if known.is_some() {
             spec.settings.vnis = None;
@@ -137,12 +140,15 @@ impl Plugin {
         self.find_or_create(&name, &spec, options).await
     }
 
-    /// Returns the engine's name for a new network. A name that another network has gets a suffix,
-    /// because only the option `network` joins an existing network.
+    /// Chooses a new cluster network's name, preferably the Swarm network's name.
+    ///
+    /// If another cluster network has that name, a suffix is added. A Swarm network shares an
+    /// existing cluster network only if the user requests that with the option `network`.
     async fn default_name(&self, id: &str) -> Answer<String> {
         let name = self.engine_name(id).await.filter(|name| check_network_name(name).is_ok());
         let Some(name) = name else { return Ok(own_name(id)) };
-        // If the deletion takes too long, the next name is used.
+        // Wait for a removed network of this name to be deleted. If that takes too long, the name
+        // with the suffix is used.
         drop(self.await_users(Some(&name), None, None).await);
         let suffixed = format!("{name}-{}", id.get(..SUFFIX_LENGTH).unwrap_or(id));
         for name in [name, suffixed] {
@@ -159,8 +165,8 @@ impl Plugin {
         Some(network.await?.name)
     }
 
-    /// Reads from the API of the engine, which is the leader. Returns `None` if that fails or is
-    /// slow.
+    /// Reads from the API of the local engine, which is the Swarm leader. Returns `None` if the
+    /// read fails or is slow.
     pub(super) async fn read_swarm<T, F: Future<Output = Result<T, EngineError>>>(
         &self,
         read: impl FnOnce(Engine) -> F,
@@ -197,7 +203,8 @@ impl Plugin {
                 self.controller.keep([address_write(id.pool, allocated.ip())]).await?;
             }
             (Err(_), Some(address)) => {
-                // The grant was not persisted yet.
+                // Unmark the address in memory only. The mark was not persisted yet, so there is no
+                // record to delete.
                 drop(self.granted().take_back(id.pool, address));
             }
             (Err(_), None) => {}

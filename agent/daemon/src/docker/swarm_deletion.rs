@@ -1,7 +1,8 @@
 //! Deletes the networks that a Swarm has removed, so that their names and subnets are free again.
 //!
-//! The deletion waits for tasks that are stopping. It does not wait for failed nodes, nor, once a
-//! new network needs the name or subnet, for hosts that are not ready nodes of the Swarm (ADR 39).
+//! The deletion waits for tasks that are stopping, but not for failed nodes. Once a new network
+//! needs the name or subnet, the deletion also stops waiting for hosts that are not ready nodes of
+//! the Swarm (ADR 39).
 
 use std::time::Duration;
 
@@ -20,9 +21,11 @@ use super::{Plugin, checked_id};
 use crate::control::Answer;
 use crate::controller::engine::AttachedMember;
 
-/// How long a leader waits for the deletion of a removed network whose name or subnet it requests
-/// again. The leader allocates nothing else meanwhile. After a failure it retries when a task or
-/// network is removed, or after five minutes at most.
+/// How long a Swarm leader's request waits for the deletion of a removed network that has the
+/// requested name or subnet.
+///
+/// The leader allocates nothing else meanwhile. If the request fails, the leader retries when a
+/// task or network is removed, or after five minutes at most.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between checks that the network is deleted.
 const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -37,8 +40,8 @@ impl Plugin {
         let of_swarm =
             definitions.into_iter().find(|definition| swarm_network_id(definition) == Some(id));
         let Some(definition) = of_swarm else { return Ok(()) };
-        // Stop exposing the network and publishing its services. That would block the deletion, and
-        // the Swarm has already removed the network.
+        // Stop exposing the network and publishing its services. Either would block the deletion,
+        // although the Swarm has already removed the network.
         let network = definition.id;
         let withdrawn = self.controller.node(move |node, now| withdraw_all(node, network, now));
         withdrawn.await?.map_err(|error| ControlError::internal(error.to_string()))?;

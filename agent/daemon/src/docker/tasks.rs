@@ -18,24 +18,28 @@ use weft_node::endpoints::{Endpoint, Sandbox};
 use super::Plugin;
 use super::vips::{Service, healthy_tasks};
 
-/// The poll interval while a task is not healthy yet, and how long fast polling lasts after a
-/// change. The duration is limited because the engine forwards each DNS query upstream while no
-/// task is healthy.
+/// The poll interval while a local task of a service is not a healthy backend yet.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long fast polling lasts after a service's tasks have changed.
+///
+/// Each poll is a DNS query to the engine. While no task is healthy, the engine forwards the query
+/// to the upstream DNS server, so unlimited fast polling would flood that server.
 const FAST_POLL_DURATION: Duration = Duration::from_secs(3);
-/// Minimum and maximum interval between reads of a service's VIP.
+/// Minimum interval between reads of a service's virtual IP (VIP).
 const READ_AGAIN_MIN: Duration = Duration::from_secs(2);
+/// Maximum interval between reads of a service's VIP.
 const READ_AGAIN_MAX: Duration = Duration::from_secs(300);
-/// Normal poll interval, well below the engine's delay before it stops a task.
+/// The normal poll interval. It is well below the two seconds between the removal of a task from
+/// the engine's DNS and the stop of that task.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The engine's endpoint ids of the tasks, per service and network.
 type Tasks = BTreeMap<Service, Vec<String>>;
 
-/// The cached state of a service.
+/// The cached state of a Swarm service.
 ///
-/// The engine's answer changes with `--endpoint-mode`, so the VIPs are read again after each change
-/// of tasks, with backoff.
+/// An update of `--endpoint-mode` adds or removes the service's virtual IPs (VIPs). The VIPs are
+/// therefore read again after each change of tasks, and then at growing intervals.
 struct ServiceState {
     /// The VIPs that this engine resolves the name to; none with `--endpoint-mode dnsrr`.
     addresses: BTreeSet<IpAddr>,
@@ -115,8 +119,10 @@ impl Plugin {
         }
     }
 
-    /// Leaves out tasks whose health check has not succeeded yet. The engine would forward the
-    /// queries for them upstream.
+    /// Lists this engine's Swarm tasks by service and network.
+    ///
+    /// Omits tasks whose health check has not succeeded yet. The engine has no DNS records for
+    /// them, and would forward the queries to the upstream DNS server.
     fn tasks(&self) -> Tasks {
         let mut tasks = Tasks::new();
         let containers = self.controller.dns().containers();
@@ -169,14 +175,16 @@ impl Plugin {
         if !backends.is_subset(&known.read_for) || known.read_again_at <= Instant::now() {
             let resolved = self.resolve_vips(&sandbox.key, first.network, service, &health.healthy);
             let resolved = resolved.await;
-            // The engine adds a service's name just after that of its first task.
+            // If the name is unknown just after a change, query again soon. The engine adds a
+            // service's DNS name slightly later than that of the service's first task.
             let is_early = resolved.is_none() && known.changed_at.elapsed() < FAST_POLL_DURATION;
             let pause = known.changed_at.elapsed().clamp(READ_AGAIN_MIN, READ_AGAIN_MAX);
             known.read_again_at = Instant::now() + if is_early { Duration::ZERO } else { pause };
             let is_first_read = known.read_for.is_empty();
             known.read_for = backends.clone();
             is_settled &= !is_early;
-            // Without an answer, as after a restart, the tasks keep serving their addresses.
+            // If the engine returned no VIPs, keep the known ones. On the first read, as after an
+            // agent restart, keep the VIPs that the tasks already serve.
             let served = || backends.iter().flat_map(|id| health.here[id].1.serves.clone());
             match resolved {
                 Some(addresses) => known.addresses = addresses,

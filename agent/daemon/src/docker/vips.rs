@@ -1,9 +1,10 @@
 //! Finds every virtual IP (VIP) that a client may use for a Swarm service.
 //!
-//! An engine resolves a service's name to the VIP of the first task that it learned of, until the
-//! service has no tasks. The Swarm may have assigned another VIP since, for example under a leader
-//! without the plugin. So engines can disagree with each other and with `docker service inspect`.
-//! Each node publishes the VIPs that only it knows, and the tasks serve those too.
+//! An engine learns a service's VIP from the first task that it sees, and keeps resolving the
+//! service's name to that VIP until the service has no tasks. Meanwhile the Swarm may assign
+//! another VIP, for example under a leader without the plugin. So engines can disagree with each
+//! other and with `docker service inspect`. Each node therefore publishes the VIPs that only its
+//! own engine knows, and the service's tasks serve those VIPs too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,7 +26,8 @@ use crate::controller::containers;
 
 /// The table of published VIPs. Key: `NODE/SERVICE/ADDRESS`. The value is empty.
 const TABLE: &str = "weft.swarm_vips";
-/// DNS query timeout, below the engine's delay before it stops a task.
+/// Timeout of a DNS query to the engine. It is below the two seconds between the removal of a task
+/// from the engine's DNS and the stop of that task.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between checks whether a service's tasks have changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -82,7 +84,8 @@ impl Plugin {
             if found.is_empty() {
                 return None;
             }
-            // Without a VIP, the name resolves to the tasks. A container may also have it as alias.
+            // Remove the addresses of containers, which are not VIPs. The name of a service without
+            // a VIP resolves to its tasks, and another container may have the name as an alias.
             found.retain(|one| {
                 !tasks.contains(one)
                     && !node.endpoints().has_address(network, *one)
@@ -124,7 +127,9 @@ impl Plugin {
         let publish = async {
             loop {
                 sleep(POLL_INTERVAL).await;
-                // Containers are inspected after the engine's call that announces them.
+                // Without a container in a Swarm network, wait for the engine's next plugin call.
+                // The loop then sleeps before it reads, because a new container is inspected only
+                // after that call.
                 if matches!(self.update_vips(&mut read).await, Ok(false)) {
                     drop(timeout(READ_INTERVAL, calls.changed()).await);
                 }
@@ -133,8 +138,11 @@ impl Plugin {
         stop.run_until_cancelled(publish).await;
     }
 
-    /// `read` has each network's tasks at its last read, and the time of that read. Returns whether
-    /// this engine has a container in a Swarm network.
+    /// Updates the VIPs that this node publishes. Returns whether this engine has a container in a
+    /// Swarm network.
+    ///
+    /// `read` caches, for each network, the tasks at the last read of its VIPs and the time of that
+    /// read.
     async fn update_vips(
         &self,
         read: &mut BTreeMap<NetworkId, (BTreeMap<String, Served>, Instant)>,
@@ -248,7 +256,8 @@ fn write(
     known: &BTreeMap<String, BTreeSet<IpAddr>>,
     now: std::time::Instant,
 ) {
-    // Before the sync, this node may not know its own latest entries.
+    // Write nothing until this node has synced with its peers. Before that, it may not know its own
+    // latest entries.
     if !node.db().is_ready() {
         return;
     }
@@ -272,8 +281,11 @@ fn write(
     node.spare_network(network, now);
 }
 
-/// A VIP stays published for as long as the engine knows it, because the tasks may serve it only
-/// for that reason.
+/// Returns the VIPs that this node should publish.
+///
+/// A VIP is added if this engine knows it and some task does not serve it. The VIP then stays
+/// published for as long as the engine knows it, even once all tasks serve it, because they may
+/// serve it only as a result of the publication.
 fn to_publish(
     published: &BTreeSet<Vip>,
     services: &BTreeMap<String, Served>,

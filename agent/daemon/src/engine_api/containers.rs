@@ -46,8 +46,11 @@ impl ContainerNetwork {
         self.network_name != DEFAULT_BRIDGE
     }
 
-    /// The engine's DNS search order, lowest first. The engine prefers networks with more gateways,
-    /// and by default Weft gives it none. Among themselves, Weft's networks sort as bridges would.
+    /// Returns this network's sort key in the engine's DNS search order, lowest first.
+    ///
+    /// The engine prefers networks with more gateways. By default Weft reports no gateway to the
+    /// engine, so Weft's networks sort after comparable other networks. Among themselves, Weft's
+    /// networks sort as bridge networks would.
     pub(crate) fn search_order(&self, is_weft: bool) -> impl Ord + use<> {
         let has_two_gateways = self.is_dual_stack && !self.is_internal;
         let name = self.network_name.clone();
@@ -126,7 +129,8 @@ impl Containers {
         self.places.get(id).map_or(&[], Vec::as_slice)
     }
 
-    /// All networks of an endpoint's container, once they and the names in them are known.
+    /// Returns all networks of an endpoint's container. Returns `None` until that container has
+    /// been inspected and the initial inspection of all containers has ended.
     pub(crate) fn report(&self, endpoint: &str) -> Option<&[ContainerNetwork]> {
         self.by_endpoint.get(endpoint).filter(|_| !self.is_loading).map(|id| self.places(id))
     }

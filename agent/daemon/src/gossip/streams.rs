@@ -13,8 +13,10 @@ use weft_networkdb::{Fingerprint, StreamId, StreamInput};
 use super::handshakes::Handshakes;
 use super::noise::{self, NoiseError, Reader, Secrets, Writer};
 
-/// Frames queued for a slow peer before its stream is closed. `networkdb` reaches its byte limit
-/// first, and repairs any loss.
+/// Maximum number of frames queued for a slow peer before its stream is closed.
+///
+/// `networkdb` reaches its own limit on queued bytes first. It also resyncs any data that
+/// is lost when a stream closes.
 const FRAMES_QUEUED_MAX: usize = 1024;
 /// Timeout of a connection attempt.
 const DIAL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
@@ -28,8 +30,10 @@ pub struct Streams {
     tasks: JoinSet<(Generation, StreamId)>,
 }
 
-/// The generation of the node that owns a stream, counted from the agent's start. Each node numbers
-/// its streams from the beginning, and streams can outlive their node.
+/// Identifies the `Node` instance that owns a stream, counted from the agent's start.
+///
+/// The agent replaces its `Node` when it joins a cluster anew. Each instance restarts the numbering
+/// of streams, and an old instance's streams may still be open, so a stream id alone is ambiguous.
 pub type Generation = u64;
 
 /// The channel for one node's stream inputs.
@@ -233,7 +237,8 @@ pub async fn listen(
 
 async fn dial(to: SocketAddr, secrets: Option<Secrets>) -> Result<(Reader, Writer), NoiseError> {
     let secrets = secrets.ok_or(NoiseError::WrongKey)?;
-    // If keys were rotated while either node was unreachable, they may only share an older one.
+    // Try each key in turn. If keys were rotated while either node was unreachable, the two nodes
+    // may share only an older key.
     for key in secrets.keys.to_call_with() {
         let tcp = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(to))
             .await
@@ -274,7 +279,8 @@ async fn relay(
     };
     let send = async {
         while let Some(frame) = frames.recv().await {
-            // A frame queued after the key was retired may contain the new key.
+            // Stop if this stream's key was retired. A frame queued since then may contain the new
+            // cluster key, which must not be sent under the retired key.
             if is_retired(secrets.0.borrow().as_ref(), key) {
                 return;
             }

@@ -1,8 +1,9 @@
-//! A rate-limited queue of address announcements, each sent immediately and repeated once.
+//! A rate-limited queue of address announcements, which update containers' neighbour caches. Each
+//! is sent immediately and repeated once.
 //!
 //! RFC 5227 sends an announcement twice, because the first may hit a full queue. More than
-//! [`BATCH_MAX`] changes per [`BATCH_INTERVAL`] are delayed, and those beyond [`WAITING_MAX`] are
-//! dropped. Endpoints then learn the change on their own, within a minute.
+//! [`BATCH_MAX`] announcements per [`BATCH_INTERVAL`] are delayed, and those beyond [`WAITING_MAX`]
+//! are dropped. After a drop, containers learn the change on their own within a minute.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -41,8 +42,10 @@ enum Round {
 }
 
 impl Announcements {
-    /// Queues an announcement, and returns any other operation. Removing a namespace drops its
-    /// queued announcements, because a new namespace of that name has no stale neighbour entries.
+    /// Queues `op` if it is an announcement, and otherwise returns `op` to the caller.
+    ///
+    /// If `op` removes a namespace, that namespace's queued announcements are dropped. A new
+    /// namespace of the same name has no stale neighbour entries to update.
     pub(super) fn divert(&mut self, op: KernelOp, now: Instant) -> Option<KernelOp> {
         if let KernelOp::RemoveNamespace { name } = &op {
             let elsewhere = |of: &Waiting| subject(&of.op).is_some_and(|(place, _)| place != name);

@@ -111,7 +111,8 @@ impl Driver for OverlayDriver {
         let handed = matches!(far, ContainerEnd::Handed(_));
         let record = self.enter(nid, eid, sandbox_key.to_owned(), far).await?;
         if handed {
-            // The caller decides whether the endpoint gets a gateway, and which.
+            // The engine moves the interface itself. Set only the interface's names: the caller
+            // decides whether the endpoint gets a gateway, and which.
             info.interface_name().set_names(&names::handed(eid), HANDED_PREFIX)?;
         } else {
             // The interface is in the sandbox under its final name, with gateways and routes set.
@@ -180,7 +181,7 @@ impl Driver for OverlayDriver {
 #[async_trait]
 impl Discover for OverlayDriver {
     async fn discover_new(&self, _event: &Discovery) -> Result<(), DriverError> {
-        // Hosts are learnt from peer records.
+        // Nothing to do: this driver learns about other hosts from the records in the peer table.
         Ok(())
     }
 

@@ -84,7 +84,8 @@ pub struct OverlayTask {
     pub(super) joined: BTreeMap<EndpointId, Joined>,
     /// Vanished endpoints waiting for room in the channel. Bounded by the joined endpoints.
     unreported: VecDeque<Vanished>,
-    /// When per-peer packet counting ends. Starts expired, to clean up after a killed agent.
+    /// When per-peer packet counting ends. Initially in the past, so that counters that a killed
+    /// agent left active are stopped.
     counts_until: Option<Instant>,
     announcements: Announcements,
     status: DataPathStatus,
@@ -93,13 +94,16 @@ pub struct OverlayTask {
     claimed: BTreeSet<Subject>,
     /// When a repair of each kind was last recorded in the journal.
     repairs_noted: BTreeMap<&'static str, Instant>,
-    /// The firewall chains that dropped forwarded packets before the last scan.
+    /// The host's firewall chains that drop forwarded packets, as read at the start of the last
+    /// scan.
     obstacles: BTreeSet<Obstacle>,
-    /// The access state, or the networks' links that it applies to, have changed.
+    /// Whether the kernel state for exposed networks and published services must be updated,
+    /// because its configuration or the networks' links have changed.
     pub(super) is_access_outdated: bool,
 }
 
-/// A planned request. Its reply waits for the `operations` range of the current batch.
+/// A request whose kernel operations are planned but not applied yet. `operations` is their index
+/// range in the current batch, and the reply is sent once they are applied.
 struct Planned {
     operations: std::ops::Range<usize>,
     then: Completion,
@@ -108,7 +112,8 @@ struct Planned {
 /// The work that remains for a request after its operations are applied.
 pub(super) enum Completion {
     Answer(Answer<()>),
-    /// Retries ports that are in use, possibly by a container that no longer exists.
+    /// Retries publishing host ports that were in use. A container that no longer exists may still
+    /// hold them.
     PublishAgain {
         network: NetworkId,
         endpoint: EndpointId,
@@ -137,8 +142,9 @@ pub(super) enum Completion {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Undo {
     AtOnce,
-    /// At the next reconciliation. An adoption did not create the network, and tearing it down
-    /// would disconnect other containers that are not adopted yet.
+    /// At the next reconciliation. Used when an existing interface is restored after an agent
+    /// restart. An immediate rollback could tear down the network, which would disconnect other
+    /// containers that are not restored yet.
     Later,
 }
 
@@ -256,8 +262,9 @@ impl OverlayTask {
         let failures = self.apply(operations).await;
         let endpoints_changed = joined_before != Some(self.joined.len())
             || planned.iter().any(|done| matches!(done.then, Completion::Join { .. }));
-        // Do not update the exceptions for multihomed containers during a restore. Those of the
-        // previous run must stay until all endpoints are known again.
+        // Do not update the source addresses that gateways accept from containers in several
+        // networks during a restore. The previous run's rules must stay until all endpoints are
+        // known again.
         if endpoints_changed && matches!(self.restore_state, RestoreState::Restored) {
             self.allow_multihoming().await;
         }
@@ -408,8 +415,9 @@ impl OverlayTask {
         }
     }
 
-    /// Drains the planner. Announcements are queued separately, so they cannot fail a request and
-    /// are sent after the operations that they depend on.
+    /// Takes the planned kernel operations from the planner. Address announcements go to a separate
+    /// queue, so that they cannot fail a request and are sent after the operations that they depend
+    /// on.
     fn take_operations(&mut self) -> Vec<KernelOp> {
         let Self { planner, announcements, .. } = self;
         let now = Instant::now();
@@ -467,7 +475,8 @@ impl OverlayTask {
         self.claimed = conflicts.into_iter().map(|conflict| conflict.subject).collect();
     }
 
-    /// Removes the state that needs this agent process, since the next may be another release.
+    /// Turns off the eBPF fast path and the per-peer counters. The next agent may be another
+    /// release, which may not maintain them.
     async fn shut_down(&mut self) {
         self.executor.rest_shortcut();
         self.executor.stop_counting().await;

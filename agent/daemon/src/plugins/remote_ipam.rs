@@ -35,8 +35,8 @@ impl fmt::Debug for RemoteIpam {
 }
 
 impl RemoteIpam {
-    /// Creates the driver and queries its requirements. A plugin that fails the query has none,
-    /// because `GetCapabilities` was added to the protocol later.
+    /// Creates the driver and queries the plugin's requirements. If the query fails, the plugin is
+    /// assumed to have no requirements, because older plugins do not implement `GetCapabilities`.
     pub async fn connect(plugin: Arc<dyn Plugin>) -> (Self, Capability) {
         let driver = Self { plugin };
         let capability = match driver.ask::<Capabilities>("GetCapabilities", &Value::Null).await {

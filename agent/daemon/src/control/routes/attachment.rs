@@ -12,7 +12,7 @@ use crate::control::extract::{Body, PathParams, QueryParams};
 use crate::control::respond::{Reply, created, done, found};
 use crate::control::server::Context;
 
-/// Query of `/attachments` and `/attachments/status`.
+/// The query parameters of `/attachments` and `/attachments/status`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct AttachmentQuery {
@@ -20,7 +20,7 @@ pub(crate) struct AttachmentQuery {
     network: Option<String>,
 }
 
-/// Query of one attachment.
+/// The query parameters of a request for one attachment.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ConfigurationQuery {

@@ -11,7 +11,7 @@ use crate::control::respond::{Reply, created, done, found};
 use crate::control::server::Context;
 use crate::control::{EndpointRef, NetworkRef};
 
-/// Query of `/endpoints`: libnetwork's filters and the network.
+/// The query parameters of `/endpoints`: libnetwork's filters and the network.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct EndpointQuery {

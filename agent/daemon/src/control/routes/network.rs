@@ -9,7 +9,7 @@ use crate::control::respond::{Reply, created, done, found};
 use crate::control::server::Context;
 use crate::control::{Detail, HeldByEngine, NetworkRef};
 
-/// Query of one network.
+/// The query parameters of a request that inspects one network.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct InspectQuery {

@@ -1,4 +1,4 @@
-//! The views of the whole cluster, below `/cluster`.
+//! The routes below `/cluster` that gather data from all nodes.
 
 use std::sync::Arc;
 

@@ -57,7 +57,9 @@ impl Controller {
         }
     }
 
-    /// Watches the spool directory. A DEL may be spooled just after the agent has come back.
+    /// Watches the directory in which the CNI plugin stores a DEL when it cannot reach the agent.
+    /// One read at start-up is not enough, because a DEL may be stored just after the agent has
+    /// restarted.
     fn watch_detached(&self) -> io::Result<DirectoryWatch> {
         let spool = self.spool();
         spool.make()?;

@@ -63,8 +63,10 @@ fn of_network(core: &Core, network: Option<&str>) -> Result<bool, AttachmentStat
     Ok(definition.is_encrypted())
 }
 
-/// Returns whether all subnets of one address family are exhausted. This is only known when this
-/// node owns the whole subnet, because a peer's range may have free addresses.
+/// Returns whether all subnets of one address family are exhausted.
+///
+/// A subnet counts as exhausted only if this node owns all its address ranges, because a range that
+/// a peer owns may have free addresses.
 pub(super) fn is_full(definition: &Definition, holdings: &[Holding]) -> bool {
     let is_exhausted = |pool| {
         let space = Space::Subnet { network: definition.id, pool };

@@ -165,7 +165,8 @@ impl Controller {
     }
 
     /// Deletes an endpoint if it has no sandbox and `is_left` returns true. Both conditions are
-    /// checked after earlier operations on the endpoint, so a concurrent create or join is safe.
+    /// checked only after the endpoint's earlier operations have finished, so this is safe during a
+    /// concurrent create or join.
     pub(crate) async fn delete_unjoined_endpoint(
         &self,
         engine_endpoint: &str,

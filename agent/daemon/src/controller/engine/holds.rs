@@ -9,7 +9,8 @@ use crate::control::{Answer, NetworkRef};
 use crate::controller::Controller;
 
 impl Controller {
-    /// Durably stores a front end's records, such as the Docker plugin's, beside the controller's.
+    /// Writes another component's records, such as the Docker plugin's, to the state file. Returns
+    /// once they are on disk.
     pub(crate) async fn keep(&self, writes: impl IntoIterator<Item = Write>) -> Answer<()> {
         let writes: Vec<Write> = writes.into_iter().collect();
         self.core(move |core, _| core.persist(writes)).await
@@ -29,13 +30,14 @@ impl Controller {
         self.node(|node, _| node.id()).await
     }
 
-    /// Returns the hold for an engine's network.
+    /// Returns the hold for an engine's network: the record that keeps this node attached to the
+    /// corresponding Weft network.
     pub(crate) async fn hold_of(&self, engine_network: &str) -> Answer<Option<Hold>> {
         let id = engine_network.to_owned();
         self.endpoints(move |all| all.hold(&id).cloned()).await
     }
 
-    /// Returns whether an engine on this host holds the network.
+    /// Returns whether this host's Docker Engine uses the network, as recorded by a hold.
     pub(crate) async fn is_held(&self, network: NetworkId) -> Answer<bool> {
         self.endpoints(move |all| all.is_held(network)).await
     }
@@ -60,9 +62,11 @@ impl Controller {
         Ok(Some(hold.network))
     }
 
-    /// Deletes a network's unjoined engine endpoints and releases this host's holds on it, for when
-    /// the engine forgot them or could not report their deletion. The holds stay while any endpoint
-    /// remains.
+    /// Removes what this host's Docker Engine left behind in a network, because the engine forgot
+    /// it or could not report its deletion.
+    ///
+    /// Deletes the engine's endpoints that have no sandbox. If no local endpoint remains, also
+    /// releases the holds, which record that the engine uses the network.
     pub(crate) async fn forget_holds(&self, network: &NetworkRef) -> Answer<()> {
         let network = self.definition(network).await?.id;
         for endpoint in self.unjoined_engine_endpoints().await? {
@@ -71,7 +75,8 @@ impl Controller {
             }
         }
         if !self.endpoints_of(network).await?.is_empty() {
-            // The network's deletion will fail with its own error about these endpoints.
+            // Keep the holds and return no error. Deleting the network will fail with its own error
+            // about the remaining endpoints.
             return Ok(());
         }
         let engines = self.endpoints(move |all| {

@@ -38,8 +38,8 @@ impl Controller {
         self.node(move |node, _| node.db().definition_by_name(&name).cloned()).await
     }
 
-    /// Finds the network with exactly this subnet. After a partition heals, two networks may have
-    /// it; the one that this host's engine holds is preferred.
+    /// Finds the network with exactly this subnet. After a network partition heals, two networks
+    /// may have the same subnet. The network that this host's Docker Engine uses is then preferred.
     pub(crate) async fn definition_with(&self, pool: IpNetwork) -> Answer<Option<Definition>> {
         self.node(move |node, _| {
             let has = |d: &&Definition| d.subnets.iter().any(|subnet| subnet.pool == pool);
@@ -95,8 +95,8 @@ impl Controller {
         if self.endpoints(move |all| all.in_use(network)).await? {
             return Ok(false);
         }
-        // Do not propose the deletion while a peer is attached. The peer would refuse it, and until
-        // then nothing new could attach to the network.
+        // Do not propose the deletion while a peer is attached. The peer would refuse the proposal,
+        // and while the proposal was pending, nothing new could attach to the network.
         let has_peers = move |node: &mut Node, _| {
             let db = node.db();
             let is_swarms = db.definition(network).and_then(swarm_network_id).is_some();
@@ -120,7 +120,7 @@ impl Controller {
         }
     }
 
-    /// Reserves a block from the default pools that overlaps neither `avoid` nor any member's
+    /// Reserves a subnet from the default pools that overlaps neither `avoid` nor any member's
     /// on-link subnets.
     pub(crate) async fn reserve_pool(
         &self,
@@ -134,7 +134,7 @@ impl Controller {
         Ok(pool)
     }
 
-    /// Returns a reserved block that no network has used.
+    /// Gives a reserved subnet that no network has used back to the default pools.
     pub(crate) async fn return_pool(&self, pool: IpNetwork) -> Answer<()> {
         self.node(move |node, now| {
             node.with_ipam(now, |ipam| {
@@ -176,7 +176,8 @@ impl Controller {
         Ok(held.into_iter().filter(|(_, one)| one == purpose).map(|(address, _)| address).collect())
     }
 
-    /// Lists a pool's auxiliary addresses whose name is the address itself.
+    /// Lists the auxiliary addresses that Docker Engines have reserved in a pool. Such a
+    /// reservation is recognised by its name, which is the address itself.
     pub(crate) async fn set_aside(
         &self,
         network: NetworkId,

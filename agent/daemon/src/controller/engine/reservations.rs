@@ -14,8 +14,10 @@ use crate::control::Answer;
 use crate::controller::Controller;
 use crate::controller::endpoints::fresh_endpoint;
 
-/// How long a released address that a Swarm leader allocated stays reserved for its last requester,
-/// whose endpoint may not exist yet, in seconds.
+/// How long an address that a Swarm leader allocated stays reserved after its release, in seconds.
+///
+/// The release may not come from the address's last requester, which may still create an endpoint
+/// with the address.
 pub(crate) const LINGERING_S_MAX: u64 = 30;
 /// Retry delay after a failure to expire reservations.
 const EXPIRY_RETRY: Duration = Duration::from_secs(30);
@@ -58,9 +60,10 @@ impl Controller {
         self.node(move |node, now| node.let_go(network, address, now_s, now)).await
     }
 
-    /// Frees unused reservations that have waited for `waiting_s_max` seconds, were released
-    /// `lingering_s_max` seconds ago, or whose network was deleted. Returns the seconds until the
-    /// next expiry.
+    /// Frees expired address reservations, and returns the seconds until the next expiry.
+    ///
+    /// A reservation that no endpoint uses expires `waiting_s_max` seconds after it was made,
+    /// `lingering_s_max` seconds after the engine released it, or when its network is deleted.
     pub(crate) async fn expire_bookings(
         &self,
         waiting_s_max: u64,
@@ -82,8 +85,8 @@ impl Controller {
         Ok(next_s)
     }
 
-    /// Expires unused reservations until `stop`. Only for nodes without the Docker plugin, whose
-    /// garbage collection does this otherwise.
+    /// Expires unused reservations until `stop`. Runs only on nodes without the Docker plugin. On
+    /// other nodes, the plugin's garbage collection expires them.
     pub(crate) async fn expire_until(&self, stop: tokio_util::sync::CancellationToken) {
         loop {
             let pause = match self.expire_bookings(LINGERING_S_MAX, LINGERING_S_MAX).await {

@@ -41,7 +41,9 @@ fn describe(node: &Node, conflict: &Conflict) -> String {
     )
 }
 
-/// An endpoint without a sandbox has its name in the network's names table. Falls back to the id.
+/// Returns the name to show for an endpoint in a conflict: its container's name, or else its own
+/// name from the network's names table (as for an endpoint without a sandbox), or else its short
+/// id.
 fn endpoint_name(node: &Node, conflict: &Conflict, endpoint: EndpointId) -> String {
     let id = endpoint.to_string();
     if let Some(container) = node.container_name(conflict.network, &id) {

@@ -65,7 +65,8 @@ impl Diagnostics {
     }
 }
 
-/// Returns the engines' networks, still without names, and the cluster network that each maps to.
+/// Returns endpoint counts for each of the Docker Engine's networks, and the Weft network that each
+/// engine network id maps to. The caller fills in the networks' names.
 fn held_by_engines(all: &Endpoints) -> (EngineNetworks, Vec<(String, NetworkId)>) {
     let mut networks = EngineNetworks::new();
     let held = all.holds().map(|hold| (hold.engine_network.clone(), hold.network));

@@ -25,7 +25,8 @@ impl Diagnostics {
         if plugin.engine_is_stopped() {
             return Ok(checks);
         }
-        // The check `docker names` reports an engine that cannot be read.
+        // Ignore errors here. Another check, `docker names`, reports an engine whose API cannot be
+        // read.
         let objects = timeout(ENGINE_TIMEOUT, objects(&docker.engine)).await;
         let objects = objects.ok().and_then(Result::ok).flatten();
         let networks = objects.as_ref().map(|(_, networks)| networks.as_slice());
@@ -38,7 +39,7 @@ impl Diagnostics {
     }
 }
 
-/// Returns `None` unless the engine is a manager.
+/// Reads the Swarm's nodes and networks. Returns `None` unless the engine is a Swarm manager.
 async fn objects(
     socket: &Path,
 ) -> Result<Option<(Vec<SwarmNode>, Vec<SwarmNetwork>)>, EngineError> {

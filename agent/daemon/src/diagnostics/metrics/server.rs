@@ -21,13 +21,15 @@ use weft_agent_client::failure::Failure;
 use crate::control::{BindError, Bounds, Listening, drive, serve_each};
 use crate::diagnostics::Diagnostics;
 
-/// There are few scrapers, each with one connection.
+/// Limits of the metrics listener. They are low because there are few scrapers, each with one
+/// connection.
 const BOUNDS: Bounds = Bounds { connections: 64, drain: Duration::from_secs(1) };
 /// Keep-alive timeout. Prometheus scrapes at least once a minute.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 /// Maximum lifetime of a connection, even if the client stops reading. Prometheus reconnects.
 const CONNECTION_MAX: Duration = Duration::from_secs(600);
-/// Prometheus' default scrape timeout.
+/// Time limit for collecting the metrics of one scrape. It equals Prometheus' default scrape
+/// timeout.
 const READ_MAX: Duration = Duration::from_secs(10);
 
 /// The metrics listener, bound but not yet serving.

@@ -1,5 +1,7 @@
-//! Checks services and pools. One node does that for each network, so that a change causes one
-//! event: the live attached node with the lowest id.
+//! Background checks of services and address pools.
+//!
+//! Only one node checks each network, so that a change causes only one event. That node is the one
+//! with the lowest id among the live nodes that are attached to the network.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +19,8 @@ use crate::diagnostics::{Diagnostics, locked};
 
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// The pause after a check is this many times its duration: 0.05 % of a core.
+/// The pause after a check is the check's duration times this factor, so that checks use 0.05 % of
+/// a CPU core.
 const PAUSE_FACTOR: u32 = 2000;
 
 /// The values of the metrics, with their labels.
@@ -27,7 +30,8 @@ pub(super) struct Gauges {
     pub(super) available: Vec<([String; 2], f64)>,
 }
 
-/// Changes whenever a table, a fact or the set of live nodes does.
+/// A value that changes whenever a table, a cluster-wide record or the number of live nodes
+/// changes.
 type Version = (u64, u64, usize);
 
 impl Diagnostics {

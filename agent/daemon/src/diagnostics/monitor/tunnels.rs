@@ -17,8 +17,9 @@ use crate::control::Answer;
 use crate::diagnostics::peer_client::Timeouts;
 use crate::diagnostics::{Diagnostics, locked};
 
-/// The minimum time between two probes, and between two probes of the same peer.
+/// The minimum time between two probes, to any peers.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum duration of a round, which probes each peer once.
 const ROUND_MIN: Duration = Duration::from_secs(5);
 /// The size of most probes. Full-size probes are sent so rarely that they use no more bandwidth
 /// than the small ones.
@@ -66,7 +67,7 @@ struct Target {
 
 impl Diagnostics {
     pub(super) async fn monitor_vxlan(&self) {
-        // Peers get the time of one round to notice a new agent.
+        // Delay the first round, so that peers have time to notice that this agent has started.
         let mut next_round = Instant::now() + ROUND_MIN;
         for round in 0_usize.. {
             sleep_until(next_round).await;
@@ -85,7 +86,7 @@ impl Diagnostics {
     /// Returns the live peers that answer probes, and the size of a container's largest packet.
     async fn probe_targets(&self) -> Answer<(Vec<Target>, u32)> {
         let networks = self.controller.list_networks(Default::default()).await?;
-        // If no network uses the VXLAN port, it may be closed.
+        // Probe nothing if no network uses VXLAN, because a firewall may then block the VXLAN port.
         if networks.iter().all(is_encrypted) || self.tunnels.broken().is_some() {
             return Ok(Default::default());
         }
@@ -97,7 +98,8 @@ impl Diagnostics {
                 Some(Target { id: one.id, name: one.name.clone(), peer, port })
             });
             let mut targets: Vec<Target> = targets.collect();
-            // Each node starts after its own id, so that no peer is probed by all nodes at once.
+            // Each node begins with the peer whose id follows its own, so that no peer is probed by
+            // all nodes at once.
             targets.sort_by_key(|target| (target.id < asker, target.id));
             targets
         });
@@ -123,9 +125,11 @@ impl Diagnostics {
         self.set_tunnel(key, &target.name, status);
     }
 
-    /// Probes a tunnel thoroughly. Returns `None` if the peer's agent was not answering probes
-    /// throughout, as during its restart. A live peer that is silent for two rounds is cut off from
-    /// this node only, or runs 0.2.0.
+    /// Probes a tunnel thoroughly to confirm a failure.
+    ///
+    /// Returns `None` if the peer's agent was not ready to answer probes the whole time, as during
+    /// its restart. A live peer that ignores status requests for two rounds is probed anyway: it is
+    /// unreachable from this node only, or runs release 0.2.0.
     async fn confirm_failure(&self, target: &Target, size: u32) -> Option<Status> {
         let answers_since = async || {
             self.call::<Option<u64>>(target.id, STATUS_TIMEOUTS, Call::ProbeStatus).await.ok()

@@ -59,7 +59,8 @@ impl AccessRecords {
         })?;
         let from = &service.publication.from;
         let is_allowed = |ip: &_| from.iter().any(|prefix| prefix.contains(*ip));
-        // Do not check containers against the allowed sources: their address may be masqueraded.
+        // Check only hosts against the allowed source addresses. A container's address may be
+        // masqueraded before it reaches the published port.
         let is_denied = !from.is_empty()
             && client.endpoint.is_none()
             && !client.addresses.iter().any(is_allowed);

@@ -1,5 +1,5 @@
-//! Adds the agent's data to a [walk](super::walk) from a local container: the planned kernel state,
-//! the replicated tables and tunnel probes.
+//! Supplies what only a running agent has to a [walk](super::walk), the probing of a path from a
+//! local container: the desired kernel state, the replicated tables and tunnel probes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,13 +32,13 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Time allowed for an endpoint's table entry to reach the kernel.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(400);
 
-/// This node's information about both ends.
+/// This node's information about the source and the destination of a trace.
 struct Plan {
     walk: Walk,
     far: Location,
 }
 
-/// The location of the other end.
+/// The location of the traced path's other end, relative to the local container.
 enum Location {
     Here(Option<Mac>),
     Elsewhere(Peering),
@@ -186,7 +186,8 @@ impl Diagnostics {
         Ok((plan, kernel))
     }
 
-    /// Resolves the other end's name for a requester of release 0.2.0.
+    /// Resolves the destination's name in the source container. Only requesters that run release
+    /// 0.2.0 need this as part of a path request.
     async fn look_up(&self, plan: &Plan, name: &str) -> Option<Lookup> {
         let expected = Expected { name: name.to_owned(), addresses: plan.walk.to.clone() };
         let found = self.resolve_in(Some(plan.walk.endpoint.id), &expected).await.ok()??;
@@ -235,7 +236,8 @@ impl Diagnostics {
     }
 }
 
-/// Returns whether the other end's entry has not reached the table or the planner yet.
+/// Returns whether the other end is on another host, and its record has not yet reached this node's
+/// peer table or the overlay planner, which programs the kernel.
 fn is_update_pending(kernel: &Kernel, plan: &Plan) -> bool {
     let Location::Elsewhere(far) = &plan.far else { return false };
     let Some(record) = &far.record else { return true };

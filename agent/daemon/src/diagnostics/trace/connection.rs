@@ -1,5 +1,7 @@
-//! Traces connections from a local container or from this host: resolves the name, has the hosts
-//! on the way capture, connects to each address, and collects how far the packets got.
+//! Traces connections from a local container or from this host.
+//!
+//! The trace resolves the destination's name, asks the hosts on the path to capture packets,
+//! connects to each address, and collects how far the packets got.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -34,7 +36,8 @@ use crate::diagnostics::peer_client::Timeouts;
 /// test connections start without its capture.
 const WATCH_TIMEOUTS: Timeouts = Timeouts::from_millis(600, 3000);
 const COLLECT_TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 3000);
-/// Keeps the repeated connections to a service from filling a server's accept queue.
+/// The pause between repeated connections to a service. It keeps them from filling a server's
+/// accept queue.
 const REPETITION_INTERVAL: Duration = Duration::from_millis(12);
 
 /// The source of the connections.
@@ -43,7 +46,7 @@ struct Client {
     end: TraceEnd,
     /// The container's endpoints, the one with the default route first. Empty for a host.
     endpoints: Vec<ContainerResource>,
-    /// The networks whose packets cannot be read on a host.
+    /// The encrypted networks. A packet capture on a host cannot read their traffic.
     encrypted: BTreeSet<NetworkId>,
     access: AccessRecords,
 }
@@ -102,7 +105,8 @@ impl Client {
         self.end.host.as_deref().unwrap_or_default()
     }
 
-    /// Returns the ends of the path to a target, if it has one that can be traced.
+    /// Returns the source and destination for tracing the path to a target, or `None` if that path
+    /// cannot be traced.
     fn pair(&self, target: &Target<'_>) -> Option<Pair> {
         let (from, to) = match target.server {
             Server::Container { container, .. } => {
@@ -121,7 +125,7 @@ impl Client {
         (!pair.to_addresses.is_empty()).then_some(pair)
     }
 
-    /// Returns the namespaces that each node must observe.
+    /// Builds each node's capture request, which lists the namespaces that the node must observe.
     fn watches(
         &self,
         id: u64,
@@ -209,8 +213,10 @@ impl Diagnostics {
         Ok(trace)
     }
 
-    /// Returns the addresses to test. For a name, also returns the hop for its resolution, and
-    /// whether the name leads to the destination. If it does not, the right addresses are tested.
+    /// Returns the addresses to test for the destination `text`.
+    ///
+    /// For a name, also returns the report's DNS step, and whether the name resolves to the
+    /// destination. If the name resolves wrongly, the destination's actual addresses are returned.
     async fn addresses_of(
         &self,
         text: &str,
@@ -224,7 +230,8 @@ impl Diagnostics {
         let expected = targets::expected(directory, &client.endpoints, text);
         let host = hosts.iter().find(|host| host.name == text);
         if client.endpoints.is_empty() {
-            // A host's resolver need not know the names of nodes and containers.
+            // The client is a host, whose resolver may not know the names of nodes, services and
+            // containers. Look the name up in Weft's own data first.
             let own = targets::services(directory, &[], text);
             let own = own.iter().flat_map(|one| one.service.addresses.clone()).collect();
             let of_host = host.map(|host| vec![host.address]);
@@ -314,7 +321,8 @@ impl Record<'_> {
         all.endpoints.iter().find(|(id, _)| *id == endpoint).map(|(_, seen)| seen)
     }
 
-    /// Describes a client or a server. A host's capture is used only if `is_readable`.
+    /// Describes the client or the server of a connection. The packet capture on its host is
+    /// included only if `is_readable`, which is false in an encrypted network.
     fn party(
         &self,
         end: &TraceEnd,
@@ -380,7 +388,8 @@ impl Record<'_> {
         let is_readable = network.is_none_or(|id| !self.client.encrypted.contains(&id));
         let end = target.end();
         let observed = node.and_then(|node| self.observation(node, end.endpoint));
-        // An outside address may have been reached through a network that is not Weft's.
+        // Ignore the path trace if an address outside Weft's networks responded. The connection may
+        // have used a network that is not Weft's, which the path trace does not cover.
         let path = self.paths.get(&target.address).filter(|_| network.is_some() || time.is_none());
         Evidence {
             protocol: self.port.protocol,

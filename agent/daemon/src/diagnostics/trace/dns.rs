@@ -20,8 +20,10 @@ use crate::diagnostics::Diagnostics;
 const PROPAGATION_DELAY: Duration = Duration::from_millis(400);
 
 impl Diagnostics {
-    /// Resolves a name in an endpoint's container, or on this host. Returns `None` for a
-    /// container's name in a namespace that has neither known files nor Weft's DNS server.
+    /// Resolves a name in an endpoint's container, or on this host.
+    ///
+    /// Returns `None` if the name belongs to a container but cannot be tested: the namespace has no
+    /// known resolver configuration, and Weft's DNS server does not serve the namespace.
     pub(in crate::diagnostics) async fn resolve_in(
         &self,
         endpoint: Option<EndpointId>,
@@ -65,7 +67,8 @@ impl Diagnostics {
     }
 }
 
-/// Reads the files of a container, or those of the host. This blocks.
+/// Reads `/etc/hosts`, `/etc/resolv.conf` and `/etc/nsswitch.conf` of a container, or of the host
+/// if `sandbox` is `None`. This function blocks.
 fn files(namespace: &Namespace, sandbox: Option<Sandbox>) -> Files {
     let below = |root: &Path| Files {
         origin: FilesOrigin::Container,

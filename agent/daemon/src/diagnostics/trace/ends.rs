@@ -1,4 +1,4 @@
-//! Finds the containers that a trace's arguments mean, and pairs them.
+//! Resolves a trace's source and destination arguments to containers or addresses, and pairs them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -41,7 +41,8 @@ pub(super) struct Pair {
     pub(super) to_addresses: Vec<IpAddr>,
 }
 
-/// Whether two ends have a path between them.
+/// The result of pairing a source and a destination: the pair to trace, or a report that no path
+/// connects them.
 pub(super) enum Paired {
     Connected(Box<Pair>),
     Isolated(Box<TraceReport>),
@@ -182,7 +183,8 @@ pub(super) fn own(node: &Node, endpoint: &Endpoint) -> ContainerResource {
     }
 }
 
-/// Returns the network whose subnet contains `ip`, unless containers may add addresses there.
+/// Returns the name of the network whose subnet contains `ip`. Returns `None` for a gateway
+/// address, and for a network in which containers may add addresses of their own.
 fn unused_in(node: &Node, ip: IpAddr) -> Option<String> {
     let is_of = |subnet: &Subnet| subnet.pool.contains(ip) && subnet.gateway != Some(ip);
     let floats = |one: &Definition| one.is_multicast() || one.is_floating();

@@ -23,10 +23,12 @@ use crate::diagnostics::Diagnostics;
 use crate::diagnostics::directory::Directory;
 use crate::diagnostics::peer_client::{RequestError, Timeouts};
 
-/// Request timeouts for a live peer (`TIMEOUTS`) and for any other (`TIMEOUTS_FAILED`). The
-/// response timeout is long because the peer first waits for its own probes.
+/// Timeouts of a path request to a live peer. The response timeout is long because the peer waits
+/// for its own probes before it responds.
 const TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 8000);
+/// Timeouts of a path request to a peer that is not known to be alive.
 const TIMEOUTS_FAILED: Timeouts = Timeouts::from_millis(900, 8000);
+/// Timeouts for asking the source's node to resolve the destination's name.
 const RESOLVE_TIMEOUTS: Timeouts = Timeouts::from_millis(900, 8000);
 /// Size in bytes of the probe that tests whether an agent is running.
 const PROBE_SIZE: usize = 128;
@@ -35,7 +37,8 @@ const PROBE_SIZE: usize = 128;
 enum NameCheck {
     /// The DNS step of the trace report, and whether the name resolves to the destination.
     Done(TraceHop, bool),
-    /// The source's agent did not respond. Release 0.2.0 resolves names only in a path request.
+    /// The source's agent did not respond to the request to resolve this name. It may run release
+    /// 0.2.0, which resolves names only as part of a path request.
     Unanswered(String),
     Skipped,
 }
@@ -148,7 +151,7 @@ impl Diagnostics {
         Ok(parts.summarise())
     }
 
-    /// Has the source's node resolve `text`, if that is the name of a container or a service.
+    /// Asks the source's node to resolve `text`, if `text` is the name of a container or a service.
     async fn check_name(
         &self,
         directory: &Directory,
@@ -221,8 +224,8 @@ impl Diagnostics {
             |request_id| PeerMessage::PathRequest { request_id, request: request.clone() };
         let response =
             self.request(host, if is_alive { TIMEOUTS } else { TIMEOUTS_FAILED }, message);
-        // Probes use the tunnel port, and requests the gossip port. Older releases respond to
-        // neither.
+        // Also probe the tunnel port. The request uses the gossip port, so a reply to the probe
+        // alone shows that the gossip port is blocked. Older releases respond to neither.
         let probed = async {
             let peer = Peer { asker: own, address: address.ip() };
             answers_probes && self.tunnels.ask(peer, PROBE_SIZE).await.is_ok()

@@ -15,8 +15,9 @@ use crate::diagnostics::directory::Directory;
 
 /// The maximum number of addresses that one trace tests.
 pub(super) const TARGETS_MAX: usize = 32;
-/// The number of connections to a service's address: per healthy backend, and in total.
+/// The number of test connections to a service's address, per healthy backend.
 const ATTEMPTS_PER_BACKEND: usize = 4;
+/// Maximum number of test connections to one service address.
 const ATTEMPTS_MAX: usize = 12;
 
 /// A node's host.
@@ -27,7 +28,7 @@ pub(super) struct Host {
     pub(super) address: IpAddr,
 }
 
-/// What has an address.
+/// The owner of an address that a trace connects to.
 #[derive(Clone, Copy)]
 pub(super) enum Server<'a> {
     Service(&'a ServiceView),
@@ -69,7 +70,8 @@ pub(super) fn hosts(node: &Node) -> Vec<Host> {
     members.into_iter().map(host).collect()
 }
 
-/// A client without endpoints is a host, which may try any network.
+/// Returns whether a client may try addresses in `network`. A container may try only its own
+/// networks. A client without endpoints is a host, which may try any network.
 fn is_in_scope(client: &[ContainerResource], network: NetworkId) -> bool {
     client.is_empty() || client.iter().any(|own| own.network_id == network)
 }
@@ -149,8 +151,8 @@ pub(super) fn at<'a>(
     targets
 }
 
-/// Returns further attempts for the addresses of services. The client picks a backend at random, so
-/// one attempt would often miss a stale entry.
+/// Returns additional test connections for each service address. Each connection goes to a random
+/// backend, so a single connection would often miss a stale backend.
 pub(super) fn repetitions<'a>(targets: &[Target<'a>]) -> Vec<Target<'a>> {
     let repeat = |target: &Target<'a>| {
         let Server::Service(view) = target.server else { return Vec::new() };

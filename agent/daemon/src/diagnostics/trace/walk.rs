@@ -20,12 +20,14 @@ use weft_overlay::netlink::{Namespace, uplink};
 
 use super::container::{self, InterfaceId};
 
-/// Ping timing for the first attempt, and for the retry after an unexplained timeout.
+/// Ping timing for a trace's first attempt.
 pub(super) const QUICK: PingTiming =
     PingTiming { every: Duration::from_millis(100), give_up: Duration::from_millis(600) };
+/// Ping timing for the retry after an unexplained timeout, and for a trace without an agent.
 pub(super) const SLOW: PingTiming =
     PingTiming { every: Duration::from_millis(100), give_up: Duration::from_millis(1200) };
-/// Extra delay after which a reply counts as lost.
+/// How much longer than expected the replies to a burst of pings may take before they count as
+/// lost.
 const LATE: Duration = Duration::from_millis(300);
 
 /// The source and destination of one host's probes.
@@ -48,7 +50,7 @@ pub(super) enum Destination {
     Outside,
 }
 
-/// The host state that a walk needs.
+/// The host's state that is needed to probe a path from one of its containers.
 pub(super) struct HostContext<'a> {
     pub(super) run_dir: &'a Path,
     /// The MTU of the network's containers.
@@ -66,7 +68,8 @@ struct ProbeResults {
 }
 
 impl Walk {
-    /// Inspects the container and sends the probes, concurrently with `far` and `lookup`.
+    /// Inspects the container and sends the probes. The futures `far`, which locates the other end,
+    /// and `lookup`, which resolves its name, run concurrently with the probes.
     pub(super) async fn take(
         &self,
         context: HostContext<'_>,
@@ -145,7 +148,8 @@ impl Walk {
         })
     }
 
-    /// Returns the name of a device of the segment that contains `ip`.
+    /// Returns the name of a bridge or VXLAN device of the subnet that contains `ip`. `name`
+    /// derives the device's name from the subnet's VNI.
     pub(super) fn device(
         &self,
         ip: Option<&IpAddr>,
@@ -209,7 +213,8 @@ impl Walk {
     async fn loss(&self, from: &Namespace, pings: &[Ping]) -> Option<Loss> {
         let Destination::Network(Some(host)) = self.destination else { return None };
         let (to, time_us) = pings.iter().find_map(|ping| Some((ping.to, ping.time_us?)))?;
-        // A slow host replies to the pings serially.
+        // Allow one round-trip time per ping, because a slow host replies to the pings one after
+        // another.
         let wait = (LATE + Duration::from_micros(time_us * Loss::OF as u64)).min(SLOW.give_up);
         let lost = count_lost(from, to, wait).await?;
         let by_hosts = count_lost(&Namespace::current().ok()?, host, wait).await.is_some();
@@ -242,8 +247,8 @@ async fn ping(
     Some(to.iter().enumerate().map(ping).collect())
 }
 
-/// Sends a burst of pings and returns the number lost. Returns `None` for fewer than two, which may
-/// be coincidence, and for all, which means that the target ignores pings.
+/// Sends a burst of pings and returns the number lost. Returns `None` if fewer than two are lost,
+/// which may be coincidence, or if all are lost, which means that the target ignores pings.
 async fn count_lost(from: &Namespace, to: IpAddr, wait: Duration) -> Option<usize> {
     let once = PingTiming { every: wait, give_up: wait };
     let answers = source(from, &[to])?.round(&[Probe::small(to); Loss::OF], once).await;

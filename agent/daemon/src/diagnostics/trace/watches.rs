@@ -1,4 +1,5 @@
-//! Observes the connections of a trace, for the node that makes them.
+//! Captures the packets of a trace's test connections on this host, at the request of the node that
+//! makes the connections. The capture for one trace is called a watch.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -17,7 +18,7 @@ use crate::diagnostics::{Diagnostics, locked};
 
 /// The maximum number of concurrent watches.
 const WATCHES_MAX: usize = 16;
-/// A watch that is not collected ends after this time.
+/// A packet capture ends after this time if the requester has not collected its results.
 const LIFETIME: Duration = Duration::from_secs(10);
 
 /// The observers of one trace, each with its endpoint's id. The id is `None` for the observer in

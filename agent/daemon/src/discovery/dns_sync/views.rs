@@ -1,4 +1,5 @@
-//! Builds each sandbox's DNS view from its endpoints and the engine's report.
+//! Builds each sandbox's DNS view: the networks in which its names are resolved, in search order.
+//! The inputs are the sandbox's endpoints and the Docker Engine's data about the container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -33,14 +34,16 @@ impl Joined {
         let sandbox = endpoint.sandbox.as_ref()?;
         let engine = endpoint.engine.as_ref();
         let (behind, id) = match sandbox.placed_by {
-            // The engine resolves all names of a Swarm network, so only services are set up.
+            // The engine resolves all names of a Swarm network, so Weft sets up only the load
+            // balancing of services.
             PlacedBy::Engine if engine.is_some_and(|of| is_swarm_network(&of.engine_network)) => {
                 (Upstream::Swarm, String::new())
             }
             PlacedBy::Engine => (Upstream::Engine, String::new()),
             PlacedBy::Driver => (Upstream::Host, sandbox.id.clone()),
         };
-        // A CNI runtime gives its containers their own `resolv.conf`.
+        // Use the `ip netns` name only if the endpoint is not a CNI attachment. A CNI runtime gives
+        // its containers their own `resolv.conf`.
         let netns = Path::new(&sandbox.key).strip_prefix(NAMED_NAMESPACES).ok();
         let netns = netns.filter(|_| endpoint.container.is_none()).and_then(Path::to_str);
         let mut network = ViewNetwork::weft(endpoint.network, endpoint.network_name.clone());
@@ -84,7 +87,8 @@ pub(super) fn build(
     mut joined: Vec<Joined>,
     containers: &Containers,
 ) -> BTreeMap<String, (Sandbox, View)> {
-    // A container that is also in a local network needs the resolver for that network's names.
+    // If a container is in a Swarm network and also in a non-Swarm Weft network, Weft's resolver
+    // must serve the container, to resolve the non-Swarm network's names.
     let local = joined.iter().filter(|one| one.behind == Upstream::Engine);
     let local: BTreeSet<String> = local.map(|one| one.path.clone()).collect();
     for one in &mut joined {
@@ -96,7 +100,8 @@ pub(super) fn build(
     let sandboxes = joined.chunk_by(|one, other| one.path == other.path).map(|endpoints| {
         let (first, view) = (&endpoints[0], view(endpoints, containers));
         let of_engine = view.networks.iter().filter(|network| network.id.is_none());
-        // Load balancing also needs the Swarm networks that the view leaves to the engine.
+        // Add the Swarm networks. The DNS view leaves their names to the engine, but the resolver
+        // process still needs these networks for its load balancing rules.
         let is_left = |one: &&Joined| view.networks.iter().all(|other| other.id != one.network.id);
         let of_swarm = endpoints.iter().filter(|one| one.is_swarms).filter(is_left);
         let networks = view.networks.iter().chain(of_swarm.map(|one| &one.network));
@@ -129,7 +134,8 @@ fn view(endpoints: &[Joined], containers: &Containers) -> View {
     };
     let mut places: Vec<&ContainerNetwork> =
         reports.first().copied().unwrap_or_default().iter().collect();
-    // The engine sends queries to `--dns` servers from inside the container.
+    // A container with `--dns` servers does not count as internal, because the engine sends the
+    // queries to those servers from inside the container.
     let is_closed = |place: &&ContainerNetwork| {
         !place.has_dns && ours(place).is_some_and(|one| one.is_internal)
     };
@@ -137,7 +143,8 @@ fn view(endpoints: &[Joined], containers: &Containers) -> View {
     places.retain(|place| place.has_names());
     places.sort_by_key(|place| place.search_order(ours(place).is_some()));
     let networks = places.into_iter().map(|place| {
-        // Only the engine resolves a Swarm service to its VIP.
+        // Leave the names of a Swarm network to the engine, because only the engine resolves a
+        // Swarm service to its virtual IP.
         let mut network = match ours(place).filter(|one| !one.is_swarms) {
             Some(joined) => joined.network.clone(),
             None => ViewNetwork::engine(place.network.clone()),

@@ -6,8 +6,8 @@ fn secrets(cluster: u8, keys: &[(u8, u8)]) -> Secrets {
     Secrets { cluster: ClusterId::from_bytes([cluster; 16]), keys: ring(keys) }
 }
 
-/// Builds a key ring directly. In a cluster, further keys are added by claims and a token's key
-/// comes last.
+/// Builds a key ring directly from pairs of key id and key byte. A real cluster adds keys through
+/// proposals, and puts a join token's key last.
 fn ring(keys: &[(u8, u8)]) -> KeyRing {
     let (id, byte) = keys[0];
     let mut ring = KeyRing::new(id, Key::from_bytes([byte; 32]));

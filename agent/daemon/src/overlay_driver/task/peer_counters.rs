@@ -8,7 +8,8 @@ use weft_overlay::netlink::traffic::Traffic;
 
 use super::OverlayTask;
 
-/// How long counting continues after a read. Twice Prometheus' staleness period.
+/// How long per-peer counting continues after the counters were read. It is twice the five minutes
+/// after which Prometheus treats a series as stale.
 const COUNTED_FOR: Duration = Duration::from_secs(600);
 
 impl OverlayTask {

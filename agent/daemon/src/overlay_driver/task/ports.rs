@@ -42,8 +42,11 @@ impl OverlayTask {
         }
     }
 
-    /// Retries after removing vanished endpoints, which may hold the ports. The exit of a container
-    /// while no agent ran was never reported, and its interface remains in the host's namespace.
+    /// Removes the endpoints whose sandbox is gone, which may hold the ports, and then retries
+    /// publishing.
+    ///
+    /// If a container exits while no agent runs, the engine never reports the exit. The endpoint
+    /// then keeps its ports, and its interface remains in the host's namespace.
     pub(super) async fn publish_again(
         &mut self,
         network: NetworkId,

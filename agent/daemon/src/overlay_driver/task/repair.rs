@@ -25,8 +25,8 @@ const LINK_DELAY: Duration = Duration::from_millis(300);
 const ENDPOINT_LINKS: [&str; 2] = ["wp", "wi"];
 
 impl OverlayTask {
-    /// How soon a notification needs a scan. The links of a container that was detached or has
-    /// exited need none: there is nothing to repair.
+    /// Returns how soon to scan for drift after a kernel notification. Returns `None` for a link of
+    /// a container that was detached or has exited, because there is nothing to repair.
     pub(super) fn repair_delay(&self, notification: &Notification) -> Option<Duration> {
         let Some(link) = &notification.link else { return Some(RULE_DELAY) };
         if !ENDPOINT_LINKS.iter().any(|prefix| link.starts_with(prefix)) {
@@ -57,13 +57,15 @@ impl OverlayTask {
         let repair =
             self.planner.reconcile_without(&observed, self.knowledge, &self.unreachable.all());
         for (kind, drift) in &repair.drift {
-            // A new firewall chain lacks Weft's accept rules, but nothing was damaged.
+            // Do not report a repair if another program has just added a firewall chain. The new
+            // chain lacks Weft's accept rules, but none of Weft's state was damaged.
             if *kind == Kind::WayOut && !obstacles().await.is_subset(&earlier_obstacles) {
                 continue;
             }
             let ((kind, objects), Drift { missing, wrong, stray }) = (kind_names(*kind), *drift);
             tracing::warn!(kind, missing, wrong, stray, "drift repaired");
-            // Another program may make the same change repeatedly.
+            // Rate-limit the journal events, because another program may make the same change
+            // repeatedly.
             let noted = self.repairs_noted.get(kind);
             if noted.is_none_or(|noted| noted.elapsed() >= REPAIRS_NOTED_EVERY) {
                 let text =

@@ -10,19 +10,23 @@ use weft_overlay::{ContainerEnd, HandOver, names};
 
 use super::{OverlayTask, Vanished};
 
-/// How long a handed-over interface may wait for the engine to move it. An engine needs a few
-/// hundred milliseconds. It moves the interface back if the container exits while no agent runs.
+/// How long a container's interface may stay in the host's namespace before its sandbox counts as
+/// gone.
+///
+/// The engine needs a few hundred milliseconds to move a new interface into the container. The
+/// engine also moves the interface back to the host if the container exits while no agent runs.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeout for an interface that is already waiting when the agent starts.
+/// Replaces `HANDOVER_TIMEOUT` for an interface that the engine received before the agent started.
 const ADOPTED_HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How to detect whether a sandbox still exists.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Sandbox {
-    /// By its namespace's inode, which is 0 if it could not be read.
+    /// Weft manages the sandbox, and compares the inode of its namespace. `inode` is 0 if it could
+    /// not be read.
     Managed { inode: u64 },
-    /// By the endpoint's port only, because the engine manages the namespace. The engine must move
-    /// the veth peer within this time.
+    /// The engine manages the namespace, so only the endpoint's bridge port is checked. The engine
+    /// must move the port's veth peer into the container within this time.
     Engine { within: Duration },
 }
 
@@ -38,7 +42,8 @@ impl Sandbox {
     }
 }
 
-/// How long a handed-over interface may wait for its engine.
+/// How long a container's interface may stay in the host's namespace, waiting for the engine to
+/// move it.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum GracePeriod {
     /// The full timeout.
@@ -60,12 +65,17 @@ impl GracePeriod {
 }
 
 impl OverlayTask {
-    /// Removes endpoints from sandboxes that no longer exist. A sandbox that Weft manages is gone
-    /// if the bridge port is missing and the sandbox path is missing or refers to another
-    /// namespace. An engine's sandbox is gone if the port is missing, or if the interface has
-    /// stayed on the host too long: the engine never moved it, or moved it back while no agent ran.
-    /// No request is served between the observation and this call, so `observed` covers every
-    /// joined endpoint.
+    /// Removes endpoints from sandboxes that no longer exist.
+    ///
+    /// A sandbox that Weft manages is gone if the endpoint's bridge port is missing, and the
+    /// sandbox path is missing or refers to another namespace.
+    ///
+    /// An engine's sandbox is gone if the bridge port is missing, or if the container's interface
+    /// has stayed on the host too long. In the second case, the engine never moved the interface,
+    /// or moved it back while no agent ran.
+    ///
+    /// No request is served between reading `observed` from the kernel and this call, so `observed`
+    /// covers every joined endpoint.
     pub(super) async fn leave_vanished(&mut self, observed: &Observed, grace_period: GracePeriod) {
         let ports: BTreeSet<_> = observed
             .namespaces

@@ -37,7 +37,8 @@ impl Schedule {
         self.due
     }
 
-    /// Brings the next scan forward. Later requests never postpone it.
+    /// Requests a scan at `at`, or as soon as the minimum pause allows. A request never postpones a
+    /// scan that is due earlier.
     pub(super) fn request(&mut self, at: Instant) {
         self.due = self.due.min(at.max(self.earliest));
     }
@@ -46,7 +47,8 @@ impl Schedule {
         self.pause = if scan.failed { self.period.min(self.pause * 2) } else { PAUSE_MIN };
         self.earliest = now + self.pause;
         self.due = now + self.period.max(PERIOD_MAX.min(scan.took * SCAN_SHARE));
-        // The first failures may be races with the program that caused the drift.
+        // Retry soon after the first failed repairs. They may have failed only because the program
+        // that caused the drift was still making changes.
         if scan.failed && self.pause < self.period {
             self.request(now);
         }

@@ -1,4 +1,5 @@
-//! The hosts whose records this node may lack, because their agents do not respond.
+//! Tracks the hosts whose agents do not respond. This node may lack the records of their
+//! containers.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
