@@ -57,7 +57,7 @@ pub fn socket(testbed: &Testbed, host: usize) -> PathBuf {
     testbed.hosts[host].run_dir().join("plugins/weft.sock")
 }
 
-/// The local address space.
+/// The name of the IPAM address space that the plugin offers to standalone engines.
 const SPACE: &str = "weft-local";
 
 impl Caller {

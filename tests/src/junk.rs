@@ -10,7 +10,7 @@ use weft_api::ClusterId;
 
 /// Datagram size in bytes, typical of gossip.
 const LENGTH: usize = 300;
-/// The version and kind bytes at the start of an envelope.
+/// The first two bytes of a real gossip datagram: the protocol version and the message kind.
 const BEGIN: [u8; 2] = [1, 1];
 
 /// How closely a datagram resembles a real one.

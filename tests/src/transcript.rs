@@ -19,7 +19,8 @@ pub struct Call {
     pub path: String,
     /// The engine's request.
     pub req: Value,
-    /// The response of the stub plugin used for the recording, with its own pool and options.
+    /// The response of the stub plugin that was used for the recording. It contains the stub's pool
+    /// and options, which differ from Weft's.
     pub resp: Value,
 }
 
@@ -56,7 +57,7 @@ impl Reply {
 #[derive(Debug)]
 pub struct Caller {
     socket: PathBuf,
-    /// Maps values in the stub's responses to the real plugin's values.
+    /// Maps each value in the recorded responses to the value that Weft's plugin returned instead.
     learnt: BTreeMap<String, String>,
     /// The network options that the plugin returned.
     options: Map<String, Value>,
@@ -70,8 +71,8 @@ impl Caller {
         Self { socket, learnt, options: Map::new() }
     }
 
-    /// Copies another engine's values for shared networks, as a Swarm distributes them to its
-    /// nodes.
+    /// Copies the values that another engine received from its plugin for shared networks, as a
+    /// Swarm distributes these values to its nodes.
     pub fn learn_from(&mut self, other: &Self) {
         let is_pool_id = |stub: &str| stub.contains('/') && stub.starts_with("weftglobal");
         let shared = other.learnt.iter().filter(|(stub, _)| !is_pool_id(stub));
@@ -79,7 +80,7 @@ impl Caller {
         self.options = other.options.clone();
     }
 
-    /// Returns the real plugin's value for a value of the stub.
+    /// Returns the value that Weft's plugin returned in place of the recorded value `stub`.
     pub fn learnt_as(&self, stub: &str) -> Option<String> {
         self.learnt.get(stub).cloned()
     }
@@ -110,8 +111,8 @@ impl Caller {
         parse(&answer)
     }
 
-    /// Replays a recorded call, with the stub's values replaced by those that the plugin has
-    /// returned so far, and records the values in the new response.
+    /// Replays a recorded call. Recorded values in the request are replaced by those that Weft's
+    /// plugin has returned so far. The values in the new response are kept for later calls.
     ///
     /// # Panics
     /// The plugin returns an error, or omits a field that the stub returned.
@@ -156,7 +157,8 @@ impl Caller {
             Value::Array(values) => values.iter_mut().for_each(|value| self.translate(value)),
             Value::Object(map) => {
                 map.values_mut().for_each(|value| self.translate(value));
-                // Every node receives the options that the leader's plugin returned.
+                // Replace the recorded network options with those that the Swarm leader's plugin
+                // returned, because a Swarm sends the leader's options to every node.
                 if map.remove("weft.vni").is_some() {
                     map.extend(self.options.clone());
                 }

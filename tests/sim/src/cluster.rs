@@ -1,4 +1,5 @@
-//! Simulates a cluster of production databases on one thread, in virtual time.
+//! Simulates a cluster on one thread, in virtual time. Each host runs Weft's real replicated
+//! database (`NetworkDb`).
 //!
 //! Time jumps to the next packet or deadline. All randomness comes from one seed, so the same seed
 //! reproduces a failed run.
@@ -56,20 +57,20 @@ pub struct Cluster {
     /// The network's settings, which may be changed at any time.
     pub network: Network,
     connections: Connections,
-    /// Number of handshakes refused because of their key.
+    /// Number of stream handshakes that failed because the accepting host lacked the offered key.
     pub refused: u64,
     /// The time at which the first packet crossed a link that was restored when the last partition
     /// ended. Set this to `None` before ending a partition.
     pub contact: Option<Instant>,
-    /// The timeout reasons that have woken a database so far.
+    /// The kinds of timer that have fired so far in any host's database.
     pub woken: BTreeSet<Reason>,
     rng: ChaCha8Rng,
     cluster: ClusterId,
-    /// Limits of hosts started from now on.
+    /// The database limits for hosts that are started after this field is set.
     pub limits: Limits,
-    /// Timing of hosts started from now on.
+    /// The database intervals and timeouts for hosts that are started after this field is set.
     pub timing: Timing,
-    /// Disks discard writes, so that many hosts fit into memory.
+    /// Whether disks discard all writes, so that many hosts fit into memory.
     forgets: bool,
 }
 
@@ -100,14 +101,14 @@ impl Cluster {
         }
     }
 
-    /// Creates a cluster of `n` hosts that have joined through the first and are ready.
+    /// Creates a cluster of `n` hosts that have joined through host 0 and are ready.
     pub fn formed(seed: u64, n: usize) -> Self {
         let mut cluster = Self::new(seed);
         cluster.form(n);
         cluster
     }
 
-    /// Adds `n` hosts, joins them through the first, and waits until all are ready.
+    /// Adds `n` hosts, joins them through the first host, and waits until all hosts are ready.
     pub fn form(&mut self, n: usize) {
         for index in 0..n {
             let host = self.add();
@@ -177,13 +178,13 @@ impl Cluster {
         self.start(host);
     }
 
-    /// Joins a host through others.
+    /// Makes `host` join the cluster by contacting the hosts in `seeds`.
     pub fn join(&mut self, host: usize, seeds: &[usize]) {
         let seeds: Vec<SocketAddr> = seeds.iter().map(|seed| self.hosts[*seed].addr).collect();
         self.act(host, |db, now| db.join(&seeds, now));
     }
 
-    /// Calls a host's database, then processes its outputs.
+    /// Runs `call` on a host's database, then processes the writes and packets that result.
     pub fn act<T>(&mut self, host: usize, call: impl FnOnce(&mut NetworkDb, Instant) -> T) -> T {
         let now = self.now;
         let db = self.hosts[host].db.as_mut().expect("the host runs");

@@ -59,7 +59,8 @@ use trace::Trace;
 /// Lines of history that a failure prints.
 const HISTORY_MAX: usize = 60;
 
-/// A scheduled event. Streams and timers belong to one generation of a host's process.
+/// A scheduled event. `generation` identifies the run of the host's agent that a stream or timer
+/// belongs to.
 #[derive(Debug)]
 enum Event {
     Datagram { to: usize, from: SocketAddr, bytes: Vec<u8> },
@@ -139,7 +140,7 @@ impl Nodes {
         }
     }
 
-    /// Creates hosts that have joined through the first and have converged.
+    /// Creates hosts that have joined a cluster through host 0, and runs until they have converged.
     pub fn formed(seed: u64, hosts: usize) -> Self {
         let mut nodes = Self::new(seed, hosts);
         nodes.init(0);
@@ -160,12 +161,12 @@ impl Nodes {
         self.hosts.is_empty()
     }
 
-    /// Returns a running member's node.
+    /// Returns the `Node` state machine of a host that is a running cluster member.
     pub fn node(&self, host: usize) -> &Node {
         &self.process(host).node
     }
 
-    /// Returns the hosts whose agents run as members.
+    /// Returns the hosts that are cluster members and have a running agent.
     pub fn members(&self) -> impl Iterator<Item = usize> {
         let joined = |host: &&Host| host.process.is_some() && host.is_joined();
         self.hosts.iter().filter(joined).map(|host| host.index)
@@ -181,7 +182,7 @@ impl Nodes {
         self.hosts[host].process.is_none() && self.hosts[host].is_joined()
     }
 
-    /// Plants a bug.
+    /// Enables a deliberate bug, to test that an invariant check detects the bug.
     pub fn plant(&mut self, mutation: Mutation) {
         self.planted.mutation = Some(mutation);
     }
@@ -197,7 +198,7 @@ impl Nodes {
         self.ledger.tally
     }
 
-    /// Returns a digest of all output bytes so far and their times.
+    /// Returns a digest of all bytes that the nodes have output so far, and of the output times.
     pub fn trace(&self) -> u64 {
         self.trace.digest()
     }

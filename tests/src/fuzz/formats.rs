@@ -14,7 +14,7 @@ use weft_api::plugin::{ipam, network};
 use weft_ipam::{Space, join_allocations, join_ranges};
 use weft_overlay::{PEER_TABLE, PeerRecord, decode_table_entry};
 
-/// A value of the peer table.
+/// Decodes the input as a value of the peer table, which describes an endpoint to other hosts.
 pub fn record(bytes: &[u8]) {
     let _described = decode_table_entry(PEER_TABLE, "key", bytes);
     if let Ok(record) = PeerRecord::decode(bytes) {
@@ -22,7 +22,7 @@ pub fn record(bytes: &[u8]) {
     }
 }
 
-/// A join token, as typed by a user.
+/// Parses the input as a join token that a user typed.
 pub fn token(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     if let Ok(token) = text.parse::<Token>() {
@@ -39,7 +39,8 @@ pub fn facts(bytes: &[u8]) {
     let (one, other) = bytes.split_at(usize::from(*cut).min(bytes.len()));
     for join in [join_ranges, join_allocations] {
         let joined = |first: &[u8], second: &[u8]| {
-            // A stored value is always the result of a merge, so normalise the first value.
+            // A stored value is always the result of a merge, so normalise the first value by
+            // merging it into an empty record.
             let first = join(None, first).ok().flatten()?;
             let changed = join(Some(&first), second).ok()?;
             Some(changed.unwrap_or(first))
@@ -54,13 +55,13 @@ pub fn facts(bytes: &[u8]) {
     }
 }
 
-/// The agent's configuration file.
+/// Parses the input as the agent's configuration file.
 pub fn config(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let _either = Layer::from_toml(Path::new("weft.toml"), &text);
 }
 
-/// CNI configurations, arguments, plugin results and cache contents.
+/// Parses the input as a CNI configuration, CNI arguments, a plugin result and cache contents.
 pub fn cni(bytes: &[u8]) {
     let _either = (conf_list_from_bytes(bytes), conf_from_bytes(bytes), PluginInfo::decode(bytes));
     let _either = (NetConf::decode(bytes), CniResult::from_plugin("1.0.0", bytes));
@@ -73,7 +74,7 @@ pub fn cni(bytes: &[u8]) {
     }
 }
 
-/// Request bodies of the plugin socket and the control socket.
+/// Parses the input as request bodies of the plugin socket and the control socket.
 pub fn plugin(bytes: &[u8]) {
     round_trip::<network::CreateNetworkRequest>(bytes);
     round_trip::<network::CreateEndpointRequest>(bytes);

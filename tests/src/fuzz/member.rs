@@ -103,7 +103,8 @@ const PASSES: u16 = 0x8000;
 /// Flag in the length prefix: the frame is the first of a new stream.
 const FIRST: u16 = 0x4000;
 
-/// Frames from a member. The node must keep running, and be able to restart from its stored state.
+/// Delivers the input to a node as frames from a cluster member. The node must keep running, and
+/// must be able to restart from its stored state.
 pub fn member(bytes: &[u8]) {
     let now = Instant::now();
     let mut listener = Listener::new(now);

@@ -9,8 +9,8 @@ use weft_networkdb::{StreamId, StreamInput};
 
 use crate::cluster::{Cluster, Disk};
 
-/// A cluster, and real datagrams captured on the way to its first host. It is reused across inputs,
-/// because no input may change it.
+/// A cluster, and real datagrams that were captured on the way to its first host. All fuzz inputs
+/// share one cluster, because no input may change the cluster's state.
 struct Tapped {
     cluster: Cluster,
     datagrams: Vec<Vec<u8>>,
@@ -22,7 +22,7 @@ thread_local! {
     static TAPPED: RefCell<Tapped> = RefCell::new(tap());
 }
 
-/// The cluster's own streams have lower ids.
+/// The first stream id for fuzz input. It is above the ids of the cluster's own streams.
 const FIRST_STREAM: u64 = 1_000_000;
 
 fn tap() -> Tapped {
@@ -52,7 +52,8 @@ fn changed(mut message: Vec<u8>, changes: &[u8]) -> Vec<u8> {
     message
 }
 
-/// A datagram: the input itself, or a mutated real datagram. Only counters may change.
+/// Delivers one datagram to a node: either the input itself, or a real datagram that the input
+/// mutates. Only the node's counters may change.
 pub fn datagram(bytes: &[u8]) {
     let Some((which, rest)) = bytes.split_first() else { return };
     TAPPED.with_borrow_mut(|tapped| {
@@ -63,7 +64,8 @@ pub fn datagram(bytes: &[u8]) {
     });
 }
 
-/// Frames on an unauthenticated stream, each with a one-byte length prefix.
+/// Delivers the input as frames on an unauthenticated stream. Each frame in the input has a
+/// one-byte length prefix.
 pub fn frame(bytes: &[u8]) {
     TAPPED.with_borrow_mut(|tapped| {
         tapped.streams += 1;
@@ -92,11 +94,11 @@ pub fn state(bytes: &[u8]) {
     for (space, key, value) in records {
         let changes = parts.next().unwrap_or_default();
         let value = match changes.split_first() {
-            // Lost.
+            // Drop the record.
             Some((0, _)) => continue,
-            // Torn.
+            // Truncate the record, as an interrupted write would.
             Some((1, rest)) => value[..value.len().min(rest.len())].to_vec(),
-            // Replaced with other bytes.
+            // Replace the record with the input bytes.
             Some((2, rest)) => rest.to_vec(),
             Some((_, rest)) => changed(value, rest),
             None => value,

@@ -11,7 +11,7 @@ use super::process::Process;
 use super::program::{Ran, built, released_binary};
 
 const REGISTRY_PORT: u16 = 5000;
-/// The file that a new installation of the package adds beside the configuration.
+/// The defaults file that a fresh installation of Weft's package adds beside the configuration.
 const DEFAULTS: &str = include_str!("../../../dist/weft.defaults.toml");
 
 /// A node's role in the Swarm.

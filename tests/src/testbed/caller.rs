@@ -16,11 +16,12 @@ pub const SERVER: &str = "mkdir -p /www/cgi-bin && cd /www/cgi-bin && \
     printf '#!/bin/sh\\necho; echo $(hostname) $REMOTE_ADDR' >who && chmod +x who && \
     exec httpd -f -h /www";
 const PORT: u16 = 80;
-/// Connect timeout, below the one second after which a lost SYN is retransmitted.
+/// The connect timeout. It is shorter than the one second after which TCP retransmits a SYN, so
+/// that a lost SYN counts as a failure.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
 /// Response timeout, with a margin for a busy machine.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The fewest calls that give a meaningful result.
+/// The minimum number of calls that a background client makes, even if it is stopped earlier.
 const CALLS_MIN: usize = 50;
 const PAUSE: Duration = Duration::from_millis(5);
 

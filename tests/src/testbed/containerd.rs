@@ -127,7 +127,8 @@ impl Containerd {
         let mut command = Command::new("timeout");
         command
             .args(["--kill-after=5", COMMAND_SECONDS, "ctr", "--address", SOCKET])
-            // Cgroups are named after this namespace, which keeps them unique per host.
+            // containerd names cgroups after its namespace, so a namespace per host keeps them
+            // unique.
             .args(["--namespace", &self.group])
             .args(arguments);
         self.inside(&command)

@@ -33,7 +33,8 @@ impl Distribution {
         under_test().map_or_else(Self::of_machine, |number| Self::made(MADE[number]))
     }
 
-    /// An upgrade path from the machine's engine to the one under test, with at least one upgrade.
+    /// Returns the distributions to upgrade through, from the machine's engine to the engine under
+    /// test. The list always includes at least one upgrade.
     ///
     /// # Panics
     /// A distribution is not installed.

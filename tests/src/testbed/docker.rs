@@ -178,7 +178,8 @@ impl Shared {
     pub async fn docker() -> Self {
         static MADE: OnceLock<(Docker, Runtime)> = OnceLock::new();
         let make = || {
-            // Each test has its own runtime, so the shared testbed needs one that outlives them.
+            // Each test has its own Tokio runtime, so the shared testbed needs a separate runtime
+            // that outlives the tests.
             let runtime = Runtime::new().expect("a runtime");
             (runtime.block_on(Docker::cluster(SHARED_HOSTS)), runtime)
         };
@@ -251,7 +252,8 @@ fn sweep() {
         }
         let directory: PathBuf = entry.path();
         for point in mounts_below(&directory).iter().rev() {
-            // Another run may be sweeping too. The next run removes any remainder.
+            // Ignore errors, because another test run may be removing the same directory. The next
+            // run removes anything that remains.
             let _ = umount2(point, MntFlags::MNT_DETACH);
         }
         if mounts_below(&directory).is_empty() {

@@ -44,7 +44,8 @@ pub struct Cli {
 }
 
 impl Engine {
-    /// `host` is the directory of the host in whose namespaces the engine runs.
+    /// Creates an engine without starting it. `host` is the directory of the host in whose
+    /// namespaces the engine runs.
     pub(super) fn new(name: &str, entrance: Entrance, host: &Path) -> Self {
         let directory = host.join("docker");
         fs::write(directory.join("daemon.json"), SETTINGS).expect("a file");
@@ -91,7 +92,8 @@ impl Engine {
         eventually(&format!("the engine of {name} answers"), async || {
             let ended = process.ended();
             assert!(ended.is_none(), "the engine of {name} ended: {ended:?}");
-            // A request blocks until the engine has finished starting.
+            // Check first that the socket accepts connections. The request below then blocks until
+            // the engine has finished starting.
             UnixStream::connect(cli.directory.join("docker.sock")).ok()?;
             (cli.run(&["version"]).code == 0).then_some(())
         })

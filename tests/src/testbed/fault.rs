@@ -81,8 +81,9 @@ impl Testbed {
     }
 }
 
-/// The private subnet of hosts behind NAT, and the last octet of their router.
+/// The first three octets of the private /24 subnet of hosts behind NAT.
 const INSIDE: [u8; 3] = [192, 168, 77];
+/// The last octet of the NAT router's address in the private subnet.
 const ROUTER: u8 = 254;
 
 impl Testbed {

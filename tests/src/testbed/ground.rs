@@ -25,7 +25,8 @@ pub enum Underlay {
 #[derive(Debug)]
 pub(super) struct UnderlayBridge {
     underlay: Underlay,
-    // Never contended. The mutex only allows tests to share the testbed.
+    // The mutex is never contended. It exists only so that tests can share the testbed across
+    // threads.
     connection: Mutex<Connection>,
     // The bridge lives as long as its namespace is held open.
     namespace: Namespace,

@@ -15,7 +15,7 @@ use weft_overlay::observed::Observed;
 pub struct Kernel {
     /// The index and name of each link other than `lo` and the uplink.
     pub links: BTreeSet<(u32, String)>,
-    /// Routes to pools.
+    /// The destinations of the host's routes to the subnets of Weft networks.
     pub routes: BTreeSet<IpNetwork>,
     /// The destinations of Weft's routing rules.
     pub rules: BTreeSet<IpNetwork>,
@@ -39,12 +39,14 @@ impl Kernel {
         let tables = run_in(host, nft_tables).expect("the namespace");
         let pins = list_pinned(run_dir.join("netns")).expect("pins");
         let observed = if pins.is_empty() {
-            // An executor would create the directory, and reading must have no side effects.
+            // Skip creating an `Executor`, which would create the directory for pinned namespaces.
+            // Reading the state must have no side effects.
             Observed::default()
         } else {
             let host = host.try_clone().expect("a descriptor");
             let mut executor = Executor::new_in(host, run_dir).expect("an executor");
-            // The agent can remove a namespace between listing and reading, so retry once per pin.
+            // The agent can remove a namespace after it was listed and before it is read, so retry
+            // once for each pinned namespace.
             let mut observed = executor.observe().await;
             for _ in &pins {
                 if observed.is_err() {
@@ -54,7 +56,8 @@ impl Kernel {
             observed.expect("the kernel can be read")
         };
         Self {
-            // Ignore the indexes of the fast path's transit veths, which each agent recreates.
+            // Report index 0 for the veths of the eBPF fast path. Each agent start recreates these
+            // veths, so their indexes change.
             links: links
                 .map(|link| (if link.group == GROUP { 0 } else { link.index }, link.name))
                 .collect(),
@@ -71,7 +74,8 @@ impl Kernel {
         self.links.is_empty()
             && self.routes.is_empty()
             && self.rules.is_empty()
-            // Every node has this table for as long as the cluster has a network.
+            // Allow the table `weft-guard`, which every node keeps while the cluster has any
+            // network.
             && self.tables.iter().all(|table| table == "weft-guard")
             && self.pins.is_empty()
     }

@@ -29,7 +29,7 @@ pub struct Answer {
 #[derive(Debug)]
 pub struct Client {
     socket: UdpSocket,
-    /// The id of the last query. Ids identify late responses to earlier queries.
+    /// The id of the last query. A response with another id is a late response to an earlier query.
     asked: Cell<u16>,
 }
 

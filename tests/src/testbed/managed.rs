@@ -10,7 +10,7 @@ use super::program::built;
 
 /// The plugin's name in the engines.
 const PLUGIN: &str = "weft";
-/// The setting that a standalone engine needs.
+/// The plugin setting that an engine outside a Swarm needs.
 const LOCAL: &str = "WEFT_DOCKER_SCOPE=local";
 
 impl Docker {

@@ -10,7 +10,7 @@ use super::{Host, weft_binary};
 #[derive(Debug)]
 pub struct Page {
     program: Child,
-    /// `127.0.0.1:PORT`
+    /// The address that the server listens on, as `127.0.0.1:PORT`.
     pub at: String,
     /// The bearer token that the server requires.
     pub token: String,

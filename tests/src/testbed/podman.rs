@@ -107,7 +107,7 @@ helper_binaries_dir = ["{prefix}/lib/podman"]
         command.args(["--kill-after=5", COMMAND_SECONDS]).args(wrapper);
         command.arg(self.prefix.join("bin/podman")).arg("--storage-driver=vfs");
         command.args(line.split_whitespace()).env("CONTAINERS_CONF", "/run/containers.conf");
-        // These would select a remote podman.
+        // Remove the variables that would make the command use a remote podman service.
         command.env_remove("CONTAINER_HOST").env_remove("CONTAINER_CONNECTION");
         Ran::of(&self.entrance.enter(&command).output().expect("nsenter starts"))
     }

@@ -13,7 +13,7 @@ use super::world::Entrance;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// A running child process, or the only child of an `nsenter` child.
+/// A running process that the test started, either directly or through `nsenter`.
 #[derive(Debug)]
 pub(super) struct Process {
     child: Child,
@@ -51,7 +51,8 @@ impl Process {
     pub(super) fn end_by(&mut self, signal: Signal) -> ExitStatus {
         self.signal(signal);
         if self.ended().is_none() {
-            // `nsenter` stops itself when its child is stopped, and does not resume with it.
+            // `nsenter` stops itself when its child is stopped, but does not resume when the child
+            // does.
             kill(pid(self.child.id()), Signal::SIGCONT).expect("our own child");
         }
         self.child.wait().expect("our own child")
@@ -63,7 +64,7 @@ impl Process {
             return;
         }
         match kill(self.target, signal) {
-            // The process has just exited, and `nsenter` is about to.
+            // `ESRCH` means that the process has just exited, and that `nsenter` is about to exit.
             Ok(()) | Err(Errno::ESRCH) => (),
             Err(error) => panic!("{signal} for our own child {}: {error}", self.target),
         }

@@ -14,7 +14,8 @@ pub fn weft_binary() -> PathBuf {
         return path.into();
     }
     let own = std::env::current_exe().expect("it has an executable");
-    // target/debug/deps/test-0123, target/debug/soak, and target/debug/weft
+    // `weft` is in `target/debug`. The running executable is either there too (`soak`), or in
+    // `target/debug/deps` (a test).
     let mut beside = own.ancestors().skip(1).take(2).map(|directory| directory.join("weft"));
     beside.find(|program| program.is_file()).unwrap_or_else(|| {
         panic!(
@@ -36,7 +37,7 @@ pub fn released_binary() -> PathBuf {
 /// The directory is missing. The message says to run `how`.
 pub fn built(name: &str, how: &str) -> PathBuf {
     let test = std::env::current_exe().expect("a test has an executable");
-    // target/debug/deps/test-0123, and target/plugin
+    // A test runs as `target/debug/deps/test-0123`, so the target directory is three levels up.
     let target = test.ancestors().nth(3).expect("the target directory");
     let directory = target.join(name);
     assert!(directory.is_dir(), "`{}` is missing: run `{how}` first", directory.display());

@@ -1,4 +1,5 @@
-//! A server that reports its name and the client's address, over TCP and UDP, and its clients.
+//! A TCP and UDP server that responds with its own name and the client's address, and functions
+//! that query this server.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};

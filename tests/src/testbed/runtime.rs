@@ -166,7 +166,7 @@ impl Runtime {
     }
 }
 
-/// A container to attach.
+/// Builds the CNI runtime arguments that attach a container's sandbox as `eth0`.
 pub fn pod(container: &str, sandbox: &Sandbox) -> RuntimeConf {
     RuntimeConf::new(container, sandbox.text(), "eth0")
 }

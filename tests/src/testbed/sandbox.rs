@@ -16,14 +16,15 @@ use weft_overlay::netlink::{Connection, Namespace, sysctl};
 use super::PATIENCE;
 
 const PINGS: u16 = 1;
-/// Each stream has its own ICMP identifier, because a raw socket receives all replies.
+/// The ICMP identifier for the next stream of pings. Each stream needs its own identifier, because
+/// a raw socket receives the replies of all streams.
 static NEXT_STREAM: AtomicU16 = AtomicU16::new(2);
 /// How long to ping an address that must not reply.
 const SILENCE: Duration = Duration::from_millis(700);
 const PING_EVERY: Duration = Duration::from_millis(50);
 const STREAM_EVERY: Duration = Duration::from_millis(10);
 const STREAM_GRACE: Duration = Duration::from_secs(3);
-/// The fewest pings that give a meaningful result.
+/// The minimum number of pings that must be sent before a test concludes that none was lost.
 const PINGS_MIN: u32 = 30;
 
 /// The network namespace of a real or simulated container.
@@ -82,8 +83,9 @@ impl Sandbox {
         found.unwrap_or_else(|| panic!("no {name} among {links:?}"))
     }
 
-    /// Lowers the neighbour retransmission time from 1 s to 50 ms, because a ping can be sent
-    /// before its target's entry has propagated.
+    /// Lowers the ARP and NDP retransmission time from 1 s to 50 ms. A test can ping an endpoint
+    /// before the endpoint's neighbour entry has reached this host, and the first lookup then
+    /// fails.
     pub(super) fn shorten_neighbour_retries(&self) {
         let settings: Vec<_> = ["eth0", "eth1"]
             .iter()
@@ -176,8 +178,8 @@ impl SteadyPing {
         self.work.await.expect("pings")
     }
 
-    /// Keeps pinging briefly, so that even a very fast change is covered, and checks that every
-    /// ping got a reply.
+    /// Pings a little longer, then checks that every ping got a reply. The extra time ensures that
+    /// enough pings are sent even if the tested change was very fast.
     ///
     /// # Panics
     /// A ping was lost.

@@ -52,8 +52,8 @@ impl Systemd {
         Self::start(host, "systemd", INSIDE, &[write_units(host).as_os_str()])
     }
 
-    /// Boots the Debian system in `release`, which sees the directories `shared`. Its changes stay
-    /// in the host's directory.
+    /// Boots the Debian system whose root directory is `release`, with access to the directories in
+    /// `shared`. Files that the system changes are stored in the host's directory.
     pub(super) fn boot_release(host: &Host, release: &Path, shared: &[PathBuf]) -> Self {
         let disk = host.directory().join("disk");
         let own = [release.as_os_str(), disk.as_os_str(), host.name.as_ref()];
@@ -109,7 +109,8 @@ impl Systemd {
         Ran::of(&command.output().expect("nsenter starts"))
     }
 
-    /// The test's path of a file of the host, which is given relative to the host's root.
+    /// Returns the path through which the test can access `file`, which is relative to the host's
+    /// root.
     pub(super) fn path(&self, file: &str) -> PathBuf {
         format!("/proc/{}/root/{file}", self.init).into()
     }

@@ -208,7 +208,8 @@ async fn a_sandbox_is_identified_by_its_namespace_not_its_path() {
     assert_eq!((&second.id, &second.key), (&first.id, &first.key));
     assert!(first.gateway.is_some() && second.gateway.is_none(), "one default route");
 
-    // A renamed interface still counts as present, even when a third attachment is requested.
+    // The agent still finds the first attachment after its interface is renamed, even if a third
+    // attachment is requested for the same sandbox.
     for change in ["down", "name net0", "up"] {
         let name = if change == "up" { "net0" } else { "eth0" };
         let words = format!("link set {name} {change}");
@@ -269,7 +270,8 @@ async fn gc_deletes_only_attachments_that_the_runtime_does_not_list() {
     let unknown = AttachmentGc { network: "green".to_owned(), ..gc("", &[]) };
     assert_eq!(host.client.collect_attachments(&unknown).await.expect("gc").removed, []);
 
-    // The configuration may refer to a different network by now.
+    // GC finds attachments by their CNI configuration, even if that configuration has been changed
+    // to name a different network.
     let elsewhere = AttachmentGc { network: "green".to_owned(), ..gc(LIST, &["a", "x"]) };
     let collected = host.client.collect_attachments(&elsewhere).await.expect("gc");
 
@@ -341,7 +343,7 @@ async fn a_container_can_reuse_the_address_of_a_stale_attachment() {
         host.client.add_attachment(&fixed("after", &after)).await.ok()
     })
     .await;
-    // The runtime's DEL arrives late.
+    // The runtime's DEL for the old container arrives late, and must not affect the new container.
     gone(host, "before").await;
     assert_eq!(containers(&host.client.attachments(None).await.expect("a list")), set(&["after"]));
 }
@@ -399,12 +401,14 @@ async fn a_del_during_an_add_removes_the_attachment() {
         tokio::time::sleep(Duration::from_micros(round * 500)).await;
         if round % 2 == 0 {
             adding.abort();
-            // The connection is closed once the task has exited.
+            // Wait for the aborted task, because its connection to the agent closes only when it
+            // exits.
             assert!(adding.await.is_err() || round > 0);
         }
         gone(host, "web").await;
         eventually("the attachment is gone for good", async || {
-            // A request that the agent had not read when DEL came may still be carried out.
+            // Repeat the DEL. An ADD that the agent had not yet read when the first DEL arrived may
+            // still be carried out.
             gone(host, "web").await;
             host.client.attachments(None).await.ok()?.is_empty().then_some(())
         })
@@ -497,7 +501,7 @@ async fn bandwidth_limits_apply_only_to_the_limited_container() {
     let between = throughput(free, far, of(&far_end)).await;
     assert!(between > 5.0 * wanted, "the others: {between}");
 
-    // A manually deleted shaper is restored.
+    // The agent restores the device that limits bandwidth after the device is deleted manually.
     let kernel = host.kernel().await;
     let shapers = |kernel: &Kernel| -> Vec<String> {
         kernel.observed.namespaces.values().flat_map(|there| there.shapers.clone()).collect()

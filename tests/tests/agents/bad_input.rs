@@ -148,7 +148,7 @@ async fn each_bad_command_line_gets_an_error_and_a_hint_and_changes_nothing() {
     for row in rows(table, sandbox.text()) {
         let arguments: Vec<&str> = row.arguments.iter().map(String::as_str).collect();
         let ran = host.weft(&arguments);
-        // Usage errors may refer to the help instead.
+        // A usage error may point to `--help` instead of giving a hint.
         let hinted =
             ran.stderr.contains("hint: ") || (row.code == 2 && ran.stderr.contains("--help"));
         let leaks_token = ran.stderr.contains(&token);
@@ -173,7 +173,8 @@ async fn an_unprivileged_user_gets_a_permission_error() {
     let host = &mut testbed.hosts[number];
     host.start(&[]);
     host.answers().await;
-    // The denial must come from the socket, not from the test's directory.
+    // Make the test's directory accessible, so that only the socket's own permissions can deny
+    // access.
     let open = |path: &std::path::Path| {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).expect("our own");
     };

@@ -89,7 +89,7 @@ async fn a_new_network_is_immediately_known_on_all_hosts() {
             late += usize::from(found.is_err());
         }
     }
-    // Allow a few late results on a busy host.
+    // On a busy host, a few lookups may run before the new network has reached the other node.
     assert!(late <= 4, "{late} of 40");
 }
 

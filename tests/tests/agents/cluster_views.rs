@@ -92,7 +92,8 @@ async fn a_dead_tunnel_between_other_nodes_becomes_an_event_and_a_finding() {
     testbed.hosts[1].run("nft", &["delete table ip wall"]);
     event(host, Topic::Tunnel, Severity::Info, "tunnel to h3 is up again").await;
 
-    // With all traffic between two nodes cut, indirect probes keep both alive.
+    // Cut all traffic between two nodes. Both stay alive, because the third node probes each of
+    // them on behalf of the other.
     testbed.hosts[2].run("ip", &["route", "add", "blackhole", &host.address().to_string()]);
     event(&testbed.hosts[1], Topic::Tunnel, Severity::Error, "tunnel to h1 is down").await;
 }

@@ -168,7 +168,8 @@ async fn a_multicast_network_carries_broadcasts_and_moving_addresses() {
         inside(&places[taker].sandbox, &["addr", "add", "10.63.0.200/24", "dev", "eth0"]);
         places[0].sandbox.reaches(&[moving]).await;
         inside(&places[taker].sandbox, &["addr", "del", "10.63.0.200/24", "dev", "eth0"]);
-        // As on any LAN, the neighbour cache still holds the previous owner's MAC address.
+        // As on any LAN, the neighbour cache still has the MAC address of the endpoint that just
+        // gave up the address, so flush the cache.
         inside(&places[0].sandbox, &["neigh", "flush", "dev", "eth0"]);
     }
     assert!(testbed.hosts[1].doctor().checks.iter().all(|c| !c.detail.contains("added inside")));

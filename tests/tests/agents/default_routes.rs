@@ -1,4 +1,4 @@
-//! A container has egress in each address family that one of its networks provides it for.
+//! A container has IPv4 egress if any of its networks provides IPv4 egress, and likewise for IPv6.
 
 use std::process::Command;
 

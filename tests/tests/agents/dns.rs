@@ -25,7 +25,7 @@ use weft_tests::testbed::{
 };
 
 const CONFIG: &str = "name_servers = \"127.0.0.1\"\nnames_listen = \"127.0.0.1:5354\"\n";
-/// The address of every name on the test's upstream server.
+/// The address that the test's upstream DNS server returns for every name.
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 7);
 
 async fn with_networks(names: &[&str]) -> Testbed {
@@ -138,7 +138,8 @@ async fn the_first_attached_network_answers_also_after_a_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_query_after_a_cni_add_is_answered() {
-    // With `names_listen` the resolver starts before the cluster exists, otherwise on demand.
+    // With the `names_listen` setting, the DNS resolver starts before the cluster exists. Without
+    // the setting, the resolver starts on demand. Test both cases.
     for config in [CONFIG, ""] {
         let testbed = Testbed::configured(1, config).await;
         let (runtime, sandbox) = (Runtime::on(&testbed, 0), testbed.sandbox("pod"));
@@ -238,7 +239,8 @@ async fn negative_responses_and_edns_follow_the_rfcs() {
         assert_eq!((response.rcode(), response.answers.len()), (code, 0), "{name}");
         assert_eq!(response.name_servers[0].rdata.type_code(), TYPE::SOA);
     }
-    // The last six bytes are the extended code, the version, the flags and the options' length.
+    // The last six bytes of the EDNS record are the extended response code, the version, the flags
+    // and the length of the options.
     for (asked, code, answers) in [([0, 1, 0, 0, 0, 0], 1, 0), ([0, 0, 0x80, 0, 0, 0], 0, 1)] {
         let mut query = query("app.blue.weft");
         *query.last_chunk_mut().unwrap() = asked;
@@ -341,7 +343,7 @@ async fn no_lookup_fails_in_a_rollback_and_an_upgrade() {
         host.install(&program);
         host.start(&["--config", &config]);
         host.is_one_of(1).await;
-        // Only the new resolver knows this name.
+        // Add a name that only the new resolver process knows, and wait until that name resolves.
         let (_sandbox, added) = testbed.attach(0, "blue", name).await;
         wait_for(sandbox.namespace(), name, &addresses(&added)).await;
     }

@@ -71,7 +71,7 @@ async fn a_stale_endpoint_is_replaced_by_the_next_one_with_its_address() {
     let pool = caller.whole_network(&engine_id(1), "blue", "10.83.0.0/24");
     let address = caller.address(&pool, "10.83.0.9", MACS[0]);
     caller.endpoint(&engine_id(1), &engine_id(2), &address, MACS[0]);
-    // An endpoint that is about to be joined keeps its address.
+    // The address of an endpoint that is created but not yet joined is refused to other callers.
     let reply = caller.ask_address(&pool, "10.83.0.9", MACS[1]);
     assert!(reply.error().is_some_and(|error| error.contains("already")), "{reply:?}");
     testbed.hosts[0].kill();
@@ -100,8 +100,8 @@ fn join_of(network: u32, endpoint: u32) -> Value {
     join
 }
 
-/// Creates endpoints with explicit addresses and restarts the agent. Afterwards, any request for
-/// one of these addresses succeeds unless its endpoint is joined.
+/// Creates endpoints with explicit addresses and restarts the agent. After the restart, any caller
+/// can get one of these addresses, unless that address's endpoint is joined to a sandbox.
 async fn create_endpoints_and_restart(
     testbed: &mut Testbed,
     caller: &Caller,
@@ -218,7 +218,7 @@ async fn a_network_that_its_engine_forgot_is_removed_by_force() {
     assert!(refused.to_string().contains("in use on `h1`"), "{refused}");
     let error = testbed.hosts[0].weft(&["network", "rm", "blue"]);
     error.refuses(&["in use on `h1`", "docker network rm", "--force"]);
-    // A network with a container is really in use, so `--force` is refused.
+    // Even `--force` cannot remove a network that has a container.
     let address = callers[0].address(&pool, "", MACS[0]);
     callers[0].endpoint(&engine_id(1), &engine_id(2), &address, MACS[0]);
     let endpoint = json!({"NetworkID": engine_id(1), "EndpointID": engine_id(2)});
@@ -227,13 +227,14 @@ async fn a_network_that_its_engine_forgot_is_removed_by_force() {
     callers[0].call("NetworkDriver.Join", join);
     testbed.hosts[0].weft(&["network", "rm", "--force", "blue"]).refuses(&["1 endpoint"]);
     callers[0].call("NetworkDriver.Leave", endpoint);
-    // If another host uses the network, only this host's engine is detached from it.
+    // If another host uses the network, `--force` only detaches this host's engine from the
+    // network.
     callers[1].whole_network(&engine_id(4), "blue", "10.84.0.0/24");
     let forced = testbed.hosts[0].weft(&["network", "rm", "--force", "blue"]);
     forced.refuses(&["in use on `h2`", "has been detached"]);
     callers[1].remove_network(&engine_id(4), &pool, &[]);
     is_gone(&testbed, "blue").await;
-    // An engine that still lists the network gets a hint.
+    // If an engine that still lists the deleted network tries to use it, the error includes a hint.
     let join = json!({"NetworkID": engine_id(1), "EndpointID": engine_id(3), "SandboxKey": "/s"});
     callers[0].refused("NetworkDriver.Join", join, &["remove and recreate"]);
 }
@@ -440,11 +441,13 @@ async fn a_subnet_that_this_host_has_a_route_to_is_not_offered() {
     };
     let covers = entry(&pool.to_string());
     route::replace(&mut connection, &covers).await.expect("a route");
-    // The engine would reject the subnet and retry forever.
+    // The network's subnet overlaps a host route, so the plugin returns an error. If the plugin
+    // returned the subnet, the engine would reject it and retry forever.
     let named = json!({"AddressSpace": "weft-local", "Options": {"network": "blue"}});
     let words = [&pool.to_string(), "overlaps", "--subnet"];
     callers[0].refused("IpamDriver.RequestPool", named, &words);
-    // The user may request the subnet explicitly. Without a request, another subnet is offered.
+    // The user may still request the overlapping subnet explicitly. A request for any subnet gets a
+    // different one.
     callers[0].pool("blue", &pool.to_string());
     let any = json!({"AddressSpace": "weft-local"});
     let offered = callers[0].call("IpamDriver.RequestPool", any.clone())["Pool"].clone();

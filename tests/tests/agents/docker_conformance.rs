@@ -106,7 +106,8 @@ async fn a_swarms_recorded_calls_are_served_on_all_nodes_and_by_a_new_leader() {
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_for_unknown_objects_fail_or_do_nothing() {
     let (_testbed, mut callers) = plugins(1, GLOBAL).await;
-    // A leader releases the resources of a deleted network: the calls succeed and change nothing.
+    // Replay a Swarm leader's calls that release an already deleted network. The calls succeed and
+    // change nothing.
     for call in &read("swarm-service-rm-network-rm-a.jsonl") {
         let pool = json!("weft-global/0123abcd/-/10.77.0.0/16");
         let mut call = call.clone();

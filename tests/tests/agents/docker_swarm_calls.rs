@@ -10,8 +10,9 @@ use weft_tests::transcript::Caller;
 
 const LOCAL: &str = "local";
 const GLOBAL: &str = "global";
-/// Network ids in Swarm's format.
+/// A network id in Swarm's format.
 const ONE: &str = "ur8tmux5x1o7sl8c5ckjx1a5d";
+/// The id of a second Swarm network.
 const OTHER: &str = "s2jb55fo0kz4xk6hn49zrlnlc";
 const NAME: &str = "blue";
 const MACS: [&str; 3] = ["02:42:0a:00:00:01", "02:42:0a:00:00:02", "02:42:0a:00:00:03"];
@@ -151,8 +152,8 @@ async fn is_known(testbed: &Testbed, network: &Network) {
     }
 }
 
-/// Creates unused networks on a node and waits until they are deleted. By then, garbage collection
-/// has attempted all earlier deletions.
+/// Creates unused networks on a node, and waits until garbage collection deletes them. By then,
+/// garbage collection has also attempted every deletion that was due earlier.
 async fn wait_for_gc(testbed: &Testbed, host: usize, caller: &Caller) {
     for number in 0..2 {
         let name = format!("spare-{host}-{number}");
@@ -171,7 +172,8 @@ async fn a_nodes_failed_creation_leaves_the_swarms_network_alone() {
     let (testbed, callers) = plugins(2, GLOBAL, "").await;
     let network = allocate(&callers[0], ONE);
     for (host, caller) in callers.iter().enumerate() {
-        // The creation is aborted before `CreateNetwork`, or that call fails.
+        // Request and release the pool, as an engine does if it aborts before `CreateNetwork`, or
+        // if that call fails.
         let (pool_id, _) = pool(caller, "weft-local", &network.subnet, NAME);
         caller.call("IpamDriver.ReleasePool", json!({"PoolID": pool_id}));
         wait_for_gc(&testbed, host, caller).await;
@@ -189,7 +191,7 @@ async fn a_recreated_network_is_distinct_from_the_one_being_deleted() {
     let (testbed, callers) = plugins(2, GLOBAL, "").await;
     let (leader, node) = (&callers[0], &callers[1]);
     let old = allocate(leader, ONE);
-    // The network is still unused, but another Swarm network cannot take it over.
+    // The network has no tasks yet, but another Swarm network of the same name cannot take it over.
     allocation_fails(leader, OTHER, &[ONE, "try again"]);
     wait_for_gc(&testbed, 0, leader).await;
     is_known(&testbed, &old).await;
@@ -199,7 +201,7 @@ async fn a_recreated_network_is_distinct_from_the_one_being_deleted() {
     // The service is removed and deployed again while its tasks stop.
     leader.call("NetworkDriver.FreeNetwork", json!({"NetworkID": ONE}));
     leader.refused("IpamDriver.RequestPool", pool_request(), &[ONE, "h2", "try again"]);
-    // A new leader did not see the `FreeNetwork` call.
+    // The allocation also fails on a new leader, which did not see the `FreeNetwork` call.
     allocation_fails(node, OTHER, &[ONE, "try again"]);
     is_known(&testbed, &old).await;
     let again = Caller::new(socket(&testbed, 0));
@@ -236,7 +238,8 @@ async fn a_leader_allocates_an_explicit_address_only_once() {
         let reply = callers[0].post("IpamDriver.RequestAddress", &outside);
         assert!(reply.error().is_some(), "{reply:?}");
     }
-    // A new leader requests each address once more, and so does a re-elected leader.
+    // A newly elected or re-elected leader requests each allocated address again. The first such
+    // request succeeds, and a second is refused.
     for leader in [&callers[1], &callers[0]] {
         let network = replayed(leader, &network);
         for address in [&any, &named] {
@@ -266,7 +269,8 @@ async fn swarm_networks_sharing_a_weft_network_keep_each_others_addresses() {
         leader.refused("IpamDriver.RequestAddress", body, &[address, "already in use"]);
     };
     twice(&callers[0], &other, &address);
-    // A leader restores all networks before any address, but one may fail and be restored late.
+    // A new leader normally restores all networks before any address. Here the restore of one
+    // network is late, as after a failure, and follows an address request.
     let one = replayed(&callers[1], &one);
     assert_eq!(task(&callers[1], &one, &address), address);
     let other = replayed(&callers[1], &other);
@@ -295,7 +299,8 @@ async fn a_dead_node_does_not_keep_a_removed_network_from_being_created_again() 
     callers[0].call("NetworkDriver.FreeNetwork", json!({"NetworkID": ONE}));
     let new = allocate(&callers[0], OTHER);
     assert_ne!(new.cluster_id(), network.cluster_id());
-    // The node returns with a task in the old network, and its engine cleans up.
+    // The node restarts with a task still in the old network. Its engine removes the task and the
+    // old network.
     start_again(&mut testbed, 1, GLOBAL).await;
     ended(&callers[1], &network, &pool_id, "e1", &address);
     callers[1].call("NetworkDriver.DeleteNetwork", json!({"NetworkID": ONE}));
@@ -337,7 +342,7 @@ async fn a_nodes_first_task_cannot_take_an_address_in_use_elsewhere() {
     let address = task(&callers[0], &network, "");
     let pool_id = create_on_node(&callers[1], &network);
     started(&callers[1], &network, &pool_id, "e1", &address, MACS[0]);
-    // The first container on that node requests the same `--ip`.
+    // On the third node, the network's first container requests the same address with `--ip`.
     let pool_id = create_on_node(&callers[2], &network);
     callers[2].address(&pool_id, &address, MACS[1]);
     let prefix = network.subnet.split('/').nth(1).expect("a prefix length");
@@ -365,7 +370,8 @@ async fn the_newest_request_takes_over_an_unused_reservation() {
             (engine_id(1), "10.81.0.9".to_owned(), subnet.to_owned(), pool_id)
         };
         let prefix = subnet.split('/').nth(1).expect("a prefix length");
-        // The first attempt is aborted after this call, and never releases the address.
+        // Request the address twice. The first attempt is aborted after its request, and never
+        // releases the address.
         for mac in &MACS[..2] {
             node.address(&pool_id, &address, mac);
         }
@@ -390,7 +396,8 @@ async fn a_late_release_keeps_the_newest_reservation() {
     for mac in &MACS[..2] {
         node.address(&pool_id, &address, mac);
     }
-    // The first, aborted attempt releases the address only now.
+    // The first attempt was aborted, and releases the address only after the second attempt has
+    // requested it.
     release(node, &pool_id, &address);
     let prefix = network.subnet.split('/').nth(1).expect("a prefix length");
     let body = endpoint(ONE, "e2", &address, prefix, MACS[1]);

@@ -44,12 +44,13 @@ async fn a_cluster_can_encrypt_networks_by_default() {
     assert_eq!(driver("all").await, Definition::ENCRYPTED_OVERLAY);
     one.weft(&["network", "create", "but-this", "--encrypted=false"]).done();
     assert_eq!(driver("but-this").await, Definition::OVERLAY);
-    // A node without the setting accepts the existing network.
+    // A node that does not encrypt by default still accepts the existing encrypted network.
     two.weft(&["network", "create", "all"]).done();
     let too_large = NetworkCreate { mtu: Some(1400), ..with_subnets("large", &["10.70.0.0/24"]) };
     let refused = one.client.create_network(&too_large).await.expect_err("it does not fit");
     assert!(refused.to_string().contains("VXLAN and WireGuard"), "{refused}");
-    // Whether or not this kernel has WireGuard, only `but-this` may get an unencrypted tunnel.
+    // Whether or not this kernel has WireGuard, only the network named `but-this` may get an
+    // unencrypted tunnel.
     let sandbox = testbed.sandbox("web");
     let attached = one.weft(&["attach", "all", "--netns", sandbox.text(), "--name", "web"]);
     if attached.code != 0 {

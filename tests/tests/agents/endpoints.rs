@@ -126,7 +126,7 @@ async fn a_pid_selects_its_namespace() {
     let testbed = with_network(1).await;
     let host = &testbed.hosts[0];
     let sandbox = testbed.sandbox("process");
-    // A shell that waits for its input to end, inside the namespace.
+    // Start a process in the namespace: a shell that runs until its input ends.
     let mut process = run_in(sandbox.namespace(), || {
         Command::new("sh").args(["-c", "read line"]).stdin(Stdio::piped()).spawn()
     })
@@ -257,6 +257,7 @@ async fn address_and_mac_conflicts_name_the_owner() {
     .await;
     let refused = create(host, "more", &["--ip", "10.63.0.60"]);
     refused.fails(1, "the owner `h2` is unreachable: start it, or remove it with `weft forget`");
-    // The failed node's container may still run, but its MAC address is no longer known.
+    // The MAC address can be reused. The failed node's container may still run, but this node no
+    // longer knows that container's MAC address.
     create(host, "more", &mac).line();
 }

@@ -65,7 +65,7 @@ async fn a_long_journal_of_another_host_is_returned_completely() {
     eventually("all events are returned", is_whole).await;
     let early = EventQuery { until_ms: Some(1_001), ..query.clone() };
     assert_eq!(client.events(&early).await.expect("events"), night[..14]);
-    // A follower receives the newest events, and a gap marker for the older ones.
+    // A client that follows the events receives the newest ones, and a gap marker for older ones.
     let mut following = client.follow_events(&query).await.expect("events");
     let mut kinds = Vec::new();
     for _ in 0..8 {

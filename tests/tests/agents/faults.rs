@@ -75,7 +75,7 @@ async fn traffic_flows_with_all_agents_dead_and_doctor_reports_them() {
     for host in &testbed.hosts {
         host.finds("agent", "no agent runs here").await;
     }
-    // These endpoints also reach each other without any agent.
+    // The endpoints still reach each other while no agent runs.
     containers[2].sandbox.reaches(&containers[0].addresses).await;
     for host in &mut testbed.hosts {
         host.start(&[]);
@@ -187,7 +187,7 @@ async fn a_host_whose_gossip_is_dropped_is_declared_failed_and_keeps_its_traffic
         ping.lost_nothing().await;
     }
     sandbox.reaches(&containers[2].addresses).await;
-    // Now the endpoints' packets are also dropped in that direction.
+    // Drop all packets from the third host, including those of its endpoints.
     let ping = containers[0].sandbox.stream_to(containers[1].addresses[0]);
     testbed.cut(&[Cut::From(2)]);
     containers[0].sandbox.reaches_none_of(&containers[2].addresses).await;
@@ -208,7 +208,8 @@ async fn the_cluster_works_with_30_percent_loss_and_doctor_reports_lost_probes()
     let ping = containers[0].sandbox.stream_to(containers[1].addresses[0]);
     for (host, name) in [(0, "one"), (1, "two"), (2, "three")] {
         let client = &testbed.hosts[host].client;
-        // Retry a claim that timed out, as its error advises.
+        // With packet loss, the cluster may not agree on the new network in time. Retry, as the
+        // error message advises.
         eventually(&format!("network `{name}` is made"), async || {
             client.create_network(&dual_stack(name)).await.ok()
         })
@@ -332,13 +333,14 @@ async fn a_truncated_or_corrupted_state_file_is_detected() {
         })
         .await;
         if code == Some(0) {
-            // The flipped bit was unused, so the state must be complete.
+            // The agent started, so the flipped bit was unused. The agent's state must be complete.
             testbed.settled().await;
             let endpoint = testbed.hosts[1].client.endpoint(None, "e1").await.expect("endpoint");
             assert_eq!(endpoint.state, EndpointState::Joined);
             assert_eq!(addresses(&endpoint), containers[1].addresses);
             testbed.hosts[1].stop();
-            // Continue with the newer file: the earlier one would look like a disk rollback.
+            // Continue with the file that the agent has just written. The agent would take the
+            // earlier file for a rolled-back disk.
             whole = std::fs::read(&file).expect("the state file");
             continue;
         }
@@ -429,12 +431,14 @@ async fn docker_reservations_expire_on_time_despite_wall_clock_jumps() {
     };
     caller.address(&pool, "", "02:42:00:00:00:01");
     let claimed = used().await;
-    // Each request triggers a scan for expired reservations.
+    // Move the wall clock forward, and request another address. Each request triggers a scan for
+    // expired reservations.
     clock.set(TEN_YEARS);
     caller.address(&pool, "", "02:42:00:00:00:02");
     tokio::time::sleep(TRAFFIC_TIME).await;
     assert_eq!(used().await, claimed + 1, "no reservation has expired");
-    // A reservation with a timestamp in the future expires as if it had been created now.
+    // Move the wall clock back. A reservation whose timestamp is in the future expires as if it had
+    // just been created.
     testbed.hosts[0].stop();
     clock.set(-TEN_YEARS);
     config(1);

@@ -1,4 +1,5 @@
-//! Log filters that name the agent's modules by their released paths.
+//! Log filters keep working with the module paths of earlier releases, such as
+//! `weft_agent::control`.
 
 use weft_tests::testbed::Testbed;
 

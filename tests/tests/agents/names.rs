@@ -139,7 +139,8 @@ async fn no_lookup_fails_while_agents_are_killed_and_come_back() {
         testbed.hosts[0].answers().await;
         testbed.settled().await;
     }
-    // While the agent is stopped, the resolver keeps a stale record. The restart removes it.
+    // While the agent is stopped, the resolver keeps the record of a detached endpoint. The
+    // restarted agent removes that record.
     testbed.hosts[0].stop();
     stops.store(true, Ordering::Relaxed);
     let (client, count) = asking.join().expect("every lookup is answered");

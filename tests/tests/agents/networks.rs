@@ -44,7 +44,7 @@ async fn a_network_created_on_one_host_is_usable_by_name_on_all() {
     two.detach("far").await;
     three.detach("near").await;
     eventually("the network is removed", async || {
-        // The other nodes learn of a detach with a short delay.
+        // Retry, because this node learns of the other nodes' detaches only after a short delay.
         (one.weft(&["network", "rm", "blue"]).code == 0).then_some(())
     })
     .await;

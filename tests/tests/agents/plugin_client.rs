@@ -230,7 +230,7 @@ async fn every_network_driver_call_round_trips() {
         table_entries: Vec::new(),
     };
     assert_eq!(join, wanted);
-    // These calls are optional in the protocol.
+    // These calls are optional in the plugin protocol, and this plugin does not implement them.
     let lacking = driver.program_external_connectivity(nid, eid, &Options::new()).await;
     assert_eq!(lacking, Err(DriverError::NotImplemented));
     let lacking = driver.revoke_external_connectivity(nid, eid).await;

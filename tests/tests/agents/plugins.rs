@@ -205,7 +205,8 @@ async fn requests_are_replayed_to_a_plugin_that_requires_it() {
     plugin.die().await;
     plugin.state().forget_pools();
     start(&mut testbed, 0).await;
-    // The plugin restarts after the agent. Earlier requests are replayed before any new one.
+    // The plugin restarts after the agent. The agent repeats its earlier pool and address requests
+    // before it sends any new request.
     plugin.revive();
     let (_two, two) = testbed.attach(0, "blue", "two").await;
     assert_eq!(addresses(&two), ips(&["198.18.1.3"]));
@@ -276,7 +277,8 @@ async fn an_address_allocated_by_plugins_on_two_hosts_is_refused() {
         let refused = testbed.hosts[1].weft(&["endpoint", "create", "blue", "--name", "two"]);
         let said = format!("allocated address `{}`", addresses(&one)[0]);
         if refused.code == 0 {
-            // This host has not received the first endpoint's address yet. Detach and retry.
+            // The creation succeeded, so this host has not learned of the first endpoint's address
+            // yet. Detach and retry.
             testbed.hosts[1].detach("two").await;
         }
         refused.stderr.contains(&said).then_some(())

@@ -62,7 +62,7 @@ async fn routers_and_floating_addresses_lose_nothing_in_an_upgrade() {
     for stream in streams {
         stream.lost_nothing().await;
     }
-    // ARP has to pass the filter too.
+    // Flush the neighbour cache, to check that ARP also passes the port filter.
     sh(&fixture.client, "ip neigh flush all");
     fixture.client.reaches(&fixture.targets).await;
 }

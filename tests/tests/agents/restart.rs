@@ -206,7 +206,7 @@ async fn orphaned_entries_are_deleted_and_their_name_is_free_at_once() {
         let entries = client.entries("blue", weft_overlay::PEER_TABLE).await.ok()?;
         Some(entries.into_iter().map(|entry| entry.key).collect::<Vec<String>>())
     };
-    // Orphaned entries are deleted only after the tables have been synchronised with the peer.
+    // The agent deletes an orphaned entry only after it has synchronised its tables with the peer.
     eventually_within(Duration::from_secs(40), "the orphaned entry is deleted", async || {
         (!peers().await?.contains(&left.id.to_string())).then_some(())
     })

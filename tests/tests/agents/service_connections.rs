@@ -77,7 +77,8 @@ impl Fixture {
         connections
     }
 
-    /// Waits until new connections reach no backend, which would accept or refuse them.
+    /// Waits until new connections reach no backend. A backend would either accept or refuse a
+    /// connection, so any other error shows that none was reached.
     async fn has_no_backend(&self) {
         for address in &self.addresses {
             eventually("the service has no backend", async || {
@@ -153,7 +154,8 @@ async fn half_closed_connections_outlast_the_conntrack_timeout() {
 async fn idle_connections_outlast_the_conntrack_timeout() {
     let fixture = Fixture::new(&[("netfilter/nf_conntrack_tcp_timeout_established", "14")]).await;
     let connections = fixture.connect([ANY_PORT; 2]).await;
-    // Until data has been acknowledged, the kernel may apply another timeout.
+    // Exchange data first. Until data has been acknowledged, conntrack may apply a timeout other
+    // than the one for established connections.
     assert_open(&connections);
     tokio::time::sleep(Duration::from_secs(16)).await;
     assert_open(&connections);
@@ -168,7 +170,8 @@ async fn an_out_of_window_segment_does_not_reset_a_connection() {
         "add table inet test { chain out { type filter hook output priority 0; }; }",
     );
     for one in &connections {
-        // One mask moves the next segment far ahead of the window, the other far behind it.
+        // Corrupt the next segment's sequence number. One mask moves the segment far ahead of the
+        // TCP window, and the other moves it far behind.
         for mask in ["0x40000000", "0xc0000000"] {
             let next = "tcp flags psh numgen inc mod 1000000 == 0";
             let rule = format!("{next} tcp sequence set tcp sequence ^ {mask}");
@@ -210,7 +213,8 @@ async fn connections_survive_a_rollback_and_an_upgrade() {
     for (name, program) in [("rollback", released_binary()), ("upgrade", weft_binary())] {
         connections.extend(fixture.connect([ANY_PORT; 2]).await);
         fixture.testbed.upgrade_to(&program).await;
-        // Returns once the new resolver, which writes the service rules, has started.
+        // An attach returns only once the new resolver process, which writes the service's nftables
+        // rules, has started.
         let _attached = fixture.testbed.attach(0, "blue", name).await;
         connections.extend(fixture.connect([ANY_PORT; 2]).await);
         assert_open(&connections);

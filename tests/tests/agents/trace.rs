@@ -275,7 +275,8 @@ async fn underlay_faults_are_reported_from_both_ends() {
     let fault = report.fault.as_ref().expect("an unreachable agent");
     assert_eq!((code, &*fault.host, &*fault.hop), (1, "h2", "agent"), "{report:#?}");
     assert_eq!(report.passes, Some(true), "{report:#?}");
-    // A fault on a host without an agent cannot be identified, but the trace names the host.
+    // If a host's agent is down, the trace cannot identify a fault on that host, but names the
+    // host.
     inside(fixture.far.namespace(), "ip link set eth0 down");
     let (_, report) = trace(&fixture.testbed.hosts[0], "near", "far");
     let fault = report.fault.as_ref().expect("an unreachable agent");
@@ -344,8 +345,8 @@ async fn a_host_without_an_agent_traces_its_local_hops() {
     reports("packets");
     testbed.cut(&[Cut::Both(0)]);
     reports("underlay");
-    // No agent repairs these faults, so they accumulate. Each fault must therefore be closer to the
-    // container than the previous one.
+    // No agent repairs these faults, so they accumulate. Each fault must be closer to the container
+    // than the previous fault, or the previous fault would hide it.
     for (hop, namespace, line) in [
         ("tunnel fdb", &networks[1], format!("bridge fdb del {near_mac} dev {tunnel} self")),
         ("tunnel neighbour", &networks[1], format!("ip neigh flush dev {tunnel} nud permanent")),

@@ -175,7 +175,8 @@ async fn a_drop_of_unknown_cause_is_located() {
             assert_fault(&trace(), Outcome::Dropped, place, "the cause is unknown");
             tc(format!("tc filter del dev eth0 {hook} prio 1"));
         }
-        // The two hosts cannot exchange requests, but a third one reaches both.
+        // Drop UDP from h2 to h1, so that these two agents cannot exchange requests. Run the trace
+        // on h3, which reaches both.
         let rule = format!("ip daddr {} meta l4proto udp drop", testbed.hosts[0].address());
         let chain = format!("chain c {{ type filter hook output priority 0; {rule}; }}");
         testbed.hosts[1].run("nft", &[&format!("table ip wall {{ {chain}; }}")]);

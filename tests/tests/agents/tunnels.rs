@@ -22,7 +22,7 @@ async fn a_blocked_vxlan_port_is_reported_even_without_a_network() {
     for host in &testbed.hosts {
         all_tunnels_carry(host, 2).await;
     }
-    // Gossip is not blocked.
+    // Block only the VXLAN port, so that gossip still works.
     let nft = |rules: &str| testbed.hosts[1].run("nft", &[rules]);
     nft("add table inet wall");
     nft("add chain inet wall in { type filter hook input priority 0; }");
@@ -72,7 +72,7 @@ async fn a_small_path_mtu_is_reported_with_its_size() {
         ping.refuses(&["larger packets are lost", "lower the MTU of `eth0`"]);
         let small = testbed.hosts[0].weft(&["ping", "h2", "--size", "1300", "--count", "2"]);
         assert!(small.line().contains("1300 bytes to h2"), "{small:?}");
-        // The path is sufficient for a network with a smaller MTU.
+        // The path's reduced MTU is large enough for a network with an MTU of 1280.
         let mtu = Some(1280);
         let modest = NetworkCreate { mtu, ..NetworkCreate::named("modest") };
         testbed.hosts[0].client.create_network(&modest).await.expect("a network");

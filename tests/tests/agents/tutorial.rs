@@ -33,7 +33,8 @@ fn getting_started_guide_works_as_pasted() {
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.success(), "{printed}");
 
-    // The other lines of the sample output contain random IDs or times.
+    // Compare only the sample output's lines that start with a backtick. The other lines contain
+    // random IDs or times.
     let messages: Vec<_> = lines_of_blocks("text\n").filter(|line| line.starts_with('`')).collect();
     assert!(!messages.is_empty());
     for message in messages {

@@ -72,7 +72,8 @@ async fn dns_follows_the_engines_network_order_from_container_start() {
     let pairs = [["proxy", "backend"], ["backend", "proxy"], ["proxy", "own"], ["admin", "proxy"]];
     let found = pairs.map(|pair| first_lookup(near, pair));
     assert_eq!(found.each_ref(), [&backend, &backend, &own, &proxy]);
-    // The engine's own DNS server would prefer this network, and omit other hosts' containers.
+    // The engine's own DNS server would prefer the network `edge`, and would omit containers on
+    // other hosts.
     near.create_network("edge", &["--opt=gateway=weft"]);
     database(near, "edge");
     assert_eq!(first_lookup(near, ["edge", "own"]), own);
@@ -82,7 +83,7 @@ async fn dns_follows_the_engines_network_order_from_container_start() {
     wait_for(&app, "db.proxy", &[service]).await;
     assert_eq!(lookup(&app, "db"), backend);
 
-    // A booting engine starts containers before it responds on its API socket.
+    // Imitate a booting engine, which starts containers before it responds on its API socket.
     let socket = engine_socket(&docker.testbed.hosts[0]);
     docker.testbed.hosts[0].kill();
     std::fs::rename(&socket, socket.with_extension("real")).unwrap();
@@ -154,7 +155,8 @@ async fn a_slow_name_server_on_an_internal_network_is_awaited() {
             socket.send_to(&reply.build_bytes_vec().unwrap(), from).unwrap();
         }
     });
-    // On a stalled machine the engine's own 4 s timeout can expire, which gives SERVFAIL.
+    // Retry on SERVFAIL, which the engine returns if its own 4 s timeout expires on a stalled
+    // machine.
     let respond = async || {
         let code = app.ask("slow.test", PATIENCE).ok()??.code;
         (code != RCODE::ServerFailure).then_some(code)
@@ -171,7 +173,8 @@ async fn the_agent_does_not_activate_a_stopped_engine() {
     let is_known = |name| (host.weft(&["resolve", name]).code == 0).then_some(());
     eventually("the name is read", async || is_known("before")).await;
     engine.stop();
-    // systemd keeps listening, and starts the engine on the first connection.
+    // Imitate systemd's socket activation, where a connection to the socket would start the stopped
+    // engine. The agent must not connect.
     let socket = engine_socket(host);
     let listener = UnixListener::bind(&socket).unwrap();
     let accepted = tokio::time::timeout(Duration::from_secs(7), listener.accept()).await;

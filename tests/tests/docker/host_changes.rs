@@ -53,7 +53,8 @@ async fn run(seed: u64) {
         cluster.access_recovers(&backend).await;
         cluster.traces_agree().await;
     }
-    // Existing flows need no agent. New endpoints show that the control plane works too.
+    // Existing flows work without an agent, so they do not test the control plane. Add new
+    // endpoints to test it.
     for host in 0..HOSTS {
         cluster.add_endpoint(host, BLUE, Frontend::Attach).await;
     }

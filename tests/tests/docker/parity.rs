@@ -52,7 +52,8 @@ async fn programs_observe_the_same_as_on_bridge_networks() {
         return;
     }
     assert!(traces > 0, "no flow was traced");
-    // Require some successes, because a broken probe would fail equally in both deployments.
+    // Require some successful checks. A broken probe program would fail in the same way with bridge
+    // networks and with Weft, and so would show no difference.
     for resolver in [Resolver::Glibc, Resolver::Musl, Resolver::Busybox] {
         let resolved = |check: &Check| matches!(check, Check::Resolve(_, by, _) if *by == resolver);
         assert!(successes.iter().any(resolved), "{resolver:?} resolved no name");

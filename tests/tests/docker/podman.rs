@@ -7,7 +7,7 @@ use weft_api::control::NetworkResource;
 use weft_tests::testbed::web::{fetches, hostname_at, is_published};
 use weft_tests::testbed::{Docker, Host, Podman, Ran, eventually};
 
-/// The setting that the guide requires for `-p`.
+/// The `containers.conf` setting that the podman guide requires for publishing ports with `-p`.
 const NO_RESERVATION: &str = "enable_port_reservation = false";
 
 /// Returns a function that runs a command line in a container.
@@ -76,7 +76,8 @@ async fn podman_and_docker_containers_on_different_hosts_reach_each_other_by_nam
     podman.podman("network disconnect red web").done();
     attachments_become(&docker.testbed.hosts[0], 2).await;
     fetches(in_db, "web", "web").await;
-    // podman removes the resolver from `resolv.conf`, as the guide says, until a restart.
+    // On a disconnect, podman removes Weft's resolver from `resolv.conf` until the container
+    // restarts. The podman guide documents this.
     assert_eq!(inside(&podman, "web")("/bin/grep 127.0.0.11 /etc/resolv.conf").code, 1);
     podman.podman("restart web").done();
     fetches(inside(&podman, "web"), "db", "db").await;
@@ -112,8 +113,8 @@ async fn published_ports_survive_an_agent_restart_and_close_with_their_container
     };
     works(&docker).await;
 
-    // A container can be removed while the agent is down. The new agent must also restore rules
-    // that it finds missing.
+    // A container can be removed while the agent is down. The restarted agent must also restore the
+    // nftables rules that were deleted meanwhile.
     docker.testbed.hosts[0].kill();
     works(&docker).await;
     fetches(inside(&podman, "client"), "web", "web").await;

@@ -12,7 +12,8 @@ const NETWORK: &str = "blue";
 const SERVICE: &str = "web";
 const NODES: usize = 3;
 const NGINX: &str = "/usr/sbin/nginx";
-/// Responds as [`Caller`] expects.
+/// An nginx configuration that responds with the host name and the client's address, as [`Caller`]
+/// expects.
 const CONFIG: &str = r#"
 daemon off;
 user root;

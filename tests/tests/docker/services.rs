@@ -97,7 +97,7 @@ async fn vip_works_without_the_agent_and_skips_failed_hosts() {
     let calls = caller().goes_on(address);
     docker.engines[0].kill_plugin();
     answers(&[0, 1]).await;
-    // The engine restarts the plugin.
+    // Wait until the engine has restarted the killed plugin.
     docker.agents_know(2).await;
     answers(&[0, 1]).await;
     calls.all_succeeded();
@@ -139,7 +139,8 @@ async fn a_service_does_not_serve_the_vip_of_another_that_has_its_name_as_alias(
     let canary = ["service", "create", "--quiet", "--no-resolve-image", "--name", "canary"];
     let network = format!("name={NETWORK},alias={SERVICE}");
     docker.engines[0].docker(&[&canary[..], &["--network", &network, IMAGE]].concat()).done();
-    // New tasks resolve the name, which now has both addresses.
+    // Start new tasks. They resolve the name `web`, which at this point has the VIPs of both
+    // services.
     docker.engines[0].docker(&["service", "scale", "--detach=false", "web=5"]).done();
     eventually("each service has one VIP, served by its own tasks", async || {
         let services = docker.testbed.hosts[0].client.services(&Default::default()).await.ok()?;
@@ -152,7 +153,7 @@ async fn a_service_does_not_serve_the_vip_of_another_that_has_its_name_as_alias(
 #[tokio::test(flavor = "multi_thread")]
 async fn tasks_with_a_health_check_serve_the_vip_and_their_names_stay_on_the_host() {
     let docker = Docker::swarm(1).await;
-    // The tasks' upstream DNS server.
+    // Open a socket that acts as the tasks' upstream DNS server.
     let host = &docker.testbed.hosts[0];
     let bind = || UdpSocket::bind((host.address(), 53));
     let upstream = run_in(&host.namespace, bind).unwrap().unwrap();

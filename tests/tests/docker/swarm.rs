@@ -122,7 +122,7 @@ async fn leader_failover_keeps_addresses_and_traffic_and_allocates_no_duplicates
     let ping = of_others[0].1.sandbox().stream_to(*kept.last().expect("an address"));
     docker.engines[0].kill();
     docker.engines[0].kill_plugin();
-    // The Swarm reschedules the failed node's tasks. Its containers keep running, so their
+    // The Swarm reschedules the failed node's tasks. That node's containers keep running, so their
     // addresses stay in use.
     let tasks = connected_tasks(&docker, 6).await;
     let now = addresses(&tasks);
@@ -160,7 +160,7 @@ async fn traffic_continues_when_the_managed_plugin_is_killed_or_disabled() {
     let ping = near.sandbox().stream_to(far.addresses(NETWORK)[0]);
     let before = docker.testbed.hosts[0].kernel().await;
     docker.engines[0].kill_plugin();
-    // The engine restarts the plugin.
+    // Wait until the engine has restarted the plugin.
     docker.agents_know(2).await;
     let fresh = docker.engines[0].run(&["--network", NETWORK]);
     far.sandbox().reaches(&fresh.addresses(NETWORK)).await;
@@ -190,13 +190,14 @@ async fn a_fixed_address_is_exclusive_in_the_swarm_until_released() {
     // attachment.
     docker.engines[0].docker(&["restart", "--time", "0", &holder.id]).done();
     assert_eq!(holder.addresses(NETWORK), [address]);
-    // The address is in use, so the leader does not allocate it again, and the engine times out.
+    // A second container cannot get the address: the leader does not allocate an address that is in
+    // use, and the engine times out waiting for it.
     for engine in [1, 0] {
         let run = ["run", "--pull", "never", "--detach"];
         let refused = docker.engines[engine].docker(&[&run[..], &fixed, &[IMAGE]].concat());
         refused.refuses(&["attaching to network failed"]);
     }
-    // Cleaning up the failed attachments did not release the address.
+    // The cleanup of the failed attachments must not have released the first container's address.
     let guests: Vec<_> = (0..3).map(|_| docker.engines[1].run(&["--network", NETWORK])).collect();
     for guest in &guests {
         assert_ne!(guest.addresses(NETWORK), [address]);
@@ -254,11 +255,11 @@ async fn a_swarm_whose_engines_are_upgraded_one_by_one_keeps_its_network() {
     connected_tasks(&docker, 3).await;
     let of_cluster = async || docker.testbed.hosts[0].client.network(NETWORK, Detail::Plain).await;
     let before = of_cluster().await.expect("the network");
-    // The engine restarts this container, not the Swarm.
+    // Add a standalone container, which the engine's restart policy restarts instead of the Swarm.
     let guest = docker.engines[2].run(&["--network", NETWORK, "--restart", "always"]);
     for (step, host) in steps.iter().flat_map(|step| [2, 1, 0].map(|host| (step, host))) {
-        // An engine that shuts down cleanly releases its networks. A killed engine requests them
-        // again, with the calls of its new version.
+        // Test both kinds of shutdown. An engine that stops cleanly releases its networks. A killed
+        // engine does not, and requests them again with the calls of its new version.
         if host == 2 {
             docker.engines[host].kill()
         } else {

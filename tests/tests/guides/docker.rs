@@ -29,13 +29,14 @@ async fn two_docker_hosts_are_connected_as_the_readme_and_the_guides_say() {
     let both = async || (machines.sh(1, &fetch).line() == "2").then_some(());
     eventually("both backends respond", both).await;
 
-    // The agent's unit must allow captures, and reading the containers' files.
+    // Run a trace, to check that the agent's systemd unit allows packet captures and reading the
+    // containers' files.
     machines.sh(0, "docker run --detach --name app --network blue busybox sleep 600").done();
     let is_ok =
         async || machines.sh(1, "weft trace app web:80").stdout.starts_with("OK").then_some(());
     eventually("the trace succeeds", is_ok).await;
 
-    // Socket activation must not start a stopped engine.
+    // `weft doctor` must not start a stopped engine through systemd's socket activation.
     machines.sh(0, "docker rm --force app; systemctl stop docker.service").done();
     let shown = machines.sh(1, "weft doctor --cluster").stdout;
     assert!(shown.contains("the engine is stopped"), "{shown}");

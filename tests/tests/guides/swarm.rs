@@ -19,7 +19,8 @@ const RECOVERY: Duration = Duration::from_secs(240);
 pub(crate) struct Swarm(pub(crate) Machines);
 
 impl Swarm {
-    /// The first machine is the leader. `spare` further machines do not join yet.
+    /// Boots a Swarm of `nodes` managers, whose leader is the first machine. Also boots `spare`
+    /// machines that do not join the Swarm yet.
     pub(crate) async fn of(nodes: usize, spare: usize) -> Self {
         let swarm = Self(Machines::boot(nodes + spare).await);
         swarm.0.sh(0, &format!("docker swarm init --advertise-addr {}", swarm.address(0))).done();
@@ -50,7 +51,8 @@ impl Swarm {
 
     /// Deploys the stack with this network block, and waits until all tasks are in `network`.
     pub(crate) async fn deploy(&self, block: &str, network: &str) {
-        // Docker's overlay needs IPVS for a virtual IP. `scripts/guest ingress` covers that.
+        // Use DNS round robin with Docker's overlay, which would need the kernel's IPVS for a
+        // virtual IP. `scripts/guest ingress` tests that case.
         let mode = if block.contains("weft") { "vip" } else { "dnsrr" };
         let file = STACK.replace("MODE", mode) + block;
         let deploy = "docker stack deploy --detach --resolve-image=never -c - shop";
@@ -88,7 +90,7 @@ impl Swarm {
     }
 }
 
-/// Prints the loss of a step that may lose requests.
+/// Prints how many requests failed, and the longest outage, for a step that may lose requests.
 fn report(step: &str, calls: Calls) {
     let log = calls.end();
     let (failed, outage) = (log.failed.len(), log.longest_outage.as_secs_f64());

@@ -6,7 +6,7 @@ use weft_tests::testbed::{Machines, eventually};
 use crate::page::{blocks, install};
 use crate::swarm::{ENTRY, GUIDE, Swarm};
 
-/// The result of `scripts/released a30df48 packages`.
+/// The directory of the released packages that `scripts/released a30df48 packages` builds.
 const RELEASED: &str = "/var/cache/weft/releases/a30df48/packages";
 
 async fn form_a_cluster(machines: &Machines, weft: &str) {

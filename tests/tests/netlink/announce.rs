@@ -1,4 +1,4 @@
-//! Announcements update endpoints' neighbour caches when an address gets a new MAC.
+//! When an address gets a new MAC, Weft announces the change to update endpoints' neighbour caches.
 
 use std::net::IpAddr;
 
@@ -88,7 +88,8 @@ async fn announcement_reaches_only_the_listed_ports() {
     let inside = Listener::in_namespace(&bed.hosts[0].network());
     let (addresses, new) = ([endpoints[1].v4, endpoints[1].v6], mac(9, 9));
     bed.hosts[0].apply(announce(&["p10"], addresses, new)).await;
-    // These pings follow on the same paths, so a leaked announcement would have arrived by now.
+    // These pings take the same paths as the announcements. Once the pings are answered, any
+    // announcement that was sent to the wrong place has arrived too.
     assert!(pings(&near.sandbox, endpoints[1].v4) && pings(&near.sandbox, endpoints[0].v4));
     assert_eq!(recipient.frames_about(new), 2, "one per address family");
     assert_eq!(others.map(|listener| listener.frames_about(new)), [0; 3]);

@@ -60,7 +60,7 @@ pub(crate) struct Endpoint {
     pub(crate) vtep: IpAddr,
 }
 
-/// Addresses of the test network by number.
+/// Returns the test network's IPv4 address `10.77.host.number`.
 pub(crate) fn v4(host: u8, number: u8) -> IpAddr {
     IpAddr::from([10, 77, host, number])
 }

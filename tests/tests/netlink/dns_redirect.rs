@@ -46,7 +46,8 @@ async fn queries_are_redirected_while_the_resolver_runs() {
     connects(&tcp_resolver);
     assert!(listed(&sandbox, "list ruleset").contains("flags owner"));
     drop(redirect);
-    // The kernel deletes the table once it has released the owning socket.
+    // Wait for the kernel to delete the table, which happens after the table's owning netlink
+    // socket is released.
     while listed(&sandbox, "list ruleset").contains("weft-names") {
         tokio::task::yield_now().await;
     }

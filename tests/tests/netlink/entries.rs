@@ -44,7 +44,7 @@ async fn rejected_entry_is_reported_and_the_rest_of_the_batch_is_set() {
         let (mac, vtep, ip) = peer(number);
         ops.extend(replace_ops(mac, vtep, &[ip]));
         if number % 100 == 0 || number == 999 {
-            // An IPv6 VTEP, which the IPv4 device rejects.
+            // Insert an operation that fails: the IPv4 VXLAN device rejects an IPv6 remote address.
             bad.push(ops.len());
             ops.extend(replace_ops(mac, "2001:db8::1".parse().unwrap(), &[]));
         }

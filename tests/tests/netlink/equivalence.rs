@@ -30,7 +30,8 @@ struct Fixture {
     remote: Endpoint,
 }
 
-/// Runs a script on a host. `address LINK` makes a link the uplink.
+/// Runs a shell script on a host. The script can call `address LINK`, which gives a link the host's
+/// underlay address and so makes it the uplink.
 fn configure(bed: &Testbed, host: usize, script: &str) {
     let (own, peer) = (bed.hosts[host].vtep, bed.hosts[1 - host].vtep);
     let (flag, family, prefix) =
@@ -85,7 +86,7 @@ impl Fixture {
             if segments > 1 {
                 setsockopt(&socket, sockopt::UdpGsoSegment, &size.try_into().unwrap()).unwrap();
             }
-            // The second packet of a flow uses the fast path's next-hop cache.
+            // Send twice, because only a flow's second packet uses the fast path's next-hop cache.
             for _ in 0..2 {
                 let batch = receiver.payload.repeat(segments);
                 socket.send_to(&batch, (address, receiver.port())).unwrap();
@@ -113,7 +114,8 @@ impl Fixture {
         counts
     }
 
-    /// Services are DNAT rules in the client, which rely on its conntrack seeing the replies.
+    /// Returns whether the sender reaches the remote endpoint through a virtual IP. As for a real
+    /// service, the DNAT rule is in the client, whose conntrack must see the replies.
     fn reaches_service(&self) -> bool {
         let (service, backend) = (v4(9, 9), self.remote.v4);
         let hook = "type nat hook output priority 0";
@@ -234,7 +236,8 @@ async fn uplink_with_software_segmentation_and_gro() {
 async fn bridge_uplink_with_conntrack() {
     let uplink = "ip link add lan type bridge; ip link set wire master lan; address lan
         nft 'table inet t { chain c { type filter hook forward priority 0; ct state new; }; }'";
-    // Only older kernels lose packets here, so the path is checked as well.
+    // With this setup, the fast path would lose packets only on older kernels. Also check which
+    // path receives the packets, so that the test can fail on any kernel.
     compare(uplink, "", Expect::ReceivedByBridge).await;
 }
 

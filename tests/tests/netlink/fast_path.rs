@@ -80,7 +80,8 @@ async fn both_families_use_the_fast_path_in_both_directions() {
     }
 }
 
-/// Only the bridge path fragments packets or reports the MTU to the sender.
+/// Packets on a route with a low MTU must take the bridge path, because the eBPF fast path can
+/// neither fragment packets nor report the MTU to the sender.
 #[tokio::test]
 async fn low_mtu_route_uses_the_bridge_path() {
     for underlay in [Underlay::V4, Underlay::V6] {
@@ -104,7 +105,8 @@ async fn low_mtu_route(underlay: Underlay) {
     }
 }
 
-/// On an IPv6 underlay, a host verifies the checksums of packets received on the bridge path.
+/// Checks the checksums that the fast path sends on an IPv6 underlay. The receiving host uses the
+/// bridge path, on which the kernel verifies checksums.
 #[tokio::test]
 async fn checksums_on_an_ipv6_underlay_are_valid() {
     let (mut bed, endpoints) = two_hosts(Underlay::V6).await;
@@ -112,7 +114,8 @@ async fn checksums_on_an_ipv6_underlay_are_valid() {
     bed.hosts[1].executor.start_shortcut(None).await.unwrap();
     bed.hosts[1].build().await;
     bed.hosts[1].learn(a).await;
-    // With offload, checksums are left to the last link and never verified.
+    // Disable checksum offload. With offload, computing checksums is left to the last link, and
+    // they are never verified.
     sh(&a.sandbox, "ethtool -K eth0 tx off >/dev/null");
     for to in [b.v4, b.v6] {
         assert!(pings(&a.sandbox, to));
@@ -165,7 +168,8 @@ async fn traffic_survives_an_agent_stop_and_a_restart_without_the_fast_path() {
         udp_round_trip(&a.sandbox, &b.sandbox, b.v4, 64).unwrap();
     });
     assert_eq!((packets.from_hosts, packets.to_hosts), (1, 1));
-    // A stopped agent leaves all traffic on the bridge path, so the transit veth can be deleted.
+    // An agent that stops moves all traffic to the bridge path. The fast path's transit veth can
+    // then be deleted without packet loss.
     let host = &mut bed.hosts[0];
     host.executor.rest_shortcut();
     sh(&host.namespace, "ip link del ws7777");
@@ -355,15 +359,16 @@ async fn endpoints_of_an_earlier_release_stay_on_the_bridge_path() {
         });
         assert_eq!((taken.to_hosts, taken.from_hosts), (packets, 0));
     }
-    // Weft never interrupts traffic on the uplink while containers exist, so it attaches the
-    // uplink's eBPF programs only after the last container is gone.
+    // Adding the qdisc for the eBPF programs pauses the uplink briefly, so Weft attaches the
+    // programs only after the host's last container is gone.
     let host = &mut bed.hosts[0];
     host.apply(vec![KernelOp::RemoveNamespace { name: NETWORK.to_owned() }]).await;
     host.executor.observe().await.unwrap();
     sh(&host.namespace, "tc filter show dev uplink ingress | grep -q weft_from_host");
 }
 
-/// Release 0.1.0 deletes the transit veth when it starts after a killed agent.
+/// Deleting the fast path's transit veth must be safe, because release 0.1.0 deletes that veth when
+/// it starts after an agent was killed.
 #[tokio::test]
 async fn without_an_agent_deleting_the_transit_veth_falls_back_to_the_bridge_path() {
     let (mut bed, endpoints) = two_hosts(Underlay::V4).await;

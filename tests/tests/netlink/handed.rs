@@ -209,7 +209,8 @@ async fn leftover_link_of_an_earlier_run_is_replaced() {
     let (mut bed, neighbour) = waiting().await;
     let host = &mut bed.hosts[0];
     let wanted = host.handed_link(20, HandOver::First);
-    // A leftover veth pair whose other end is in a namespace that is no longer pinned.
+    // Create a leftover veth pair with the wanted name. Its other end is in a namespace that is not
+    // pinned to any file.
     let elsewhere = make_anonymous().unwrap();
     let mut outside = Connection::open(&host.namespace).await.unwrap();
     link::remove(&mut outside, &wanted.host_link).await.unwrap();

@@ -49,7 +49,7 @@ async fn applying_twice_changes_nothing_and_reads_back_as_asked() {
 async fn links(namespace: &Namespace) -> Vec<(String, u32)> {
     let mut connection = Connection::open(namespace).await.unwrap();
     let links = link::list(&mut connection).await.unwrap();
-    // Each agent recreates the fast path's transit veth.
+    // Skip the fast path's transit veth, whose index changes because each agent start recreates it.
     let links =
         links.into_iter().filter(|link| link.group != weft_overlay::netlink::fast_path::GROUP);
     links.map(|link| (link.name, link.index)).collect()

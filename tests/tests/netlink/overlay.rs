@@ -54,7 +54,8 @@ async fn only_the_local_gateway_responds() {
     for ip in gateway {
         assert!(pings(&endpoints[0].sandbox, ip));
     }
-    // Once the local bridge has no addresses, no remote gateway responds instead.
+    // Remove the gateway addresses from the local bridge. Other hosts' bridges have the same
+    // addresses, but must not respond instead.
     let mut bridge = bed.hosts[0].bridge();
     bridge.addresses.clear();
     let op = KernelOp::EnsureBridge { namespace: NETWORK.to_owned(), bridge };
@@ -109,7 +110,8 @@ async fn broadcast_and_multicast_stay_on_their_host() {
     for group in groups {
         crate::wire::send_broadcast(&endpoints[0].sandbox, group.parse().unwrap());
     }
-    // This ping follows on the same path, so flooded datagrams would have arrived by now.
+    // This ping takes the same path as a flooded datagram would. Once the ping is answered, any
+    // flooded datagram has arrived too.
     assert!(pings(&endpoints[0].sandbox, endpoints[1].v4));
     assert_eq!(near.broadcasts(), groups.len());
     assert_eq!(far.broadcasts(), 0);

@@ -15,7 +15,8 @@ use crate::egress::outside;
 use crate::wire::{is_silent, pings, tcp_round_trip};
 
 const OUTSIDE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(203, 0, 113, 9));
-/// Within the pools 10.77.0.0/16 and fd77::/64.
+/// The addresses of the host and its neighbour on a second LAN, for IPv4 and IPv6. They lie within
+/// the network's pools, 10.77.0.0/16 and fd77::/64.
 const LAN: [(&str, &str); 2] =
     [("10.77.50.1/24", "10.77.50.9/24"), ("fd77::50:1/112", "fd77::50:9/112")];
 
@@ -110,7 +111,8 @@ async fn host_route_wins_and_replies_still_reach_endpoints() {
     assert!(is_silent(&fixture.host().namespace, endpoint), "the host's own route wins");
     assert!(pings(&fixture.endpoint.sandbox, OUTSIDE));
     tcp_round_trip(&fixture.endpoint.sandbox, &fixture.outside, OUTSIDE).unwrap();
-    // The host's replies arrive too, because they belong to a connection that an endpoint opened.
+    // The endpoint also receives the host's replies, because they belong to a connection that the
+    // endpoint opened.
     assert!(pings(&fixture.endpoint.sandbox, [203, 0, 113, 1].into()));
 }
 
@@ -170,7 +172,8 @@ async fn blackhole_and_unreachable_routes_do_not_block_pools() {
     let reach = uplink::reach(&mut here).await.unwrap();
     assert!(!reach.routed.contains(&net("10.77.0.0/16")), "a pool is no route of the host's");
 
-    // A unicast route that replaces the blackhole route takes precedence.
+    // If a unicast route replaces the blackhole route, the unicast route takes precedence over the
+    // network's pool.
     fixture.route("10.0.0.0/8").await;
     blocking_routes::open(&mut here).await.unwrap();
     assert!(is_silent(&fixture.host().namespace, v4));

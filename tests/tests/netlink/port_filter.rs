@@ -126,7 +126,7 @@ async fn limits_and_filter_share_a_port_through_changes_and_restarts() {
         check(sender, &receiver, identity(1, 11), false);
         check(sender, &receiver, identity(2, 10), false);
     };
-    // Release 0.2.0 limits a port like this.
+    // The `tc` commands with which release 0.2.0 limits the bandwidth of a bridge port.
     let earlier_release = "tc qdisc del dev p10 parent ffff:fff1; tc qdisc add dev p10 ingress
         tc filter add dev p10 ingress prio 1 u32 match u32 0 0 \
             action mirred egress redirect dev wip10";
@@ -138,7 +138,8 @@ async fn limits_and_filter_share_a_port_through_changes_and_restarts() {
         adopt(host, 10, sender).await;
         host.apply(vec![KernelOp::EnsureLimits { namespace, port, shaper, limits }]).await;
         if change != earlier_release {
-            // The agent has not adopted the receiver yet.
+            // The filter must already work before the agent has adopted the receiver's existing
+            // port.
             filtered();
         }
         adopt(host, 11, &receiver).await;

@@ -91,7 +91,8 @@ async fn virtual_ip_reaches_all_backends_and_preserves_the_client_address() {
         .unwrap();
     }
     services.serve(&backends(&[(virtual4, &[client.v4, two.v4])])).await.unwrap();
-    // A new instance without state replaces the table.
+    // A new `Services` instance, which knows nothing of the existing nftables table, replaces the
+    // table.
     drop(services);
     connects(client, virtual4, 1);
     let mut services = Services::open(&client.sandbox).await.unwrap();
@@ -138,7 +139,8 @@ async fn udp_flow_leaves_a_removed_backend() {
     assert!(services.any_waits());
     services.end_waiting().await.unwrap();
     assert_eq!((asks(), services.any_waits()), (2, false));
-    // A client that sends while there is no backend reaches the next backend.
+    // A UDP client that sends while the service has no backend reaches the backend that is added
+    // next.
     services.serve(&BTreeMap::new()).await.unwrap();
     services.end_waiting().await.unwrap();
     socket.send_to(b"who", (virtual4, PORT)).unwrap();

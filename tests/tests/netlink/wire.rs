@@ -114,7 +114,7 @@ pub(crate) fn udp_round_trip(
 /// Sends a megabyte over TCP and reads it back.
 pub(crate) fn tcp_round_trip(from: &Namespace, at: &Namespace, to: IpAddr) -> std::io::Result<()> {
     const MEGABYTE: usize = 1 << 20;
-    // Once connected, the transfer is expected to succeed.
+    // The read timeout. It is long, because a transfer is expected to succeed once it is connected.
     const READ_TIMEOUT: Duration = Duration::from_secs(20);
     let server = run_in(at, || TcpListener::bind(SocketAddr::new(to, 0))).unwrap()?;
     let target = server.local_addr()?;

@@ -47,7 +47,8 @@ async fn containers_of_two_runtimes_reach_each_other_and_leave_nothing() {
     let left = containerds.testbed.hosts[1].client.attachments(None).await.expect("a list");
     assert_eq!(left.len(), 1, "{left:?}");
 
-    // `ctr` does not detach a container that it did not wait for, so the operator has to.
+    // `ctr` runs CNI DEL only for a container whose exit it waited for, so the operator has to
+    // detach these two containers.
     drop((near, far));
     containerds[0].remove("near").await;
     containerds[1].remove("far").await;

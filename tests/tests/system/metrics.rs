@@ -180,7 +180,8 @@ async fn scraped_metrics_are_accurate_and_pass_promtool() {
         assert_eq!(reported, f64::from(u32::try_from(count).expect("a small pool")), "{state}");
     }
 
-    // Only this node is attached to `idle`, so it runs that network's background checks.
+    // Only this node is attached to the network `idle`, so this node runs that network's background
+    // checks.
     let _cache = testbed.attach(0, "idle", "cache").await;
     one.weft(&["service", "create", "cache", "--network=idle", "--port=80"]).done();
     let expected = [
@@ -210,7 +211,7 @@ async fn scraped_metrics_are_accurate_and_pass_promtool() {
         assert!(!is_there || *labels == labels_of(&page, family.name), "{}", family.name);
     }
 
-    // Probes and write acknowledgements take a moment.
+    // Wait until the first probe of a peer and the first replicated write have been acknowledged.
     eventually("round-trip and write propagation times are reported", async || {
         let page = scrape(one);
         let trips = value(&page, "weft_probe_round_trip_seconds_count");
@@ -258,7 +259,8 @@ async fn each_packet_is_counted_once_per_peer_on_both_paths() {
             let (_db, db) = testbed.attach(1, "blue", "db").await;
             web.reaches(&addresses(&db)).await;
             let all = ["sent_packets", "sent_bytes", "received_packets", "received_bytes"];
-            // Retry, because earlier pings still in flight are counted too. Probes are not counted.
+            // Retry, because earlier pings that are still in flight inflate the counters. The
+            // tunnel probes of `weft ping` must not be counted.
             eventually(&format!("ten pings are counted: {underlay:?}, {config}"), async || {
                 let before = all.map(|what| of_peer(one, what));
                 for _ in 0..10 {

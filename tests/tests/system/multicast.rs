@@ -107,7 +107,8 @@ async fn keepalived_moves_an_address_between_hosts() {
     drop(first);
     let taken = async || has_it(&far).then_some(());
     eventually_within(TIMEOUT, "an address at the second", taken).await;
-    // The first instance was killed and did not remove the address, so delete its container.
+    // The first keepalived was killed and did not remove the floating address, so delete its
+    // container.
     near.vanish();
     client.reaches(&[moving]).await;
 }
@@ -147,7 +148,7 @@ async fn jgroups_members_form_a_cluster() {
         );
         Program::start(at, "", &command)
     };
-    // `Accepted view (2[a, b])`
+    // JGroups prints its member count and members in a line such as `Accepted view (2[a, b])`.
     let sees = async |program: &Program, members: &str| {
         let view = format!("view ({members}[");
         let look = async || program.printed().contains(&view).then_some(());

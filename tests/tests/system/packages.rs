@@ -17,7 +17,8 @@ use weft_tests::testbed::{
 
 /// The paths of a manually installed binary and unit file.
 const BY_HAND: [&str; 2] = ["/usr/local/bin/weft", "/etc/systemd/system/weft.service"];
-/// On Debian, RPM knows no installed dependencies, and its database defaults to the home directory.
+/// The `rpm` command for a Debian host. There, RPM does not know the installed dependencies, and
+/// keeps its database in the home directory by default.
 const RPM: [&str; 4] = ["rpm", "--nodeps", "--dbpath", "/var/lib/rpm"];
 /// Debian's name for the machine's architecture.
 const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
@@ -140,7 +141,8 @@ impl Cluster {
         for _ in 0..2 {
             testbed.add_host().await;
         }
-        // A host sees only the sandboxes that exist when it boots.
+        // Create the sandboxes first, because a host sees only the sandboxes that exist when it
+        // boots.
         let sandboxes = ["near", "far", "called"].map(|name| testbed.sandbox(name));
         let boot = |host| Machine { systemd: Systemd::boot_for_packages(host) };
         Self { machines: testbed.hosts.iter().map(boot).collect(), sandboxes, testbed }
@@ -242,8 +244,8 @@ async fn packages_upgrade_and_downgrade_host_by_host_and_purge_cleanly() {
         return;
     }
 
-    // Docker's managed plugin has its socket at this path and shares the data directory, so purge
-    // must keep the data.
+    // Imitate Weft running as a Docker managed plugin, which has its socket at this path and uses
+    // the same data directory. Purging the package must then keep the data.
     let plugin = "import socket, time; s = socket.socket(1); s.bind('/host/run/weft/weft.sock')";
     let purge = format!(
         "mkdir -p /host/run/weft; python3 -c \"{plugin}; time.sleep(60)\" & sleep 1; \
@@ -311,7 +313,7 @@ async fn only_a_new_installation_serves_docker_without_configuration() {
     };
     cluster.machines.iter().for_each(|machine| machine.install(1));
     assert!(serves(new) && !serves(upgraded));
-    // Scripts written for release 0.2.0 append this line.
+    // Installation scripts written for release 0.2.0 append this setting, which must keep working.
     let append = r#"echo 'docker_socket = "/run/docker/plugins/weft.sock"' >>/etc/weft/weft.toml"#;
     for machine in &cluster.machines {
         machine.systemd.run(&["sh", "-c", append]).done();

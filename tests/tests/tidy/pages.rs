@@ -327,7 +327,8 @@ fn the_readmes_figures_agree_with_the_performance_page() {
             .map(Into::into)
             .collect()
     };
-    // The beginning of the row that each figure comes from, in the README's order.
+    // For each figure in the README, in order: the start of the row in the performance page that
+    // must contain the figure.
     let rows = [
         "Attach on host A, until the first ping",
         "One write, until it is visible",

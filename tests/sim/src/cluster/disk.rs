@@ -16,7 +16,7 @@ impl Disk {
         let _ = self.exchange(write);
     }
 
-    /// Applies a write, and returns the write that undoes it.
+    /// Applies a write, and returns a second write that restores the previous value.
     pub fn exchange(&mut self, write: Write) -> Write {
         let Write { space, key, value } = write;
         let old = match value {
@@ -26,7 +26,7 @@ impl Disk {
         Write { space, key, value: old }
     }
 
-    /// Returns the records of one space, in order.
+    /// Returns the records of one key space, in key order.
     pub fn of(&self, space: Space) -> impl Iterator<Item = (&[u8], &[u8])> {
         let records = self.records.iter().filter(move |((there, _), _)| *there == space);
         records.map(|((_, key), value)| (key.as_slice(), value.as_slice()))

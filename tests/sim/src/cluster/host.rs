@@ -18,7 +18,8 @@ pub struct Crash {
     pub commit: Commit,
 }
 
-/// The outcome of the commit at which a host crashes. No output that depends on it is sent.
+/// Whether the commit at which a host crashes reaches the disk. In both cases, the host sends no
+/// output that depends on the commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Commit {
     /// The commit reaches the disk.
@@ -32,7 +33,8 @@ pub enum Commit {
 pub enum StallKind {
     /// The process stalls: it misses its deadlines, and input waits in its socket.
     Process,
-    /// Only its traffic stalls, in both directions, as in the Lifeguard paper. Timers fire on time.
+    /// Only the host's traffic stalls, in both directions, as in the Lifeguard paper on failure
+    /// detection. The host's timers fire on time.
     Links,
 }
 
@@ -58,13 +60,14 @@ pub struct Host {
     pub(super) stall: Option<Stall>,
     /// Bytes of datagrams queued until the stall ends.
     pub(super) waiting_bytes: usize,
-    /// When its uplink will have sent all queued data.
+    /// The time at which the host's uplink will have sent all queued data.
     pub(super) free_at: Option<Instant>,
     pub(super) db: Option<NetworkDb>,
     pub(super) seen: Vec<(Duration, Output)>,
-    /// The key from its join token. If `None`, the host uses the founder's key.
+    /// The cluster key from the host's join token. If `None`, the host uses the same key as the
+    /// host that created the cluster.
     pub token: Option<Key>,
-    /// A crash planned for one of its next commits.
+    /// A crash that is planned for one of the host's next commits.
     pub crash: Option<Crash>,
     /// If set, records each sent datagram with its destination host.
     pub trace: Option<Vec<(usize, Vec<u8>)>>,
@@ -142,7 +145,7 @@ impl Host {
         self.addr
     }
 
-    /// Sets the node id, as a cloned disk would.
+    /// Gives the host another host's node id, as starting from a cloned disk would.
     pub fn impersonate(&mut self, node: NodeId) {
         self.node = node;
     }

@@ -24,7 +24,7 @@ pub struct Network {
     pub rate: Option<u64>,
     /// Directed pairs of hosts whose packets are dropped.
     cuts: BTreeSet<(usize, usize)>,
-    /// The cuts that the last heal removed.
+    /// The directed pairs of hosts that the last call of `heal` reconnected.
     healed: BTreeSet<(usize, usize)>,
 }
 
@@ -58,7 +58,7 @@ impl Default for Network {
 }
 
 impl Network {
-    /// Cuts one direction.
+    /// Drops all packets from host `from` to host `to`. The opposite direction is unaffected.
     pub fn cut(&mut self, from: usize, to: usize) {
         self.cuts.insert((from, to));
     }
@@ -78,7 +78,7 @@ impl Network {
         self.healed = std::mem::take(&mut self.cuts);
     }
 
-    /// Returns whether the last heal restored the link from `from` to `to`.
+    /// Returns whether the last call of `heal` restored the link from `from` to `to`.
     pub(crate) fn is_healed(&self, from: usize, to: usize) -> bool {
         self.healed.contains(&(from, to))
     }
@@ -172,7 +172,7 @@ impl Connections {
         self.keys.iter().filter(|((there, _), made)| *there == host && *made == key).count()
     }
 
-    /// A host's streams whose key is no longer in its key ring.
+    /// Returns a host's streams that were established with a key that is not in `ring`.
     pub(crate) fn made_without(&self, host: usize, ring: &KeyRing) -> Vec<StreamId> {
         let known = |key: &Key| ring.to_call_with().any(|(_, other)| other == key);
         let own = self.keys.iter().filter(|((there, _), _)| *there == host);

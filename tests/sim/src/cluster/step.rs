@@ -17,7 +17,8 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(2);
 const SOCKET_BYTES: usize = 212_992;
 /// Bytes of Ethernet, IPv4 and UDP headers per datagram.
 const DATAGRAM_HEADERS: usize = 14 + 20 + 8;
-/// Payload bytes per TCP segment, and its Noise, Ethernet, IPv4 and TCP overhead.
+/// The payload bytes in one TCP segment, and the bytes that Noise encryption and the Ethernet, IPv4
+/// and TCP headers add to each segment.
 const SEGMENT: (usize, usize) = (1_448, 16 + 14 + 20 + 32);
 
 impl Cluster {
@@ -76,7 +77,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the event, or defers it to the end of its host's stall. The order is preserved.
+    /// Returns the event, unless its host is stalled. Events for a stalled host are deferred until
+    /// the stall ends, and keep their order.
     fn unless_stalled(&mut self, event: Event) -> Option<Event> {
         let to = match &event {
             Event::Datagram { to, .. } | Event::Stream { to, .. } => *to,
@@ -116,7 +118,8 @@ impl Cluster {
         begin + takes - self.now
     }
 
-    /// Collects all outputs, commits the writes, then processes the other outputs.
+    /// Collects all outputs of a host's database. Commits the disk writes first, then processes the
+    /// other outputs.
     pub(super) fn drain(&mut self, host: usize) {
         let (mut writes, mut rest) = (Vec::new(), Vec::new());
         while let Some(output) = self.hosts[host].db.as_mut().and_then(|db| db.poll_output()) {
@@ -247,7 +250,7 @@ impl Cluster {
         self.schedule_input(host, latency * 4, StreamInput::Connected { stream });
     }
 
-    /// The first of the initiator's keys that the acceptor also has.
+    /// Returns the first key of the connecting `host` that the accepting `peer` also has.
     fn common_key(&mut self, host: usize, peer: usize) -> Option<Key> {
         let ring = self.db(peer).key_ring();
         let common: Vec<bool> =

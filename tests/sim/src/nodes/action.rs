@@ -13,7 +13,8 @@ use super::mutation::Mutation;
 
 /// VNIs of a simulated cluster.
 const VNIS: std::ops::RangeInclusive<u32> = 1000..=1999;
-/// Default pools of a simulated cluster. They are small, so that runs exhaust them.
+/// The default IPv4 address range of a simulated cluster, and the prefix length of the subnets
+/// taken from it. The subnets are small, so that runs exhaust them.
 const POOL4: (&str, u8) = ("10.128.0.0/20", 28);
 const POOL6: (&str, u8) = ("fd00:1::/56", 64);
 
@@ -42,14 +43,14 @@ impl Nodes {
         self.hosts[host].unannounced.clear();
     }
 
-    /// `weft join` through other hosts.
+    /// Simulates `weft join` on `host`, which contacts the hosts in `seeds`.
     pub fn join(&mut self, host: usize, seeds: &[usize]) {
         self.note_on(host, format!("join through {seeds:?}"));
         if self.is_split() {
             self.ledger.tally.joins_in_splits += 1;
         }
-        // Joining through a forgotten node relaxes the invariants, because the other members never
-        // learn which nodes it admits or which ranges it transfers.
+        // Relax the invariants if a seed was removed with `weft forget`. The other members never
+        // learn which nodes such a seed admits, or which address ranges it transfers.
         let mut ids = seeds.iter().filter_map(|seed| self.hosts[*seed].id());
         let any_forgotten = ids.any(|id| self.ledger.forgotten.contains(&id));
         self.ledger.allowance.forced |= any_forgotten;
@@ -63,7 +64,9 @@ impl Nodes {
         self.drain(host);
     }
 
-    /// Detaches all endpoints, since addresses in use are not handed over, then runs `weft leave`.
+    /// Detaches all endpoints, then runs `weft leave`.
+    ///
+    /// Detaching comes first because a leaving node cannot transfer addresses that are in use.
     /// Refused if the cluster has other members and none is reachable.
     pub fn leave(&mut self, host: usize) {
         if self.node(host).is_cut_off() {
@@ -79,7 +82,8 @@ impl Nodes {
         self.drain(host);
     }
 
-    /// Continues a leave once no endpoint remains, since addresses in use are not handed over.
+    /// Continues a pending `weft leave` once the host has no endpoints. A leaving node cannot
+    /// transfer addresses that are in use to its peers.
     pub(super) fn leave_when_empty(&mut self, host: usize) {
         let now = self.local(host);
         let is_planted = self.planted.is(Mutation::LeavesWithoutHandOver);
@@ -129,9 +133,11 @@ impl Nodes {
         self.drain(host);
     }
 
-    /// Requests an endpoint as an operator, a CNI runtime or an engine. One request in four asks
-    /// for the last released address, like a container that moves or restarts. Refused if the
-    /// network is frozen or unknown.
+    /// Requests an endpoint as an operator, a CNI runtime or an engine.
+    ///
+    /// One request in four asks for the last released address, like a container that moves or
+    /// restarts. The request is refused if the network is unknown, or is frozen (closed to new
+    /// endpoints because it conflicts with another network).
     pub fn attach(&mut self, host: usize, network: NetworkId) {
         let mut id = [0; 16];
         rand::Rng::fill_bytes(&mut self.rng, &mut id);

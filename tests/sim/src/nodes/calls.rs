@@ -73,8 +73,9 @@ impl EndpointRequest {
         Mac::from_bytes([2, id[2], id[3], id[4], id[5], id[6]])
     }
 
-    /// The virtual IPs for which the endpoint is a backend, as one list per update. Each endpoint
-    /// serves one of two virtual IPs, and one endpoint in four then stops serving.
+    /// Returns the successive lists of virtual IPs for which the endpoint is a backend. Each
+    /// endpoint starts with one of two virtual IPs. One endpoint in four then changes to an empty
+    /// list.
     fn serves(&self) -> Vec<Vec<IpAddr>> {
         let id = self.id.as_bytes();
         let first = vec![IpAddr::from([10, 255, 255, id[7] % 2])];
@@ -203,7 +204,8 @@ impl Nodes {
         self.process_mut(host).node.define_network(id, request, Vec::new(), call, now);
     }
 
-    /// `weft network rm`: detaches this node, then claims the deletion.
+    /// Simulates `weft network rm`: detaches this node from the network, then asks the other
+    /// members to accept the deletion.
     pub(super) fn undefine(&mut self, host: usize, network: NetworkId) {
         let (now, call) = (self.local(host), self.call(host, PendingCall::Delete(network)));
         self.process_mut(host).node.abandon_network(network, call, now);
@@ -213,8 +215,9 @@ impl Nodes {
     pub(super) fn resume(&mut self, host: usize) {
         let (now, call) = (self.local(host), self.call(host, PendingCall::Resume));
         let lost = self.lose_sandboxes(host);
-        // An endpoint whose deletion a crash interrupted is announced again, possibly before peers
-        // receive the deletion.
+        // If the crash interrupted an endpoint's deletion, the restarted agent announces the
+        // endpoint again, possibly before peers receive the deletion. Exempt the restored endpoints
+        // from the check that deleted entries never reappear.
         let there =
             self.hosts[host].endpoints().into_iter().map(|endpoint| endpoint.id.to_string());
         self.ledger.restored.extend(there);
@@ -236,7 +239,7 @@ impl Nodes {
         lost
     }
 
-    /// Deletes abandoned reservations, and endpoints without a sandbox.
+    /// Deletes address reservations that engines abandoned, and endpoints that have no sandbox.
     pub(super) fn tidy(&mut self, host: usize) {
         let (now, now_s) = (self.local(host), self.elapsed().as_secs());
         let node = &mut self.process_mut(host).node;
@@ -352,7 +355,8 @@ impl Nodes {
     }
 }
 
-/// The definition that the creator of a refused network would have received.
+/// Builds a placeholder definition for a network whose creation was refused. The deliberate bug
+/// `AcknowledgesRefused` reports that network as created.
 fn refused(id: NetworkId, name: String) -> Definition {
     Definition {
         id,

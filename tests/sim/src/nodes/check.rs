@@ -1,4 +1,4 @@
-//! Convergence checks, which compare each node with the model.
+//! Convergence checks, which compare each node with the expected state from the reference model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -78,7 +78,8 @@ impl Nodes {
         ensure(kept.is_none(), Invariant::AddressesReturn, || format!("host {host} leaks {kept:?}"))
     }
 
-    /// Checks that each integer of each space has exactly one owner, which is a member.
+    /// Checks that every address, subnet and VNI that can be allocated has exactly one owner, and
+    /// that the owner is a cluster member.
     fn ranges_partition_their_spaces(&self) -> Check {
         let ensure = |holds: bool, what: &dyn Fn() -> String| {
             ensure(holds, Invariant::RangesPartition, what)
@@ -93,7 +94,7 @@ impl Nodes {
                     format!("{:?} still belongs to {}, forgotten", holding.space, holding.owner)
                 })?;
                 let gone = matches!(state, None | Some(MemberState::Left));
-                // A VNI that was ever used keeps its owner, because VNIs are never reused.
+                // A used VNI may stay assigned to a node that left, because VNIs are never reused.
                 let may_stay = holding.space == Space::Vni || self.ledger.allowance.ranges_left;
                 ensure(!gone || may_stay, &|| {
                     format!("{:?} still belongs to {}, which left", holding.space, holding.owner)
@@ -113,7 +114,8 @@ impl Nodes {
         Ok(())
     }
 
-    /// Every space that must have owners.
+    /// Lists the sets of values that nodes divide among themselves: the VNIs, the default IPv4 and
+    /// IPv6 pools, and each network's subnets.
     fn spaces(&self, host: usize) -> Vec<Space> {
         let pools = Self::pools();
         let subnets = self.node(host).db().definitions().flat_map(|definition| {
@@ -124,7 +126,8 @@ impl Nodes {
         shared.into_iter().chain(subnets).collect()
     }
 
-    /// Checks that each name and pool belongs to one network. Of two that conflict, one is frozen.
+    /// Checks that each name and pool belongs to one network. If two networks conflict, one of them
+    /// must be frozen (accept no new endpoints).
     fn names_and_pools_are_unique(&self) -> Check {
         for host in self.members() {
             let db = self.node(host).db();

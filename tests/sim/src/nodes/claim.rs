@@ -12,7 +12,8 @@ use super::invariant::{Invariant, ensure};
 use super::ledger::Bound;
 
 impl Nodes {
-    /// Handles the outcome of an operator's claim.
+    /// Handles the outcome of a claim: a change that peers must accept, here the deletion of a
+    /// network or a `weft forget`.
     pub(super) fn claim_ended(&mut self, host: usize, claim: ClaimId, outcome: Outcome) {
         let Some(claimed) = self.process_mut(host).claims.remove(&claim) else {
             // The claim was made before a restart, so no caller waits for it.
@@ -64,7 +65,8 @@ impl Nodes {
         facts.chain(acknowledged.filter(|id| self.holds_claim_on(host, *id))).collect()
     }
 
-    /// Checks a claim that has just succeeded on a host.
+    /// Checks that a claim (a change that peers must accept) that just succeeded on `host` is on
+    /// the disk of every node that had to accept it.
     pub(super) fn claim_is_known(&mut self, host: usize, outcome: &Outcome) {
         let subject: (FactKind, [u8; 16]) = match outcome {
             Outcome::Defined(definition) => (FactKind::DEFINITION, *definition.id.as_bytes()),
@@ -99,17 +101,20 @@ impl Nodes {
         }
     }
 
-    /// Returns whether a host's disk has the claimed fact, or an accepted claim for its subject.
+    /// Returns whether a host's disk records the claimed change, either as completed or as a claim
+    /// that the host accepted for the same network or node id.
     fn knows_claim(&self, host: usize, (kind, id): (FactKind, [u8; 16])) -> bool {
         let disk = &self.hosts[host].disk;
         let fact = [&[kind.0], id.as_slice()].concat();
-        // A definition is removed when its network is deleted.
+        // Deleting a network removes its definition from the disk, so the record of the deletion
+        // counts too.
         let deleted = [&[FactKind::DELETED.0], id.as_slice()].concat();
         disk.of(Space::Facts).any(|(key, _)| key == fact || key == deleted)
             || self.holds_claim_on(host, NetworkId::from_bytes(id))
     }
 
-    /// Returns whether a host's disk has a peer's claim on this network or node id.
+    /// Returns whether a host's disk records that the host accepted a peer's claim (proposed
+    /// change) for this network or node id.
     pub(super) fn holds_claim_on(&self, host: usize, id: NetworkId) -> bool {
         self.hosts[host].disk.of(Space::Claims).any(|(key, value)| {
             key.first() == Some(&b'h') && value.windows(16).any(|part| part == id.as_bytes())

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 /// The denominator of parts per million.
 const MILLION: i128 = 1_000_000;
 
-/// A clock that was right at the start and drifts.
+/// A clock that shows the true time at the start of the simulation, and then drifts.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Clock {
     /// The drift in parts per million. Positive is fast.

@@ -42,7 +42,8 @@ pub(super) enum CrashPoint {
 
 /// The interval at which the kernel state is reconciled.
 pub(super) const RECONCILE: Duration = Duration::from_secs(5);
-/// The reuse delay of a released address. It is longer than any leave takes.
+/// How long a released address stays unused before it is allocated again. The delay is longer than
+/// any `weft leave` takes.
 pub(super) const REUSE_DELAY: Duration = Duration::from_secs(20);
 
 impl Nodes {
@@ -94,8 +95,8 @@ impl Nodes {
         if self.hosts[host].process.is_some() {
             self.process_mut(host).planner.clear();
             self.program(host);
-            // The agent keeps running, and its next reconciliation removes leftovers of earlier
-            // runs.
+            // The agent keeps running, so its next reconciliation would remove the kernel objects
+            // that its earlier runs left behind. Run that reconciliation here.
             self.process_mut(host).is_resumed = true;
             self.reconcile(host);
         }
@@ -150,7 +151,8 @@ impl Nodes {
         let generation = there.generation;
         self.update_encryption(host);
         self.schedule(now + RECONCILE, Event::Reconcile { host, generation });
-        // A network committed just before a crash is active, although it was never reported.
+        // A network that was committed just before a crash is active, although the node never
+        // reported the network. Record every active network in the ledger.
         let definitions: Vec<_> = self.node(host).db().definitions().cloned().collect();
         for definition in definitions {
             let held = self.ledger.define(&definition);

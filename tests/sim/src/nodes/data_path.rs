@@ -38,9 +38,10 @@ impl Nodes {
         }
     }
 
-    /// Passes a change of a table entry to the planner. Entries are hidden when their owner fails
-    /// and return when it recovers. Both changes are ignored, so the kernel keeps forwarding to
-    /// that node.
+    /// Passes a change of a table entry to the planner, which computes the kernel operations.
+    ///
+    /// The database hides a node's entries when that node fails, and restores them when the node
+    /// recovers. Both changes are ignored here, so the kernel keeps forwarding to the node.
     pub(super) fn table_event(&mut self, host: usize, event: &TableEvent) {
         match event.cause {
             Cause::Hidden | Cause::Returned => return,
@@ -48,7 +49,7 @@ impl Nodes {
         }
         self.check_entry_stays_deleted(host, event);
         let planner = &mut self.process_mut(host).planner;
-        // The planner counts rejected events.
+        // Ignore the error, because the planner itself counts the events that it rejects.
         drop(planner.event_notify(
             event.change,
             event.network,
@@ -104,7 +105,8 @@ impl Nodes {
         }
     }
 
-    /// Checks that all tunnels with one VNI belong to one network, since they exchange frames.
+    /// Checks that all VXLAN devices with the same VNI belong to the same network. Otherwise frames
+    /// would cross between networks.
     fn check_vni_is_unique(&mut self, host: usize, namespace: &str, vni: Vni) {
         self.hosts[host].tunnels.insert(vni, namespace.to_owned());
         let other = self.hosts.iter().find_map(|there| {
@@ -181,7 +183,8 @@ impl Nodes {
         }
     }
 
-    /// Removes a former member's kernel state, as the agent's next start would.
+    /// Removes Weft's kernel state from a host that is no longer a member, as the agent would at
+    /// its next start.
     pub(super) fn sweep(&mut self, host: usize) {
         let kernel = &mut self.hosts[host].kernel;
         for name in kernel.observe().namespaces.into_keys() {
@@ -191,7 +194,8 @@ impl Nodes {
         kernel.apply(&KernelOp::RemoveWireguard).expect("removal is idempotent");
     }
 
-    /// Publishes a host route, which default pools must not overlap.
+    /// Announces one of the host's own routes to the cluster. Subnets that are chosen automatically
+    /// must not overlap that route.
     pub(super) fn publish_routes(&mut self, host: usize) {
         let now = self.local(host);
         let third = u8::try_from(host % 250).unwrap_or_default();

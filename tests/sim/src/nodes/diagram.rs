@@ -42,7 +42,8 @@ impl Diagram {
         self.marks.push_back(Mark { at, kind });
     }
 
-    /// Draws the last events of the hosts in `named` and of the hosts in the latest notes.
+    /// Draws the last events of the hosts in `named`, and of the hosts that most recently performed
+    /// an action or reported something.
     pub(super) fn draw(&self, named: &BTreeSet<usize>) -> String {
         let mut hosts = named.clone();
         let notes = self.marks.iter().rev().filter_map(|mark| match mark.kind {

@@ -53,7 +53,7 @@ impl Nodes {
         self.restart(host);
     }
 
-    /// Stops a host's agent, and excludes its disk from the invariants.
+    /// Stops a host's agent, removes its kernel state, and excludes its disk from invariant checks.
     fn distrust(&mut self, host: usize) {
         if self.hosts[host].process.is_some() {
             self.drop_process(host);

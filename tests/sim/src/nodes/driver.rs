@@ -104,8 +104,8 @@ impl Nodes {
                 return made.map(|()| Done::Made(endpoint.mac)).map_err(refused);
             }
             Operation::EndEndpoint { network, endpoint } => {
-                // The endpoint is unknown if the planner rejected it, or has not seen it since a
-                // restart.
+                // The planner does not know the endpoint if it rejected the endpoint's creation, or
+                // if the endpoint has not been restored since a restart. Neither case is an error.
                 let ended = planner.delete_endpoint(network, endpoint);
                 if !matches!(ended, Err(PlanError::NoEndpoint(_) | PlanError::NoNetwork(_))) {
                     self.must(host, "delete an endpoint", ended);
@@ -134,7 +134,8 @@ impl Nodes {
                 }
                 let process = self.process_mut(host);
                 let left = process.planner.leave(network, endpoint);
-                // An endpoint whose sandbox has vanished has already left it.
+                // If the sandbox vanished, the driver has already detached the endpoint, so this
+                // second detach is allowed to fail.
                 if !process.vanished.remove(&endpoint) {
                     self.must(host, "remove an endpoint from its sandbox", left);
                 }
@@ -149,7 +150,8 @@ impl Nodes {
         Ok(Done::Whole)
     }
 
-    /// Checks that an operation is consistent with the earlier ones, and returns its result.
+    /// Unwraps the planner's result. An error means that the node requested an operation that
+    /// contradicts its earlier operations, and fails the run.
     fn must<T>(&self, host: usize, what: &str, outcome: Result<T, PlanError>) -> T {
         outcome.unwrap_or_else(|error| {
             let what = format!("host {host} cannot {what}: {error}");
@@ -162,12 +164,13 @@ impl Nodes {
         let process = self.process_mut(host);
         for entry in process.node.db().walk_counting(network, PEER_TABLE) {
             let (event, table) = (PeerEvent::Create, PEER_TABLE);
-            // The planner counts rejected events.
+            // Ignore the error, because the planner itself counts the events that it rejects.
             drop(process.planner.event_notify(event, network, table, &entry.key, &entry.value));
         }
     }
 
-    /// Records why an endpoint received its address.
+    /// Records whether an automatically chosen address was the host's last free address. The last
+    /// free address may be reused before its reuse delay ends.
     fn note_given(&mut self, host: usize, endpoint: &Endpoint) {
         let given = if self.has_free(host, endpoint.network) {
             AllocationReason::Automatic

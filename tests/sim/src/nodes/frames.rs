@@ -9,7 +9,7 @@ use weft_overlay::observed::Observed;
 use super::Nodes;
 use super::invariant::{Check, Invariant, Violation, ensure};
 
-/// Frames followed in a sample.
+/// Number of frames that one call of `sample_frames` follows from sender to receiver.
 const SAMPLE: usize = 4;
 
 /// A cache of the observed kernel states.

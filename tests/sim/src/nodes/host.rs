@@ -22,7 +22,7 @@ use crate::cluster::Disk;
 /// The key of the record that marks this disk's node as admitted.
 const JOINED: &[u8] = b"joined";
 
-/// The node's identity, which is durable before the node sends anything.
+/// The node's id and boot counter. Both are on disk before the node sends anything.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Identity {
     pub(super) node: NodeId,
@@ -53,7 +53,7 @@ pub(super) struct Host {
     pub(super) stalled: Option<Instant>,
     /// The disk was rolled back or cloned, and the node has not detected that yet.
     pub(super) is_stale: bool,
-    /// The networks of the tunnel devices in its kernel, by VNI.
+    /// The network namespace of each VXLAN device in the host's kernel, by VNI.
     pub(super) tunnels: BTreeMap<Vni, String>,
 }
 
@@ -73,7 +73,8 @@ pub(super) struct Process {
     pub(super) leaves: bool,
     /// Endpoints that the driver removed from their vanished sandboxes.
     pub(super) vanished: BTreeSet<EndpointId>,
-    /// Keys whose deletion this process has seen. Endpoint ids are never reused.
+    /// Table keys whose deletion this process has seen. The keys are endpoint ids, which are never
+    /// reused, so a deleted key must not reappear.
     pub(super) deleted_keys: BTreeSet<(NetworkId, String)>,
     /// Networks whose deletion this process has seen.
     pub(super) deleted: BTreeSet<NetworkId>,
@@ -83,7 +84,7 @@ pub(super) struct Process {
     pub(super) directory: Directory,
 }
 
-/// The purpose of an operator's claim.
+/// The purpose of a claim (a change that peers must accept) that an operator started.
 #[derive(Debug, Clone)]
 pub(super) enum Claimed {
     /// Deletes a network.
@@ -141,7 +142,7 @@ impl Host {
         Write { space: Space::Node, key: JOINED.to_vec(), value: Some(vec![1]) }
     }
 
-    /// The endpoints on its disk.
+    /// Returns the endpoints that are stored on the host's disk.
     pub(super) fn endpoints(&self) -> Vec<Endpoint> {
         let records = self.disk.of(Space::Controller).filter(|(key, _)| Endpoint::is_key(key));
         records

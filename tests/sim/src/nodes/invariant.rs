@@ -7,7 +7,8 @@ use std::fmt;
 pub enum Invariant {
     /// No address is bound to two live endpoints.
     OneEndpointAnAddress,
-    /// A released address is not reused during the reuse delay, unless no other is left.
+    /// A released address is not reused during the reuse delay, unless the node has no other free
+    /// address.
     AddressesRest,
     /// A request for a specific unused address is not refused as "in use".
     NamedIsGiven,
@@ -17,25 +18,27 @@ pub enum Invariant {
     AddressesReturn,
     /// No driver is asked to join a joined endpoint, or to delete a deleted object.
     AskedOnce,
-    /// Each integer of each space has exactly one owner, which is a member.
+    /// Every address, pool and VNI has exactly one owner, which is a cluster member.
     RangesPartition,
-    /// At most one node's disk records ownership of each integer.
+    /// At most one node's disk records that node as the owner of an address, pool or VNI.
     OneDurableOwner,
-    /// A stored fact is never replaced by an older version.
+    /// A stored cluster-wide record is never replaced by an older version.
     VersionsGrow,
     /// Deleted objects, and nodes that left or were forgotten, never reappear.
     NothingResurrects,
-    /// Each name and pool belongs to one network. Of duplicates from a partition, one is frozen.
+    /// Each name and pool belongs to one network. If a partition produced two conflicting networks,
+    /// one of them accepts no new endpoints.
     OneNetworkAName,
     /// A VNI is never reused for another network.
     VniForEver,
-    /// A successful claim is known to every node that had to accept it.
+    /// A successful claim (a change that peers must accept, such as creating a network) is on the
+    /// disk of every node that had to accept it.
     ClaimsKnown,
     /// No frame of one network arrives in another.
     NetworksApart,
     /// No packet of an encrypted network leaves a host in plaintext.
     EncryptedStaysSo,
-    /// Without partitions, each table contains exactly the entries of live owners.
+    /// Without partitions, each replicated table contains exactly the entries that live nodes own.
     EntriesWhole,
     /// After convergence, each kernel has exactly the entries that the remote endpoints need.
     KernelAsPlanned,
@@ -43,7 +46,7 @@ pub enum Invariant {
     ResolverKnows,
     /// Queues are bounded.
     QueuesBounded,
-    /// After convergence, every node equals the model.
+    /// After convergence, every node's state equals the state that the reference model expects.
     NodesEqualModel,
     /// No agent panics, raises an alarm, or fails to start from its disk.
     NoFault,

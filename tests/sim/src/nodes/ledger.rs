@@ -17,24 +17,28 @@ use super::tally::Tally;
 /// Faults in a run that relax some invariants.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Allowance {
-    /// Members declared each other failed, so both sides may have created the same network.
+    /// Members declared each other failed, so both sides of the partition may have created a
+    /// network with the same name or pool.
     pub(super) partitioned: bool,
-    /// A node was forgotten by force or still runs, so two endpoints may share an address.
+    /// A node was removed with `weft forget --force`, or kept running after it was forgotten, so
+    /// two endpoints may share an address.
     pub(super) forced: bool,
-    /// A leave was not acknowledged by all, or a disk was lost, so ranges may be orphaned.
+    /// Some node did not acknowledge a leave, or a disk was lost. Address ranges may therefore stay
+    /// assigned to a node that is no longer a member.
     pub(super) ranges_left: bool,
     /// A disk was lost, rolled back or cloned, so acknowledged changes may be lost.
     pub(super) disks_lost: bool,
 }
 
-/// The observer's record of the whole cluster.
+/// What the simulator has observed of the whole cluster, for checking the invariants.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     pub(super) tally: Tally,
     pub(super) allowance: Allowance,
-    /// Nodes that any member has forgotten. Their disks are ignored.
+    /// Nodes that any member has removed with `weft forget`. The checks ignore these nodes' disks.
     pub(super) forgotten: BTreeSet<NodeId>,
-    /// The fact kind and subject of each successful claim.
+    /// The record kind and the network or node id of each claim (a change that peers must accept)
+    /// that has succeeded.
     pub(super) in_force: BTreeSet<(FactKind, [u8; 16])>,
     /// Networks that any disk records as deleted.
     deleted: BTreeSet<NetworkId>,
@@ -45,19 +49,20 @@ pub(super) struct Ledger {
     pub(super) acknowledged: BTreeMap<NetworkId, Definition>,
     /// Networks whose deletion was acknowledged to the client.
     pub(super) acknowledged_gone: BTreeSet<NetworkId>,
-    /// Why each endpoint received its address, if known before the endpoint is on disk.
+    /// Why each endpoint received its address, if the reason is known before the endpoint is
+    /// stored.
     pub(super) given: BTreeMap<EndpointId, AllocationReason>,
-    /// Endpoints restored after a restart. Peers may receive an earlier deletion after the new
-    /// announcement.
+    /// Endpoints that an agent restored after a restart. Peers may receive a deletion from before
+    /// the restart after the agent has announced the endpoint again.
     pub(super) restored: BTreeSet<String>,
-    /// The holders of each address, with their kind of record.
+    /// The endpoints that hold each address, each with the kind of disk record that assigns it.
     bound: BTreeMap<(NetworkId, IpAddr), BTreeSet<(EndpointId, Record)>>,
     freed: BTreeMap<(NetworkId, IpAddr), (EndpointId, Duration)>,
     pub(super) vnis: BTreeMap<Vni, NetworkId>,
     owned: BTreeMap<Vec<u8>, BTreeMap<usize, Owned>>,
 }
 
-/// The ranges of one space that a disk records as its own node's.
+/// The ranges of addresses, pools or VNIs that a node owns according to its own disk.
 #[derive(Debug)]
 struct Owned {
     node: NodeId,
@@ -83,7 +88,7 @@ pub(super) enum Record {
     Reservation,
 }
 
-/// An address that a record binds.
+/// An address that a record on disk assigns to an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Bound {
     pub(super) network: NetworkId,
@@ -94,7 +99,7 @@ pub(super) struct Bound {
 }
 
 impl Bound {
-    /// Returns the addresses that a record binds.
+    /// Returns the addresses that an endpoint record or a reservation record assigns.
     pub(super) fn by(key: &[u8], value: &[u8]) -> Vec<Self> {
         const WRITTEN: &str = "written by a node";
         if Endpoint::is_key(key) {
@@ -137,16 +142,17 @@ pub(super) struct Commit<'a> {
     pub(super) at: Duration,
     /// The minimum reuse delay of a released address.
     pub(super) reuse_delay: Duration,
-    /// Whether the write binds the host's last free address.
+    /// Whether the write reserves the host's last free address in the network.
     pub(super) is_last: bool,
 }
 
 /// The cause of a disk change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WriteCause {
-    /// An agent wrote.
+    /// The agent committed the write.
     Written,
-    /// A crash undid an unannounced commit, or the disk was wiped.
+    /// The simulator reverted the disk: either a crash lost a commit made after the agent's last
+    /// packet or response, or the disk was wiped.
     Undone,
 }
 
@@ -166,7 +172,7 @@ impl Ledger {
     }
 
     fn commit_endpoint(&mut self, commit: &Commit<'_>) -> Check {
-        // Ignore the addresses on stale disks and on the disks of forgotten nodes.
+        // Ignore the addresses on rolled-back or cloned disks, and on the disks of forgotten nodes.
         if commit.node.is_none_or(|node| self.forgotten.contains(&node)) {
             return Ok(());
         }
@@ -182,7 +188,8 @@ impl Ledger {
         for new in &new {
             let before = old.iter().find(|old| old.is_same_place(new));
             if let Some(before) = before.filter(|before| before.endpoint != new.endpoint) {
-                // An engine requested the address again for another endpoint, so it stays in use.
+                // An engine requested the same address for another endpoint. The address changes
+                // its holder without being released.
                 let holders = self.bound.entry((new.network, new.address)).or_default();
                 holders.remove(&(before.endpoint, before.record));
             }
@@ -251,11 +258,11 @@ impl Ledger {
         if kind == FactKind::RANGES { self.owners(subject, commit) } else { Ok(()) }
     }
 
-    /// Checks that a fact's new state includes all of its old state.
+    /// Checks that the new value of a cluster-wide record includes everything in its old value.
     fn fact_grows(&self, kind: FactKind, commit: &Commit<'_>) -> Check {
         let Some(old) = commit.undo.value.as_deref() else { return Ok(()) };
         let adds = match commit.write.value.as_deref() {
-            // A network's facts are removed when the network is deleted.
+            // A record may be removed only if it belongs to a network that was deleted.
             None => !part_of(kind, commit).is_some_and(|network| self.deleted.contains(&network)),
             Some(new) => match kind {
                 FactKind::RANGES => join_ranges(Some(new), old).is_ok_and(|more| more.is_some()),
@@ -266,9 +273,11 @@ impl Ledger {
                     HostRoutesJoin.join(Some(new), old) != Ok(Joined::Unchanged)
                 }
                 FactKind::TUNNEL_END => TunnelEndJoin.join(Some(new), old) != Ok(Joined::Unchanged),
-                // A definition that another node completed may have a lower stamp.
+                // A network's definition may change only after a node was forgotten. Another node
+                // may then have completed the network's creation, with a lower Lamport timestamp.
                 FactKind::DEFINITION => new != old && self.forgotten.is_empty(),
-                // Each node that knew the network adds its VNIs to the tombstone.
+                // Each node that knew the deleted network adds the network's VNIs to the deletion
+                // record, so the set of VNIs may only grow.
                 FactKind::DELETED => {
                     let vnis = |tombstone: &[u8]| -> BTreeSet<[u8; 4]> {
                         tombstone[1..].as_chunks().0.iter().copied().collect()
@@ -286,7 +295,8 @@ impl Ledger {
         })
     }
 
-    /// Checks that at most one node's disk records ownership of each integer.
+    /// Checks that at most one node's disk records that node as the owner of an address, pool or
+    /// VNI.
     fn owners(&mut self, subject: &[u8], commit: &Commit<'_>) -> Check {
         let host = commit.host;
         let of_space = self.owned.entry(subject.to_vec()).or_default();
@@ -375,7 +385,8 @@ impl Ledger {
     }
 }
 
-/// The network that a fact belongs to, derived from its key on disk.
+/// Returns the network that a cluster-wide record belongs to, derived from the record's key on
+/// disk.
 fn part_of(kind: FactKind, commit: &Commit<'_>) -> Option<NetworkId> {
     let subject = &commit.write.key[1..];
     match kind {

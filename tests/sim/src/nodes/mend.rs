@@ -24,7 +24,8 @@ impl Nodes {
         self.odd_drivers = false;
         for host in 0..self.len() {
             self.hosts[host].crash_point = None;
-            // A node that crashed before it was admitted finds that it is not a member.
+            // Restart every crashed agent. An agent that crashed before it was admitted to the
+            // cluster finds at startup that it is not a member.
             if !self.runs(host) && self.hosts[host].identity.is_some() {
                 self.restart(host);
             }
@@ -79,8 +80,11 @@ impl Nodes {
         })
     }
 
-    /// Runs `weft forget` in rounds. In each round, one member forgets all lost nodes that it
-    /// knows. Forcing is harmless here, because all remaining members are reachable and are asked.
+    /// Runs `weft forget` in rounds.
+    ///
+    /// In each round, one member forgets all nodes that it knows and that no longer exist on any
+    /// host. `--force` is harmless here, because all remaining members are reachable and are asked
+    /// to agree.
     fn forget_lost(&mut self) {
         for _ in 0..ROUNDS {
             // If a lost node is only suspected so far, wait until it is declared failed.

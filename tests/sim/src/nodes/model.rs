@@ -23,11 +23,11 @@ pub(super) struct View {
     pub(super) alive: BTreeSet<NodeId>,
     /// Unreachable members that have not left or been forgotten.
     pub(super) failed: BTreeSet<NodeId>,
-    /// Active networks, and whether each is frozen.
+    /// Active networks. The value is true if the network is frozen (accepts no new endpoints).
     pub(super) networks: BTreeMap<NetworkId, bool>,
     /// Deleted networks.
     pub(super) deleted: BTreeSet<NetworkId>,
-    /// All facts: kind, subject, state.
+    /// The value of every cluster-wide record, by record kind and subject.
     pub(super) facts: BTreeMap<(FactKind, Vec<u8>), Vec<u8>>,
     /// The entries of each attached network, with their owners.
     pub(super) tables: BTreeMap<NetworkId, BTreeMap<String, NodeId>>,
@@ -68,7 +68,8 @@ impl<'a> Model<'a> {
         for host in nodes.members() {
             for (key, value) in nodes.hosts[host].disk.of(Space::Facts) {
                 if let Some((kind, subject)) = key.split_first() {
-                    // All disks should have the same facts. The comparison reports any difference.
+                    // All disks should have the same cluster-wide records, so keep the first copy.
+                    // The later comparison with each node reports any difference.
                     facts.entry((FactKind(*kind), subject.to_vec())).or_insert(value.to_vec());
                 }
             }
@@ -95,16 +96,18 @@ impl<'a> Model<'a> {
         Self { nodes, alive, facts, networks, deleted, endpoints }
     }
 
-    /// Returns a network whose acknowledged creation or deletion was lost.
+    /// Returns a network whose creation or deletion was acknowledged to a client, but is missing
+    /// from the cluster's final state.
     pub(super) fn forgets(&self) -> Option<NetworkId> {
         let ledger = &self.nodes.ledger;
         if self.alive.is_empty() {
-            // The cluster ended when its last member left.
+            // All members have left, so no cluster remains that could store the networks.
             return None;
         }
         let known = |id: &NetworkId| self.deleted.contains(id) || self.networks.contains_key(id);
         let mut lost = ledger.acknowledged.keys().filter(|id| !known(id));
-        // A node alone in a partition can delete a network and leave, which loses the deletion.
+        // A node that is alone in a partition can delete a network and then leave. The other nodes
+        // never learn of that deletion.
         let may_be_back = ledger.allowance.partitioned;
         let is_back = |id: &&NetworkId| !may_be_back && !self.deleted.contains(*id);
         let mut back = ledger.acknowledged_gone.iter().filter(is_back);
@@ -271,7 +274,7 @@ impl View {
     }
 }
 
-/// Every kind of fact.
+/// Every kind of fact (a cluster-wide record that every node stores).
 const KINDS: [FactKind; 8] = [
     FactKind::DEFINITION,
     FactKind::DELETED,

@@ -15,7 +15,7 @@ use weft_overlay::op::{KernelOp, Origin};
 use super::Nodes;
 use super::invariant::Invariant;
 
-/// A planted bug.
+/// A deliberate bug that the simulator injects to test its own checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutation {
     /// The disk gives an endpoint the address of another endpoint in its network.
@@ -40,18 +40,18 @@ pub enum Mutation {
     RepeatsWork,
     /// A node leaves without handing over its ranges.
     LeavesWithoutHandOver,
-    /// The disk loses the write with which a donor transfers a range.
+    /// The disk loses the write that records a node's transfer of an address range to a peer.
     KeepsWhatItGave,
-    /// The disk writes a fact's first version instead of the current one.
+    /// The disk writes the first version of a cluster-wide record instead of the current version.
     WritesOldFact,
-    /// The dispatcher replays a record to the driver after its deletion.
+    /// A table entry is delivered again after the entry was deleted.
     ReplaysRecord,
     /// The invariants are not relaxed for a partition, so it looks as if networks were created
     /// without the agreement of the other members.
     UnseenSplit,
     /// A network is reported with the VNI of another network.
     TellsVniTwice,
-    /// The disk loses the acceptance of a claim.
+    /// The disk loses the record that a node accepted a peer's claim (proposed change).
     LosesAcceptance,
     /// A tunnel device is created with another network's VNI.
     MixesNetworks,
@@ -65,7 +65,7 @@ pub enum Mutation {
     ForgetsGone,
     /// The network repeats each datagram for ever.
     Floods,
-    /// A create that was refused is acknowledged.
+    /// A network creation that the cluster refused is reported to the client as successful.
     AcknowledgesRefused,
     /// The disk cuts a record in half.
     DamagesRecord,
@@ -101,7 +101,7 @@ impl Mutation {
         Self::DamagesRecord,
     ];
 
-    /// Returns the invariant that must report it.
+    /// Returns the invariant whose check must detect this bug.
     pub const fn breaks(self) -> Invariant {
         match self {
             Self::HandsOutTwice | Self::KeepsRecord => Invariant::OneEndpointAnAddress,
@@ -214,7 +214,7 @@ impl Planted {
     }
 }
 
-/// How many integers a node owns.
+/// Returns the total size of the encoded `ranges` that `node` owns.
 fn owns(ranges: &[u8], node: NodeId) -> u128 {
     let spans = read_ranges(ranges).ok().flatten().unwrap_or_default();
     let own = spans.iter().filter(|span| span.owner == node);

@@ -17,16 +17,18 @@ use super::invariant::{Failure, Invariant, Violation};
 use super::{Nodes, Tally};
 use turn::Scheduler;
 
-/// The time allowed for convergence after all faults end. A lost member is contacted at least every
-/// 8 s, a request to a range's owner takes up to 10 s, and the reuse delay is 20 s.
+/// The time allowed for convergence after all faults end.
+///
+/// It must cover these delays: a failed member is contacted at least every 8 s, a request to the
+/// owner of an address range takes up to 10 s, and a released address is not reused for 20 s.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of a successful run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Report {
-    /// Counts.
+    /// Counters of the actions and faults in the run.
     pub tally: Tally,
-    /// Digest of all output bytes and their times.
+    /// Digest of all bytes that the nodes output, and of the output times.
     pub trace: u64,
     /// Number of hosts.
     pub hosts: usize,
@@ -101,7 +103,8 @@ fn live(nodes: &mut Nodes, rng: &mut ChaCha8Rng, knobs: &Knobs) -> Duration {
     nodes.now - begin
 }
 
-/// Joins most hosts of a large cluster at the start, in random order and through random seeds.
+/// Joins most hosts of a large cluster at the start of a run, in random order. Each host joins
+/// through a randomly chosen host.
 fn gather(nodes: &mut Nodes, rng: &mut ChaCha8Rng) {
     let mut hosts: Vec<usize> = (1..nodes.len()).collect();
     hosts.shuffle(rng);

@@ -20,9 +20,10 @@ use super::{Event, Nodes};
 /// How long a ready node waits for its tables to sync before it deletes orphans. The agent's
 /// controller uses the same delay.
 const TABLES_SETTLE: Duration = Duration::from_secs(10);
-/// Maximum rounds in one drain. A response can cause a call, which causes another response.
+/// Maximum number of rounds in one call of `drain`. Several rounds are needed because a response
+/// can cause a call, which causes another response.
 const ROUNDS_MAX: usize = 1000;
-/// Maximum outputs in one drain.
+/// Maximum number of outputs that a node may produce in one call of `drain`.
 const OUTPUTS_MAX: usize = 20_000;
 /// Maximum queued events per host.
 const IN_FLIGHT_MAX: usize = 2000;
@@ -68,7 +69,8 @@ impl Nodes {
         true
     }
 
-    /// Returns the event, or defers it to the end of its host's stall. The order is preserved.
+    /// Returns the event, unless its host is stalled. Events for a stalled host are deferred until
+    /// the stall ends, and keep their order.
     fn defer_if_stalled(&mut self, event: Event) -> Option<Event> {
         let host = event.host();
         let Some(until) = self.hosts[host].stalled else { return Some(event) };
@@ -150,8 +152,8 @@ impl Nodes {
         }
     }
 
-    /// Collects all outputs, commits the writes, then processes the other outputs. Repeats until
-    /// the node has no output.
+    /// Collects all outputs of a host's node. Commits the disk writes first, then processes the
+    /// other outputs. Repeats until the node has no more output.
     pub(super) fn drain(&mut self, host: usize) {
         for round in 0.. {
             self.hold(ensure(round <= ROUNDS_MAX, Invariant::QueuesBounded, || {
@@ -324,7 +326,8 @@ impl Nodes {
             }
             Effect::HandedOver(unacknowledged) => {
                 self.note_on(host, format!("handed over, {} unacknowledged", unacknowledged.len()));
-                // A failed member may have transferred a range to this node without announcing it.
+                // A failed member may have transferred an address range to this node without
+                // announcing the transfer. That range stays assigned to this node after it leaves.
                 let is_failed = |member: &Member| member.state == MemberState::Failed;
                 let any_failed = self.node(host).db().members().any(is_failed);
                 self.ledger.allowance.ranges_left |= !unacknowledged.is_empty() || any_failed;
@@ -401,8 +404,11 @@ impl Nodes {
         self.end_membership(host);
     }
 
-    /// Returns whether an alarm is expected. A forgotten node, or one with a stale disk, finds that
-    /// peers own its ranges. A forced forget also takes over ranges that were already transferred.
+    /// Returns whether an alarm is expected.
+    ///
+    /// A node that was forgotten, or whose disk is outdated, raises an alarm on finding that peers
+    /// own its address ranges. A forced `weft forget` also takes over ranges that the forgotten
+    /// node had already transferred.
     fn may_alarm(&self, host: usize, alarm: &str) -> bool {
         let ledger = &self.ledger;
         let is_forgotten = ledger.forgotten.contains(&self.node(host).id());
@@ -425,7 +431,7 @@ impl Nodes {
     }
 }
 
-/// The node that a write records as forgotten.
+/// Returns the node that this write records as removed by `weft forget`, if any.
 fn forgotten_by(write: &Write) -> Option<weft_api::NodeId> {
     let (kind, subject) = write.key.split_first()?;
     let is_forgotten = write.space == weft_api::Space::Facts && *kind == FactKind::FORGOTTEN.0;

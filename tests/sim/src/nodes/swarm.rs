@@ -27,7 +27,7 @@ impl Nodes {
     /// Starts a task with an address that the Swarm has allocated.
     pub fn start_task(&mut self, host: usize, network: NetworkId, address: IpNetwork) {
         let mut id: [u8; 16] = rand::RngExt::random(&mut self.rng);
-        // This byte selects an engine as the client.
+        // The id's second byte determines the simulated client. The value 2 selects Docker Engine.
         id[1] = 2;
         let id = EndpointId::from_bytes(id);
         self.note_on(host, format!("start task {} as {address}", id.short()));

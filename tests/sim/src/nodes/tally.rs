@@ -1,4 +1,5 @@
-//! Counters that show that a run did something, and that each knob has an effect.
+//! Counters of the actions and faults in a run. Tests use them to check that a run did something,
+//! and that each fault setting has an effect.
 
 macro_rules! tally {
     ($($(#[doc = $doc:literal])+ $field:ident,)+) => {
@@ -48,11 +49,11 @@ tally! {
     networks,
     /// Network deletions, summed over all hosts.
     deletes,
-    /// Creates of one name begun at once on two hosts.
+    /// Attempts to create the same network name on two hosts at once.
     concurrent_creates,
-    /// Deletes begun while another host attached or deleted.
+    /// Network deletions that began while another host attached to or deleted the same network.
     concurrent_deletes,
-    /// Claims checked against the disks of the nodes that had to accept them.
+    /// Claims (changes that peers must accept) that were checked against the peers' disks.
     claims_checked,
     /// Frames followed from endpoint to endpoint.
     frames,
@@ -66,7 +67,7 @@ tally! {
     overtaken,
     /// Datagrams that took more than 5 ms.
     delayed,
-    /// Datagrams dropped by a cut.
+    /// Datagrams dropped because the link between two hosts was cut.
     cut,
     /// Cuts of one direction between two hosts.
     one_way_cuts,

@@ -6,7 +6,7 @@ use super::world::seconds;
 use crate::cluster::Cluster;
 
 const RUNNING: usize = 3;
-/// Each trial's label, number of members, and raised member limit.
+/// Each trial's label, its number of members, and the member limit that replaces the default.
 const TRIALS: [(&str, usize, Option<usize>); 5] = [
     ("one joins 4,095 members", 4_095, None),
     ("one joins 4,096 members", 4_096, None),

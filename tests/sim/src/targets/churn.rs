@@ -1,4 +1,5 @@
-//! NetworkDB's own latency test: eight writes every 20 ms, and one flapping node.
+//! The workload of the latency test of Docker's `NetworkDB`: eight writes every 20 ms, while one
+//! node repeatedly disconnects and reconnects.
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
@@ -14,7 +15,7 @@ const STEADY: usize = NODES - 1;
 const WRITES_A_TICK: u64 = 8;
 /// Number of keys that each host overwrites repeatedly.
 const KEYS: u64 = 100;
-/// Ticks between two measured writes.
+/// Number of 20 ms ticks between two writes whose propagation time is measured.
 const FOLLOWED: u64 = 25;
 
 pub(super) fn run(seed: u64) -> Tally {

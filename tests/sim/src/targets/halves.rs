@@ -32,7 +32,8 @@ pub(super) fn run(seed: u64) -> Tally {
         for (side, group) in [&left, &right].into_iter().enumerate() {
             let host = group[rng.random_range(0..group.len())];
             let side = u8::try_from(side).expect("two");
-            // Either the same name with different pools, or different names with nested pools.
+            // Even pairs have the same name and different pools. Odd pairs have different names,
+            // and one pool contains the other.
             let (name, pool) = match (pair % 2, side) {
                 (0, _) => (format!("net-{pair}"), format!("10.{pair}.{side}.0/24")),
                 (_, 0) => (format!("net-{pair}-0"), format!("10.{pair}.0.0/23")),

@@ -9,8 +9,8 @@ use super::world::{
 };
 
 const JOINS: usize = 5;
-/// A cluster size that exceeds both the number of peers to which a node pushes its writes, and the
-/// number of peers that may send a hello to a new node.
+/// The size of the large cluster. It exceeds both the number of peers to which a node pushes its
+/// writes, and the number of peers that may send their initial hello message to a new node.
 const MANY: usize = 48;
 
 pub(super) fn run(seed: u64) -> Tally {
@@ -20,7 +20,8 @@ pub(super) fn run(seed: u64) -> Tally {
     tally
 }
 
-/// The last few nodes of a cluster join one after the other.
+/// Joins the last few nodes of a cluster one at a time. After each join, times the propagation of
+/// one write by the new node and one write by a peer.
 fn grow(seed: u64, nodes: usize, names: [&'static str; 2]) -> Tally {
     let mut rng = scenario_rng(seed);
     let mut tally = Tally::default();
@@ -39,7 +40,7 @@ fn grow(seed: u64, nodes: usize, names: [&'static str; 2]) -> Tally {
         others.write(&mut cluster, other, &format!("other-{host}"));
         cluster.run(seconds(5) + between(&mut rng, millis(0), seconds(1)));
         for (observations, of) in [&mut own, &mut others].into_iter().zip(names) {
-            // Both sets of observations read the same outputs, so do not consume them.
+            // `own` and `others` read the same host outputs, so do not consume the outputs.
             observations.peek(&cluster, 0..host + 1);
             observations.note(&mut tally, of, host + 1);
         }

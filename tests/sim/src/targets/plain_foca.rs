@@ -1,4 +1,4 @@
-//! A baseline for comparison: unmodified foca with its LAN configuration.
+//! A baseline for comparison: the SWIM library foca, unmodified and with its LAN configuration.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -15,7 +15,7 @@ use super::stalls::{SLOW, next};
 use super::world::{NODES, millis, scenario_rng, seconds};
 use crate::cluster::{Network, StallKind};
 
-/// A member; its generation grows when it finds itself declared down.
+/// A member's identity. A member raises `generation` when it learns that it was declared down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Id {
     host: u16,
@@ -192,7 +192,7 @@ impl FocaCluster {
                 self.schedule(self.stalled_until, host, event);
                 continue;
             }
-            // Errors only report packets and timers that foca ignores.
+            // Drop the errors, which only report that foca ignored a packet or timer.
             self.act(host, |foca, outputs| match event {
                 Event::Packet(bytes) => drop(foca.handle_data(&bytes, outputs)),
                 Event::Timer(timer) => drop(foca.handle_timer(timer, outputs)),

@@ -27,8 +27,8 @@ fn note(tally: &mut Tally, of: [&'static str; 2], cluster: &Cluster, before: &[u
     tally.count(of[1], since.iter().max().copied().unwrap_or_default());
 }
 
-/// Starts all hosts at once from disks that list all members. Then one host joins, all attach to
-/// one network, and some write to it.
+/// Starts all hosts at once from disks that list all members. Then one more host joins, all hosts
+/// attach to one network, and some hosts write entries to that network.
 pub(super) fn run<const NODES: usize>(seed: u64) -> Tally {
     let mut tally = Tally::default();
     let mut cluster = Cluster::restored(seed, NODES);

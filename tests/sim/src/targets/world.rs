@@ -14,13 +14,13 @@ use crate::cluster::Cluster;
 
 /// The network that all hosts are attached to.
 pub(super) const NET: NetworkId = NetworkId::from_bytes([1; 16]);
-/// Its table.
+/// The name of the table in which the scenarios write their entries.
 pub(super) const TABLE: &str = "peers";
-/// The cluster size of NetworkDB's reference figures.
+/// The cluster size at which the reference figures of Docker's `NetworkDB` were measured.
 pub(super) const NODES: usize = 25;
-/// 1 Gbit/s.
+/// Each host's uplink rate in bytes per second, which equals 1 Gbit/s.
 const RATE: u64 = 125_000_000;
-/// Bytes of a value: about those of a peer record.
+/// The size in bytes of each written value. It is close to the size of a real endpoint's record.
 const VALUE: usize = 64;
 
 pub(super) fn seconds(n: u64) -> Duration {
@@ -31,7 +31,7 @@ pub(super) fn millis(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// A scenario's random number generator, independent of its cluster's.
+/// Creates a scenario's random number generator, which is independent of the cluster's generator.
 pub(super) fn scenario_rng(seed: u64) -> ChaCha8Rng {
     ChaCha8Rng::seed_from_u64(seed ^ 0x7461_7267_6574_7321)
 }
@@ -147,7 +147,7 @@ impl Observations {
     }
 }
 
-/// The total number of record copies that the hosts have received.
+/// Returns how many records these hosts have received in total, including duplicates.
 pub(super) fn copies(cluster: &Cluster, hosts: Range<usize>) -> u64 {
     hosts.map(|host| cluster.db(host).sync_counters().records_in).sum()
 }

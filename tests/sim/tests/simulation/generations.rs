@@ -1,4 +1,5 @@
-//! Long-lived clusters with many departed members, of which only the ids are kept.
+//! Tests of long-lived clusters that many members have left. Nodes keep only the ids of departed
+//! members.
 
 use std::time::Duration;
 
@@ -65,7 +66,7 @@ fn departed_members_keep_only_their_id_and_do_not_count_towards_the_limit() {
     cluster.until(seconds(5), "it is refused", |c| has_seen(c, back, &refused));
     cluster.crash(back);
 
-    // Only current members count towards the limit.
+    // Only current members count towards the member limit, so two more hosts can join.
     for _ in 0..2 {
         let host = cluster.add();
         cluster.join(host, &[0]);

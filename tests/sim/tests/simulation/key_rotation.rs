@@ -109,8 +109,8 @@ fn a_hundred_rotations_over_a_live_cluster_lose_nothing() {
     let mut written = 0;
     for n in 0..100_u8 {
         let host = usize::from(n) % 5;
-        // Wait until this node has received the previous rotation. Otherwise its new rotation would
-        // start from an outdated key and be refused.
+        // Wait until this node has received the previous key rotation. Otherwise the node would
+        // start the next rotation from an outdated key, and that rotation would be refused.
         cluster.until(seconds(5), "it knows the last one", |c| {
             c.db(host).keys()[0].rotation == u64::from(n)
         });
@@ -143,7 +143,8 @@ fn a_crash_at_any_durable_step_leaves_one_ring_and_the_next_rotation_goes_throug
     for (who, after) in [0, 1].into_iter().flat_map(|who| (0..6).map(move |after| (who, after))) {
         for commit in BOTH {
             let mut cluster = attached(u64::from(after), 3);
-            // Rotate once first, so that there are keys in all roles.
+            // Rotate once first, so that the key ring already has both a current and a previous
+            // key.
             rotated(&mut cluster, 2, 20, Reach::Everyone);
             cluster.run(seconds(3));
             cluster.host_mut(who).crash = Some(Crash { after, commit });
@@ -273,7 +274,8 @@ fn nodes_join_during_rotations_but_only_with_valid_tokens() {
     assert_eq!(cluster.db(0).members().count(), members);
 }
 
-/// An attacker with a copy of host 1's state from before the rotation, including its current boot.
+/// An attacker with a copy of host 1's state from before the key rotation, including host 1's
+/// current boot counter.
 struct Attacker {
     db: NetworkDb,
     start: Instant,
@@ -378,7 +380,7 @@ fn retiring_a_key_closes_its_streams() {
         .act(0, |db, now| db.retire_key(old, Reach::Everyone, now))
         .expect("all have the new one");
     cluster.run(millis(10));
-    // Any remaining stream uses the new key.
+    // Retiring the initial key has closed all streams that were established with that key.
     assert_eq!(cluster.streams_made_with(0, &INITIAL_KEY), 0);
     let sent = cluster.outputs(1).len();
     cluster.act(0, |db, now| db.send(to, 9, vec![1; 5000], now));
@@ -422,7 +424,7 @@ fn disk_from_before_a_rotation_is_detected_or_locked_out() {
         cluster.start(2);
         cluster.run(seconds(20));
     };
-    // The old key is still accepted, so the rollback is detected as usual.
+    // Peers still accept the old key on the restored disk, so the node detects the rollback.
     restore(&mut cluster);
     let rolled_back =
         |output: &Output| matches!(output, Output::RolledBack { reason: RolledBackBy::Boot(_) });

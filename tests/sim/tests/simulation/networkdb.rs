@@ -151,7 +151,8 @@ fn node_declared_failed_recovers_automatically() {
         cluster.contact = None;
         cluster.network.heal();
         cluster.until(seconds(15), "all hold all alive", everyone_alive);
-        // If no contact was recorded, the nodes met over a stream and converged immediately.
+        // If no first packet across the restored links was recorded, the nodes reconnected over a
+        // stream and converged immediately.
         let took = cluster.contact.map_or(Duration::ZERO, |contact| cluster.now() - contact);
         assert!(took < seconds(2), "seed {seed}: {took:?} from the first contact");
     }
@@ -196,7 +197,7 @@ fn suspicion_ends_after_the_suspecting_node_leaves() {
         cluster.until(seconds(10), "somebody suspects it", |c| {
             (0..2).any(|host| state(c, host, 2) == MemberState::Suspect)
         });
-        // Long enough for the suspicion to reach the other node, but not to expire.
+        // Wait until both connected hosts suspect host 2, but not until they declare host 2 failed.
         cluster.run(Duration::from_millis(1500));
         cluster.act(1, |db, now| db.leave(now));
         cluster.run(Duration::from_millis(500));
@@ -239,8 +240,8 @@ fn joiner_is_known_to_all_before_it_contacts_them() {
             everyone_alive(c) && c.running().all(|host| c.db(host).is_ready())
         });
         cluster.run(seconds(5));
-        // If peers had not learned of the new node in time, each would have sent it a hello with a
-        // member list, which would exceed this number of frames.
+        // A peer that does not learn of the new node in time sends the new node a hello message
+        // with a member list. If every peer did so, the new node would receive more than 6 frames.
         let frames = cluster.db(joiner).counters().frames_in;
         assert!(frames <= 6, "{frames} frames (seed {seed})");
     }
@@ -295,8 +296,8 @@ fn sides_that_forget_each_other_stay_separate_until_one_rejoins() {
         (0..4).all(|host| state(c, host, (host + 2) % 4) == MemberState::Failed)
             && (0..4).all(|host| state(c, host, 3 - host) == MemberState::Failed)
     });
-    // The other side of the partition never learns of the new node, so the new node is not among
-    // the nodes that the other side forgets.
+    // The other side of the partition never learns of the new node, so the new node is not removed
+    // when that side forgets this side's nodes.
     let newcomer = cluster.add();
     cluster.join(newcomer, &[0]);
     cluster.until(seconds(20), "a new one is in one half", |c| c.db(newcomer).is_ready());
@@ -357,8 +358,8 @@ fn forgotten_node_is_notified_by_a_member_it_never_knew() {
     }
 }
 
-/// When the forgotten node returns, all members that it knew are gone, and only a newer one
-/// remains.
+/// A node that was removed with `weft forget` returns. All members that it knew are gone, and the
+/// only remaining member joined later.
 fn forgotten_node_meets_only_a_newer_member(comes_later: bool) {
     let mut cluster = Cluster::formed(19, 2);
     cluster.crash(1);
@@ -511,7 +512,7 @@ fn the_same_seed_gives_the_same_bytes() {
 #[test]
 fn a_down_of_an_older_boot_is_ignored() {
     let mut cluster = Cluster::formed(16, 4);
-    // The peers declare the old boot failed while the restarted node is reconnecting.
+    // Hosts 0 and 1 cannot reach the restarted host 3, so they declare its previous boot failed.
     cluster.network.split(&[3], &[0, 1]);
     cluster.restart(3);
     cluster.run(seconds(20));

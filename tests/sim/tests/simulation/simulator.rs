@@ -81,13 +81,13 @@ fn each_knob_shows_effect_and_none_without_it() {
             assert_eq!(count(&calm), 0, "{name} happens by itself");
         }
     }
-    // Every kind of fault is in the table.
+    // Check that `rows` has a case for every kind of fault.
     for (name, _) in Knobs::default().faults() {
         assert!(rows.iter().any(|(knobs, ..)| knobs.iter().any(|(of, _)| *of == name)), "{name}");
     }
 }
 
-/// The seeds and violations of the schedules that fail with a planted bug.
+/// Returns the seed and the violation of each run that fails with this deliberate bug enabled.
 fn reports(mutation: Mutation) -> impl Iterator<Item = (u64, Invariant, String)> {
     let knobs = match mutation {
         // Enable no other faults, so that only the mutation can cause the failure.

@@ -52,8 +52,9 @@ fn only_the_swarm_assigns_addresses_and_needs_no_range_owner() {
 fn the_address_of_a_removed_node_that_still_runs_is_not_bound_again() {
     for seed in 0..SEEDS {
         let (mut nodes, network) = with_tasks(seed);
-        // The Swarm has removed host 2 and considers its address free. Host 0 is no longer
-        // attached, so it first has to fetch the network's tables.
+        // The Swarm has removed host 2, and considers the address of that host's task free. Detach
+        // host 0 from the network, so that it must fetch the network's tables before starting a
+        // task.
         nodes.detach(0, nodes.endpoints(0)[0].0);
         nodes.quiet(SETTLE);
         for host in 0..3 {

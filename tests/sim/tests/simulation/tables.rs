@@ -1,4 +1,4 @@
-//! Tests of entries, facts and networks across a cluster, in virtual time.
+//! Tests of table entries, cluster-wide records and networks across a cluster, in virtual time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -293,8 +293,8 @@ fn network_outlives_its_creator_despite_lost_announcements() {
             let claim = define(&mut cluster, host, network(byte, &format!("of-{host}"), &pool));
             (host, claim)
         });
-        // The proposals have already been sent. Cut the links so that hosts 0 and 1 accept them but
-        // never receive the outcome.
+        // The proposals for the new networks have already been sent. Cut the links, so that hosts 0
+        // and 1 accept the proposals but never receive the outcome.
         for (host, _) in claims {
             cluster.network.cut(host, 0);
             cluster.network.cut(host, 1);
@@ -394,8 +394,8 @@ fn every_timeout_reason_occurs_and_is_handled() {
     let to = cluster.node(1);
     cluster.act(0, |db, now| db.send(to, 9, vec![0; 5000], now));
     cluster.run(seconds(70));
-    // Trigger the timeouts of an unanswered claim, an unanswered leave, and hellos to unreachable
-    // members.
+    // Trigger three timeouts: of an unanswered proposal, of an unanswered leave, and of hello
+    // messages to unreachable members.
     cluster.network.split(&[0], &[1, 2]);
     define(&mut cluster, 0, network(1, "red", "10.1.0.0/24"));
     cluster.run(seconds(2));

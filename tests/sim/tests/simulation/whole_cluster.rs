@@ -128,7 +128,7 @@ fn an_attach_cut_off_between_commit_and_send_is_finished_or_undone() {
     }
 }
 
-/// An operation in which host 2 of three makes several commits.
+/// An operation in a three-host cluster, during which host 2 makes several disk commits.
 struct Scenario {
     name: &'static str,
     run: fn(&mut Nodes, NetworkId),
@@ -199,8 +199,8 @@ fn losing_an_unannounced_commit_is_not_a_rollback() {
     let (mut nodes, _) = with_endpoints(8, 3);
     let (endpoint, _) = nodes.endpoints(2)[0];
     nodes.vanish(2, endpoint);
-    // No peer knows of this change at the crash, because the node pushes a change that no client
-    // awaits only after 2 ms.
+    // No peer knows of the vanished sandbox when the crash happens. If no client waits for a
+    // change, the node delays sending that change by 2 ms.
     nodes.crash(2, Crash::LosingUntold);
     assert!(nodes.tally().commits_lost > 0, "the knob shows effect");
     nodes.restart(2);
@@ -392,8 +392,8 @@ fn rolled_back_node_detects_it_and_allocates_nothing() {
     let (mut nodes, network) = with_endpoints(21, 4);
     let before = nodes.snapshot(3);
     let old = nodes.node(3).id();
-    // Attach an endpoint, so that the peers know of a record that the snapshot lacks. They need
-    // such a record, or a restart, to detect the rollback.
+    // Attach an endpoint, so that the peers know of a record that the snapshot lacks. Peers can
+    // detect a rollback only if the node wrote a record or restarted after the snapshot.
     nodes.attach(3, network);
     nodes.run(seconds(5));
     nodes.roll_back(3, &before);
@@ -462,7 +462,8 @@ fn joiner_finds_its_peers_after_its_seed_is_lost() {
     for host in 0..4 {
         nodes.crash(host, Crash::Now);
     }
-    // Host 0 knows its peers only from its disk. It admits host 4, and then loses its disk.
+    // Restart only host 0, which therefore knows its peers only from its disk. Host 0 admits host
+    // 4, and then loses its disk.
     nodes.restart(0);
     nodes.run(seconds(5));
     nodes.join(4, &[0]);
@@ -482,7 +483,8 @@ fn joining_or_leaving_node_admits_no_other_node() {
     nodes.join(1, &[0]);
     nodes.join(2, &[0]);
     nodes.quiet(seconds(30));
-    // Host 3 cannot reach the cluster and is not admitted, so it admits no other node.
+    // Host 3 cannot reach the cluster, so its join stays pending. Meanwhile it must not admit
+    // host 4.
     nodes.split(&[0, 1, 2], &[3, 4]);
     nodes.join(3, &[0]);
     nodes.run(Duration::from_millis(500));
@@ -491,7 +493,7 @@ fn joining_or_leaving_node_admits_no_other_node() {
     assert!(!nodes.runs(4), "host 4 was refused");
     nodes.run(seconds(10));
     nodes.heal();
-    // Host 2 hands over to unreachable peers, so its leave takes a while.
+    // Host 2 tries to transfer its address ranges to unreachable peers, so its leave takes a while.
     nodes.split(&[0, 1], &[2, 3, 4]);
     nodes.leave(2);
     nodes.run(Duration::from_millis(200));

@@ -34,7 +34,7 @@ const CREATES: usize = 200;
 /// Size in bytes of the baseline write that a commit is compared with.
 const PAGE: usize = 4_096;
 const POOL: Ipv4Addr = Ipv4Addr::new(10, 131, 0, 0);
-/// Excludes the network, broadcast and gateway addresses.
+/// The addresses in a /16 pool, minus the network, broadcast and gateway addresses.
 const USABLE: usize = 65_536 - 3;
 
 pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
@@ -86,7 +86,7 @@ pub(crate) fn write_page(file: &mut File) -> std::io::Result<Duration> {
     Ok(begin.elapsed())
 }
 
-/// The agent's core task alone, with an on-disk store, in a single-node cluster.
+/// A single-node cluster that consists of only the agent's core task and an on-disk store.
 struct OneCore {
     handle: CoreHandle,
     stop: CancellationToken,

@@ -18,21 +18,22 @@ use crate::kernel_watch::KernelWatch;
 use crate::table::{Row, spread};
 
 const ATTACHES: usize = 60;
-/// Pings often, so that the interval does not affect the result.
+/// The ping settings. The interval is short, so that it adds little to the measured time.
 const EAGER: Pace = Pace { every: Duration::from_millis(1), give_up: Duration::from_secs(10) };
 const QUICK: Pace = Pace { every: Duration::from_millis(250), give_up: Duration::from_secs(1) };
 const PINGS: u16 = 77;
 
-/// Timeout for the kernel entries of a peer whose endpoint already replies.
+/// How long to wait for a remote endpoint's FDB and neighbour entries after the endpoint has
+/// replied to a ping.
 const ENTRY_MAX: Duration = Duration::from_secs(2);
 
 /// Times since the attach request.
 struct Times {
-    /// The call returned.
+    /// Time until the attach call returned.
     call: Duration,
-    /// The other host's kernel had the endpoint's FDB and neighbour entries.
+    /// Time until the other host's kernel had the endpoint's FDB and neighbour entries.
     entries: Duration,
-    /// The first ping was answered.
+    /// Time until the first ping was answered.
     ping: Duration,
 }
 
@@ -74,7 +75,8 @@ pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
     ])
 }
 
-/// Attaches an endpoint and pings it from host `far`, whose kernel is watched.
+/// Attaches an endpoint, and pings the endpoint from host `far`. Also watches that host's kernel
+/// for the endpoint's FDB and neighbour entries.
 async fn one(
     bed: &Fixture,
     number: usize,

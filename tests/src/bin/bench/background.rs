@@ -1,5 +1,5 @@
-//! Measures the cost of the background checks. Two clusters of each size run side by side. One has
-//! no network, so its agents probe no tunnel and check no service or pool.
+//! Measures the cost of the agent's background checks of tunnels, services and address pools. Two
+//! clusters of each size run side by side. One of them has no network, so it runs no such checks.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ const SIZES: [usize; 2] = [6, 24];
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 const WINDOW: Duration = Duration::from_secs(45);
 
-/// Runs on its own thread, because it blocks on commands.
+/// Runs the benchmark on its own thread, because the benchmark blocks on external commands.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     let all = async || {
         let mut rows = Vec::new();

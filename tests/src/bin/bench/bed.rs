@@ -1,4 +1,4 @@
-//! Creates and removes the labs in which benchmarks run.
+//! Creates and removes the labs (clusters of agents in network namespaces) in which benchmarks run.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};

@@ -17,13 +17,13 @@ use crate::table::{Row, short, spread};
 
 const STARTS: usize = 200;
 const ROUNDS: usize = 60;
-/// Maximum ratio to the reference plugins' time.
+/// The target: Weft's time may be at most this fraction of the reference plugins' time.
 const SHARE_MAX: f64 = 0.7;
 const START_MS_MAX: f64 = 3.0;
 const VERSION_MS_MAX: f64 = 2.0;
 const LIBRARY_MS_MAX: f64 = 1.0;
 
-/// Runs on its own thread, because it blocks on plugins.
+/// Runs the benchmark on its own thread, because the benchmark blocks on CNI plugin processes.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     let work = || tokio::runtime::Runtime::new()?.block_on(with_an_agent());
     tokio::task::spawn_blocking(work).await?
@@ -91,7 +91,7 @@ fn version(runtime: &Runtime) -> anyhow::Result<Duration> {
     Ok(took)
 }
 
-/// Times the plugin's first byte to a mock agent.
+/// Times how long the CNI plugin takes from its start until a mock agent receives its first byte.
 fn first_bytes(testbed: &Testbed, runtime: &Runtime) -> anyhow::Result<Vec<Duration>> {
     let socket = testbed.path("played.sock");
     let listener = UnixListener::bind(&socket)?;

@@ -17,7 +17,7 @@ use crate::table::{Row, short, spread};
 
 /// Number of rounds. Each runs one container on every kind of network.
 const RUNS: usize = 12;
-/// The network name of each kind.
+/// The `--network` value for each kind of network that is compared.
 const KINDS: [&str; 4] = ["none", "bridge", OVERLAY, WEFT];
 /// Docker's attachable overlay network, for standalone containers.
 const OVERLAY: &str = "bench-overlay";
@@ -26,13 +26,14 @@ const WEFT: &str = "bench-weft";
 const PINGS: u8 = 12;
 /// Endpoints created and deleted through the plugin socket.
 const ENDPOINTS: u32 = 100;
-/// Pings often, so that the interval does not affect the result.
+/// The ping settings. The interval is short, so that it adds little to the measured time.
 const EAGER: Pace = Pace { every: Duration::from_millis(1), give_up: Duration::from_secs(10) };
 const IDENTIFIER: u16 = 78;
-/// Calls that wait for the kernel to create or delete devices.
+/// Plugin calls that wait for the kernel to create or delete devices. They are excluded from the
+/// latency target of the other calls.
 const WAITING: [&str; 2] = ["NetworkDriver.Join", "NetworkDriver.Leave"];
 
-/// Runs on its own thread, because it blocks on `docker` commands.
+/// Runs the benchmark on its own thread, because the benchmark blocks on `docker` commands.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     let work = || Runtime::new()?.block_on(on_engines());
     tokio::task::spawn_blocking(work).await?
@@ -66,9 +67,11 @@ pub(crate) fn run(engine: &Engine, name: &str, arguments: &[&str]) -> anyhow::Re
     Ok(end)
 }
 
-/// Interleaves the network kinds, so that all see the same load.
+/// Times `docker run` on each kind of network. The kinds take turns, so that all are measured under
+/// the same machine load.
 fn runs(engine: &Engine) -> anyhow::Result<Vec<Row>> {
-    // Docker creates its overlay for the first container, so keep one running.
+    // Docker creates a network's overlay devices for the first container. Keep one container
+    // running, so that this setup is not measured.
     for kind in [OVERLAY, WEFT] {
         run(engine, &format!("stays-{kind}"), &["--network", kind])?;
     }

@@ -100,9 +100,9 @@ pub(crate) fn entry(key: String) -> EntryCreate {
 /// Timings of single writes.
 #[derive(Default)]
 struct Single {
-    /// Until the entry was visible on the last node.
+    /// Times until the entry was visible on the last node.
     visible: Vec<Duration>,
-    /// Until the writer's call returned.
+    /// Times until the writer's call returned.
     calls: Vec<Duration>,
     /// Baseline disk writes, interleaved with the entry writes.
     plain: Vec<Duration>,

@@ -1,5 +1,5 @@
-//! Measures the overhead of observability on an idle agent. Of two identical clusters, one has
-//! served trace and event requests and is scraped for metrics.
+//! Measures the overhead of observability on an idle agent, by comparing two identical clusters.
+//! Only one of the clusters has served trace and event requests, and has its metrics scraped.
 
 use std::time::{Duration, Instant};
 
@@ -14,11 +14,13 @@ use crate::table::{Row, short};
 
 const HOSTS: usize = 5;
 const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// A measurement lasts a minute, in which the web UI polls all its data at least once.
+/// The interval between metrics scrapes.
 const SCRAPE_EVERY: Duration = Duration::from_secs(15);
+/// The number of scrapes. Together they last a minute, in which the web UI polls all its data at
+/// least once.
 const SCRAPES: usize = 4;
 
-/// Runs on its own thread, because it blocks on the browser.
+/// Runs the benchmark on its own thread, because the benchmark blocks on the browser.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     tokio::task::spawn_blocking(|| Runtime::new()?.block_on(side_by_side())).await?
 }

@@ -9,7 +9,7 @@ use crate::bed::{Fixture, Fixtures, settle};
 use crate::entries::{self, TABLE, write_all};
 use crate::table::{Row, spread};
 
-/// Two hosts write, the third one joins.
+/// The number of hosts. Two hosts write entries, and the third host then joins the cluster.
 const NODES: u32 = 3;
 /// Entries in the cluster before the join.
 const ENTRIES: usize = 10_000;

@@ -22,10 +22,11 @@ const NEIGHBOURS: u32 = 4;
 const RTM_NEWNEIGH: u16 = 28;
 const NDA_LLADDR: u16 = 2;
 const AF_BRIDGE: u8 = 7;
-/// Octets of `nlmsghdr` and of `ndmsg`.
+/// The size of `nlmsghdr` in bytes.
 const HEADER: usize = 16;
+/// The size of `ndmsg` in bytes.
 const NDMSG: usize = 12;
-/// Large enough for the notifications of 10,000 peers at once.
+/// The socket's receive buffer in bytes, which holds the notifications for 10,000 peers at once.
 const RECEIVE_BUFFER: usize = 64 << 20;
 const POLL_INTERVAL_MS: i64 = 50;
 
@@ -46,7 +47,7 @@ pub(crate) struct Entry {
     pub(crate) mac: Mac,
 }
 
-/// Listens until dropped.
+/// Receives the kernel's notifications of new FDB and neighbour entries until it is dropped.
 #[derive(Debug)]
 pub(crate) struct KernelWatch {
     entries: mpsc::UnboundedReceiver<Entry>,
@@ -86,7 +87,8 @@ impl KernelWatch {
         entry.ok_or_else(|| anyhow::anyhow!("the kernel lost notifications"))
     }
 
-    /// Waits for both entries of a peer, and returns the time of the later one.
+    /// Waits for the FDB entry and the neighbour entry of `mac`, and returns when the later one
+    /// arrived.
     pub(crate) async fn both_of(&mut self, mac: Mac, limit: Duration) -> anyhow::Result<Instant> {
         let (mut forwarding, mut neighbour) = (None, None);
         loop {

@@ -64,7 +64,7 @@ enum Part {
     Repair,
 }
 
-/// In the order of the table.
+/// The parts of the benchmark and their names, in the order of the result table.
 const PARTS: [(&str, Part); 18] = [
     ("entries", Part::Entries),
     ("attach", Part::Attach),

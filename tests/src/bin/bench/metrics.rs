@@ -28,7 +28,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// Prometheus's default scrape interval, in seconds.
 const INTERVAL_S: f64 = 60.0;
 
-/// Runs on its own thread, because it blocks on HTTP responses.
+/// Runs the benchmark on its own thread, because the benchmark blocks on HTTP responses.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     tokio::task::spawn_blocking(|| Runtime::new()?.block_on(on_one_host())).await?
 }
@@ -55,13 +55,15 @@ async fn on_one_host() -> anyhow::Result<Vec<Row>> {
         sandboxes.push(testbed.attach(0, "bench", &format!("joined-{number}")).await);
     }
     let host = &mut testbed.hosts[number];
-    // Restart before each measurement, so that both start from the same state.
+    // Restart the agent before each measurement, so that the runs with and without `--metrics`
+    // start from the same state.
     let without = restarted(host, &[]).await?;
     let with = restarted(host, &["--metrics", AT]).await?;
     let begin = Instant::now();
     settle(SETTLE_TIME).await;
     let before = Usage::of(host.process_id())?;
-    // Baseline CPU usage: the reconciler runs every few seconds.
+    // The agent's CPU usage without scrapes. It is not zero, because the agent compares the kernel
+    // with the desired state every few seconds.
     let anyway = (before.cpu - with.cpu).div_duration_f64(begin.elapsed());
     let begin = Instant::now();
     let mut times = Vec::new();

@@ -26,11 +26,12 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Retry interval for a name that does not resolve yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 const NETWORK: &str = "bench-names";
-/// Names in a large network, and names per container.
+/// The number of DNS names in the large network.
 const MANY: usize = 10_000;
+/// The number of DNS names per container in the large network.
 const NAMES_EACH: usize = 50;
 
-/// Runs on its own thread, because it blocks on `docker` commands.
+/// Runs the benchmark on its own thread, because the benchmark blocks on `docker` commands.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     let work = || Runtime::new()?.block_on(on_engines());
     tokio::task::spawn_blocking(work).await?
@@ -49,7 +50,8 @@ async fn on_engines() -> anyhow::Result<Vec<Row>> {
     finds(&asks, "there")?;
     let (mut ours, mut engines) = (Vec::new(), Vec::new());
     for _ in 0..LOOKUPS {
-        // Interleaved, so that both see the same load. An engine resolves only its own containers.
+        // Alternate between Weft's and the engine's DNS server, so that both are measured under the
+        // same load. The engine is asked for a local container, because it resolves no others.
         ours.push(ask(&asks, "there")?);
         engines.push(ask(&asks_engine, "here")?);
     }

@@ -16,14 +16,15 @@ const HOSTS: usize = 100;
 const TUNNEL_HOSTS: usize = 10;
 const TIMES: usize = 10;
 const PAINT: &str = "performance.getEntriesByName('first-contentful-paint')";
-/// Measures from the next endpoint event's timestamp to the frame that shows it.
+/// JavaScript that measures the time from the next endpoint event's timestamp until the browser
+/// draws that event.
 const WATCH: &str = "void (window.next = new Promise((done) => new MutationObserver(() => {
     const line = document.querySelector('#events li');
     const at = Date.parse(line.querySelector('time').dateTime);
     if (line.textContent.includes('joined')) requestAnimationFrame(() => done(Date.now() - at));
 }).observe(document.getElementById('events'), { childList: true })))";
 
-/// Runs on its own thread, because it blocks on the browser.
+/// Runs the benchmark on its own thread, because the benchmark blocks on the browser.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     let both = async || {
         let tunnel = dead_tunnel().await?;
@@ -75,7 +76,8 @@ async fn of_a_hundred() -> anyhow::Result<Vec<Row>> {
     ])
 }
 
-/// Blocks the tunnel between two hosts, other than the one whose page is open.
+/// Times how fast the web UI shows a blocked tunnel between two hosts. The UI is open on a third
+/// host.
 async fn dead_tunnel() -> anyhow::Result<Row> {
     let testbed = Testbed::cluster(TUNNEL_HOSTS).await;
     testbed.hosts[0].client.create_network(&NetworkCreate::named("bench")).await?;

@@ -24,7 +24,7 @@ use crate::table::{Row, spread};
 const PEERS: u32 = 10_000;
 const ROUNDS: usize = 7;
 const SINGLE: u32 = 3_000;
-/// The same interval as in the agent.
+/// The interval at which the driver checks and repairs the kernel state, as in the agent.
 const RECONCILE_EVERY: Duration = Duration::from_secs(5);
 /// Timeout for a kernel entry.
 const ENTRY_MAX: Duration = Duration::from_secs(10);
@@ -154,7 +154,7 @@ impl Fixture {
         for number in 0..PEERS {
             self.notify(EventType::Delete, number).await?;
         }
-        // The status request is queued behind the events.
+        // The driver handles the status request after the queued deletions, so this waits for them.
         self.driver.status().await.context("the driver's task ended")?;
         tokio::time::sleep(Duration::from_millis(300)).await;
         watch.skip();
@@ -176,7 +176,8 @@ impl Fixture {
             let begin = Instant::now();
             let mac = self.notify(EventType::Create, number).await?;
             times.push(watch.both_of(mac, ENTRY_MAX).await? - begin);
-            // Span several reconciler periods, without being in phase with them.
+            // Pause, so that the samples span several reconciliation intervals. The pause varies,
+            // so that the samples are not in phase with the reconciliation.
             tokio::time::sleep(Duration::from_millis(4 + u64::from(number * 7 % 3))).await;
         }
         Ok(times)

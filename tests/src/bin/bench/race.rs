@@ -65,7 +65,7 @@ const BENCHMARKS: [Benchmark; 5] = [
     },
 ];
 
-/// Runs on its own thread, which the benchmark keeps busy.
+/// Runs the benchmark on a separate thread, because it keeps that thread busy.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     let work = || tokio::runtime::Runtime::new()?.block_on(race());
     tokio::task::spawn_blocking(work).await?
@@ -77,7 +77,7 @@ async fn race() -> anyhow::Result<Vec<Row>> {
     let (mut docker, overlay) = contenders::docker().await?;
     let (_plain_hosts, plain) = contenders::weft(&["--shortcut", "false"]).await?;
     let (weft_hosts, weft) = contenders::weft(&[]).await?;
-    // The first is the baseline, and the last is checked against the targets.
+    // The first setup is the baseline, and the last setup is checked against the targets.
     let lanes = [
         ("the hosts themselves", bare),
         ("plain bridge and VXLAN", by_hand),

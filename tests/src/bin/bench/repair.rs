@@ -14,7 +14,7 @@ const TIMES: usize = 3;
 const TARGET: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Runs on its own thread, because it blocks on commands.
+/// Runs the benchmark on its own thread, because the benchmark blocks on external commands.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     let both = async || {
         let mut rows = on_host("100 networks", 100, 1).await?;
@@ -36,7 +36,8 @@ async fn on_host(size: &str, networks: u8, endpoints_each: u16) -> anyhow::Resul
             attached.push(testbed.attach(0, &network.name, &format!("e{endpoint}")).await);
         }
     }
-    // Networks are repaired in the order of their IDs.
+    // The agent repairs networks in the order of their IDs. Measure the network that is repaired
+    // last.
     let last = attached.iter().max_by_key(|(_, endpoint)| endpoint.network_id);
     let (sandbox, endpoint) = last.context("no endpoint was attached")?;
     let network = names::namespace(endpoint.network_id);

@@ -27,8 +27,9 @@ use crate::table::{Row, short, spread};
 /// Backends per virtual IP.
 const FEW: usize = 2;
 const MANY: usize = 200;
-/// Consecutive connections of one kind, and the number of rounds over all kinds.
+/// The number of consecutive connections to one kind of destination in a round.
 const CONNECTIONS: usize = 250;
+/// The number of measured rounds. Each round covers every kind of destination.
 const ROUNDS: usize = 21;
 const PORT: u16 = 80;
 /// Containers on one host that receive backend changes.
@@ -74,7 +75,7 @@ async fn attach(
     Ok((namespace, address))
 }
 
-/// Measures the CPU time to connect and close, with one thread holding both ends.
+/// Measures the CPU time to open and close a connection. One thread is both client and server.
 async fn connections(bed: &Fixture) -> anyhow::Result<Vec<Row>> {
     let (client, _) = attach(bed, 0, "client", "client").await?;
     let (mut servers, mut addresses) = (Vec::new(), Vec::new());
@@ -82,7 +83,7 @@ async fn connections(bed: &Fixture) -> anyhow::Result<Vec<Row>> {
         let (sandbox, address) = attach(bed, 1, &format!("server-{number}"), "server").await?;
         let listener = run_in(&sandbox, || TcpListener::bind(("0.0.0.0", PORT)))??;
         listener.set_nonblocking(true)?;
-        // No connection is accepted during a measurement.
+        // Use a large backlog, because connections are accepted only after each measurement.
         SockRef::from(&listener).listen(4096)?;
         servers.push(listener);
         addresses.push(address);
@@ -145,7 +146,8 @@ async fn changes(bed: &Fixture) -> anyhow::Result<Row> {
     let mut watches = Vec::new();
     for number in 0..CONTAINERS {
         let (sandbox, _) = attach(bed, 0, &format!("many-{number}"), "many").await?;
-        // Each listener makes every kernel notification more expensive.
+        // Watch only some containers, because each netlink listener makes every kernel notification
+        // more expensive.
         if number % WATCHED_EVERY == 0 {
             watches.push(watch(&sandbox)?);
         }

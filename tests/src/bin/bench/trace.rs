@@ -12,7 +12,7 @@ const TIMES: usize = 5;
 const TARGET: Duration = Duration::from_secs(2);
 const TARGET_WITH_LOSS: Duration = Duration::from_secs(5);
 
-/// Runs on its own thread, because it blocks on commands.
+/// Runs the benchmark on its own thread, because the benchmark blocks on external commands.
 pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     tokio::task::spawn_blocking(|| Runtime::new()?.block_on(fault_by_fault())).await?
 }

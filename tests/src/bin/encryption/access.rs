@@ -17,13 +17,14 @@ async fn assert_reaches(client: &Host, to: SocketAddr) {
     let own = client.addresses()[usize::from(to.is_ipv6())];
     assert_eq!(reporter::reaches(&client.namespace, to).await.client, own, "TCP to {to}");
     let socket = reporter::udp_socket(&client.namespace, to);
-    // The first large IPv6 datagram only discovers the path MTU.
+    // Retry, because the first large IPv6 datagram may be lost to path MTU discovery.
     let reply = async || reporter::udp(&socket, FRAGMENTED_BYTES, ATTEMPT).ok();
     let report = eventually(&format!("{to} returns a fragmented datagram"), reply).await;
     assert_eq!(report.client, own, "UDP to {to}");
 }
 
-/// The first host has no container.
+/// Checks that a host without containers and a client outside the cluster both reach a container on
+/// an encrypted network.
 pub(crate) async fn hosts_and_outside_clients_reach_a_container() {
     let mut testbed = Testbed::cluster(2).await;
     testbed.add_host().await;

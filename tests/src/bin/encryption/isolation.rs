@@ -15,7 +15,7 @@ const SECRET_SUBNET: &str = "10.61.0.0/24";
 const MARKER: &[u8] = b"confidential";
 const DISCARD_PORT: u16 = 9;
 
-/// Two hosts that know an encrypted and an unencrypted network.
+/// Creates a two-host cluster with one encrypted and one unencrypted network.
 pub(crate) async fn cluster() -> Testbed {
     let testbed = Testbed::cluster(2).await;
     for network in [encrypted(SECRET, &[SECRET_SUBNET]), with_subnets(PLAIN, &["10.62.0.0/24"])] {
@@ -64,7 +64,7 @@ pub(crate) async fn endpoint_is_closed_to_the_lan_after_a_ruleset_flush() {
 pub(crate) async fn dns_prefers_the_shared_encrypted_network() {
     let testbed = cluster().await;
     let (app, db) = (testbed.sandbox("app"), testbed.sandbox("db"));
-    // The unencrypted network comes first in attachment order.
+    // Attach the unencrypted network first, so that attachment order alone would prefer it.
     for (network, interface) in [(PLAIN, "eth0"), (SECRET, "eth1")] {
         for (host, name, sandbox) in [(0, "app", &app), (1, "db", &db)] {
             let place = ["--netns", sandbox.text(), "--ifname", interface];

@@ -34,10 +34,12 @@ use weft_tests::testbed::{
 };
 use wire::{Capture, WIREGUARD_PORT};
 
-/// The names of the encrypted and the unencrypted network.
+/// The name of the encrypted network.
 const SECRET: &str = "secret";
+/// The name of the unencrypted network.
 const PLAIN: &str = "plain";
-/// How long traffic runs without agents. Session keys are renewed every 120 seconds.
+/// How long traffic runs without agents if `--long` is given. It exceeds the 120 seconds after
+/// which WireGuard renews its session keys.
 const LONG: Duration = Duration::from_secs(200);
 
 /// Two containers of one network, on the first two hosts.
@@ -105,7 +107,8 @@ async fn main() -> ExitCode {
     let mut code = ExitCode::SUCCESS;
     for (name, check) in checks {
         let start = Instant::now();
-        // Booting a guest is slow, so one run reports every failure.
+        // Continue after a failed check. Booting a VM is slow, so one run must report every
+        // failure.
         if AssertUnwindSafe(check).catch_unwind().await.is_ok() {
             eprintln!("encryption: {name}: ok in {} s", start.elapsed().as_secs());
         } else {
@@ -213,7 +216,8 @@ async fn tunnels_are_reported(testbed: &Testbed) {
     let shown = testbed.hosts[0].client.network(SECRET, Detail::Verbose).await.expect("a network");
     let mut nodes = shown.detail.expect("details").nodes.into_iter();
     assert!(nodes.any(|node| node.encrypted.as_ref().is_some_and(|one| one.sent_bytes > 0)));
-    // A host that attaches while the port is blocked fails the handshake, and reports the peer.
+    // A host that attaches while the WireGuard port is blocked cannot complete a handshake, and its
+    // `weft doctor` reports the tunnel to the peer.
     testbed.cut(&[Cut::Port(WIREGUARD_PORT)]);
     let (_late, _) = testbed.attach(2, SECRET, "late").await;
     testbed.hosts[2].finds("encrypted tunnel h1", "UDP port 51820").await;
@@ -233,8 +237,8 @@ async fn trace_reports_encryption(testbed: &Testbed) {
         assert_eq!((report.passes, &report.fault), (Some(true), &None), "{report:#?}");
         assert!(report.hops.iter().any(|hop| hop.hop == "encryption"), "{report:#?}");
     }
-    // A host that attaches while the port is blocked has no session; existing sessions carry
-    // nothing.
+    // Block the WireGuard port. A host that attaches afterwards gets no session, and the existing
+    // sessions of other hosts deliver no packets.
     testbed.cut(&[Cut::Port(WIREGUARD_PORT)]);
     let (_late, _) = testbed.attach(2, SECRET, "late").await;
     for (host, to) in [(0, "late"), (2, "late"), (0, "secret-far")] {

@@ -72,14 +72,16 @@ pub(crate) async fn peer_stays_routable_during_key_rotation() {
     assert_eq!(dropped, 0, "packets dropped during rotations");
 }
 
-/// The second host loses its sessions, as in a reboot, and only its container sends afterwards.
+/// Checks that the second host reconnects after it lost its WireGuard sessions, as in a reboot, and
+/// its clock went back. Only that host's container sends afterwards.
 pub(crate) async fn host_reconnects_after_its_clock_went_back() {
     let mut testbed = cluster().await;
     let pair = Pair::attach(&testbed, SECRET).await;
     let near = addresses(&pair.near.1);
-    // The second host's device is the newer one, so it has initiated the handshake.
+    // The second host's WireGuard device was created later, so that host initiated the handshake.
     pair.far.0.reaches(&near).await;
-    // Unacknowledged data would make the first host initiate a handshake anyway.
+    // Wait until WireGuard has acknowledged all data. Unacknowledged data would make the first host
+    // initiate a handshake, and the second host's reconnection would go untested.
     tokio::time::sleep(IDLE).await;
     let host = &mut testbed.hosts[1];
     host.kill();

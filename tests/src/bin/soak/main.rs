@@ -20,7 +20,8 @@ use weft_tests::testbed::Testbed;
 
 const USAGE: &str = "usage: soak [--minutes N] [--hosts N] [--round SECONDS] [--seed N] [--json]
   defaults: one hour, four hosts, rounds of 20 s; `WEFT_BIN` is the agent";
-/// The first two hosts carry the steady traffic, and the others get partitioned.
+/// The minimum number of hosts. The first two carry the continuous pings, and the other hosts are
+/// disconnected at times.
 const HOSTS_MIN: usize = 4;
 
 struct Arguments {

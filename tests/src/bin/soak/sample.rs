@@ -33,7 +33,7 @@ pub(crate) struct Process {
 /// The resource usage of all hosts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Sample {
-    /// One per host.
+    /// The usage of each host's agent process.
     pub(crate) processes: Vec<Process>,
     /// Links in the namespaces of hosts and networks.
     pub(crate) links: u64,

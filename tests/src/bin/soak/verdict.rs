@@ -20,7 +20,7 @@ struct Series {
     name: String,
     /// The maximum or median of the first third of the samples after the warm-up.
     first: u64,
-    /// The same statistic for the last third.
+    /// The maximum or median of the last third of the samples.
     last: u64,
     /// The limit for `last`.
     allowed: u64,
@@ -165,8 +165,10 @@ impl Series {
     }
 }
 
-/// Raises the other agents' memory limits to that of the first agent. Only the first runs for the
-/// whole test, and a recently restarted agent has too low a baseline.
+/// Raises each agent's memory limit to at least the first agent's limit.
+///
+/// Only the first agent runs for the whole test. The other agents are restarted, so their early
+/// samples are too low to serve as a baseline.
 fn no_more_than_the_first(mut series: Vec<Series>) -> Vec<Series> {
     for kind in ["resident, KiB", "anonymous, KiB"] {
         let of_kind = |series: &Series| series.name.ends_with(kind);

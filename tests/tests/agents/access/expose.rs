@@ -29,7 +29,8 @@ async fn exposed_hosts_reach_all_containers_and_services_and_their_lan_reaches_n
         weft(host, "expose blue").done();
         assert_reaches(host, &all).await;
         if index == 0 {
-            // The third node has the network, but has not exposed it yet.
+            // The third node knows the network but has not run `weft expose` yet, so it cannot
+            // connect.
             let (third, web) = (&fixture.nodes()[2], (all[0], PORT).into());
             assert!(reporter::tcp(&third.namespace, web, ATTEMPT).is_err());
         }
@@ -88,7 +89,7 @@ async fn a_container_replies_through_the_network_that_the_request_came_from() {
     let fixture = Fixture::new().await;
     weft(&fixture.nodes()[1], "network create green --subnet 10.92.0.0/24 --subnet fd92::/64")
         .done();
-    // The container gets its default routes from `green`, because it is attached there first.
+    // The container gets its default routes from `green`, because `green` is attached first.
     let (both, _) = fixture.testbed.attach(1, "green", "both").await;
     let endpoint = fixture.nodes()[1].attach("blue", "both", &both).await;
     let _server = Reporter::start(both.namespace(), "both", PORT);
@@ -116,7 +117,7 @@ async fn exposing_a_second_network_keeps_udp_working_in_the_first() {
     for network in ["blue", "green"] {
         weft(host, &format!("expose {network}")).done();
     }
-    // This needs the container's rules for the second network.
+    // The reply needs the routing rules that the container got for its second network, `green`.
     reporter::reaches(&host.namespace, (addresses(&second)[0], PORT).into()).await;
     assert_reaches(host, &fixture.web.addresses).await;
 }

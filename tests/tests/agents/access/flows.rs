@@ -1,4 +1,4 @@
-//! Tests of the lifetime of connections that another host forwards.
+//! Tests how long connections last when another host forwards them to the container's host.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
@@ -84,7 +84,8 @@ async fn one_client_port_through_two_nodes_does_not_end_the_first_connection() {
     fixture.publish("").await;
     let outside = &fixture.outside().namespace;
     let through = |node: usize| SocketAddr::new(fixture.nodes()[node].address(), PUBLISHED);
-    // The backend runs on node 1.
+    // Connect from one client port through two different nodes. The second connection must fail
+    // while the first is open. The backend runs on node 1.
     for (port, (first, second)) in (CLIENT_PORT..).zip([(0, 2), (0, 1), (1, 0)]) {
         let open = reporter::open(outside, port, through(first), PATIENCE).unwrap();
         reporter::report_of(&open).unwrap();

@@ -21,7 +21,7 @@ fn assert_keeps_client_address(fixture: &Fixture) {
         reporter::assert_echoes(&stream, 30_000);
         for bytes in [10, 5000] {
             let socket = reporter::udp_socket(&outside.namespace, entrance);
-            // The first large IPv6 datagram only discovers the path MTU.
+            // Retry, because the first large IPv6 datagram may be lost to path MTU discovery.
             let mut attempts = (0..30).map(|_| reporter::udp(&socket, bytes, ATTEMPT));
             let report = attempts.find_map(Result::ok);
             assert_eq!(report.map(|report| report.client), Some(client), "{entrance} {bytes}");
@@ -94,7 +94,8 @@ async fn icmp_errors_pass_in_both_directions() {
         let closed = reporter::udp_socket(&outside.namespace, (address, 8081).into());
         let error = reporter::udp(&closed, 10, PATIENCE).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{address}");
-        // The backend learns of the smaller MTU from the first node.
+        // Lower the MTU from the first node to the client. The backend must learn the lower path
+        // MTU from that node.
         let client = address_like(outside, address);
         sh(&first.namespace, &format!("ip route add {client} dev eth0 mtu lock 1280"));
         let stream = reporter::open(&outside.namespace, 0, (address, PUBLISHED).into(), PATIENCE);
@@ -125,7 +126,7 @@ async fn options_select_the_backends() {
         let all: BTreeSet<_> = entrances.iter().flat_map(|to| backends(outside, *to)).collect();
         all.first().filter(|_| all.len() == 1).cloned()
     });
-    // A UDP client that keeps its port moves when its backend fails.
+    // A UDP client that keeps its source port switches to another backend when its backend fails.
     let (selected, socket) = (selected.await, reporter::udp_socket(outside, entrances[0]));
     assert_eq!(reporter::udp(&socket, 10, PATIENCE).unwrap().server, selected);
     if selected == "web" { &mut fixture.web } else { &mut third }.server = None;

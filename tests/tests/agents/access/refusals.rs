@@ -1,4 +1,4 @@
-//! Requests that some node cannot honour change nothing.
+//! A request to expose a network or publish a port changes nothing if any node cannot honour it.
 
 use std::net::{Ipv4Addr, TcpListener};
 

@@ -56,7 +56,8 @@ fn ask(namespace: &Namespace, to: SocketAddr) -> std::io::Result<String> {
     .expect("the namespace")
 }
 
-/// The list with CHECK disabled, because `portmap` 1.1.1 fails CHECK on its own rules.
+/// Returns the CNI configuration list with CHECK disabled, because `portmap` 1.1.1 fails CHECK on
+/// its own rules.
 fn unchecked(list: &NetworkConfigList) -> NetworkConfigList {
     let mut value: Value = serde_json::from_slice(&list.bytes).expect("JSON");
     value["disableCheck"] = json!(true);
@@ -120,7 +121,8 @@ async fn tuning_firewall_and_sbr_work_in_a_chain_and_pass_check() {
     let of_db = ips(&runtime.added(&routed, &db_pod))[0];
     let rules = print(db.namespace(), "ip rule list");
     assert!(rules.contains(&format!("from {of_db}")), "{rules}");
-    // With `sbr`, replies use this interface, but outgoing connections must select it explicitly.
+    // With the `sbr` (source-based routing) plugin, the pod's replies use this interface, but its
+    // outgoing connections must select the interface explicitly.
     let there = Runtime::on(&testbed, 1);
     let far = testbed.sandbox("far");
     let plain = there.list("pods", VERSION, json!({}), &[]);
@@ -205,7 +207,8 @@ async fn runtime_bandwidth_limits_apply_both_ways_and_only_where_requested() {
     other.reaches(&[of_quick]).await;
     let free = transfer(&other, &quick, of_quick);
     for limited in [transfer(&quick, &slow, of_slow), transfer(&slow, &quick, of_quick)] {
-        // 8.4 Mbit at 8 Mbit/s, minus the burst.
+        // The transfer is 8.4 Mbit at a limit of 8 Mbit/s. It may take less than a second, because
+        // the initial burst is not limited.
         assert!(limited > Duration::from_millis(700), "{limited:?}");
         assert!(free * 2 < limited, "{free:?} and {limited:?}");
     }

@@ -113,7 +113,7 @@ async fn per_container_requests_are_honoured_or_refused() {
     assert_eq!(link.mac.map(|mac| mac.to_string()).as_deref(), Some("02:00:00:00:00:77"));
     assert_eq!(link.mtu, 1300);
 
-    // The address is in use cluster-wide, and the refused ADD leaves nothing behind.
+    // The address is in use on the other host, so this ADD is refused and leaves nothing behind.
     let refused = runtimes[1].add(&lists[1], &asking(pod("db", &db), wanted)).expect_err("taken");
     assert_eq!(refused.code().map(|code| code.0), Some(101), "{refused}");
     assert!(!has_eth0(&db).await);
@@ -174,7 +174,8 @@ async fn check_detects_a_deleted_interface() {
     runtime.added(&list, &pod);
     runtime.check(&list, &pod).expect("it is as it was made");
     let remove = || std::process::Command::new("ip").args(["link", "del", "eth0"]).status();
-    // The agent restores the interface, and on a busy host may do so before the check.
+    // Retry, because the agent recreates a deleted interface, and on a busy host may do so before
+    // CHECK runs.
     let error = (0..10).find_map(|_| {
         let removed = run_in(sandbox.namespace(), remove).expect("the namespace");
         assert!(removed.expect("ip starts").success());

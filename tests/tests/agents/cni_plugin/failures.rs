@@ -60,7 +60,7 @@ async fn a_call_waits_for_an_agent_that_is_restarted() {
     runtime.added(&list, &pod("web", &web));
     testbed.hosts[0].stop();
     let plugin = start_add(&runtime, &list, &pod("db", &db));
-    // Longer than the plugin waits for an agent that was killed.
+    // Keep the cleanly stopped agent down for longer than the plugin would wait for a killed agent.
     tokio::time::sleep(Duration::from_millis(1500)).await;
     testbed.hosts[0].start(&[]);
     let output = plugin.wait_with_output().expect("our own child");
@@ -91,7 +91,8 @@ async fn without_an_agent_del_is_spooled_and_other_commands_fail() {
     runtime.del(&list, &new_pod);
     assert_eq!(spooled_dels(&testbed), 3);
 
-    // A container of the same name may be added before the agent has processed the spooled DELs.
+    // A container of the same name may be added before the agent has processed the DELs that the
+    // plugin queued on disk while the agent was down.
     testbed.hosts[0].start(&[]);
     testbed.hosts[0].answers().await;
     let again = eventually("the agent attaches again", async || {
@@ -119,7 +120,7 @@ async fn an_add_waits_a_little_for_an_agent_that_starts() {
     runtime.added(&list, &pod("web", &web));
     testbed.hosts[0].stop();
     testbed.hosts[0].start(&[]);
-    // The test does not wait for the agent; the plugin must.
+    // Run ADD without waiting for the agent to start. The plugin itself must wait.
     runtime.added(&list, &pod("db", &db));
     testbed.hosts[0].answers().await;
     runtime.del(&list, &pod("db", &db));
@@ -150,7 +151,8 @@ async fn a_plugin_killed_at_any_moment_leaves_nothing_after_del_and_gc() {
         attached_by_then += attached(host).await - 1;
         runtime.del(&list, &killed);
         eventually(&format!("nothing is left of step {step}"), async || {
-            // An ADD that the agent had not read when its caller died may start after DEL.
+            // Run GC too. If the agent had not read the ADD when the plugin was killed, the agent
+            // may carry out that ADD after the DEL.
             runtime.gc(&list, &[&stays_pod]).expect("collected");
             (is_detached(&sandbox).await && attached(host).await == 1).then_some(())
         })
@@ -186,7 +188,8 @@ async fn an_agent_killed_during_an_add_leaves_nothing_after_del_and_gc() {
         restart_agent(&mut testbed).await;
         runtime.del(&list, &killed);
         eventually(&format!("nothing is left of step {step}"), async || {
-            // An ADD that the agent had not read when its caller died may start after DEL.
+            // Run GC too. If the agent had not read the ADD when its caller was killed, the agent
+            // may carry out that ADD after the DEL.
             runtime.gc(&list, &[&stays_pod]).expect("collected");
             let left = attached(&testbed.hosts[0]).await == 1 && spooled_dels(&testbed) == 0;
             (is_detached(&sandbox).await && left).then_some(())
@@ -249,8 +252,8 @@ fn churn(
             runtime.check(list, &container).expect("it is as it was made");
         }
         runtime.del(list, &container);
-        // Marking the address as free only after DEL is safe: the agent waits longer than this step
-        // takes before it reuses a released address.
+        // Removing the address from `in_use` only after DEL causes no false duplicate, because the
+        // agent's delay before reusing a released address is much longer than this step.
         in_use.lock().expect("a lock").remove(&ip);
         sandbox.vanish();
     }

@@ -35,15 +35,17 @@ pub(crate) struct Engine {
 /// The options of `docker network create`.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NetworkSpec {
-    /// `--subnet`, `--ip-range`, `--aux-address`; empty if omitted.
+    /// The value of `--subnet`, or empty if omitted.
     pub(crate) subnet: &'static str,
+    /// The value of `--ip-range`, or empty if omitted.
     pub(crate) range: &'static str,
+    /// The value of `--aux-address`, or empty if omitted.
     pub(crate) aux_address: &'static str,
-    /// `--ipv4=false`, which version 28 has.
+    /// Whether `--ipv4=false` is given. That flag exists since engine version 28.
     pub(crate) no_v4: bool,
     pub(crate) v6: bool,
     pub(crate) internal: bool,
-    /// `-o`.
+    /// The driver options, given with `-o`.
     pub(crate) options: Value,
 }
 
@@ -131,7 +133,7 @@ impl Engine {
         assert_eq!(spaces["LocalDefaultAddressSpace"], "weft-local");
     }
 
-    /// `network create --ipam-opt network=NAME`.
+    /// Sends the calls of `docker network create --ipam-opt network=NAME`.
     pub(crate) fn create(&self, name: &str, wanted: &NetworkSpec) -> Network {
         if self.version > Version::V20 {
             self.spaces();
@@ -192,7 +194,8 @@ impl Engine {
         self.call("IpamDriver.RequestAddress", &body)["Address"].clone()
     }
 
-    /// `run --ip ADDRESS -p 8080:80`. An empty address means any; `more` adds endpoint options.
+    /// Sends the calls of `docker run --ip ADDRESS -p 8080:80`. An empty `address` requests any
+    /// address, and `more` adds endpoint options.
     pub(crate) fn run(&self, network: &Network, address: &str, more: &Value) -> Endpoint {
         let id = self.id(64);
         let vendor = match self.version {
@@ -234,7 +237,8 @@ impl Engine {
         endpoint
     }
 
-    /// Sends `EndpointOperInfo`, as `docker inspect` does, and each join since version 28.
+    /// Sends `EndpointOperInfo`, and returns the port mappings. An engine sends this call for
+    /// `docker inspect`, and since version 28 also for each join.
     pub(crate) fn info(&self, endpoint: &Endpoint) -> Value {
         let info = self.call("NetworkDriver.EndpointOperInfo", &endpoint.body());
         assert!(info["Value"]["com.docker.network.endpoint.macaddress"].is_string(), "{info}");
@@ -265,7 +269,7 @@ impl Engine {
         self.call("NetworkDriver.RevokeExternalConnectivity", &endpoint.body());
     }
 
-    /// `rm -f`.
+    /// Sends the calls of `docker rm -f`.
     pub(crate) fn remove(&self, endpoint: &Endpoint) {
         self.call("NetworkDriver.Leave", &endpoint.body());
         self.call("NetworkDriver.DeleteEndpoint", &endpoint.body());
@@ -279,7 +283,7 @@ impl Engine {
         self.call("IpamDriver.ReleaseAddress", &json!({"PoolID": pool, "Address": address}));
     }
 
-    /// `network rm`.
+    /// Sends the calls of `docker network rm`.
     pub(crate) fn remove_network(&self, network: &Network) {
         for pool in &network.pools {
             self.release(&pool.id, &pool.gateway);

@@ -50,7 +50,7 @@ async fn an_engine_that_keeps_rejecting_a_pool_gets_an_error() {
     for pool in &pools {
         callers[0].call("IpamDriver.ReleasePool", json!({"PoolID": pool}));
     }
-    // The next request counts as a new attempt.
+    // After the pools are released, the same request counts as a new attempt and succeeds.
     callers[0].call(REQUEST, named);
 }
 
@@ -130,8 +130,8 @@ async fn a_failed_creation_does_not_block_the_next_one_of_a_network_in_use() {
     let body = json!({"AddressSpace": "weft-local", "Pool": subnet, "SubPool": "",
                       "Options": {"network": "blue"}, "V6": false});
     let pool = callers[1].call(REQUEST, body);
-    // With this node frozen, a proposal to delete the network would stay undecided, and would block
-    // any new use of the network.
+    // Freeze the other node. If releasing the pool proposed to delete the network, the proposal
+    // would stay undecided, and would block the new use of the network below.
     testbed.hosts[0].freeze();
     callers[1].call("IpamDriver.ReleasePool", json!({"PoolID": pool["PoolID"]}));
     tokio::time::sleep(Duration::from_millis(300)).await;

@@ -28,7 +28,7 @@ fn composed(caller: &Caller, id: u32, subnet: &str, driver_opts: &Value) -> Repl
 #[tokio::test(flavor = "multi_thread")]
 async fn compose_2_shares_one_network_per_file_or_gets_a_hint() {
     let (testbed, callers) = plugins(2, LOCAL, "").await;
-    // The form of compose/app.yml.
+    // Give the network's name as a driver option and a fixed subnet, as `compose/app.yml` does.
     let blue = json!({"network": "blue"});
     for (id, caller) in (1..).zip(&callers) {
         let made = composed(caller, id, "10.7.0.0/24", &blue);
@@ -37,7 +37,8 @@ async fn compose_2_shares_one_network_per_file_or_gets_a_hint() {
     let client = &testbed.hosts[1].client;
     let known = client.network("blue", Detail::Verbose).await.expect("one network");
     assert_eq!(known.detail.expect("details").nodes.len(), 2);
-    // Without a subnet, each engine chooses its own, and only the first matches the network.
+    // Without a subnet in the file, each engine gets a different subnet. Only the first engine's
+    // subnet matches the cluster network, so the second engine is refused.
     let green = json!({"network": "green"});
     assert_eq!(composed(&callers[0], 3, "", &green).error(), None);
     let known = client.network("green", Detail::Plain).await.expect("a network");
@@ -45,7 +46,8 @@ async fn compose_2_shares_one_network_per_file_or_gets_a_hint() {
     let response = refused.error().expect("a refusal");
     let subnet = known.subnets[0].pool.to_string();
     assert!(response.contains(&format!("config: [{{subnet: {subnet}}}]")), "{response}");
-    // With a subnet but no name, the second engine gets a hint to use the same name on both.
+    // With a subnet but no network name in the file, the second engine is refused, with a hint to
+    // set the same name on both engines.
     assert_eq!(composed(&callers[0], 5, "10.8.0.0/24", &json!({})).error(), None);
     let refused = composed(&callers[1], 6, "10.8.0.0/24", &json!({}));
     let response = refused.error().expect("a refusal").to_owned();

@@ -8,7 +8,7 @@ use super::nothing_is_left;
 
 const LOCAL: &str = "local";
 
-/// One host for each version.
+/// Starts one mock engine of each version, each on its own host.
 macro_rules! engines {
     ($callers:expr) => {
         Version::ALL.into_iter().zip($callers).map(|(v, c)| Engine::start(v, c)).collect::<Vec<_>>()
@@ -39,7 +39,8 @@ async fn all_versions_share_networks_of_every_kind_and_leave_nothing() {
         let mut here = Vec::new();
         for engine in &engines {
             let network = engine.create(name, &wanted);
-            // A user-defined option, and a label that only version 28 sends.
+            // Pass a user-defined option, and an interface name option that only engine version 28
+            // sends.
             let more = json!({"color": "red", "com.docker.network.endpoint.ifname": "lan0"});
             let one = engine.run(&network, "", &more);
             here.push((engine, network, one));
@@ -110,7 +111,7 @@ async fn a_restarted_engine_finds_its_containers() {
         engine.restart();
         live.push((network, one));
     }
-    // The agent may restart too.
+    // Restart the agent too, while the containers still exist.
     testbed.hosts[0].kill();
     start_again(&mut testbed, 0, LOCAL).await;
     for (engine, (network, one)) in engines.iter().zip(&live) {

@@ -144,7 +144,8 @@ async fn an_engine_that_is_upgraded_across_28_keeps_its_swarms_network() {
     let pool = create_on_node(node, Version::V26, &network);
     let address = task(node, &network, "");
     started(node, &pool, &address, 1);
-    // After a restart the engine creates each network again, now with an additional label.
+    // After an upgrade to version 28, the engine creates each network again, with an additional
+    // label.
     let create = "NetworkDriver.CreateNetwork";
     node.call(create, creation(Version::V28, &network));
     // The new options survive an agent restart, and a downgrade works too.

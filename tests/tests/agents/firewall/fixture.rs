@@ -82,7 +82,7 @@ pub(super) async fn exchange(
 ) -> Vec<IpAddr> {
     let port = receiver.local_addr().expect("an address").port();
     for ip in to {
-        // The sender's own routes may refuse it.
+        // Ignore send errors, because the sender's own routes may reject the destination.
         drop(sender.send_to(b"marker", SocketAddr::new(*ip, port)));
     }
     tokio::time::sleep(Duration::from_millis(50)).await;

@@ -1,4 +1,4 @@
-//! Forbidden datagrams, counted at the receiver.
+//! Checks that forbidden datagrams never arrive, by counting datagrams at the receiver.
 
 use std::net::IpAddr;
 
@@ -13,7 +13,8 @@ const VXLAN_PORT: u16 = 4789;
 async fn networks_stay_closed_with_the_ruleset_flushed_and_the_agent_dead() {
     let mut fixture = Fixture::new().await;
     route_by_default(fixture.lan(), fixture.host());
-    // With this route the agent copies the IPv4 subnet of `green` into the main table.
+    // A blackhole route that covers the IPv4 subnet of `green` makes the agent add a route for that
+    // subnet to the main routing table.
     sh(&fixture.host().namespace, "ip route add blackhole 10.62.0.0/16");
     let copied = async || sh(&fixture.host().namespace, "ip route").find("10.62.0.0/24");
     eventually("the main table has the subnet", copied).await;

@@ -89,7 +89,8 @@ async fn a_renumbered_cluster_reunites_through_seeds_and_joins() {
     let token = token_file(&testbed, "token");
     testbed.hosts.iter_mut().for_each(Host::stop);
     let address = |index: usize| format!("198.18.8.{}", index + 1);
-    // The seeds connect the hosts in two pairs.
+    // Hosts 0 and 1 get host 0 as their seed, and hosts 2 and 3 get host 2. The two pairs must
+    // still find each other.
     for (index, host) in testbed.hosts.iter_mut().enumerate() {
         let (own, seed) = (address(index), address(index / 2 * 2));
         renumber(host, &own);

@@ -72,8 +72,8 @@ async fn an_eviction_that_locks_out_an_absent_node_needs_force() {
     let locked_out = format!("h2 ({}) is locked out", absent.short());
     assert!(forced.code == 0 && forced.stderr.contains(&locked_out), "{forced:?}");
 
-    // The locked-out node first connects to the evicted host. After it rejoins the cluster, it must
-    // not pass the new key to that host.
+    // The second host missed the key change, so it first connects to the evicted host. After the
+    // second host rejoins the cluster, it must not pass the new key to the evicted host.
     start(&mut testbed.hosts[1], &[]).await;
     testbed.hosts[1].is_one_of(2).await;
     join(&testbed.hosts[1], &token_file(&testbed, "new"), &testbed.hosts[0]).line();
@@ -105,7 +105,8 @@ async fn a_join_with_the_old_token_does_not_send_the_new_key_to_the_evicted_host
             eventually("the evicted host rotates", async || rotate().await.then_some(())).await;
         }
         let before = (keys(member).await, keys(evicted).await);
-        // As when provisioning repeats the command that first joined this host.
+        // Join with the old token, as when a provisioning script repeats the host's original
+        // `weft join` command.
         join(member, &old_token, evicted).refuses(&["does not accept this key"]);
         assert_eq!((keys(member).await, keys(evicted).await), before);
     }

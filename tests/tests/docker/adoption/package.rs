@@ -30,7 +30,8 @@ async fn set_up(docker: &mut Docker) {
         docker.engines[0].docker(&plugins).stdout.contains("weft:latest").then_some(())
     };
     eventually("the Swarm knows of the plugin", is_reported).await;
-    // A worker cannot create the cluster, and a second manager must not.
+    // `--init` is refused here: a worker cannot create the Weft cluster, and a second manager must
+    // not create another one.
     docker.weft_swarm(1, &["setup", "--init"]).refuses(&["hint: "]);
     for host in 1..docker.engines.len() {
         docker.weft_swarm(host, &["setup", "--token-file", &token_file(docker)]).done();
@@ -71,7 +72,7 @@ async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves
     let repeated = docker.weft_swarm(0, &["setup", "--init", "--json"]).json::<Value>();
     assert_eq!(repeated, json!({"steps": []}));
 
-    // Docker never changes an existing network, so the new one needs another name.
+    // Docker never changes an existing network's driver, so the Weft network needs a new name.
     let mut weft = stack::on_weft();
     weft["name"] = "shop_weft".into();
     stack::deploy(&docker, 0, &weft).await;
@@ -95,7 +96,7 @@ async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves
     })
     .await;
 
-    // The next leader's agent is down during the election.
+    // Move the Swarm's leadership to a manager whose agent is down during the election.
     let (vip, calls) = (stack::listed_vip(&docker, 0), client.keep_calling().await);
     docker.testbed.hosts[1].stop();
     stack::hand_over(&docker, 0, 1).await;
@@ -111,7 +112,7 @@ async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves
     calls.all_succeeded();
     assert_eq!(stack::listed_vip(&docker, 1), vip);
 
-    // Verbose network listings would fill the engine's log with this error.
+    // The engine must not log this error. Verbose network listings would fill the log with it.
     assert!(docker.engines.iter().all(|engine| !engine.log().contains("Inconsistent driver")));
 
     docker.weft_swarm(1, &["remove"]).fails(1, "shop_weft");
@@ -143,7 +144,8 @@ async fn local_networks_of_the_last_release_work_beside_the_relay_in_either_boot
         let name = format!("--name=local{host}");
         docker.engines[host].run(&[&name, "--network=local", "--restart=always"])
     });
-    // The upgrade adds no defaults file, so the command has to enable the plugin again.
+    // Unlike a fresh installation, an upgrade adds no defaults file, so `weft swarm setup` has to
+    // enable the plugin again.
     for host in 0..2 {
         docker.testbed.hosts[host].stop();
         docker.testbed.hosts[host].install(&weft_binary());
@@ -172,7 +174,7 @@ async fn local_networks_of_the_last_release_work_beside_the_relay_in_either_boot
         eventually("the local container runs", async || local[1].runs().then_some(())).await;
         local[0].sandbox().reaches(&local[1].addresses("local")).await;
     }
-    // A container in both kinds of network resolves the names of both.
+    // A container that is on both a Swarm network and a standalone network resolves names in both.
     docker.engines[0].docker(&["network", "connect", "local", &client.0.id]).done();
     eventually("the remote container resolves", async || {
         let ping = ["exec", &client.0.id, "ping", "-c1", "-W1", "local1"];
@@ -281,7 +283,8 @@ async fn a_service_stays_reachable_after_a_leader_without_the_plugin_changed_its
     eventually("the leader fails to restore the service", has_failed).await;
     leader.docker(&["plugin", "enable", "weft"]).done();
     docker.agents_know(2).await;
-    // Removing any network makes the leader retry restoring the service.
+    // Create and remove a spare network. The removal of any network makes the Swarm leader retry
+    // restoring the service.
     leader.docker(&["network", "create", "--driver=overlay", "spare"]).done();
     leader.docker(&["network", "rm", "spare"]).done();
     let new = eventually_within(FAILOVER, "the Swarm assigns another VIP", async || {

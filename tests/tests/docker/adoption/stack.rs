@@ -13,14 +13,16 @@ pub(super) const SERVICE: &str = "shop_web";
 /// A Swarm waits up to 30 s for a node that does not respond.
 pub(super) const FAILOVER: Duration = Duration::from_secs(150);
 
-/// The stack's network on Weft. `attachable` is for the client.
+/// Returns the stack file's settings for a Weft network. The network is attachable, so that the
+/// standalone client container can join it.
 pub(super) fn on_weft() -> Value {
     json!({"driver": "weft:latest", "attachable": true})
 }
 
 /// Deploys the stack `shop` from the engine `manager`, with a task on each node.
 pub(super) async fn deploy(docker: &Docker, manager: usize, network: &Value) {
-    // Docker's overlay needs IPVS for a virtual IP.
+    // Use DNS round robin with Docker's overlay, which would need the kernel's IPVS for a virtual
+    // IP.
     let mode = if network["driver"] == "overlay" { "dnsrr" } else { "vip" };
     let update = json!({"order": "start-first", "parallelism": 0, "monitor": "100ms"});
     let web = json!({
@@ -33,7 +35,7 @@ pub(super) async fn deploy(docker: &Docker, manager: usize, network: &Value) {
     let file = docker.testbed.path("stack.yml");
     std::fs::write(&file, stack.to_string()).expect("a file");
     let deploy = ["stack", "deploy", "--resolve-image=never", "-c", file.to_str().expect("a path")];
-    // The engine refuses until the tasks of a removed stack have stopped.
+    // Retry, because the engine refuses to deploy until the tasks of a removed stack have stopped.
     eventually("the stack is deployed", async || {
         (docker.engines[manager].docker(&[&deploy[..], &["shop"]].concat()).code == 0).then_some(())
     })

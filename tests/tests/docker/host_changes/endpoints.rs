@@ -10,9 +10,9 @@ use super::cluster::{Cluster, ENGINE_HOST, HOSTS, ip};
 use super::traffic::Party;
 
 pub(super) const NETWORKS: [&str; 3] = ["blue", "red", "internal"];
-/// Docker containers use Weft's gateway.
+/// The index of the network whose Docker containers use Weft's NAT gateway.
 pub(super) const BLUE: usize = 0;
-/// Docker containers use `docker_gwbridge`.
+/// The index of the network whose Docker containers use `docker_gwbridge`.
 pub(super) const RED: usize = 1;
 pub(super) const INTERNAL: usize = 2;
 
@@ -87,7 +87,8 @@ impl Cluster {
     ) -> (Sandbox, Vec<IpAddr>) {
         knows(&self.host(host).client, network).await;
         let (testbed, machine) = (&self.docker.testbed, self.nodes[host].machine);
-        // The engine's host has its own mount namespace, and shares only its /run with the test.
+        // Pin the sandbox under the host's `/run`. The engine's host has its own mount namespace,
+        // and shares only that directory with the test.
         let new_sandbox = || Sandbox::make(self.host(host).run_dir().with_file_name(name));
         match frontend {
             Frontend::Docker => {

@@ -11,7 +11,7 @@ use super::traffic::{Flow, Probe};
 /// The number of consecutive seeds that together cover every kind of step: 0..3, 3..6 and so on.
 pub(super) const SEEDS_PER_ROUND: u64 = 3;
 
-/// A change. Hosts are numbered from 0.
+/// A change to the hosts, applied under traffic. Hosts are numbered from 0.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) enum Step {
     /// All uplinks get this MTU, or 1500 if they already have it.
@@ -40,7 +40,8 @@ impl Step {
             Self::Address(host) | Self::Nat(host) => leaves(host),
             Self::AllAddresses => hosts[0] != hosts[1],
             Self::Reinstall(host) => hosts.contains(&Some(host)),
-            // Egress may fail closed.
+            // While the firewall rules are missing, the host may drop its endpoints' traffic to the
+            // LAN.
             Self::ReloadFirewall(host) | Self::FlushWithoutAgent(host) => {
                 hosts == [Some(host), None]
             }

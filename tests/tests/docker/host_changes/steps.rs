@@ -113,7 +113,7 @@ impl Cluster {
         let machine = self.add_machine().await;
         let directories = [self.host(host), &self.docker.testbed.hosts[machine]];
         let [from, to] = directories.map(|host| host.data_dir().display().to_string());
-        // A snapshot is atomic.
+        // Freeze the agent during the copy, to imitate an atomic disk snapshot.
         self.host_mut(host).freeze();
         self.host(host).run("cp", &["-a", &from, &to]);
         self.host_mut(host).thaw();

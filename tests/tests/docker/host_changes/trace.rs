@@ -44,7 +44,8 @@ impl Cluster {
         }
     }
 
-    /// Returns a function that describes any disagreement. The node and the address family vary.
+    /// Returns a function that runs both a TCP connect and `weft trace`, and describes any
+    /// disagreement. `index` selects the source endpoint, the tracing node and the address family.
     fn comparison<'a>(
         &'a self,
         (index, to): (usize, &Endpoint),

@@ -22,13 +22,14 @@ use super::endpoints::{Frontend, INTERNAL, NETWORKS, RED};
 const PORT: u16 = 7000;
 const BUFFER_BYTES: usize = 8 << 20;
 const INTERVAL: Duration = Duration::from_millis(250);
-/// Above every MTU, so the first fragment is as large as the sender's interface allows.
+/// The size of a fragmented datagram. It exceeds every MTU, so the first fragment is as large as
+/// the sender's interface allows.
 const FRAGMENTED_BYTES: usize = 1600;
 
 /// After an outage TCP may wait this long to retransmit (TCP_RTO_MAX), although the path works.
 const TCP_BACKOFF_MAX: Duration = Duration::from_secs(120);
 
-/// A sender and receiver.
+/// A participant that both sends and receives test traffic: the LAN machine or an endpoint.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Party {
     Lan,
@@ -71,7 +72,8 @@ pub(super) struct Flow {
 }
 
 impl Flow {
-    /// The expected policy: a network reaches itself and, unless it is internal, the LAN.
+    /// Returns whether the flow must get through. Endpoints reach their own network, and also the
+    /// LAN unless their network is internal.
     fn is_allowed(&self) -> bool {
         let from = self.from.network();
         from == self.to.network() || (self.to == Party::Lan && from != Some(INTERNAL))
@@ -104,7 +106,7 @@ struct State {
     round: u32,
     parties: BTreeMap<Party, Sockets>,
     connections: BTreeMap<Flow, Connection>,
-    /// The rounds that arrived.
+    /// For each flow, the numbers of the sending rounds whose packets arrived.
     received: BTreeMap<Flow, BTreeSet<u32>>,
 }
 
@@ -148,7 +150,9 @@ impl State {
                 let source = source.ip().to_canonical();
                 let sender = self.parties.get(&flow.from);
                 let is_masqueraded = sender.is_some_and(|from| !from.addresses.contains(&source));
-                // With the wrong source address, an allowed flow could get no reply.
+                // Count an allowed flow only if its source address is right: masqueraded towards
+                // the LAN, and unchanged otherwise. With a wrong source address, replies could not
+                // arrive.
                 if !flow.is_allowed() || is_masqueraded == (to == Party::Lan) {
                     self.received.entry(flow).or_default().insert(round);
                 }

@@ -18,7 +18,7 @@ pub(super) enum Client {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Target {
-    /// A container, and the network of its address.
+    /// A container's address on one network, given by the container's and the network's index.
     Endpoint(usize, usize),
     /// A container's published port, at the address of its host.
     Published(usize),
@@ -36,7 +36,7 @@ pub(super) struct Flow {
 pub(super) enum Check {
     /// Which endpoints a container gets for a name.
     Resolve(usize, Resolver, String),
-    /// Which endpoints a container gets for the first alias, if it queries as soon as it starts.
+    /// Which endpoints a container gets for the alias `db`, if it queries as soon as it starts.
     ResolveAtStartup(usize),
     /// Which server replies to a new flow, and which source address it sees.
     Open(Flow),

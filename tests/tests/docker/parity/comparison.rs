@@ -14,7 +14,8 @@ use super::probe::NO_REPLY;
 use super::scenario::{Action, Scenario, Step};
 use super::trace;
 
-/// Short, because many checks must get no reply. A check whose results differ is repeated.
+/// The timeout of a check's first attempt. It is short, because many checks are expected to get no
+/// reply. A check whose results differ between bridge networks and Weft is repeated.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(300);
 const RETRY_TIMEOUT: Duration = Duration::from_millis(1200);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -25,7 +26,7 @@ pub(super) struct Summary {
     pub(super) checks: usize,
     /// The number of flows that were also traced.
     pub(super) traces: usize,
-    /// Rows of the table of differences that were observed.
+    /// The documented differences (rows of the table in the Docker guide) that were observed.
     pub(super) rows: BTreeSet<&'static str>,
     /// The checks that got the same answer, other than an error, in both deployments.
     pub(super) successes: BTreeSet<Check>,
@@ -33,7 +34,7 @@ pub(super) struct Summary {
 }
 
 struct Comparison<'c> {
-    /// Bridge first, then Weft.
+    /// The observer of the bridge deployment, then the observer of the Weft deployment.
     observers: [Observer<'c>; 2],
     scenario: Scenario,
     open_flows: Vec<Flow>,

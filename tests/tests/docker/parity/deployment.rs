@@ -13,7 +13,8 @@ use super::probe::{self, Control, ECHO_PORT, HostProbe};
 use super::scenario::{ALIASES, Action, NetworkKind, REPLICA_NETWORK, Resolver, Scenario, Step};
 use super::upstream;
 
-/// More addresses than fit into a DNS response of 512 bytes.
+/// The number of replicas that share one name. Their addresses do not fit into a DNS response of
+/// 512 bytes.
 pub(super) const REPLICAS: usize = 32;
 /// An empty image, so that creating a container copies no files. The programs are bind-mounted.
 const IMAGE: &str = "weft-empty:1";
@@ -26,7 +27,7 @@ pub(super) enum Driver {
 
 pub(super) struct Deployment {
     driver: Driver,
-    /// Holds the programs and their control sockets.
+    /// The directory with the probe programs and their control sockets.
     directory: PathBuf,
     has_replicas: bool,
     pub(super) lan_address: IpAddr,
@@ -61,7 +62,8 @@ impl Deployment {
             host.run("iptables", &["-P", "FORWARD", "DROP"]);
             run(engine, &format!("import {} {IMAGE}", layer.display()));
         }
-        // A neighbour may route to containers; the host has to drop that traffic.
+        // Route the containers' subnets from the LAN machine to the first host, as any machine on a
+        // LAN could. The host has to drop that traffic.
         lan.run("ip", &["route", "add", "10.0.0.0/8", "via", &hosts[0].address().to_string()]);
         let lan_address = lan.address();
         let IpAddr::V4(address) = lan_address else { panic!("the underlay is IPv4") };

@@ -102,7 +102,8 @@ fn default_route(one: &Mismatch<'_>) -> bool {
         && !matches!(flow.target, Target::Endpoint(..));
     let kind = one.scenario.networks[network];
     let is_mixed = one.gateways(step.container).iter().any(|other| *other != kind);
-    // A UDP flow to a published port has to follow the port.
+    // With Weft, a UDP flow to a published port must survive, even if the port moves to another of
+    // the container's networks.
     let may_break = is_mixed && (is_egress || flow.protocol == "tcp");
     (is_egress || flow.target == Target::Published(step.container))
         && kind != NetworkKind::Internal

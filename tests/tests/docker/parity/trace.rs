@@ -26,7 +26,7 @@ pub(super) fn select(scenario: &Scenario, offset: usize) -> Vec<Flow> {
         Check::Open(_) | Check::Reuse(_) | Check::Resolve(..) | Check::ResolveAtStartup(_) => None,
     };
     let all: Vec<Flow> = check::all(scenario, None, &[]).into_iter().filter_map(flow).collect();
-    // An odd stride alternates between TCP and UDP.
+    // The list alternates between TCP and UDP flows, so an odd stride selects both protocols.
     let stride = (all.len() / PER_STATE) | 1;
     all.iter()
         .cycle()

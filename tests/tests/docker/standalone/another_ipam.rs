@@ -30,7 +30,8 @@ async fn third_party_ipam_addresses_are_claimed_cluster_wide() {
     }
     let near = here.run(&["--network", "lent"]);
     let [first] = near.addresses("lent")[..] else { panic!("one address") };
-    // The second plugin allocates the same address, which is already claimed in the cluster.
+    // The second engine's plugin allocates the same address as the first. Weft refuses the address,
+    // because it is already in use in the cluster.
     let run = ["run", "--rm", "--pull", "never", "--network", "lent", "weft-test:1"];
     there.docker(&run).refuses(&[&first.to_string(), "already"]);
     let far = there.run(&["--network", "lent", "--ip", "10.79.0.9"]);

@@ -1,5 +1,5 @@
-//! Outages between Docker containers on two hosts. Each one makes an HTTP request fail, and
-//! `weft trace` must name its place.
+//! Outages between Docker containers on two hosts. Each outage makes an HTTP request fail, and
+//! `weft trace` must name the host and the hop at which the packets are lost.
 
 use std::net::IpAddr;
 
@@ -40,7 +40,7 @@ impl Fixture {
         .await;
     }
 
-    /// Checks that HTTP fails, and that both nodes name the place.
+    /// Checks that an HTTP request fails, and that traces from both nodes report this host and hop.
     #[track_caller]
     fn fails(&self, to: &str, (host, hop): (&str, &str), words: &str) {
         assert!(!self.fetches(to), "the fault has no effect");

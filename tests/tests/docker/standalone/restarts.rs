@@ -257,7 +257,7 @@ async fn container_removed_while_the_agent_is_down_is_cleaned_up() {
         (all.len() == 1 && stale).then_some(())
     })
     .await;
-    // An explicit request for the address succeeds.
+    // A new container can explicitly request the stale endpoint's address.
     let again = docker.engines[0].run(&fixed);
     again.remove();
     docker.engines[0].remove_network("kept");
@@ -275,8 +275,8 @@ async fn a_container_with_a_fixed_address_comes_back_after_a_pause_and_on_anothe
     let db = docker.engines[0].run(&fixed);
     far.sandbox().reaches(&db.addresses("fixed")).await;
     docker.engines[0].docker(&["stop", "--time", "0", &db.id]).done();
-    // Wait longer than an address is held for a restarting container, but less than the delay
-    // before a released address is reused.
+    // Wait longer than Weft reserves an address for a restarting container, but less than the delay
+    // before Weft reuses a released address.
     tokio::time::sleep(std::time::Duration::from_secs(32)).await;
     docker.engines[0].docker(&["start", &db.id]).done();
     far.sandbox().reaches(&db.addresses("fixed")).await;

@@ -39,7 +39,7 @@ async fn a_udp_client_that_keeps_its_port_follows_the_published_port() {
     assert!(crate::wire::pings(&fixture.outside, ip("2001:db8:9::1")));
     let client = udp(&fixture.outside, 0);
     let send = || PUBLISHED.map(|to| client.send_to(b"log", to).unwrap());
-    // The client starts before the first container.
+    // The client starts sending before the first container exists.
     send();
     for number in [11, 12] {
         fixture.endpoint = fixture.host().join(number).await;
@@ -53,7 +53,8 @@ async fn a_udp_client_that_keeps_its_port_follows_the_published_port() {
         for _ in send() {
             on_host.recv(&mut [0; 8]).expect("the port is the host's again");
         }
-        // A child forked by another test may hold a copy of the socket for a moment.
+        // Close the socket and wait until the port is free. A child process that another test
+        // forked may hold a copy of the socket for a moment.
         drop(on_host);
         let free = "while grep -q ':1F90 ' /proc/net/udp6; do sleep 0.01; done";
         sh(&fixture.host().namespace, free);
@@ -90,7 +91,8 @@ async fn a_segment_out_of_window_does_not_reset_the_connection() {
     let mut syn_ack = [0; 40];
     raw.read_exact(&mut syn_ack).unwrap();
     let number = |at: usize| u32::from_be_bytes(*syn_ack[at..].first_chunk().unwrap());
-    // Ports, sequence number, acknowledgement, flags and window, checksum.
+    // Build a TCP ACK whose sequence number is far outside the window. The header's words are:
+    // ports, sequence number, acknowledgement number, flags and window, and checksum.
     let (sequence, acknowledged) = (number(28).wrapping_add(1 << 30), number(24).wrapping_add(1));
     let mut header = [number(20).rotate_left(16), sequence, acknowledged, 0x5010_ffff, 0];
     let words = header.into_iter().chain([number(12), number(16), 6, 20]);

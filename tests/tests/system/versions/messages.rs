@@ -1,4 +1,5 @@
-//! The first version's golden message encodings.
+//! Checks that the reference encodings (golden files) of the first version's messages stay
+//! unchanged.
 
 use std::fs;
 use std::path::Path;

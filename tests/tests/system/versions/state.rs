@@ -15,7 +15,7 @@ use weft_tests::transcript::Caller;
 const HOSTS: usize = 2;
 const SCOPE: &str = "local";
 const SPECIFICATION: &str = "1.0.0";
-/// The network of a pool that an engine reserved and never used.
+/// The name of a network for which an engine reserved a pool, but which the engine never created.
 const UNUSED: &str = "unmade";
 const MACS: [&str; 2] = ["02:42:00:00:00:01", "02:42:00:00:00:02"];
 
@@ -24,7 +24,7 @@ const MACS: [&str; 2] = ["02:42:00:00:00:01", "02:42:00:00:00:02"];
 struct Snapshot {
     /// The cluster's networks, which are the same on every host.
     networks: Value,
-    /// One list per host.
+    /// The list of endpoints on each host.
     endpoints: Vec<Value>,
     /// The pool id of the Docker network on the first host.
     engine_pool: Value,
@@ -225,7 +225,8 @@ async fn state_of_the_first_version_is_restored() {
     check_restore(directory.path()).await;
 }
 
-/// This test also produced the recording above. See `tests/recorded/README.md` for instructions.
+/// With `WEFT_RECORD` set, this test also saves its recording, which is how the first version's
+/// state was recorded. See `tests/recorded/README.md` for instructions.
 #[tokio::test(flavor = "multi_thread")]
 async fn state_of_rebooted_hosts_is_restored() {
     let directory = tempfile::tempdir().expect("a directory");

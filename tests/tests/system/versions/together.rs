@@ -13,8 +13,9 @@ use weft_overlay::op::Origin;
 use weft_tests::testbed::{Host, Sandbox, Testbed, Underlay, eventually, weft_binary};
 
 const HOSTS: usize = 3;
-/// The host whose agent is killed instead of stopped, and the number of pings that this may lose.
+/// The index of the host whose agent is killed instead of stopped.
 const KILLED: usize = 1;
+/// The most pings that may be lost when release 0.1.0 replaces the killed agent.
 const LOST_MAX: u64 = 10;
 
 /// Queries a host through its own version's CLI, because the control socket's protocol may differ
@@ -106,7 +107,7 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
         let pings: Vec<_> = (0..ends.len()).map(ping).collect();
         let mut transit_veths = testbed.hosts[host].kernel().await.links;
         transit_veths.retain(|(_, name)| name.starts_with("ws"));
-        // A crash is a common reason to switch versions.
+        // Kill one host's agent, because operators often switch versions after a crash.
         if host == KILLED {
             testbed.hosts[host].kill();
         } else {
@@ -115,8 +116,8 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
         testbed.hosts[host].install(weft);
         testbed.hosts[host].start(&[]);
         settled(testbed).await;
-        // Only release 0.1.0 loses pings here. Later releases recreate the fast path under the same
-        // link names.
+        // Only release 0.1.0 loses pings when it replaces a killed agent. Later releases recreate
+        // the eBPF fast path under the same link names.
         let is_back_after_kill =
             host == KILLED && testbed.hosts[host].weft(&["--version"]).line().contains(" 0.1.0");
         if is_back_after_kill {
@@ -129,7 +130,8 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
         exercise(testbed, host, &format!("{round}-{host}")).await;
         for ping in pings {
             if is_back_after_kill {
-                // 0.1.0 deletes the fast path's transit veth while packets still use it.
+                // Allow a few lost pings: release 0.1.0 deletes the fast path's transit veth while
+                // packets still use it.
                 let seen = ping.end().await;
                 assert!(seen.sent - seen.answered <= LOST_MAX, "{seen:?}");
             } else {
@@ -169,7 +171,8 @@ async fn rolling_upgrade_and_rollback_lose_no_packets() {
         sandbox.reaches(&all).await;
     }
     replace(&mut testbed, &today, "up", &ends).await;
-    // Only containers attached by current agents use the fast path.
+    // Attach more containers, so that the rollback also covers the eBPF fast path. Only containers
+    // that the current version attached use the fast path.
     for host in 0..HOSTS {
         let late = attach(&testbed, host, "lasting", &format!("late-{host}"));
         late.0.reaches(&all).await;
@@ -185,7 +188,8 @@ async fn unencrypted_tunnels(host: &Host) -> usize {
     devices.filter(|vxlan| vxlan.shape.origin != Origin::Wireguard).count()
 }
 
-/// Release 0.1.0 lacks the driver. Later releases encrypt, or refuse on a kernel without WireGuard.
+/// Release 0.1.0 lacks the driver for encrypted networks. Later releases either encrypt the
+/// network, or refuse to attach to it on a kernel without WireGuard.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_release_that_cannot_encrypt_never_builds_an_encrypted_network() {
     let other = std::env::var_os("WEFT_BEFORE").map(PathBuf::from);
@@ -215,7 +219,8 @@ async fn a_release_that_cannot_encrypt_never_builds_an_encrypted_network() {
         attached.refuses(&["this kernel has no WireGuard"]);
     }
     assert_eq!(unencrypted_tunnels(&testbed.hosts[old]).await, 0);
-    // Release 0.1.0 ignores the unknown option, so the network is unencrypted and stays so.
+    // Release 0.1.0 ignores the unknown option `encrypted`, so it creates an unencrypted network. A
+    // later request to encrypt that network fails.
     let plain = ["network", "create", "plain"];
     let option = ["--opt", "encrypted=true"];
     let options = if is_first_release { &option[..] } else { &[] };

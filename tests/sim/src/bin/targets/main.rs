@@ -1,5 +1,5 @@
-//! Measures the targets in the simulator and prints one table: `targets [--only NAME]... [--seeds
-//! A..B] [--json]`.
+//! Measures the replicated store against its performance targets in the simulator, and prints one
+//! table. Usage: `targets [--only NAME]... [--seeds A..B] [--json]`.
 
 use std::io::Write;
 use std::ops::Range;
@@ -94,7 +94,7 @@ fn measure(scenario: &Scenario, arguments: &Arguments) -> Vec<Finding> {
         let workers: Vec<_> = (0..arguments.jobs).map(|_| scope.spawn(worker)).collect();
         let mut all = Tally::default();
         for worker in workers {
-            // The panic has already printed its seed. The scenario then has no result.
+            // A worker that panicked has already printed its seed. Discard the scenario's samples.
             match worker.join() {
                 Ok(tally) => all.add(tally),
                 Err(_) => return Tally::default(),

@@ -1,4 +1,4 @@
-//! The settings of a schedule.
+//! The settings of a schedule, which is a random sequence of actions and faults.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use crate::nodes::Mutation;
 
 macro_rules! knobs {
     ($($(#[doc = $doc:literal])+ $field:ident: $chance:literal,)+) => {
-        /// The settings of a schedule. Each seed selects its kinds of faults and their strength.
+        /// The settings of a random simulator run. Within these settings, the seed selects which
+        /// kinds of faults occur and how severe they are.
         #[derive(Debug, Clone, PartialEq)]
         pub struct Knobs {
             /// Number of actions.
@@ -73,7 +74,7 @@ macro_rules! knobs {
 }
 
 knobs! {
-    /// Whether agents crash between two inputs, or at any durable step.
+    /// Whether agents crash, either between two inputs or at any stage of a disk commit.
     crashes: 0.7,
     /// Whether the network is partitioned into two sides.
     splits: 0.6,
@@ -112,11 +113,11 @@ knobs! {
 /// Whether a kind of fault happens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Faults {
-    /// In no seed.
+    /// The fault never happens.
     Never,
-    /// Occasionally, in some seeds.
+    /// The fault happens occasionally, but only in the runs of some seeds.
     Sometimes,
-    /// Occasionally, in every seed.
+    /// The fault happens occasionally in the run of every seed.
     Always,
 }
 

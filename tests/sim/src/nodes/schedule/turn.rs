@@ -13,9 +13,9 @@ use super::knobs::{Faults, Knobs};
 use crate::nodes::disk::Snapshot;
 use crate::nodes::{Crash, Nodes};
 
-/// Network names. There are few, so that they collide.
+/// Network names. There are only a few, so that different hosts often create the same name.
 const NAMES: [&str; 5] = ["red", "green", "blue", "grey", "pink"];
-/// Pools that creates may request. Some overlap.
+/// Subnets that `weft network create` may request. Some of them overlap.
 const POOLS: [&str; 3] = ["10.9.0.0/24", "10.9.0.128/25", "10.8.0.0/28"];
 /// The time allowed for a node to detect that it was rolled back or cloned.
 const DETECTION_TIME: Duration = Duration::from_secs(60);
@@ -227,8 +227,8 @@ impl Scheduler<'_> {
         }
     }
 
-    /// Runs `weft forget` for all crashed and lost nodes. Unless forced, it is refused if it covers
-    /// half of the nodes or more.
+    /// Runs `weft forget` for all nodes that crashed or lost their disk. Unless forced, the command
+    /// is refused if it would remove half of the nodes or more.
     fn forget(&mut self) {
         if !self.has(self.knobs.forgets) {
             return;

@@ -52,7 +52,7 @@ pub(crate) async fn by_hand() -> anyhow::Result<(Testbed, NamespacePair)> {
         let inside = format!("--net={}", sandbox.text());
         let address = format!("10.95.0.{}/24", number + 1);
         host.run("nsenter", &[&inside, "ip", "address", "add", &address, "dev", "eth0"]);
-        // The veth peer has the default MTU.
+        // Also set the MTU, because the container's end of the veth pair still has the default.
         host.run("nsenter", &[&inside, "ip", "link", "set", "eth0", "mtu", MTU, "up"]);
     }
     let lane = between(&sandboxes, [10, 95, 0, 2].into())?;

@@ -32,7 +32,7 @@ const BATCH: u32 = 50;
 const CHUNK: usize = 128 << 10;
 const DATAGRAM: usize = 64;
 const PAGE: usize = 4096;
-/// Buffer offsets are multiples of the CPU's cache line size.
+/// The CPU's cache line size in bytes. Buffer offsets are multiples of this size.
 const LINE: usize = 64;
 /// Connect, read and write timeout.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);

@@ -28,7 +28,7 @@ const SERF_CALLS: u16 = 7373;
 
 /// Waits before a write, so that the writes are spread evenly over the gossip interval.
 async fn pause(number: u8) {
-    // Coprime to the interval, so that no delay repeats.
+    // 67 is coprime to the gossip interval, so each `number` below the interval gets its own delay.
     let pause = u64::from(number) * 67 % GOSSIP_MS;
     tokio::time::sleep(Duration::from_millis(pause)).await;
 }

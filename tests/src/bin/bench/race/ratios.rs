@@ -38,8 +38,8 @@ fn two(value: f64) -> String {
     if value < 10.0 { format!("{value:.2}") } else { short(value) }
 }
 
-/// Returns the run order for a round. Each runner takes every position equally often, and does not
-/// always follow the same runner.
+/// Returns the order in which the compared setups (runners) run in a round. Over all rounds, each
+/// runner takes every position equally often, and does not always follow the same runner.
 pub(crate) fn order(runners: usize, round: usize) -> impl Iterator<Item = usize> {
     // Reverse the order in every second cycle.
     let back = round / runners % 2 == 1;
